@@ -10,19 +10,19 @@ from typing import Any
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 CODE_OR_LINK = re.compile(r"```.*?```|\[([^\]]+)\]\((?!\w+:)[^)\s]+\)", re.DOTALL)
-WHERE = """
+SOURCE_ARCHIVE_NOTE = """
 The files and pages named here are in the source archive.
 """
 
 
-def without_links_to_files(text: str) -> str:
+def strip_relative_links(text: str) -> str:
     """Replace each relative link in Markdown with its text. Links to other sites and code blocks are unchanged."""
     return CODE_OR_LINK.sub(lambda found: found[1] or found[0], text)
 
 
-class Readme(MetadataHookInterface):
+class ReadmeHook(MetadataHookInterface):
     """The metadata hook that supplies the dynamic `readme` field of pyproject.toml."""
 
     def update(self, metadata: dict[str, Any]) -> None:
         text = (Path(self.root) / "README.md").read_text(encoding="utf-8")
-        metadata["readme"] = {"content-type": "text/markdown", "text": without_links_to_files(text) + WHERE}
+        metadata["readme"] = {"content-type": "text/markdown", "text": strip_relative_links(text) + SOURCE_ARCHIVE_NOTE}

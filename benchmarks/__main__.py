@@ -37,21 +37,21 @@ from benchmarks import (
     topics,
     wire,
 )
-from benchmarks.answers import answered
+from benchmarks.answers import fill_summary_tables
 from benchmarks.benchmark import Benchmark, Options, run
-from benchmarks.report import page, section, write
+from benchmarks.report import format_page, format_section, write_report
 from copycat.cli.command import positive_integer, positive_number
 from copycat.errors import CopycatError
 from copycat.util.loop_thread import new_event_loop
 
 ROOT = Path(__file__).parent.parent
 RESULTS = ROOT / "benchmarks" / "results"
-PAGE = RESULTS / "README.md"
-ANSWERS = ROOT / "docs" / "reference" / "performance.md"
-OUT = ROOT / "build" / "benchmarks"
-CEILING = "benchmarks/ceiling.py"
-PAGE_NAME = "page"
-USUAL = ("commands", "reads")
+RESULTS_PAGE = RESULTS / "README.md"
+PERFORMANCE_PAGE = ROOT / "docs" / "reference" / "performance.md"
+DEFAULT_OUTPUT_DIR = ROOT / "build" / "benchmarks"
+DEFAULT_BASELINE_PROGRAM = "benchmarks/ceiling.py"
+PAGE_COMMAND = "page"
+DEFAULT_BENCHMARKS = ("commands", "reads")
 
 BENCHMARKS: Sequence[Benchmark] = (
     commands.BENCHMARK,
@@ -84,15 +84,17 @@ BENCHMARKS: Sequence[Benchmark] = (
 
 
 def make_parser() -> ArgumentParser:
-    names = "\n".join(f"  {benchmark.name:12} {benchmark.question}" for benchmark in BENCHMARKS)
+    names = "\n".join(f"  {benchmark.name:12} {benchmark.description}" for benchmark in BENCHMARKS)
     parser = ArgumentParser(
         prog="python -m benchmarks",
         description="Measures Copycat on this machine. Each benchmark writes NAME.json and NAME.svg.",
-        epilog=f"benchmarks:\n{names}\n  {PAGE_NAME:12} Regenerate the result pages from benchmarks/results.",
+        epilog=f"benchmarks:\n{names}\n  {PAGE_COMMAND:12} Regenerate the result pages from benchmarks/results.",
         formatter_class=RawDescriptionHelpFormatter,
     )
-    known = [*(benchmark.name for benchmark in BENCHMARKS), PAGE_NAME]
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"benchmarks to run ({' '.join(USUAL)}); see below")
+    known = [*(benchmark.name for benchmark in BENCHMARKS), PAGE_COMMAND]
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help=f"benchmarks to run ({' '.join(DEFAULT_BENCHMARKS)}); see below"
+    )
     parser.add_argument("--rounds", type=positive_integer, default=3, help="the number of rounds for each median (3)")
     parser.add_argument("--seconds", type=positive_number, default=3.0, help="the duration of each measurement (3)")
     parser.add_argument(
@@ -104,15 +106,21 @@ def make_parser() -> ArgumentParser:
     )
     parser.add_argument("--only", default="", metavar="TEXT", help="run only cases whose names contain TEXT")
     parser.add_argument(
-        "--out", type=Path, default=OUT, metavar="DIR", help="the directory for results (build/benchmarks)"
+        "--out",
+        type=Path,
+        default=DEFAULT_OUTPUT_DIR,
+        metavar="DIR",
+        help="the directory for results (build/benchmarks)",
     )
     parser.add_argument("--data", type=Path, metavar="DIR", help="the servers' data directory, on the disk to measure")
     parser.add_argument(
         "--ceiling",
         type=shlex.split,
-        default=(str(ROOT / CEILING),),
+        default=(str(ROOT / DEFAULT_BASELINE_PROGRAM),),
         metavar="PATH",
-        help=f"the baseline program for writes ({CEILING}), or '' for none; see benchmarks/yardstick.py",
+        help=(
+            f"the baseline program for writes ({DEFAULT_BASELINE_PROGRAM}), or '' for none; see benchmarks/yardstick.py"
+        ),
     )
     parser.add_argument("--tiny", action="store_true", help="use tiny sizes, only to check that the benchmark runs")
     parser.set_defaults(known=known)
@@ -126,20 +134,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         The exit status: 0 on success, 1 if a benchmark failed, 130 if interrupted. Wrong usage exits with 2.
     """
     parser = make_parser()
-    given = parser.parse_args(arguments)
-    unknown = [name for name in given.names if name not in given.known]
+    parsed = parser.parse_args(arguments)
+    unknown = [name for name in parsed.names if name not in parsed.known]
     if unknown:
-        parser.error(f"there is no benchmark {', '.join(unknown)}; there are {', '.join(given.known)}")
-    if given.ceiling and not Path(given.ceiling[0]).is_file():
-        parser.error(f"--ceiling: there is no file {given.ceiling[0]}")
-    said = without_places(sys.argv[1:] if arguments is None else arguments)
+        parser.error(f"there is no benchmark {', '.join(unknown)}; there are {', '.join(parsed.known)}")
+    if parsed.ceiling and not Path(parsed.ceiling[0]).is_file():
+        parser.error(f"--ceiling: there is no file {parsed.ceiling[0]}")
+    command_line = reproducible_arguments(sys.argv[1:] if arguments is None else arguments)
     try:
-        for name in given.names or USUAL:
-            if name == PAGE_NAME:
-                PAGE.write_text(page(BENCHMARKS, RESULTS), encoding="utf-8")
-                ANSWERS.write_text(answered(ANSWERS.read_text(encoding="utf-8"), RESULTS), encoding="utf-8")
+        for name in parsed.names or DEFAULT_BENCHMARKS:
+            if name == PAGE_COMMAND:
+                RESULTS_PAGE.write_text(format_page(BENCHMARKS, RESULTS), encoding="utf-8")
+                PERFORMANCE_PAGE.write_text(
+                    fill_summary_tables(PERFORMANCE_PAGE.read_text(encoding="utf-8"), RESULTS), encoding="utf-8"
+                )
             else:
-                run_one(next(each for each in BENCHMARKS if each.name == name), given, said)
+                run_and_report(next(each for each in BENCHMARKS if each.name == name), parsed, command_line)
     except CopycatError as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return 1
@@ -148,58 +158,58 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def without_places(arguments: Sequence[str]) -> str:
+def reproducible_arguments(arguments: Sequence[str]) -> str:
     """Return the command line without machine-specific paths, so that others can repeat it.
 
     `--out` and its value are dropped, and an absolute `--ceiling` path is reduced to its file name.
     """
-    said: list[str] = []
+    kept: list[str] = []
     wanted = True
     for each in arguments:
         if wanted and each != "--out":
-            is_elsewhere = said[-1:] == ["--ceiling"] and Path(each).is_absolute()
-            said.append(Path(each).name if is_elsewhere else each)
+            is_elsewhere = kept[-1:] == ["--ceiling"] and Path(each).is_absolute()
+            kept.append(Path(each).name if is_elsewhere else each)
         wanted = each != "--out"
-    return shlex.join(said)
+    return shlex.join(kept)
 
 
-def run_one(benchmark: Benchmark, given: Namespace, said: str) -> None:
+def run_and_report(benchmark: Benchmark, parsed: Namespace, command_line: str) -> None:
     """Run a benchmark, write its report to the output directory, and print the results."""
 
-    def tell(text: str) -> None:
+    def log_progress(text: str) -> None:
         print(text, file=sys.stderr, flush=True)
 
     options = Options(
-        directory=given.data if given.data is not None else Path(tempfile.gettempdir()),
-        rounds=given.rounds,
-        seconds=given.seconds,
-        patience=given.patience,
-        ceiling=given.ceiling,
-        only=given.only,
-        tiny=given.tiny,
+        directory=parsed.data if parsed.data is not None else Path(tempfile.gettempdir()),
+        rounds=parsed.rounds,
+        seconds=parsed.seconds,
+        idle_wait_seconds=parsed.patience,
+        ceiling=parsed.ceiling,
+        only=parsed.only,
+        tiny=parsed.tiny,
     )
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        report = runner.run(run(benchmark, options, tell))
-    report["command"] = f"python -m benchmarks {said}".strip()
-    report["commit"] = commit()
-    write(benchmark, report, given.out)
-    print(section(benchmark, report))
+        report = runner.run(run(benchmark, options, log_progress))
+    report["command"] = f"python -m benchmarks {command_line}".strip()
+    report["commit"] = current_commit()
+    write_report(benchmark, report, parsed.out)
+    print(format_section(benchmark, report))
 
 
-def commit() -> str | None:
+def current_commit() -> str | None:
     """Return the hash of the checked-out commit, or None outside a git repository.
 
     A "+" is appended if tracked files have uncommitted changes. Changes to benchmarks/results do not count.
     """
     try:
-        name = asked_git("describe", "--always", "--exclude=*")
-        is_changed = asked_git("status", "--porcelain", "--untracked-files=no", "--", ".", f":!{RESULTS}")
+        name = run_git("describe", "--always", "--exclude=*")
+        is_changed = run_git("status", "--porcelain", "--untracked-files=no", "--", ".", f":!{RESULTS}")
     except (OSError, subprocess.CalledProcessError):
         return None
     return name + "+" if is_changed else name
 
 
-def asked_git(*arguments: str) -> str:
+def run_git(*arguments: str) -> str:
     """Run git in the repository and return its output.
 
     Raises:

@@ -4,19 +4,19 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
-from benchmarks.benchmark import Benchmark, Case, Options, Picture, Plan
-from benchmarks.cluster import Servers, job, running
+from benchmarks.benchmark import Benchmark, Case, ChartSpec, Options, Plan
+from benchmarks.cluster import RunningCluster, create_job, running_cluster
 from benchmarks.figures import LOAD_COLUMNS, MEDIAN_MS, Ratio
-from benchmarks.yardstick import ceiling
-from copycat.cli.measuring import Figures
+from benchmarks.yardstick import baseline_cases
+from copycat.cli.measuring import Measurements
 from copycat.testing.processes import LocalCluster
 
 AWAKE_US = 500
-KINDS = ("put", "get")
-ONE = "one server"
-THREE = "three servers"
-FAR = f"put, {THREE}, through a follower"
-CEILING = f"ceiling: put, {THREE}"
+OPERATIONS = ("put", "get")
+ONE_SERVER = "one server"
+THREE_SERVERS = "three servers"
+VIA_FOLLOWER_CASE = f"put, {THREE_SERVERS}, through a follower"
+BASELINE_CASE = f"ceiling: put, {THREE_SERVERS}"
 
 
 class AwakeCluster(LocalCluster):
@@ -26,68 +26,78 @@ class AwakeCluster(LocalCluster):
         return [*super().command(name), "--awake", str(AWAKE_US)]
 
 
-def name(kind: str, size: str, *, is_awake: bool) -> str:
+def case_name(kind: str, size: str, *, is_awake: bool) -> str:
     return f"{kind}, {size}, awake" if is_awake else f"{kind}, {size}"
 
 
-USUAL = name("put", THREE, is_awake=False)
+DEFAULT_PUT_CASE = case_name("put", THREE_SERVERS, is_awake=False)
 RATIOS = (
     *(
         Ratio(
             name=f"{what}, {kind}, {size}: awake / as usual",
             key=key,
-            case=name(kind, size, is_awake=True),
-            to=name(kind, size, is_awake=False),
+            case=case_name(kind, size, is_awake=True),
+            baseline_case=case_name(kind, size, is_awake=False),
         )
-        for size in (ONE, THREE)
-        for kind in KINDS
+        for size in (ONE_SERVER, THREE_SERVERS)
+        for kind in OPERATIONS
         for what, key in (("median", "median_ms"), ("servers µs", "cpu_us_servers"))
     ),
     Ratio(
         name="median, put: through a follower / leader",
         key="median_ms",
-        case=FAR,
-        to=name("put", THREE, is_awake=False),
+        case=VIA_FOLLOWER_CASE,
+        baseline_case=case_name("put", THREE_SERVERS, is_awake=False),
     ),
-    Ratio(name="median, put: leader / ceiling", key="median_ms", case=name("put", THREE, is_awake=False), to=CEILING),
+    Ratio(
+        name="median, put: leader / ceiling",
+        key="median_ms",
+        case=case_name("put", THREE_SERVERS, is_awake=False),
+        baseline_case=BASELINE_CASE,
+    ),
 )
 
 
 @asynccontextmanager
 async def prepare(options: Options) -> AsyncIterator[Plan]:
     async with (
-        running(options, partial(LocalCluster, size=1)) as one,
-        running(options, partial(AwakeCluster, size=1)) as awake_one,
-        running(options) as three,
-        running(options, AwakeCluster) as awake_three,
+        running_cluster(options, partial(LocalCluster, size=1)) as one,
+        running_cluster(options, partial(AwakeCluster, size=1)) as awake_one,
+        running_cluster(options) as three,
+        running_cluster(options, AwakeCluster) as awake_three,
     ):
 
-        def case(name: str, kind: str, servers: Servers, via: str = "leader") -> Case:
-            async def measure() -> Figures:
+        def case(name: str, kind: str, servers: RunningCluster, via: str = "leader") -> Case:
+            async def measure() -> Measurements:
                 address, *_ = await servers.addresses(via)
-                return await servers.load(job(options, address, kind))
+                return await servers.run_jobs(create_job(options, address, kind))
 
             return Case(name, measure)
 
-        clusters = {(ONE, False): one, (ONE, True): awake_one, (THREE, False): three, (THREE, True): awake_three}
+        clusters = {
+            (ONE_SERVER, False): one,
+            (ONE_SERVER, True): awake_one,
+            (THREE_SERVERS, False): three,
+            (THREE_SERVERS, True): awake_three,
+        }
         yield Plan(
             [
                 *(
-                    case(name(kind, size, is_awake=is_awake), kind, servers)
-                    for kind in KINDS
+                    case(case_name(kind, size, is_awake=is_awake), kind, servers)
+                    for kind in OPERATIONS
                     for (size, is_awake), servers in clusters.items()
                 ),
-                case(FAR, "put", three, "followers"),
-                *ceiling(options, CEILING, 1),
+                case(VIA_FOLLOWER_CASE, "put", three, "followers"),
+                *baseline_cases(options, BASELINE_CASE, 1),
             ]
         )
 
 
 BENCHMARK = Benchmark(
     name="alone",
-    question=f'The latency of one request at a time. "awake" means that the servers run with --awake {AWAKE_US}.',
+    description=f'The latency of one request at a time. "awake" means that the servers run with --awake {AWAKE_US}.',
     columns=LOAD_COLUMNS,
-    picture=Picture(MEDIAN_MS),
+    chart=ChartSpec(MEDIAN_MS),
     prepare=prepare,
     ratios=RATIOS,
 )

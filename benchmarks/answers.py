@@ -5,10 +5,10 @@ import re
 from pathlib import Path
 from typing import Final
 
-BEGIN: Final = "<!-- make bench ARGS=page writes these tables -->\n"
-END: Final = "<!-- to here -->\n"
+BEGIN_MARKER: Final = "<!-- make bench ARGS=page writes these tables -->\n"
+END_MARKER: Final = "<!-- to here -->\n"
 
-TABLES: Final = """
+TABLES_TEMPLATE: Final = """
 | Question | Answer |
 |---|---|
 | How long does one write take? | {commands: put 100 B, 1 × 1: median_ms: .1f} ms |
@@ -51,23 +51,23 @@ Other systems, through the usual Python client of each, in a run of their own:
 """
 
 
-def answered(page: str, directory: Path) -> str:
+def fill_summary_tables(page: str, directory: Path) -> str:
     """Return `page` with its tables regenerated from the result files in `directory`.
 
     Raises:
         KeyError: If the tables refer to a result that is missing.
     """
-    before, _, rest = page.partition(BEGIN)
-    _, _, after = rest.partition(END)
+    before, _, rest = page.partition(BEGIN_MARKER)
+    _, _, after = rest.partition(END_MARKER)
     known = {
         (path.stem, result["case"]): result
         for path in directory.glob("*.json")
         for result in json.loads(path.read_text(encoding="utf-8"))["results"]
     }
 
-    def figure(found: re.Match[str]) -> str:
+    def format_result(found: re.Match[str]) -> str:
         benchmark, case, column, form = found.groups()
         return format(known[benchmark, case][column], form)
 
-    tables = re.sub(r"\{(\w+): ([^}]+): (\w+): ([^}]+)\}", figure, TABLES)
-    return f"{before}{BEGIN}{tables}{END}{after}"
+    tables = re.sub(r"\{(\w+): ([^}]+): (\w+): ([^}]+)\}", format_result, TABLES_TEMPLATE)
+    return f"{before}{BEGIN_MARKER}{tables}{END_MARKER}{after}"

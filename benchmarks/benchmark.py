@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from benchmarks.figures import Column, Ratio, ratio_of
-from benchmarks.quiet import SAMPLE_S, Quiet
-from copycat.cli.measuring import Figures, machine, medians
+from benchmarks.figures import Column, Ratio, compute_ratio
+from benchmarks.quiet import SAMPLE_S, IdleWaiter
+from copycat.cli.measuring import Measurements, describe_machine, medians
 from copycat.errors import CopycatError
 
 T = TypeVar("T")
@@ -45,12 +45,12 @@ class Options:
     directory: Path
     rounds: int = 3
     seconds: float = 3.0
-    patience: float = 0.0
+    idle_wait_seconds: float = 0.0
     ceiling: Sequence[str] = ()
     only: str = ""
     tiny: bool = False
 
-    def pick(self, full: T, tiny: T) -> T:
+    def full_or_tiny(self, full: T, tiny: T) -> T:
         """Return `tiny` if the `--tiny` option is set, and `full` otherwise."""
         return tiny if self.tiny else full
 
@@ -63,10 +63,10 @@ class Case:
     """
 
     name: str
-    measure: Callable[[], Awaitable[Figures]]
+    measure: Callable[[], Awaitable[Measurements]]
 
 
-async def nothing() -> None:
+async def do_nothing() -> None:
     """Do nothing. This is the default for `Plan.before_round`."""
 
 
@@ -79,12 +79,12 @@ class Plan:
     """
 
     cases: Sequence[Case]
-    before_round: Callable[[], Awaitable[None]] = nothing
+    before_round: Callable[[], Awaitable[None]] = do_nothing
     notes: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
+class ChartSpec:
     """The column to plot for a benchmark, and the type of chart.
 
     Attributes:
@@ -105,14 +105,14 @@ class Benchmark:
     """
 
     name: str
-    question: str
+    description: str
     columns: Sequence[Column]
-    picture: Picture
+    chart: ChartSpec
     prepare: Callable[[Options], AbstractAsyncContextManager[Plan]]
     ratios: Sequence[Ratio] = ()
 
 
-async def run(benchmark: Benchmark, options: Options, tell: Callable[[str], None]) -> dict[str, Any]:
+async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[str], None]) -> dict[str, Any]:
     """Measure all cases of a benchmark, and return the report as JSON-compatible values.
 
     A case that raises `CopycatError` is omitted from that round, and the error is added to the report's notes. Errors
@@ -131,13 +131,13 @@ async def run(benchmark: Benchmark, options: Options, tell: Callable[[str], None
         if not cases:
             why = f"no case has {options.only!r} in its name" if options.only else " ".join(plan.notes)
             raise BenchmarkError(f"{benchmark.name}: there is nothing to measure: {why}")
-        rounds: list[dict[str, Figures]] = []
-        quiet = Quiet(options.patience, sample=options.pick(SAMPLE_S, 0.01))
+        rounds: list[dict[str, Measurements]] = []
+        quiet = IdleWaiter(options.idle_wait_seconds, sample=options.full_or_tiny(SAMPLE_S, 0.01))
         for number in range(1, options.rounds + 1):
             await plan.before_round()
             rounds.append({})
             for case in cases:
-                tell(f"{benchmark.name}, round {number} of {options.rounds}: {case.name}")
+                log_progress(f"{benchmark.name}, round {number} of {options.rounds}: {case.name}")
                 await quiet.wait()
                 try:
                     rounds[-1][case.name] = await case.measure()
@@ -146,20 +146,20 @@ async def run(benchmark: Benchmark, options: Options, tell: Callable[[str], None
         notes = list(plan.notes)
     return {
         "benchmark": benchmark.name,
-        "machine": machine(),
+        "machine": describe_machine(),
         "date": time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(began)),
         "load_before": round(load, 2),
-        "busy_before": round(statistics.median(quiet.shares), 2) if quiet.shares else None,
+        "busy_before": round(statistics.median(quiet.utilizations), 2) if quiet.utilizations else None,
         "rounds": options.rounds,
         "seconds": options.seconds,
         "notes": notes,
-        "results": [{"case": case.name, **medians_of(case.name, rounds)} for case in cases],
-        "ratios": [found for ratio in benchmark.ratios if (found := ratio_of(ratio, rounds)) is not None],
+        "results": [{"case": case.name, **case_medians(case.name, rounds)} for case in cases],
+        "ratios": [found for ratio in benchmark.ratios if (found := compute_ratio(ratio, rounds)) is not None],
         "measured": rounds,
     }
 
 
-def medians_of(case: str, rounds: Sequence[Mapping[str, Figures]]) -> Figures:
+def case_medians(case: str, rounds: Sequence[Mapping[str, Measurements]]) -> Measurements:
     """Return a case's medians over the rounds that measured it, or an empty dict if no round did."""
     measured = [each[case] for each in rounds if case in each]
     return medians(measured) if measured else {}

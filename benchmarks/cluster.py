@@ -11,26 +11,26 @@ from typing import Any
 from benchmarks.benchmark import BenchmarkError, Options
 from copycat.cli.bench_client import BenchJob, spawn_client
 from copycat.cli.measuring import (
-    Figures,
-    Usage,
-    costs,
+    CpuSecondsByMember,
+    Measurements,
+    combine_client_results,
     cpu_seconds,
     difference,
+    do_nothing,
     measure_each,
-    nothing,
-    summary,
-    together,
+    server_cpu_costs,
+    summarize_latencies,
 )
 from copycat.testing.processes import LocalCluster
 
-KEYS = 10_000
+KEYS_PER_CLIENT = 10_000
 """The number of keys that each client writes and reads repeatedly. The state stays small while the log grows."""
 
 VALUE_BYTES = 100
-SEGMENTS = "*.log"
+SEGMENT_GLOB = "*.log"
 
 
-class Servers:
+class RunningCluster:
     """A running cluster to which benchmarks apply load. The leader must not change during a measurement."""
 
     def __init__(self, cluster: LocalCluster) -> None:
@@ -42,7 +42,7 @@ class Servers:
         return {name: self.cluster.process_id(name) for name in self.cluster.started}
 
     @property
-    def data(self) -> list[Path]:
+    def data_directories(self) -> list[Path]:
         """The data directories of the members."""
         return [self.cluster.directory / name for name in self.cluster.members]
 
@@ -60,17 +60,19 @@ class Servers:
         }[via]
         return [self.cluster.members[name].address for name in wanted]
 
-    async def load(self, *jobs: BenchJob, begin: Callable[[], object] = nothing) -> Figures:
+    async def run_jobs(self, *jobs: BenchJob, on_start: Callable[[], object] = do_nothing) -> Measurements:
         """Run the jobs concurrently, each in its own client process, and return the combined results.
 
         Args:
             on_start: Called when the clients receive the signal to start.
         """
         leader = await self.leader()
-        found, used = await self.load_each(*jobs, begin=begin)
-        return {**together(found), **costs(used, leader, sum(each["count"] for each in found))}
+        found, used = await self.run_jobs_unmerged(*jobs, on_start=on_start)
+        return {**combine_client_results(found), **server_cpu_costs(used, leader, sum(each["count"] for each in found))}
 
-    async def load_each(self, *jobs: BenchJob, begin: Callable[[], object] = nothing) -> tuple[list[Figures], Usage]:
+    async def run_jobs_unmerged(
+        self, *jobs: BenchJob, on_start: Callable[[], object] = do_nothing
+    ) -> tuple[list[Measurements], CpuSecondsByMember]:
         """Run the jobs concurrently, and return the results of each client and the CPU time of each member.
 
         Raises:
@@ -78,40 +80,43 @@ class Servers:
         """
         leader = await self.leader()
         clients = [await spawn_client(replace(job, client=number)) for number, job in enumerate(jobs)]
-        found = await measure_each(clients, self.process_ids, begin)
+        found = await measure_each(clients, self.process_ids, on_start)
         if await self.leader() != leader:
             raise BenchmarkError("the leader changed during the measurement; run it again on a less busy machine")
         return found
 
 
-def used_since(before: Usage, process_ids: Mapping[str, int]) -> Usage:
+def cpu_used_since(before: CpuSecondsByMember, process_ids: Mapping[str, int]) -> CpuSecondsByMember:
     """Return the CPU seconds that each process has used since the reading `before`."""
     return {name: difference(before[name], cpu_seconds(process_id)) for name, process_id in process_ids.items()}
 
 
-def usage(process_ids: Mapping[str, int]) -> Usage:
+def cpu_usage(process_ids: Mapping[str, int]) -> CpuSecondsByMember:
     """Return the CPU seconds that each process has used so far."""
     return {name: cpu_seconds(process_id) for name, process_id in process_ids.items()}
 
 
-async def metered(servers: Servers, work: Awaitable[list[float]]) -> Figures:
+async def measure_in_process(servers: RunningCluster, work: Awaitable[list[float]]) -> Measurements:
     """Await `work` in this process, and return its throughput, latency and CPU cost.
 
     Args:
         work: Returns the latency of each of its operations, in seconds.
     """
     leader = await servers.leader()
-    before = usage(servers.process_ids)
+    before = cpu_usage(servers.process_ids)
     cpu = time.process_time()
     began = time.perf_counter()
     latencies = await work
     seconds = time.perf_counter() - began
     cpu = time.process_time() - cpu
-    found = {"seconds": seconds, "cpu_seconds": cpu, **summary(latencies)}
-    return {**together([found]), **costs(used_since(before, servers.process_ids), leader, len(latencies))}
+    found = {"seconds": seconds, "cpu_seconds": cpu, **summarize_latencies(latencies)}
+    return {
+        **combine_client_results([found]),
+        **server_cpu_costs(cpu_used_since(before, servers.process_ids), leader, len(latencies)),
+    }
 
 
-def job(options: Options, addresses: str, kind: str = "put", **more: Any) -> BenchJob:
+def create_job(options: Options, addresses: str, kind: str = "put", **overrides: Any) -> BenchJob:
     """Create a client job, by default with one operation in flight. `overrides` replace fields of the job."""
     settings = {
         "members": addresses,
@@ -119,25 +124,27 @@ def job(options: Options, addresses: str, kind: str = "put", **more: Any) -> Ben
         "in_flight": 1,
         "seconds": options.seconds,
         "value_bytes": VALUE_BYTES,
-        "keys": options.pick(KEYS, 100),
+        "keys": options.full_or_tiny(KEYS_PER_CLIENT, 100),
         "client": 0,
     }
-    return BenchJob(**{**settings, **more})
+    return BenchJob(**{**settings, **overrides})
 
 
 @asynccontextmanager
-async def running(options: Options, kind: Callable[[Path], LocalCluster] | None = None) -> AsyncIterator[Servers]:
+async def running_cluster(
+    options: Options, cluster_factory: Callable[[Path], LocalCluster] | None = None
+) -> AsyncIterator[RunningCluster]:
     """Start a cluster and wait for a leader. On exit, kill the servers and delete their data.
 
     Args:
         cluster_factory: Creates the cluster in a given directory. The default is a `LocalCluster` of three servers.
     """
     with tempfile.TemporaryDirectory(prefix="copycat-benchmark-", dir=options.directory) as directory:
-        cluster = (kind or LocalCluster)(Path(directory))
+        cluster = (cluster_factory or LocalCluster)(Path(directory))
         try:
             cluster.start()
             await cluster.wait_for_leader()
-            yield Servers(cluster)
+            yield RunningCluster(cluster)
         finally:
             cluster.kill()
 
@@ -152,7 +159,7 @@ def resident_bytes(process_id: int) -> int | None:
     return int(sizes[0][1]) * 1024 if sizes else None
 
 
-def resident(process_ids: Mapping[str, int]) -> int | None:
+def max_resident_bytes(process_ids: Mapping[str, int]) -> int | None:
     """Return the largest resident memory among the processes in bytes, or None if any of them is unknown."""
     sizes = [resident_bytes(process_id) for process_id in process_ids.values()]
     known = [size for size in sizes if size is not None]
@@ -164,4 +171,4 @@ def log_bytes(directory: Path) -> int:
 
     The result is a few bytes too low if the last record of a segment ends with zero bytes.
     """
-    return sum(len(path.read_bytes().rstrip(b"\0")) for path in directory.glob(SEGMENTS))
+    return sum(len(path.read_bytes().rstrip(b"\0")) for path in directory.glob(SEGMENT_GLOB))

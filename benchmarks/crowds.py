@@ -10,13 +10,13 @@ from contextlib import asynccontextmanager
 from itertools import count
 from typing import Any
 
-from benchmarks.benchmark import Benchmark, Case, Options, Picture, Plan
+from benchmarks.benchmark import Benchmark, Case, ChartSpec, Options, Plan
 from benchmarks.figures import Column
-from copycat.cli.measuring import Figures
+from copycat.cli.measuring import Measurements
 from copycat.collections import DistributedMap
 from copycat.collections import map_machine as maps
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, queue_machine
-from copycat.coordination.claim_queue import CLAIM, RELEASE, WITHDRAW
+from copycat.coordination.wait_queue import ACQUIRE, RELEASE, WITHDRAW
 from copycat.io.serializer import encode_key, encode_value
 from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.wire import decode_results, encode_operations
@@ -25,47 +25,47 @@ from copycat.resource.operations import CATALOG, CREATE
 from copycat.testing.local import Replicas
 
 SIZES = (100, 10_000, 100_000)
-EACH = 100  # background waiters, items or watchers per session
-REPEATED = 300
-SERIES = 5
+COMMANDS_PER_SESSION = 100  # background waiters, items or watchers per session
+CALLS_PER_SERIES = 300
+SERIES_COUNT = 5
 
 CPU_US = Column("cpu_us", "CPU µs", 1)
 VALUE = encode_value("x" * 100)
 
 
-class Scene:
+class ResourceFixture:
     """An in-memory replica with one resource, and the sessions that use that resource."""
 
-    def __init__(self, kind: type[Resource]) -> None:
-        machine = kind.machine_class()
-        self._replicas = Replicas(kind)
+    def __init__(self, resource_type: type[Resource]) -> None:
+        machine = resource_type.machine_class()
+        self._replicas = Replicas(resource_type)
         self._sequences: dict[int, int] = {}
-        self.requests = count(1)
-        self.own = self.begin()
-        entry = self._apply(self.own, [CATALOG, 0, CREATE, "x", machine.type_name, machine.type_version, 1])
-        self._target: int = entry[0][0]
-        self.machine: Any = self._replicas.replicas[0].machine(self._target)
+        self.request_ids = count(1)
+        self.main_session = self.open_session()
+        entry = self._apply(self.main_session, [CATALOG, 0, CREATE, "x", machine.type_name, machine.type_version, 1])
+        self._resource_id: int = entry[0][0]
+        self.machine: Any = self._replicas.replicas[0].machine(self._resource_id)
 
-    def begin(self) -> int:
+    def open_session(self) -> int:
         """Register a new session, and return its ID."""
         session = self._replicas.register()
         self._sequences[session] = 0
         return session
 
-    def end(self, session: int) -> None:
+    def close_session(self, session: int) -> None:
         self._replicas.end(session)
         self._replicas.blocks[:-1] = []
 
-    def do(self, session: int, operation_id: int, *arguments: Any) -> Any:
+    def apply_command(self, session: int, operation_id: int, *arguments: Any) -> Any:
         """Apply one command to the resource, and return its result."""
-        return self._apply(session, [self._target, 1, operation_id, *arguments])[0]
+        return self._apply(session, [self._resource_id, 1, operation_id, *arguments])[0]
 
-    def fill(self, size: int, operation_id: int, arguments: Callable[[int], tuple[Any, ...]]) -> None:
+    def populate(self, size: int, operation_id: int, arguments: Callable[[int], tuple[Any, ...]]) -> None:
         """Apply `size` commands from new sessions, with up to `COMMANDS_PER_SESSION` commands from each session."""
-        for first in range(0, size, EACH):
-            session = self.begin()
-            numbers = range(first, min(first + EACH, size))
-            self._apply(session, *([self._target, 1, operation_id, *arguments(number)] for number in numbers))
+        for first in range(0, size, COMMANDS_PER_SESSION):
+            session = self.open_session()
+            numbers = range(first, min(first + COMMANDS_PER_SESSION, size))
+            self._apply(session, *([self._resource_id, 1, operation_id, *arguments(number)] for number in numbers))
 
     def _apply(self, session: int, *operations: list[Any]) -> list[Any]:
         sequence = self._sequences[session]
@@ -79,106 +79,106 @@ class Scene:
 # -- what is measured --------------------------------------------------------------------------------------------------
 
 
-def line(kind: type[Resource], *terms: int) -> Callable[[int], Callable[[], object]]:
+def setup_wait_and_withdraw(kind: type[Resource], *terms: int) -> Callable[[int], Callable[[], object]]:
     """Set up joining and leaving the wait queue of a held lock or semaphore that has many other waiters."""
 
-    def make(size: int) -> Callable[[], object]:
-        scene = Scene(kind)
-        scene.do(scene.own, CLAIM, 0, -1, *terms)
-        scene.fill(size, CLAIM, lambda number: (number + 1, -1, *terms))
+    def setup(size: int) -> Callable[[], object]:
+        scene = ResourceFixture(kind)
+        scene.apply_command(scene.main_session, ACQUIRE, 0, -1, *terms)
+        scene.populate(size, ACQUIRE, lambda number: (number + 1, -1, *terms))
 
         def wait_and_leave() -> None:
-            request = next(scene.requests)
-            scene.do(scene.own, CLAIM, request, -1, *terms)
-            scene.do(scene.own, WITHDRAW, request)
+            request = next(scene.request_ids)
+            scene.apply_command(scene.main_session, ACQUIRE, request, -1, *terms)
+            scene.apply_command(scene.main_session, WITHDRAW, request)
 
         return wait_and_leave
 
-    return make
+    return setup
 
 
-def hand_over(size: int) -> Callable[[], object]:
+def setup_lock_handoff(size: int) -> Callable[[], object]:
     """Set up a lock with `size` requests, whose holder releases it to the next waiter and then requests it again."""
-    scene = Scene(DistributedLock)
-    scene.fill(size, CLAIM, lambda number: (number + 1, -1))
+    scene = ResourceFixture(DistributedLock)
+    scene.populate(size, ACQUIRE, lambda number: (number + 1, -1))
 
     def release() -> None:
         holder = scene.machine._holder
-        scene.do(holder.session.id, RELEASE, scene.machine._token)
-        scene.do(holder.session.id, CLAIM, size + next(scene.requests), -1)
+        scene.apply_command(holder.session.id, RELEASE, scene.machine._fencing_token)
+        scene.apply_command(holder.session.id, ACQUIRE, size + next(scene.request_ids), -1)
 
     return release
 
 
-def come_and_go(size: int) -> Callable[[], object]:
+def setup_session_churn(size: int) -> Callable[[], object]:
     """Set up opening and closing a session while other sessions have `size` requests queued for a lock."""
-    scene = Scene(DistributedLock)
-    scene.fill(size, CLAIM, lambda number: (number + 1, -1))
-    return lambda: scene.end(scene.begin())
+    scene = ResourceFixture(DistributedLock)
+    scene.populate(size, ACQUIRE, lambda number: (number + 1, -1))
+    return lambda: scene.close_session(scene.open_session())
 
 
-def put_item(size: int) -> Callable[[], object]:
-    scene = Scene(DistributedQueue)
-    scene.fill(size, queue_machine.PUT, lambda _: (VALUE, 0, 0))
-    return lambda: scene.do(scene.own, queue_machine.PUT, VALUE, 0, 0)
+def setup_queue_put(size: int) -> Callable[[], object]:
+    scene = ResourceFixture(DistributedQueue)
+    scene.populate(size, queue_machine.PUT, lambda _: (VALUE, 0, 0))
+    return lambda: scene.apply_command(scene.main_session, queue_machine.PUT, VALUE, 0, 0)
 
 
-def do_item(size: int) -> Callable[[], object]:
+def setup_queue_cycle(size: int) -> Callable[[], object]:
     """Set up taking and finishing an item of a queue. Each call also puts an item, so the size stays constant."""
-    scene = Scene(DistributedQueue)
-    scene.fill(size, queue_machine.PUT, lambda _: (VALUE, 0, 0))
+    scene = ResourceFixture(DistributedQueue)
+    scene.populate(size, queue_machine.PUT, lambda _: (VALUE, 0, 0))
 
     def put_take_and_finish() -> None:
-        scene.do(scene.own, queue_machine.PUT, VALUE, 0, 0)
-        token, *_ = scene.do(scene.own, CLAIM, next(scene.requests), -1, 0, 5)
-        scene.do(scene.own, queue_machine.DONE, token)
+        scene.apply_command(scene.main_session, queue_machine.PUT, VALUE, 0, 0)
+        token, *_ = scene.apply_command(scene.main_session, ACQUIRE, next(scene.request_ids), -1, 0, 5)
+        scene.apply_command(scene.main_session, queue_machine.DONE, token)
 
     return put_take_and_finish
 
 
-def put_watched(size: int) -> Callable[[], object]:
+def setup_put_with_watchers(size: int) -> Callable[[], object]:
     """Set up a put to a map that has `size` watches on different prefixes, only one of which matches the key."""
-    scene = Scene(DistributedMap)
-    scene.fill(size, maps.WATCH, lambda number: (encode_key(f"{number:07}/"),))
+    scene = ResourceFixture(DistributedMap)
+    scene.populate(size, maps.WATCH, lambda number: (encode_key(f"{number:07}/"),))
     key = encode_key("0000000/flag")
-    return lambda: scene.do(scene.own, maps.PUT, key, VALUE, 0, 0)
+    return lambda: scene.apply_command(scene.main_session, maps.PUT, key, VALUE, 0, 0)
 
 
-def put_listened_to(size: int) -> Callable[[], object]:
+def setup_put_with_listeners(size: int) -> Callable[[], object]:
     """Set up a put to a map that has `size` listeners on different keys, only one of which matches."""
-    scene = Scene(DistributedMap)
-    scene.fill(size, maps.LISTEN, lambda number: (maps.UPDATED, encode_key(number)))
+    scene = ResourceFixture(DistributedMap)
+    scene.populate(size, maps.LISTEN, lambda number: (maps.UPDATED, encode_key(number)))
     key = encode_key(0)
-    return lambda: scene.do(scene.own, maps.PUT, key, VALUE, 0, 0)
+    return lambda: scene.apply_command(scene.main_session, maps.PUT, key, VALUE, 0, 0)
 
 
-SCENES: dict[str, Callable[[int], Callable[[], object]]] = {
-    "lock: wait in line, and leave it; waiters": line(DistributedLock),
-    "lock: release for the next, and ask again; waiters": hand_over,
-    "semaphore: wait in line, and leave it; waiters": line(DistributedSemaphore, 1, 1),
-    "a session begins and ends; waiters of others": come_and_go,
-    "queue: put; items": put_item,
-    "queue: put, take and have done; items": do_item,
-    "map: put, one hears; watchers": put_watched,
-    "map: put, one hears; listeners": put_listened_to,
+SETUPS_BY_CASE: dict[str, Callable[[int], Callable[[], object]]] = {
+    "lock: wait in line, and leave it; waiters": setup_wait_and_withdraw(DistributedLock),
+    "lock: release for the next, and ask again; waiters": setup_lock_handoff,
+    "semaphore: wait in line, and leave it; waiters": setup_wait_and_withdraw(DistributedSemaphore, 1, 1),
+    "a session begins and ends; waiters of others": setup_session_churn,
+    "queue: put; items": setup_queue_put,
+    "queue: put, take and have done; items": setup_queue_cycle,
+    "map: put, one hears; watchers": setup_put_with_watchers,
+    "map: put, one hears; listeners": setup_put_with_listeners,
 }
 
 
 @asynccontextmanager
 async def prepare(options: Options) -> AsyncIterator[Plan]:
     def case(scene: str, size: int) -> Case:
-        async def measure() -> Figures:
-            return {"cpu_us": time_of(SCENES[scene](size), options.pick(REPEATED, 1))}
+        async def measure() -> Measurements:
+            return {"cpu_us": cpu_us_per_call(SETUPS_BY_CASE[scene](size), options.full_or_tiny(CALLS_PER_SERIES, 1))}
 
         return Case(f"{scene} {size:,}", measure)
 
-    yield Plan([case(scene, size) for scene in SCENES for size in options.pick(SIZES, (3,))])
+    yield Plan([case(scene, size) for scene in SETUPS_BY_CASE for size in options.full_or_tiny(SIZES, (3,))])
 
 
-def time_of(act: Callable[[], object], repeated: int) -> float:
+def cpu_us_per_call(act: Callable[[], object], repeated: int) -> float:
     """Return the CPU time of one call in microseconds, as the median of several series of calls."""
     series = []
-    for _ in range(SERIES):
+    for _ in range(SERIES_COUNT):
         began = time.thread_time()
         for _ in range(repeated):
             act()
@@ -188,8 +188,8 @@ def time_of(act: Callable[[], object], repeated: int) -> float:
 
 BENCHMARK = Benchmark(
     name="crowds",
-    question="The CPU time to apply an operation, by the number of other waiters, items or watchers.",
+    description="The CPU time to apply an operation, by the number of other waiters, items or watchers.",
     columns=(CPU_US,),
-    picture=Picture(CPU_US, "lines"),
+    chart=ChartSpec(CPU_US, "lines"),
     prepare=prepare,
 )

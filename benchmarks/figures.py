@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from copycat.cli.measuring import Figures
+from copycat.cli.measuring import Measurements
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +19,7 @@ class Column:
     """
 
     key: str
-    head: str
+    heading: str
     digits: int = 0
 
 
@@ -47,24 +47,24 @@ class Ratio:
     name: str
     key: str
     case: str
-    to: str
-    to_key: str | None = None
+    baseline_case: str
+    baseline_key: str | None = None
 
 
-def ratio_of(ratio: Ratio, rounds: Sequence[Mapping[str, Figures]]) -> dict[str, Any] | None:
+def compute_ratio(ratio: Ratio, rounds: Sequence[Mapping[str, Measurements]]) -> dict[str, Any] | None:
     """Compute a ratio in each round that measured both cases, and return its median, minimum and maximum.
 
     Return None if no round measured both cases, if a value is missing, or if a denominator is zero.
     """
     found: list[float] = []
     for measured in rounds:
-        if ratio.case not in measured or ratio.to not in measured:
+        if ratio.case not in measured or ratio.baseline_case not in measured:
             continue
-        above = measured[ratio.case].get(ratio.key)
-        below = measured[ratio.to].get(ratio.to_key or ratio.key)
-        if above is None or not below:
+        numerator = measured[ratio.case].get(ratio.key)
+        denominator = measured[ratio.baseline_case].get(ratio.baseline_key or ratio.key)
+        if numerator is None or not denominator:
             return None
-        found.append(above / below)
+        found.append(numerator / denominator)
     if not found:
         return None
     return {

@@ -19,23 +19,23 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
-from benchmarks.benchmark import Benchmark, Case, Options, Picture, Plan
+from benchmarks.benchmark import Benchmark, Case, ChartSpec, Options, Plan
 from benchmarks.figures import PER_SECOND, Ratio
-from copycat.cli.measuring import Figures
+from copycat.cli.measuring import Measurements
 from copycat.testing.processes import free_ports
 
 COPYCAT = "Copycat"
-UNFLUSHED = "Copycat in memory"
+COPYCAT_IN_MEMORY = "Copycat in memory"
 REDIS = "Redis"
-MEMORY = Path("/dev/shm")  # Linux only
-TASKS = 2000
+TMPFS_DIRECTORY = Path("/dev/shm")  # Linux only
+TASK_COUNT = 2000
 WORKERS = 2  # with two processes each
-TASK = "tasks of Celery"
-READ = "reads of Django's cache"
-READ_COPY = "reads of Django's cache from a live copy"
-WRITE = "writes of Django's cache"
-HIT = "hits of a rate limit"
-PROGRAM = """
+CELERY_TASK_CASE = "tasks of Celery"
+CACHE_READ_CASE = "reads of Django's cache"
+LIVE_COPY_READ_CASE = "reads of Django's cache from a live copy"
+CACHE_WRITE_CASE = "writes of Django's cache"
+RATE_LIMIT_CASE = "hits of a rate limit"
+CELERY_APP_SOURCE = """
 import os
 import copycat.celery
 from celery import Celery
@@ -44,20 +44,20 @@ app = Celery("bench", broker=os.environ["PLACE"], backend=os.environ["PLACE"])
 def add(one, other):
     return one + other
 """
-PAGE = "x" * 200
-BETWEEN = (
+CACHED_VALUE = "x" * 200
+COMPARISON_NOTE = (
     "What stands between Copycat and Redis: a write waits for its flush, but for those in memory. And the process that "
     "keeps the directory runs Python."
 )
 
 
 @contextmanager
-def places(directory: Path, notes: list[str], stack: ExitStack) -> Iterator[dict[str, str]]:
+def system_urls(directory: Path, notes: list[str], stack: ExitStack) -> Iterator[dict[str, str]]:
     """Yield the URL of each available system by name, and run a Redis server meanwhile if Redis is installed."""
     found = {COPYCAT: f"copycat://{directory}/data"}
-    if MEMORY.is_dir():
-        in_memory = stack.enter_context(TemporaryDirectory(prefix="frameworks-", dir=MEMORY))
-        found[UNFLUSHED] = f"copycat://{in_memory}/data"
+    if TMPFS_DIRECTORY.is_dir():
+        in_memory = stack.enter_context(TemporaryDirectory(prefix="frameworks-", dir=TMPFS_DIRECTORY))
+        found[COPYCAT_IN_MEMORY] = f"copycat://{in_memory}/data"
     program = shutil.which("redis-server")
     if program is None or find_spec("redis") is None:
         notes.append("Redis was left out: redis-server or the package redis is not there.")
@@ -75,11 +75,11 @@ def places(directory: Path, notes: list[str], stack: ExitStack) -> Iterator[dict
 
 
 @contextmanager
-def celery_workers(place: str, directory: Path) -> Iterator[Callable[[], float]]:
+def celery_workers(url: str, directory: Path) -> Iterator[Callable[[], float]]:
     """Start Celery workers, and yield a function that runs tasks on them and returns the elapsed seconds."""
     folder = Path(mkdtemp(dir=directory))
-    (folder / "bench.py").write_text(PROGRAM, encoding="utf-8")
-    environment = {**os.environ, "PLACE": place, "PYTHONPATH": str(folder)}
+    (folder / "bench.py").write_text(CELERY_APP_SOURCE, encoding="utf-8")
+    environment = {**os.environ, "PLACE": url, "PYTHONPATH": str(folder)}
     command = [sys.executable, "-m", "celery", "--app", "bench", "worker", "--concurrency", "2", "--loglevel", "error"]
     workers = [
         subprocess.Popen([*command, "--hostname", f"w{number}"], cwd=folder, env=environment, stdout=subprocess.DEVNULL)
@@ -89,18 +89,18 @@ def celery_workers(place: str, directory: Path) -> Iterator[Callable[[], float]]
 
     import copycat.celery  # noqa: F401  # the import registers the copycat:// scheme
 
-    app = Celery("bench", broker=place, backend=place, set_as_current=False)
+    app = Celery("bench", broker=url, backend=url, set_as_current=False)
     add = app.signature("bench.add", args=(1, 2))
 
-    def do(count: int = TASKS) -> float:
+    def run_tasks(count: int = TASK_COUNT) -> float:
         began = time.perf_counter()
         for result in [add.apply_async() for _ in range(count)]:
             result.get(timeout=600)
         return time.perf_counter() - began
 
     try:
-        do(20)
-        yield do
+        run_tasks(20)
+        yield run_tasks
     finally:
         for worker in workers:
             worker.terminate()
@@ -108,7 +108,7 @@ def celery_workers(place: str, directory: Path) -> Iterator[Callable[[], float]]
             worker.wait()
 
 
-def repeated(call: Callable[[], object], seconds: float) -> Figures:
+def measure_rate(call: Callable[[], object], seconds: float) -> Measurements:
     """Call `call` in a loop for `seconds`, and return the number of calls per second."""
     until = (began := time.perf_counter()) + seconds
     count = 0
@@ -118,7 +118,7 @@ def repeated(call: Callable[[], object], seconds: float) -> Figures:
     return {"per_second": count / (time.perf_counter() - began)}
 
 
-def calls(place: str, of_limits: str = "") -> dict[str, Callable[[], object]]:
+def framework_calls(url: str, limits_url: str = "") -> dict[str, Callable[[], object]]:
     """Return the Django cache and rate-limit calls to measure against the server at `url`, by name.
 
     Args:
@@ -136,23 +136,23 @@ def calls(place: str, of_limits: str = "") -> dict[str, Callable[[], object]]:
     import copycat.limits  # noqa: F401  # the import registers the copycat:// scheme
     from copycat.django import Cache
 
-    cache: Any = Cache(place, {}) if place.startswith("copycat") else RedisCache(place, {})
-    limiter, limit = FixedWindowRateLimiter(storage_from_string(of_limits or place)), parse("1000000000/hour")
-    reads = {READ: cache}
-    if place.startswith("copycat"):
-        reads[READ_COPY] = Cache(place, {"OPTIONS": {"LIVE_COPY": True, "PATH": "copied"}})
+    cache: Any = Cache(url, {}) if url.startswith("copycat") else RedisCache(url, {})
+    limiter, limit = FixedWindowRateLimiter(storage_from_string(limits_url or url)), parse("1000000000/hour")
+    reads = {CACHE_READ_CASE: cache}
+    if url.startswith("copycat"):
+        reads[LIVE_COPY_READ_CASE] = Cache(url, {"OPTIONS": {"LIVE_COPY": True, "PATH": "copied"}})
     for each in reads.values():
-        each.set("page", PAGE)
+        each.set("page", CACHED_VALUE)
     return {
         **{what: partial(each.get, "page") for what, each in reads.items()},
-        WRITE: lambda: cache.set("page", PAGE),
-        HIT: lambda: limiter.hit(limit, "ann"),
+        CACHE_WRITE_CASE: lambda: cache.set("page", CACHED_VALUE),
+        RATE_LIMIT_CASE: lambda: limiter.hit(limit, "ann"),
     }
 
 
 @asynccontextmanager
 async def prepare(options: Options) -> AsyncIterator[Plan]:
-    notes = [BETWEEN]
+    notes = [COMPARISON_NOTE]
     missing = [name for name in ("celery", "django", "limits") if find_spec(name) is None]
     if missing:
         yield Plan([], notes=[f"{', '.join(missing)} is not installed: pip install -e '.[examples]'."])
@@ -160,31 +160,39 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="frameworks-", dir=options.directory)))
         cases: list[Case] = []
-        for name, place in stack.enter_context(places(directory, notes, stack)).items():
-            for what, call in (await to_thread(calls, place)).items():
+        for name, place in stack.enter_context(system_urls(directory, notes, stack)).items():
+            for what, call in (await to_thread(framework_calls, place)).items():
                 # Mypy cannot infer the type of a lambda with a default argument.
-                cases.append(Case(f"{name}: {what}", lambda call=call: to_thread(repeated, call, options.seconds)))  # type: ignore[misc]
+                cases.append(Case(f"{name}: {what}", lambda call=call: to_thread(measure_rate, call, options.seconds)))  # type: ignore[misc]
             if not options.tiny:
                 do = await to_thread(stack.enter_context, celery_workers(place, directory))
 
-                async def measure(do: Callable[[], float] = do) -> Figures:
-                    return {"per_second": TASKS / await to_thread(do)}
+                async def measure(do: Callable[[], float] = do) -> Measurements:
+                    return {"per_second": TASK_COUNT / await to_thread(do)}
 
-                cases.append(Case(f"{name}: {TASK}", measure))
+                cases.append(Case(f"{name}: {CELERY_TASK_CASE}", measure))
         yield Plan(cases, notes=notes)
 
 
 BENCHMARK = Benchmark(
     name="frameworks",
-    question="The throughput of Celery, Django's cache and rate limits on Copycat and on Redis, in one run.",
+    description="The throughput of Celery, Django's cache and rate limits on Copycat and on Redis, in one run.",
     columns=(PER_SECOND,),
-    picture=Picture(PER_SECOND),
+    chart=ChartSpec(PER_SECOND),
     prepare=prepare,
     ratios=tuple(
-        Ratio(name=f"{what}: {system} / {REDIS}", key="per_second", case=f"{system}: {what}", to=f"{REDIS}: {other}")
+        Ratio(
+            name=f"{what}: {system} / {REDIS}",
+            key="per_second",
+            case=f"{system}: {what}",
+            baseline_case=f"{REDIS}: {other}",
+        )
         for system, what, other in (
-            *((COPYCAT, what, READ if what == READ_COPY else what) for what in (TASK, READ, READ_COPY, WRITE, HIT)),
-            *((UNFLUSHED, what, what) for what in (TASK, WRITE, HIT)),
+            *(
+                (COPYCAT, what, CACHE_READ_CASE if what == LIVE_COPY_READ_CASE else what)
+                for what in (CELERY_TASK_CASE, CACHE_READ_CASE, LIVE_COPY_READ_CASE, CACHE_WRITE_CASE, RATE_LIMIT_CASE)
+            ),
+            *((COPYCAT_IN_MEMORY, what, what) for what in (CELERY_TASK_CASE, CACHE_WRITE_CASE, RATE_LIMIT_CASE)),
         )
     ),
 )

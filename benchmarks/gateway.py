@@ -8,18 +8,18 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from benchmarks.benchmark import Benchmark, BenchmarkError, Case, Options, Picture, Plan
-from benchmarks.cluster import job
-from benchmarks.cluster import running as running_copycat
+from benchmarks.benchmark import Benchmark, BenchmarkError, Case, ChartSpec, Options, Plan
+from benchmarks.cluster import create_job
+from benchmarks.cluster import running_cluster as running_copycat
 from benchmarks.figures import LOAD_COLUMNS, PER_SECOND
 from benchmarks.peer_servers import ETCD, LOOPBACK
-from benchmarks.peer_servers import running as running_peer
+from benchmarks.peer_servers import running_peer_cluster as running_peer
 from copycat.cli.bench_client import BenchJob
-from copycat.cli.measuring import Figures, measure, spawn
+from copycat.cli.measuring import Measurements, measure, spawn
 from copycat.testing.processes import LocalCluster, free_ports
 
 ROOT = Path(__file__).parent.parent
-STALE = "SERIALIZABLE"
+STALE_CONSISTENCY = "SERIALIZABLE"
 
 
 class GatewayCluster(LocalCluster):
@@ -39,7 +39,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         servers = await stack.enter_async_context(running_copycat(options, GatewayCluster))
         assert isinstance(servers.cluster, GatewayCluster)
         addresses = {name: f"{LOOPBACK}:{port}" for name, port in servers.cluster.ports.items()}
-        await servers.cluster.wait_until(lambda: answered(addresses.values()), "the gateways")
+        await servers.cluster.wait_until(lambda: status_headers(addresses.values()), "the gateways")
         systems = {"Copycat": (addresses, servers.process_ids)}
         notes = ["Clients talk to the leader. With JSON each operation in flight has a connection of its own."]
         if shutil.which("etcd") is None:
@@ -47,14 +47,17 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         else:
             cluster = await stack.enter_async_context(running_peer(ETCD, options))
             systems["etcd"] = (dict(zip(cluster.process_ids, cluster.addresses, strict=True)), cluster.process_ids)
-        heard = job(options, "", keys=1), options.pick(100, 2)
+        heard = create_job(options, "", keys=1), options.full_or_tiny(100, 2)
         yield Plan(
             [
-                Case(f"{system}: put until {heard[1]} watches by gRPC have told", client(*where, *heard, "heard"))
+                Case(
+                    f"{system}: put until {heard[1]} watches by gRPC have told",
+                    client_measurement(*where, *heard, "heard"),
+                )
                 for system, where in systems.items()
             ]
             + [
-                Case(f"{system}: {name}{form and ' by gRPC'}", client(addresses, process_ids, *asked, form))
+                Case(f"{system}: {name}{form and ' by gRPC'}", client_measurement(addresses, process_ids, *asked, form))
                 for name, asked in jobs(options).items()
                 for form in (("", "grpc") if not asked[1] else ("",))
                 for system, (addresses, process_ids) in systems.items()
@@ -65,52 +68,58 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 def jobs(options: Options) -> dict[str, tuple[BenchJob, int]]:
     """Return the client job and the number of background watches for each case, by case name."""
-    many, watches = options.pick((64, 1000), (2, 2))
-    keys = options.pick(1000, 10)
+    many, watches = options.full_or_tiny((64, 1000), (2, 2))
+    keys = options.full_or_tiny(1000, 10)
     found = {}
-    for name, kind, level in (("put", "put", ""), ("get", "get", "LINEARIZABLE"), ("stale get", "get", STALE)):
+    for name, kind, level in (
+        ("put", "put", ""),
+        ("get", "get", "LINEARIZABLE"),
+        ("stale get", "get", STALE_CONSISTENCY),
+    ):
         for in_flight in (1, many):
-            asked = job(options, "", kind, in_flight=in_flight, keys=keys, **({"consistency": level} if level else {}))
+            asked = create_job(
+                options, "", kind, in_flight=in_flight, keys=keys, **({"consistency": level} if level else {})
+            )
             found[f"{name}, {in_flight}"] = asked, 0
-    found[f"put, 1, beside {watches:,} watches of other keys"] = job(options, "", keys=keys), watches
+    found[f"put, 1, beside {watches:,} watches of other keys"] = create_job(options, "", keys=keys), watches
     return found
 
 
-def client(
-    addresses: Mapping[str, str], process_ids: Mapping[str, int], asked: BenchJob, watches: int, form: str
-) -> Callable[[], Awaitable[Figures]]:
+def client_measurement(
+    addresses: Mapping[str, str], process_ids: Mapping[str, int], bench_job: BenchJob, watches: int, mode: str
+) -> Callable[[], Awaitable[Measurements]]:
     """Return a function that measures `bench_job` with one client process connected to the leader."""
 
-    async def measure_it() -> Figures:
-        leader = leader_of(addresses)
-        arguments = json.dumps({**asked.as_dict(), "members": addresses[leader]}), str(watches), form
+    async def measure_client() -> Measurements:
+        leader = find_leader(addresses)
+        arguments = json.dumps({**bench_job.as_dict(), "members": addresses[leader]}), str(watches), mode
         return await measure([await spawn("benchmarks.http_client", *arguments, cwd=ROOT)], process_ids, leader)
 
-    return measure_it
+    return measure_client
 
 
-def leader_of(addresses: Mapping[str, str]) -> str:
+def find_leader(addresses: Mapping[str, str]) -> str:
     """Return the name of the member that reports itself as the leader.
 
     Raises:
         BenchmarkError: If no member does.
     """
     for name, address in addresses.items():
-        status = ask(address, "maintenance/status")
+        status = post_empty_request(address, "maintenance/status")
         if status.get("leader") == status["header"]["member_id"]:
             return name
     raise BenchmarkError("no member reports that it is the leader; run it again on a less busy machine")
 
 
-async def answered(addresses: Iterable[str]) -> dict[str, Any] | None:
+async def status_headers(addresses: Iterable[str]) -> dict[str, Any] | None:
     """Return the header of each address's status response, or None if any address does not respond yet."""
     try:
-        return {address: ask(address, "maintenance/status")["header"] for address in addresses}
+        return {address: post_empty_request(address, "maintenance/status")["header"] for address in addresses}
     except (OSError, KeyError):
         return None
 
 
-def ask(address: str, path: str) -> dict[str, Any]:
+def post_empty_request(address: str, path: str) -> dict[str, Any]:
     """POST an empty request to etcd's JSON API, and return the decoded response."""
     link = HTTPConnection(address, timeout=30)
     try:
@@ -122,8 +131,8 @@ def ask(address: str, path: str) -> dict[str, Any]:
 
 BENCHMARK = Benchmark(
     name="gateway",
-    question="The etcd API over JSON and gRPC, served by Copycat and by etcd.",
+    description="The etcd API over JSON and gRPC, served by Copycat and by etcd.",
     columns=LOAD_COLUMNS,
-    picture=Picture(PER_SECOND),
+    chart=ChartSpec(PER_SECOND),
     prepare=prepare,
 )

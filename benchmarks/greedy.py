@@ -7,7 +7,7 @@ import asyncio
 import os
 import sys
 
-from copycat.cli.measuring import READY
+from copycat.cli.measuring import READY_MESSAGE
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.errors import OverloadedError
@@ -28,7 +28,7 @@ async def main(servers: str, path: str) -> None:
                     continue  # retry without backoff, like a badly behaved client
 
         writers = [asyncio.create_task(write(key)) for key in range(IN_FLIGHT)]
-        print(READY, flush=True)
+        print(READY_MESSAGE, flush=True)
         await asyncio.to_thread(sys.stdin.read)
         for writer in writers:
             writer.cancel()

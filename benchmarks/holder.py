@@ -6,7 +6,7 @@ Usage: `holder SERVERS SESSION_SECONDS`.
 import asyncio
 import sys
 
-from copycat.cli.measuring import READY
+from copycat.cli.measuring import READY_MESSAGE
 from copycat.client import CopycatClient
 from copycat.coordination import DistributedLock
 
@@ -16,7 +16,7 @@ async def main(servers: str, session_seconds: float) -> None:
     async with CopycatClient(servers, session_timeout=session_seconds) as client:
         lock = await client.create("held", DistributedLock)
         await lock.lock()
-        print(READY, flush=True)
+        print(READY_MESSAGE, flush=True)
         await asyncio.to_thread(sys.stdin.read)
 
 

@@ -34,7 +34,7 @@ from copycat.collections import DistributedCache, DistributedMap
 from copycat.coordination import DistributedTopic
 from copycat.errors import CopycatError
 from copycat.etcd.messages import (
-    EVERYTHING,
+    UNBOUNDED_RANGE_END,
     DeleteRangeRequest,
     PutRequest,
     RangeRequest,
@@ -74,7 +74,7 @@ class CappedCluster(LocalCluster):
         etcd = ["--etcd", f"{LOOPBACK}:{self.etcd_port}"] if name == "a" else []
         return [*super().command(name), "--resources", "benchmarks.large_results:Repeater", *etcd]
 
-    def cap(self) -> None:
+    def limit_memory(self) -> None:
         """Apply the memory limit to the running members."""
         for name in self.started:
             resource.prlimit(self.process_id(name), resource.RLIMIT_DATA, (MEMORY_CAP, MEMORY_CAP))
@@ -91,7 +91,7 @@ class CappedCluster(LocalCluster):
 
 
 @dataclass(frozen=True)
-class Setting:
+class CaseContext:
     """The cluster and client that a case uses. A case registers any additional clients with `stack`."""
 
     cluster: CappedCluster
@@ -100,13 +100,13 @@ class Setting:
     stack: AsyncExitStack
 
 
-async def idle(setting: Setting) -> Request:
+async def single_get(setting: CaseContext) -> Request:
     values = await setting.client.create("map", DistributedMap[str, bytes])
     await values.put("large", VALUE)
     return lambda: values.get("large")
 
 
-async def filled_store(setting: Setting, count: int, size: int) -> EtcdStore:
+async def filled_store(setting: CaseContext, count: int, size: int) -> EtcdStore:
     store = await setting.client.create(ETCD_PATH, EtcdStore)
     step = max(1, MIB // size)
     for first in range(0, count, step):
@@ -115,7 +115,7 @@ async def filled_store(setting: Setting, count: int, size: int) -> EtcdStore:
     return store
 
 
-def ranges(request: Callable[[int], RangeRequest], *writes: PutRequest, parts: int = 63) -> TxnRequest:
+def nested_range_txn(request: Callable[[int], RangeRequest], *writes: PutRequest, parts: int = 63) -> TxnRequest:
     """Return a nested etcd transaction with `parts` times 64 range requests.
 
     The default is close to the largest size that two levels of nesting allow.
@@ -124,37 +124,39 @@ def ranges(request: Callable[[int], RangeRequest], *writes: PutRequest, parts: i
     return TxnRequest(success=(*writes, *inner))
 
 
-async def etcd_write(setting: Setting) -> Request:
+async def etcd_write(setting: CaseContext) -> Request:
     store = await filled_store(setting, 1, len(VALUE))
-    return lambda: store.txn(ranges(lambda _: RangeRequest(b"00000"), PutRequest(b"other")))
+    return lambda: store.txn(nested_range_txn(lambda _: RangeRequest(b"00000"), PutRequest(b"other")))
 
 
-async def etcd_read(setting: Setting) -> Request:
+async def etcd_read(setting: CaseContext) -> Request:
     store = await filled_store(setting, 12_000, 1000)
-    return lambda: store.txn(ranges(lambda _: RangeRequest(EVERYTHING, EVERYTHING)))
+    return lambda: store.txn(nested_range_txn(lambda _: RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END)))
 
 
-async def etcd_distinct(setting: Setting) -> Request:
+async def etcd_distinct(setting: CaseContext) -> Request:
     store = await filled_store(setting, 12_000, 1000)
-    request = ranges(lambda number: RangeRequest(b"%05d" % number, EVERYTHING), PutRequest(b"other"))
+    request = nested_range_txn(lambda number: RangeRequest(b"%05d" % number, UNBOUNDED_RANGE_END), PutRequest(b"other"))
     return lambda: store.txn(request)
 
 
-async def etcd_sorted(setting: Setting) -> Request:
+async def etcd_sorted(setting: CaseContext) -> Request:
     store = await filled_store(setting, 12_000, 1000)
     newest = partial(RangeRequest, limit=6000, sort_order=SortOrder.DESCEND, sort_target=SortTarget.MOD)
-    request = ranges(lambda number: newest(b"%05d" % number, EVERYTHING), PutRequest(b"other"), parts=4)
+    request = nested_range_txn(
+        lambda number: newest(b"%05d" % number, UNBOUNDED_RANGE_END), PutRequest(b"other"), parts=4
+    )
     return lambda: store.txn(request)
 
 
-async def etcd_delete(setting: Setting) -> Request:
+async def etcd_delete(setting: CaseContext) -> Request:
     store = await filled_store(setting, 100, len(VALUE))
-    return lambda: store.delete_range(DeleteRangeRequest(EVERYTHING, EVERYTHING, prev_kv=True))
+    return lambda: store.delete_range(DeleteRangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, prev_kv=True))
 
 
 def read_json(port: int) -> int:
     """Read every key as JSON, and return the size of the response."""
-    every_key = b64encode(EVERYTHING).decode()
+    every_key = b64encode(UNBOUNDED_RANGE_END).decode()
     connection = HTTPConnection(LOOPBACK, port, timeout=TIMEOUT_S)
     try:
         connection.request("POST", "/v3/kv/range", json.dumps({"key": every_key, "range_end": every_key}))
@@ -185,7 +187,7 @@ def read_grpc(port: int) -> int:
     return size
 
 
-async def etcd_range(read: Callable[[int], int], clients: int, setting: Setting) -> Request:
+async def etcd_range(read: Callable[[int], int], clients: int, setting: CaseContext) -> Request:
     await filled_store(setting, 200, len(VALUE))
 
     async def read_all() -> None:
@@ -208,44 +210,44 @@ async def large_map(client: CopycatClient) -> DistributedMap[str, bytes]:
     return values
 
 
-async def all_of(calls: list[Any]) -> None:
+async def gather_or_raise(calls: list[Any]) -> None:
     """Wait for all calls, and raise the first error."""
     for each in await asyncio.gather(*calls, return_exceptions=True):
         if isinstance(each, BaseException):
             raise each
 
 
-async def command_batch(setting: Setting) -> Request:
+async def command_batch(setting: CaseContext) -> Request:
     values = await large_map(setting.client)
-    return lambda: all_of([values.put_if_absent("large", b"") for _ in range(1024)])
+    return lambda: gather_or_raise([values.put_if_absent("large", b"") for _ in range(1024)])
 
 
-async def query_batch(setting: Setting) -> Request:
+async def query_batch(setting: CaseContext) -> Request:
     values = await large_map(setting.client)
-    return lambda: all_of([values.entry("large") for _ in range(1024)])
+    return lambda: gather_or_raise([values.entry("large") for _ in range(1024)])
 
 
-async def many_sessions(setting: Setting) -> Request:
+async def many_sessions(setting: CaseContext) -> Request:
     maps = [await large_map(setting.client)]
     for _ in range(39):
         client = await setting.stack.enter_async_context(CopycatClient(setting.leader, timeout=TIMEOUT_S))
         maps.append(await client.create("map", DistributedMap[str, bytes]))
-    return lambda: all_of([each.put_if_absent("large", b"") for each in maps for _ in range(30)])
+    return lambda: gather_or_raise([each.put_if_absent("large", b"") for each in maps for _ in range(30)])
 
 
-async def get_many(setting: Setting) -> Request:
+async def get_many(setting: CaseContext) -> Request:
     cache = await setting.client.create("cache", DistributedCache[int, bytes])
     for key in range(60):
         await cache.put(key, VALUE)
     return lambda: cache.get_many(range(60))
 
 
-async def own_machine(setting: Setting) -> Request:
+async def user_state_machine(setting: CaseContext) -> Request:
     repeater = await setting.client.create("repeater", Repeater)
     return lambda: repeater.repeat(10_000)
 
 
-async def listeners(setting: Setting) -> Request:
+async def many_listeners(setting: CaseContext) -> Request:
     heard = asyncio.Semaphore(0)
     topics = [await setting.client.create("topic", DistributedTopic[bytes]) for _ in range(1000)]
     await asyncio.gather(*[topic.on_message(lambda _message: heard.release()) for topic in topics])
@@ -258,8 +260,8 @@ async def listeners(setting: Setting) -> Request:
     return publish
 
 
-CASES: dict[str, tuple[str, Callable[[Setting], Awaitable[Request]]]] = {
-    "one `get`, for comparison": ("1 MB", idle),
+CASES: dict[str, tuple[str, Callable[[CaseContext], Awaitable[Request]]]] = {
+    "one `get`, for comparison": ("1 MB", single_get),
     "etcd: a put and 4,032 ranges over one key": ("4 GB", etcd_write),
     "etcd: read-only, 4,032 ranges over 12,000 keys": ("48 GB", etcd_read),
     "etcd: a put and 4,032 different ranges over 12,000 keys": ("40 GB", etcd_distinct),
@@ -272,23 +274,23 @@ CASES: dict[str, tuple[str, Callable[[Setting], Awaitable[Request]]]] = {
     "1,024 `entry` at once": ("1 GB", query_batch),
     "40 sessions with 30 `put_if_absent` each": ("1.2 GB", many_sessions),
     "`get_many` of a full cache": ("60 MB", get_many),
-    "your method returns one value 10,000 times": ("10 GB", own_machine),
-    "one message for 1,000 handles of a session": ("1 GB", listeners),
+    "your method returns one value 10,000 times": ("10 GB", user_state_machine),
+    "one message for 1,000 handles of a session": ("1 GB", many_listeners),
 }
 """For each case, the size of the requested result, and a function that stores the data and returns the request."""
 
 
-async def measure(prepare: Callable[[Setting], Awaitable[Request]]) -> tuple[str, str, float]:
+async def measure(prepare: Callable[[CaseContext], Awaitable[Request]]) -> tuple[str, str, float]:
     """Run a case in a new cluster, and return its outcome, the peak memory and the response time in seconds."""
     with TemporaryDirectory(prefix="copycat-benchmark-") as directory:
         cluster = CappedCluster(Path(directory))
         try:
             cluster.start()
-            cluster.cap()
+            cluster.limit_memory()
             leader = cluster.members[(await cluster.wait_for_leader())["leader"]].address
             async with AsyncExitStack() as stack:
                 client = await stack.enter_async_context(CopycatClient(leader, timeout=TIMEOUT_S))
-                request = await prepare(Setting(cluster, client, leader, stack))
+                request = await prepare(CaseContext(cluster, client, leader, stack))
                 began = time.perf_counter()
                 try:
                     async with asyncio.timeout(TIMEOUT_S):

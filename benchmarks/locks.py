@@ -6,35 +6,35 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-from benchmarks.benchmark import Benchmark, Case, Options, Picture, Plan
-from benchmarks.cluster import Servers, metered, running
+from benchmarks.benchmark import Benchmark, Case, ChartSpec, Options, Plan
+from benchmarks.cluster import RunningCluster, measure_in_process, running_cluster
 from benchmarks.figures import LOAD_COLUMNS, MEDIAN_MS
-from copycat.cli.measuring import READY, Figures, end, expect, spawn, summary
+from copycat.cli.measuring import READY_MESSAGE, Measurements, expect_line, kill_clients, spawn, summarize_latencies
 from copycat.client import CopycatClient
 from copycat.coordination import DistributedLock
 from copycat.raft.client.options import SESSION_TIMEOUT_SECONDS
 
 ROOT = Path(__file__).parent.parent
-SESSION_SECONDS_LEAST = 1.0
+SHORT_SESSION_TIMEOUT_SECONDS = 1.0
 
 
 @asynccontextmanager
 async def prepare(options: Options) -> AsyncIterator[Plan]:
-    many, crowd = options.pick(64, 4), options.pick(16, 3)
-    timeouts = options.pick((SESSION_SECONDS_LEAST, SESSION_TIMEOUT_SECONDS), (0.2,))
-    async with running(options) as servers:
+    many, crowd = options.full_or_tiny(64, 4), options.full_or_tiny(16, 3)
+    timeouts = options.full_or_tiny((SHORT_SESSION_TIMEOUT_SECONDS, SESSION_TIMEOUT_SECONDS), (0.2,))
+    async with running_cluster(options) as servers:
         yield Plan(
             [
-                Case("lock and unlock, 1 lock", lambda: cycles(options, servers, 1)),
-                Case(f"lock and unlock, {many} locks at once", lambda: cycles(options, servers, many)),
-                Case("hand-off between 2 sessions", lambda: hand_offs(options, servers, 2)),
-                Case(f"hand-off among {crowd} sessions", lambda: hand_offs(options, servers, crowd)),
+                Case("lock and unlock, 1 lock", lambda: measure_uncontended(options, servers, 1)),
+                Case(f"lock and unlock, {many} locks at once", lambda: measure_uncontended(options, servers, many)),
+                Case("hand-off between 2 sessions", lambda: measure_handoffs(options, servers, 2)),
+                Case(f"hand-off among {crowd} sessions", lambda: measure_handoffs(options, servers, crowd)),
                 *(killed_holder_case(servers, seconds) for seconds in timeouts),
             ]
         )
 
 
-async def cycles(options: Options, servers: Servers, count: int) -> Figures:
+async def measure_uncontended(options: Options, servers: RunningCluster, count: int) -> Measurements:
     """Measure one client that acquires and releases `count` uncontended locks concurrently, in a loop."""
     (leader,) = await servers.addresses("leader")
     async with CopycatClient(leader) as client:
@@ -52,10 +52,10 @@ async def cycles(options: Options, servers: Servers, count: int) -> Figures:
             await asyncio.gather(*map(cycle, locks))
             return latencies
 
-        return await metered(servers, work())
+        return await measure_in_process(servers, work())
 
 
-async def hand_offs(options: Options, servers: Servers, count: int) -> Figures:
+async def measure_handoffs(options: Options, servers: RunningCluster, count: int) -> Measurements:
     """Measure the time from `unlock` to the next grant, while `count` sessions contend for one lock."""
     (leader,) = await servers.addresses("leader")
     async with AsyncExitStack() as stack:
@@ -66,7 +66,7 @@ async def hand_offs(options: Options, servers: Servers, count: int) -> Figures:
         async def work() -> list[float]:
             ends, latencies = time.perf_counter() + options.seconds, list[float]()
 
-            async def stand(lock: DistributedLock) -> None:
+            async def contend(lock: DistributedLock) -> None:
                 while time.perf_counter() < ends:
                     await lock.lock()
                     if released:
@@ -74,23 +74,25 @@ async def hand_offs(options: Options, servers: Servers, count: int) -> Figures:
                     released.append(time.perf_counter())
                     await lock.unlock()
 
-            await asyncio.gather(*map(stand, locks))
+            await asyncio.gather(*map(contend, locks))
             return latencies
 
-        return await metered(servers, work())
+        return await measure_in_process(servers, work())
 
 
-def killed_holder_case(servers: Servers, session_seconds: float) -> Case:
+def killed_holder_case(servers: RunningCluster, session_seconds: float) -> Case:
     """Create a case that kills a lock holder whose session timeout is `session_seconds`."""
-    return Case(f"holder killed, session of {session_seconds:g} s", lambda: killed_holder(servers, session_seconds))
+    return Case(
+        f"holder killed, session of {session_seconds:g} s", lambda: measure_killed_holder(servers, session_seconds)
+    )
 
 
-async def killed_holder(servers: Servers, session_seconds: float) -> Figures:
+async def measure_killed_holder(servers: RunningCluster, session_seconds: float) -> Measurements:
     """Kill the process that holds a lock, and measure the time until a waiter acquires the lock."""
     addresses = ",".join(await servers.addresses("all"))
     holder = await spawn("benchmarks.holder", addresses, str(session_seconds), cwd=ROOT)
     try:
-        await expect(holder, READY)
+        await expect_line(holder, READY_MESSAGE)
         async with CopycatClient(addresses) as client:
             lock = await client.create("held", DistributedLock)
             grant = lock.lock()
@@ -102,14 +104,14 @@ async def killed_holder(servers: Servers, session_seconds: float) -> Figures:
             took = time.perf_counter() - began
             await lock.unlock()
     finally:
-        await end([holder])
-    return {"median_ms": summary([took])["median_ms"]}
+        await kill_clients([holder])
+    return {"median_ms": summarize_latencies([took])["median_ms"]}
 
 
 BENCHMARK = Benchmark(
     name="locks",
-    question="The latency of a lock: uncontended, from holder to waiter, and after the holder is killed.",
+    description="The latency of a lock: uncontended, from holder to waiter, and after the holder is killed.",
     columns=LOAD_COLUMNS,
-    picture=Picture(MEDIAN_MS),
+    chart=ChartSpec(MEDIAN_MS),
     prepare=prepare,
 )

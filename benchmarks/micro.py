@@ -16,13 +16,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.benchmark import Benchmark, BenchmarkError, Case, Options, Picture, Plan
+from benchmarks.benchmark import Benchmark, BenchmarkError, Case, ChartSpec, Options, Plan
 from benchmarks.figures import MICROSECONDS
-from copycat.cli.measuring import Figures
+from copycat.cli.measuring import Measurements
 
 ROOT = Path(__file__).parent.parent
-FULL = ("--processes", "3", "--values", "3")
-TINY = ("--debug-single-value",)
+FULL_PYPERF_ARGUMENTS = ("--processes", "3", "--values", "3")
+TINY_PYPERF_ARGUMENTS = ("--debug-single-value",)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,11 +34,11 @@ class Timer:
         count: The number of operations that each call of that function performs.
     """
 
-    make: Callable[[], Callable[[], Any]]
+    setup: Callable[[], Callable[[], Any]]
     count: int = 1
 
 
-def micro(name: str, question: str, timers: Mapping[str, Timer]) -> Benchmark:
+def micro_benchmark(name: str, description: str, timers: Mapping[str, Timer]) -> Benchmark:
     """Create a benchmark that has one case for each of `timers`."""
 
     @asynccontextmanager
@@ -52,11 +52,11 @@ def micro(name: str, question: str, timers: Mapping[str, Timer]) -> Benchmark:
         return Case(timer, lambda: measure(options, f"benchmarks.{name}", timer))
 
     return Benchmark(
-        name=name, question=question, columns=(MICROSECONDS,), picture=Picture(MICROSECONDS), prepare=prepare
+        name=name, description=description, columns=(MICROSECONDS,), chart=ChartSpec(MICROSECONDS), prepare=prepare
     )
 
 
-async def measure(options: Options, module: str, timer: str) -> Figures:
+async def measure(options: Options, module: str, timer: str) -> Measurements:
     """Time one case with pyperf in a subprocess, and return the median in microseconds."""
     import pyperf
 
@@ -64,7 +64,7 @@ async def measure(options: Options, module: str, timer: str) -> Figures:
         found = Path(directory) / "found.json"
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", module, "--case", timer, "--copy-env", "--quiet", "--output", str(found)),
-            *options.pick(FULL, TINY),
+            *options.full_or_tiny(FULL_PYPERF_ARGUMENTS, TINY_PYPERF_ARGUMENTS),
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             cwd=ROOT,
@@ -80,21 +80,21 @@ def time_with_pyperf(module: str, timers: Mapping[str, Timer]) -> None:
     """Run a micro-benchmark module as a program: time the case given by `--case`, or else all cases."""
     import pyperf
 
-    def pass_on(command: list[str], given: Any) -> None:
+    def forward_case_option(command: list[str], given: Any) -> None:
         if given.case:
             command += ["--case", given.case]
 
-    runner = pyperf.Runner(program_args=("-m", module), add_cmdline_args=pass_on)
+    runner = pyperf.Runner(program_args=("-m", module), add_cmdline_args=forward_case_option)
     runner.argparser.add_argument("--case", help="time only this case")
     given = runner.parse_args()
     for name, timer in timers.items():
         if given.case in (None, name):
-            runner.bench_time_func(name, timed, timer, inner_loops=timer.count)
+            runner.bench_time_func(name, time_loops, timer, inner_loops=timer.count)
 
 
-def timed(loops: int, timer: Timer) -> float:
+def time_loops(loops: int, timer: Timer) -> float:
     """Return the seconds that `loops` calls take, excluding the setup."""
-    call = timer.make()
+    call = timer.setup()
     began = time.perf_counter()
     for _ in range(loops):
         call()

@@ -22,12 +22,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.cluster import resident_bytes
-from benchmarks.life import size_of
-from benchmarks.picture import COLOURS, PLOT_LEFT, TOP, WIDTH, _picture, _text
+from benchmarks.life import directory_bytes
+from benchmarks.picture import COLOURS, PLOT_LEFT, TOP_MARGIN, WIDTH, _svg_document, _svg_text
 from benchmarks.tenfold import wait_for_index
 from copycat import PersistenceMode
 from copycat.cli.command import positive_number
-from copycat.cli.text import figure, markdown_table
+from copycat.cli.text import format_number, markdown_table
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedQueue
@@ -37,12 +37,12 @@ from copycat.testing.processes import LocalCluster
 ORDERS = 300_000
 BACKUPS = 500
 RESTARTS = 100
-SECONDS = 2 * 60 * 60
-AT_ONCE = 25  # concurrent orders per client
-LOG_SIZE = "512KiB"  # log growth between snapshots; including those for backups, about 1,000 are taken
-RECEIPT_SECONDS = 20
+RUN_SECONDS = 2 * 60 * 60
+ORDERS_PER_BATCH = 25  # concurrent orders per client
+SNAPSHOT_LOG_SIZE = "512KiB"  # log growth between snapshots; including those for backups, about 1,000 are taken
+RECEIPT_TTL_SECONDS = 20
 SAMPLES = 100
-GROWTH_MAX = 1.1
+GROWTH_RATIO_MAX = 1.1
 MEBIBYTE = 1 << 20
 
 PANELS = {
@@ -53,17 +53,17 @@ PANELS = {
 }
 PANEL_HEIGHT = 90
 PANEL_STEP = 130
-LEGEND = 170
+LEGEND_WIDTH = 170
 
 Curves = Mapping[str, Sequence[tuple[int, float]]]
 """The samples of each metric by name, as pairs of (orders completed, value)."""
 
 
-class Members(LocalCluster):
+class FrequentSnapshotCluster(LocalCluster):
     """A three-member cluster that takes snapshots frequently."""
 
     def command(self, name: str) -> list[str]:
-        return [*super().command(name), "--snapshot-log-size", LOG_SIZE]
+        return [*super().command(name), "--snapshot-log-size", SNAPSHOT_LOG_SIZE]
 
 
 class Shop:
@@ -79,7 +79,7 @@ class Shop:
         self._cluster = cluster
         self._client = client
         self._orders = orders
-        self._snapshots: dict[str, int] = {}  # the index of each member's newest snapshot
+        self._snapshot_indexes: dict[str, int] = {}  # the index of each member's newest snapshot
         self._progress = asyncio.Condition()
 
     async def run(self) -> None:
@@ -88,14 +88,14 @@ class Shop:
         Raises:
             CopycatError: If any call fails.
         """
-        work = [asyncio.ensure_future(each) for each in (self._sell(), self._operate())]
+        work = [asyncio.ensure_future(each) for each in (self._submit_orders(), self._back_up_and_restart())]
         try:
             await asyncio.gather(*work)
         finally:
             for each in work:
                 each.cancel()
 
-    async def _sell(self) -> None:
+    async def _submit_orders(self) -> None:
         """Submit batches of orders at a steady rate, and time a few puts between batches.
 
         Every second batch uses a new client.
@@ -103,27 +103,27 @@ class Shop:
         began = time.monotonic()
         puts = list[float]()
         probe = await self._client.create("probe", DistributedMap[int, int])
-        for first in range(0, self._orders, AT_ONCE):
-            await asyncio.sleep(began + first * SECONDS / ORDERS - time.monotonic())
+        for first in range(0, self._orders, ORDERS_PER_BATCH):
+            await asyncio.sleep(began + first * RUN_SECONDS / ORDERS - time.monotonic())
             for _ in range(3):
                 asked = time.perf_counter()
                 await probe.put(0, first)
                 puts.append(time.perf_counter() - asked)
-            if first // AT_ONCE % 2:
-                await serve(self._client, first, PersistenceMode.PERSISTENT)
+            if first // ORDERS_PER_BATCH % 2:
+                await process_orders(self._client, first, PersistenceMode.PERSISTENT)
             else:
                 async with CopycatClient(self._cluster.addresses) as client:
-                    await serve(client, first, PersistenceMode.EPHEMERAL)
+                    await process_orders(client, first, PersistenceMode.EPHEMERAL)
                 self.counts["clients"] += 1
             async with self._progress:
-                self.counts["orders"] += AT_ONCE
+                self.counts["orders"] += ORDERS_PER_BATCH
                 self._progress.notify_all()
             if first * SAMPLES // self._orders < self.counts["orders"] * SAMPLES // self._orders:
-                self._note("median of a put", statistics.median(puts) * 1000)
+                self._record_sample("median of a put", statistics.median(puts) * 1000)
                 puts.clear()
-                self._sample()
+                self._sample_resource_use()
 
-    async def _operate(self) -> None:
+    async def _back_up_and_restart(self) -> None:
         """Take backups at regular intervals, and restart a member after some of them."""
         names = list(self._cluster.members)
         every = ORDERS // BACKUPS
@@ -139,54 +139,54 @@ class Shop:
                 await self._restart(names[self.counts["restarts"] % len(names)])
 
     async def _count_snapshots(self) -> None:
-        for name, answer in (await self._cluster.answers()).items():
-            if answer.get("snapshot_index", 0) > self._snapshots.get(name, 0):
-                self._snapshots[name] = answer["snapshot_index"]
+        for name, answer in (await self._cluster.query_statuses()).items():
+            if answer.get("snapshot_index", 0) > self._snapshot_indexes.get(name, 0):
+                self._snapshot_indexes[name] = answer["snapshot_index"]
                 self.counts["snapshots"] += 1
 
     async def _restart(self, name: str) -> None:
         """Restart a member gracefully with SIGTERM, so that a leader first transfers its leadership."""
         cluster = self._cluster
         process_id = self._cluster.process_id(name)
-        index = max(answer.get("commit_index", 0) for answer in (await cluster.answers()).values())
+        index = max(answer.get("commit_index", 0) for answer in (await cluster.query_statuses()).values())
         os.kill(process_id, signal.SIGTERM)
         await asyncio.to_thread(os.waitid, os.P_PID, process_id, os.WEXITED | os.WNOWAIT)
         cluster.kill([name])
         began = time.perf_counter()
         cluster.start([name])
         await wait_for_index(cluster, name, index)
-        self._note("restart", time.perf_counter() - began)
+        self._record_sample("restart", time.perf_counter() - began)
         self.counts["restarts"] += 1
 
-    def _sample(self) -> None:
+    def _sample_resource_use(self) -> None:
         """Record memory use and file counts. Use the median over the members, because one of them may be restarting."""
         cluster = self._cluster
         own = os.getpid()
         process_ids = [cluster.process_id(name) for name in cluster.members]
-        self._note(
+        self._record_sample(
             "memory of a member", statistics.median(resident_bytes(each) or 0 for each in process_ids) / MEBIBYTE
         )
-        self._note("memory of a client", (resident_bytes(own) or 0) / MEBIBYTE)
+        self._record_sample("memory of a client", (resident_bytes(own) or 0) / MEBIBYTE)
         files = [len(os.listdir(cluster.directory / name)) for name in cluster.members]
-        self._note("files of a member", statistics.median(files))
-        self._note("descriptors of a member", statistics.median(map(descriptors, process_ids)))
-        self._note("descriptors of a client", descriptors(own))
-        disk = max(size_of(cluster.directory / name) for name in cluster.members) / MEBIBYTE
+        self._record_sample("files of a member", statistics.median(files))
+        self._record_sample("descriptors of a member", statistics.median(map(count_descriptors, process_ids)))
+        self._record_sample("descriptors of a client", count_descriptors(own))
+        disk = max(directory_bytes(cluster.directory / name) for name in cluster.members) / MEBIBYTE
         latest = ", ".join(f"{name} {curve[-1][1]:.4g}" for name, curve in self.curves.items() if curve)
         print(f"{self.counts['orders']:,} orders: {latest}, MiB on disk {disk:.4g}", file=sys.stderr, flush=True)
 
-    def _note(self, name: str, value: float) -> None:
+    def _record_sample(self, name: str, value: float) -> None:
         self.curves[name].append((self.counts["orders"], value))
 
 
-async def serve(client: CopycatClient, first: int, mode: PersistenceMode) -> None:
+async def process_orders(client: CopycatClient, first: int, mode: PersistenceMode) -> None:
     """Process a batch of orders concurrently, starting with order number `first`.
 
     Args:
         mode: The persistence mode of the marker entry that the client writes once per batch.
     """
     receipts = await client.create("receipts", DistributedMap[int, bytes])
-    await receipts.put(-1 - first, b"", ttl=RECEIPT_SECONDS, mode=mode)
+    await receipts.put(-1 - first, b"", ttl=RECEIPT_TTL_SECONDS, mode=mode)
 
     async def order(number: int) -> None:
         lock, lines, steps = await asyncio.gather(
@@ -198,13 +198,13 @@ async def serve(client: CopycatClient, first: int, mode: PersistenceMode) -> Non
             listening = lines.on_remove(lambda _: None)  # stays registered until the map is deleted
             await asyncio.gather(listening, lines.put("tea", 2, ttl=3600), steps.put("pack"))
             async with steps.take():
-                await receipts.put(number, bytes(100), ttl=RECEIPT_SECONDS)
+                await receipts.put(number, bytes(100), ttl=RECEIPT_TTL_SECONDS)
         await asyncio.gather(*(client.delete(each.path) for each in (lock, lines, steps)))
 
-    await asyncio.gather(*map(order, range(first, first + AT_ONCE)))
+    await asyncio.gather(*map(order, range(first, first + ORDERS_PER_BATCH)))
 
 
-def descriptors(process_id: int) -> int:
+def count_descriptors(process_id: int) -> int:
     """Return the number of open file descriptors of a process, or 0 if the process has just exited."""
     try:
         return len(os.listdir(f"/proc/{process_id}/fd"))
@@ -212,7 +212,7 @@ def descriptors(process_id: int) -> int:
         return 0
 
 
-def early_and_late(curve: Sequence[tuple[int, float]], orders: int) -> tuple[float, float]:
+def early_and_late_medians(curve: Sequence[tuple[int, float]], orders: int) -> tuple[float, float]:
     """Return a metric's median over the second tenth of the run, and over the last tenth.
 
     Each median uses at least three samples if possible, even if a tenth of the run has fewer.
@@ -225,17 +225,17 @@ def early_and_late(curve: Sequence[tuple[int, float]], orders: int) -> tuple[flo
 def draw(title: str, curves: Curves, orders: int) -> str:
     """Draw an SVG chart with one panel for each entry of `PANELS`, and the number of orders on the x axis."""
     parts = []
-    right = WIDTH - LEGEND
+    right = WIDTH - LEGEND_WIDTH
     for place, (head, names) in enumerate(PANELS.items()):
-        top = TOP + 20 + place * PANEL_STEP
+        top = TOP_MARGIN + 20 + place * PANEL_STEP
         bottom = top + PANEL_HEIGHT
         most = max((value for name in names for _, value in curves[name]), default=0) or 1
         parts += [
-            _text(PLOT_LEFT, top - 6, head),
+            _svg_text(PLOT_LEFT, top - 6, head),
             f'<path d="M{PLOT_LEFT},{top}V{bottom}H{right}" fill="none" stroke="#888"/>',
-            _text(PLOT_LEFT - 6, top + 8, figure(most, 1), "end"),
-            _text(PLOT_LEFT - 6, bottom, "0", "end"),
-            _text(right, bottom + 14, f"{orders:,} orders", "end"),
+            _svg_text(PLOT_LEFT - 6, top + 8, format_number(most, 1), "end"),
+            _svg_text(PLOT_LEFT - 6, bottom, "0", "end"),
+            _svg_text(right, bottom + 14, f"{orders:,} orders", "end"),
         ]
         for number, (name, colour) in enumerate(zip(names, COLOURS, strict=False)):
             points = " ".join(
@@ -243,21 +243,24 @@ def draw(title: str, curves: Curves, orders: int) -> str:
                 for at, value in curves[name]
             )
             parts.append(f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2"/>')
-            parts.append(_text(right + 10, top + 12 + 16 * number, name, colour=colour))
-    return _picture(title, TOP + 10 + len(PANELS) * PANEL_STEP, parts)
+            parts.append(_svg_text(right + 10, top + 12 + 16 * number, name, colour=colour))
+    return _svg_document(title, TOP_MARGIN + 10 + len(PANELS) * PANEL_STEP, parts)
 
 
-def judge(curves: Curves, orders: int) -> tuple[str, list[str]]:
+def check_growth(curves: Curves, orders: int) -> tuple[str, list[str]]:
     """Return a Markdown table of each metric's early and late values, and the names of the metrics that have grown."""
-    found = {name: early_and_late(curve, orders) for name, curve in curves.items() if curve}
-    rows = [[name, figure(early, 2), figure(late, 2), figure(late / early, 2)] for name, (early, late) in found.items()]
-    grown = [name for name, (early, late) in found.items() if late > GROWTH_MAX * early]
+    found = {name: early_and_late_medians(curve, orders) for name, curve in curves.items() if curve}
+    rows = [
+        [name, format_number(early, 2), format_number(late, 2), format_number(late / early, 2)]
+        for name, (early, late) in found.items()
+    ]
+    grown = [name for name, (early, late) in found.items() if late > GROWTH_RATIO_MAX * early]
     return markdown_table(["", "after a tenth", "at the end", "ratio"], rows), grown
 
 
-async def live(orders: int, directory: Path) -> Shop:
+async def run_shop(orders: int, directory: Path) -> Shop:
     """Start a new cluster, process `orders` orders, and return the `Shop` with its metrics."""
-    cluster = Members(directory)
+    cluster = FrequentSnapshotCluster(directory)
     try:
         cluster.start()
         await cluster.wait_for_leader()
@@ -282,20 +285,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = parser.parse_args(arguments)
     if not Path("/proc/self/fd").is_dir():
         parser.error("this benchmark needs /proc to measure processes: run it on Linux")
-    orders = max(1, round(given.share * ORDERS / AT_ONCE)) * AT_ONCE
+    orders = max(1, round(given.share * ORDERS / ORDERS_PER_BATCH)) * ORDERS_PER_BATCH
     given.out.mkdir(parents=True, exist_ok=True)
     logging.getLogger("copycat.resource.subscription").setLevel(logging.ERROR)  # it logs a warning for each deleted map
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="copycat-months-") as directory:
         try:
-            shop = asyncio.run(live(orders, Path(directory)))
+            shop = asyncio.run(run_shop(orders, Path(directory)))
         except CopycatError as error:
             print(f"months: {error}", file=sys.stderr)
             return 1
     counts = ", ".join(f"{count:,} {name}" for name, count in shop.counts.items())
     title = f"{counts}, in {(time.monotonic() - began) / 60:.0f} minutes"
     (given.out / "months.svg").write_text(draw(title, shop.curves, orders), encoding="utf-8")
-    table, grown = judge(shop.curves, orders)
+    table, grown = check_growth(shop.curves, orders)
     print(f"{title}\n\n{table}\n\n{'Grown: ' + ', '.join(grown) if grown else 'Nothing has grown'}.")
     return 1 if grown else 0
 

@@ -14,8 +14,8 @@ from contextlib import asynccontextmanager
 from typing import Any, Protocol
 
 from benchmarks.peer_servers import ETCD, ZOOKEEPER
-from copycat.cli.bench_client import CHUNK, BenchJob
-from copycat.cli.measuring import Figures, Load, Start, bear
+from copycat.cli.bench_client import SETUP_BATCH_SIZE, BenchJob
+from copycat.cli.measuring import LoadGenerator, Measurements, OperationStarter, run_measured_load
 from copycat.util.loop_thread import new_event_loop
 from copycat.util.tasks import TaskOwner
 
@@ -27,7 +27,7 @@ class Store(Protocol):
 
     def get(self, key: str) -> "Future[Any]": ...
 
-    def cycle(self) -> "Future[Any]":
+    def lock_and_unlock(self) -> "Future[Any]":
         """Acquire and release an uncontended lock."""
 
 
@@ -45,10 +45,10 @@ class EtcdStore:
     def get(self, key: str) -> "Future[Any]":
         return self._start(self._client.get(key.encode(), serializable=self._serializable))
 
-    def cycle(self) -> "Future[Any]":
-        return self._start(self._cycle())
+    def lock_and_unlock(self) -> "Future[Any]":
+        return self._start(self._lock_and_unlock())
 
-    async def _cycle(self) -> None:
+    async def _lock_and_unlock(self) -> None:
         lock = self._client.lock(b"alone", ttl=60)
         await lock.acquire()
         await lock.release()
@@ -65,28 +65,28 @@ class ZooKeeperStore:
         self._loop = asyncio.get_running_loop()
 
     def put(self, key: str, value: bytes) -> "Future[Any]":
-        return self._start(self._client.set_async(f"/{key}", value))
+        return self._wrap_in_future(self._client.set_async(f"/{key}", value))
 
     def get(self, key: str) -> "Future[Any]":
-        return self._start(self._client.get_async(f"/{key}"))
+        return self._wrap_in_future(self._client.get_async(f"/{key}"))
 
     def create(self, key: str, value: bytes) -> "Future[Any]":
-        return self._start(self._client.create_async(f"/{key}", value))
+        return self._wrap_in_future(self._client.create_async(f"/{key}", value))
 
-    def cycle(self) -> "Future[Any]":
-        return self._loop.run_in_executor(None, self._cycle)
+    def lock_and_unlock(self) -> "Future[Any]":
+        return self._loop.run_in_executor(None, self._lock_and_unlock)
 
-    def _cycle(self) -> None:
+    def _lock_and_unlock(self) -> None:
         with self._client.Lock("/alone"):
             pass
 
-    def _start(self, called: Any) -> "Future[Any]":
+    def _wrap_in_future(self, called: Any) -> "Future[Any]":
         future: Future[Any] = self._loop.create_future()
-        called.rawlink(lambda result: self._loop.call_soon_threadsafe(settle, future, result))
+        called.rawlink(lambda result: self._loop.call_soon_threadsafe(complete_future, future, result))
         return future
 
 
-def settle(future: "Future[Any]", result: Any) -> None:
+def complete_future(future: "Future[Any]", result: Any) -> None:
     """Copy the result or exception of a kazoo call to `future`. This must run on the event loop."""
     if result.exception is not None:
         future.set_exception(result.exception)
@@ -95,7 +95,7 @@ def settle(future: "Future[Any]", result: Any) -> None:
 
 
 @asynccontextmanager
-async def etcd(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterator[Store]:
+async def connect_etcd(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterator[Store]:
     """Connect to etcd and yield the store. For a job that reads, write the keys first."""
     import aetcd
 
@@ -112,7 +112,7 @@ async def etcd(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterator[St
 
 
 @asynccontextmanager
-async def zookeeper(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterator[Store]:
+async def connect_zookeeper(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterator[Store]:
     """Connect to ZooKeeper, create the nodes for `keys` if they are missing, and yield the store."""
     from kazoo.client import KazooClient
 
@@ -130,31 +130,33 @@ async def zookeeper(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterat
 
 async def in_chunks(keys: list[str], start: Callable[[str], "Future[Any]"]) -> None:
     """Call `start` for every key, and await the resulting futures one chunk at a time."""
-    for at in range(0, len(keys), CHUNK):
-        await asyncio.gather(*map(start, keys[at : at + CHUNK]))
+    for at in range(0, len(keys), SETUP_BATCH_SIZE):
+        await asyncio.gather(*map(start, keys[at : at + SETUP_BATCH_SIZE]))
 
 
-STORES = {ETCD.name: etcd, ZOOKEEPER.name: zookeeper}
+CONNECTORS = {ETCD.name: connect_etcd, ZOOKEEPER.name: connect_zookeeper}
 
 
-async def work(system: str, job: BenchJob) -> Figures:
+async def run_job(system: str, job: BenchJob) -> Measurements:
     """Connect, print READY, wait for GO on stdin, and then run the job and return its measurements."""
     keys = [f"{job.client}-{number}" for number in range(job.keys)]
     value = random.Random(job.client).randbytes(job.value_bytes)
-    async with STORES[system](job, keys, value) as store:
-        return await bear(Load([start_of(store, job, keys, value)], job.in_flight), job.seconds)
+    async with CONNECTORS[system](job, keys, value) as store:
+        return await run_measured_load(
+            LoadGenerator([operation_starter(store, job, keys, value)], job.in_flight), job.seconds
+        )
 
 
-def start_of(store: Store, job: BenchJob, keys: list[str], value: bytes) -> Start:
+def operation_starter(store: Store, job: BenchJob, keys: list[str], value: bytes) -> OperationStarter:
     """Return a function that starts one operation of the job."""
-    chance, count = random.Random(job.client), len(keys)
+    rng, count = random.Random(job.client), len(keys)
     if job.kind == "cycle":
-        return store.cycle
+        return store.lock_and_unlock
     if job.kind == "get":
-        return lambda: store.get(keys[int(chance.random() * count)])
-    return lambda: store.put(keys[int(chance.random() * count)], value)
+        return lambda: store.get(keys[int(rng.random() * count)])
+    return lambda: store.put(keys[int(rng.random() * count)], value)
 
 
 if __name__ == "__main__":
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        print(json.dumps(runner.run(work(sys.argv[1], BenchJob(**json.loads(sys.argv[2]))))), flush=True)
+        print(json.dumps(runner.run(run_job(sys.argv[1], BenchJob(**json.loads(sys.argv[2]))))), flush=True)

@@ -14,16 +14,16 @@ from functools import partial
 from typing import Any
 
 from copycat.cli.bench_client import BenchJob
-from copycat.cli.measuring import Figures, Load, bear
+from copycat.cli.measuring import LoadGenerator, Measurements, run_measured_load
 from copycat.util.loop_thread import new_event_loop
 
-WORK = "work"
+WORK_COMMAND = "work"
 LEADER = "leader"
 FOLLOWER = "follower"
 POLL_S = 0.05
 
 
-class Members:
+class PySyncObjMember:
     """A PySyncObj member with a replicated dict."""
 
     def __init__(self, own: str, others: list[str], journal: str) -> None:
@@ -32,26 +32,28 @@ class Members:
 
         self._values = ReplDict()
         self._member = SyncObj(own, others, conf=SyncObjConf(journalFile=journal), consumers=[self._values])
-        self._own = own
+        self._own_address = own
         self._loop = asyncio.get_running_loop()
 
-    async def role(self) -> str:
+    async def wait_for_role(self) -> str:
         """Wait until the cluster has a leader and this member is ready, and return "leader" or "follower"."""
         while True:
             status = self._member.getStatus()
             leader = status["leader"]
             if leader is not None and self._member.isReady() and status["partner_nodes_count"] == 2:
-                return LEADER if str(leader) == self._own else FOLLOWER
+                return LEADER if str(leader) == self._own_address else FOLLOWER
             await asyncio.sleep(POLL_S)
 
     def put(self, key: str, value: bytes) -> "Future[Any]":
         """Set a key, and return a future that completes when a quorum has the write."""
         future: Future[Any] = self._loop.create_future()
-        self._values.set(key, value, callback=lambda _, error: self._loop.call_soon_threadsafe(settle, future, error))
+        self._values.set(
+            key, value, callback=lambda _, error: self._loop.call_soon_threadsafe(complete_future, future, error)
+        )
         return future
 
 
-def settle(future: "Future[Any]", error: Any) -> None:
+def complete_future(future: "Future[Any]", error: Any) -> None:
     """Complete `future` from a PySyncObj error code, where 0 means success. This must run on the event loop."""
     if error:
         future.set_exception(RuntimeError(f"PySyncObj failed with {error}"))
@@ -59,22 +61,22 @@ def settle(future: "Future[Any]", error: Any) -> None:
         future.set_result(None)
 
 
-async def main(own: str, others: list[str], journal: str, job: BenchJob) -> Figures | None:
+async def main(own: str, others: list[str], journal: str, job: BenchJob) -> Measurements | None:
     """Run the member, and run the job if WORK arrives on stdin. Return None if stdin is closed first."""
-    members = Members(own, others, journal)
-    print(await members.role(), flush=True)
-    heard = await asyncio.to_thread(sys.stdin.readline)
-    if heard.strip() != WORK:
+    members = PySyncObjMember(own, others, journal)
+    print(await members.wait_for_role(), flush=True)
+    line = await asyncio.to_thread(sys.stdin.readline)
+    if line.strip() != WORK_COMMAND:
         return None
     keys = [f"{job.client}-{number}" for number in range(job.keys)]
-    chance = random.Random(job.client)
+    rng = random.Random(job.client)
     value = random.Random(job.client).randbytes(job.value_bytes)
-    put = partial(_put_any, members, keys, value, chance)
-    return await bear(Load([put], job.in_flight), job.seconds)
+    put = partial(_put_random_key, members, keys, value, rng)
+    return await run_measured_load(LoadGenerator([put], job.in_flight), job.seconds)
 
 
-def _put_any(members: Members, keys: list[str], value: bytes, chance: random.Random) -> "Future[Any]":
-    return members.put(keys[int(chance.random() * len(keys))], value)
+def _put_random_key(members: PySyncObjMember, keys: list[str], value: bytes, rng: random.Random) -> "Future[Any]":
+    return members.put(keys[int(rng.random() * len(keys))], value)
 
 
 if __name__ == "__main__":

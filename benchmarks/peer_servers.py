@@ -20,15 +20,15 @@ from benchmarks.benchmark import BenchmarkError, Options
 from copycat.testing.processes import free_ports
 
 LOOPBACK = "127.0.0.1"
-PATIENCE_S = 60.0
+STARTUP_TIMEOUT_S = 60.0
 POLL_S = 0.1
 ZOOKEEPER_JAR = Path("/usr/share/java/zookeeper.jar")
 ZOOKEEPER_MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-MEMBERS = 3
+MEMBER_COUNT = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class PeerSystem:
     """Another system that Copycat is compared with.
 
     Attributes:
@@ -42,7 +42,7 @@ class Peer:
     package: str
     programs: tuple[str, ...]
 
-    def missing(self) -> str | None:
+    def skip_reason(self) -> str | None:
         """Return a sentence that explains why this system cannot be measured on this machine, or None if it can."""
         if importlib.util.find_spec(self.library) is None:
             return f"{self.name} was left out: {self.library} is not installed (`pip install -e '.[peers]'`)."
@@ -52,9 +52,9 @@ class Peer:
         return None
 
 
-ETCD = Peer("etcd", "aetcd", "etcd-server", ("etcd",))
-ZOOKEEPER = Peer("ZooKeeper", "kazoo", "zookeeper", ("java", str(ZOOKEEPER_JAR)))
-PYSYNCOBJ = Peer("PySyncObj", "pysyncobj", "", ())
+ETCD = PeerSystem("etcd", "aetcd", "etcd-server", ("etcd",))
+ZOOKEEPER = PeerSystem("ZooKeeper", "kazoo", "zookeeper", ("java", str(ZOOKEEPER_JAR)))
+PYSYNCOBJ = PeerSystem("PySyncObj", "pysyncobj", "", ())
 PEERS = (ETCD, ZOOKEEPER, PYSYNCOBJ)
 
 
@@ -67,15 +67,15 @@ class PeerCluster:
 
 
 @asynccontextmanager
-async def running(peer: Peer, options: Options) -> AsyncIterator[PeerCluster]:
+async def running_peer_cluster(peer: PeerSystem, options: Options) -> AsyncIterator[PeerCluster]:
     """Start three members of etcd or ZooKeeper, and yield the cluster once they accept connections."""
     with tempfile.TemporaryDirectory(prefix=f"{peer.library}-benchmark-", dir=options.directory) as name:
         directory = Path(name)
-        clients, commands = (etcd if peer is ETCD else zookeeper)(directory)
+        clients, commands = (configure_etcd if peer is ETCD else configure_zookeeper)(directory)
         processes: list[subprocess.Popen[bytes]] = []
         try:
-            processes += [start(command, directory, number) for number, command in enumerate(commands)]
-            await wait_for(clients, processes, directory)
+            processes += [start_member(command, directory, number) for number, command in enumerate(commands)]
+            await wait_until_listening(clients, processes, directory)
             yield PeerCluster(clients, {str(number): process.pid for number, process in enumerate(processes)})
         finally:
             for process in processes:
@@ -83,17 +83,17 @@ async def running(peer: Peer, options: Options) -> AsyncIterator[PeerCluster]:
                 process.wait()
 
 
-def start(command: list[str], directory: Path, number: int) -> "subprocess.Popen[bytes]":
+def start_member(command: list[str], directory: Path, number: int) -> "subprocess.Popen[bytes]":
     """Start a member process, and redirect its output to a log file."""
     with (directory / f"{number}.log").open("wb") as log:
         return subprocess.Popen(command, stdout=log, stderr=log, cwd=directory)
 
 
-def etcd(directory: Path) -> tuple[list[str], list[list[str]]]:
+def configure_etcd(directory: Path) -> tuple[list[str], list[list[str]]]:
     """Return the client addresses and the start commands of an etcd cluster. etcd syncs every write by default."""
-    ports = free_ports(2 * MEMBERS)
-    clients = ports[:MEMBERS]
-    others = ports[MEMBERS:]
+    ports = free_ports(2 * MEMBER_COUNT)
+    clients = ports[:MEMBER_COUNT]
+    others = ports[MEMBER_COUNT:]
     cluster = ",".join(f"m{number}=http://{LOOPBACK}:{port}" for number, port in enumerate(others))
     commands = []
     for number, (client, other) in enumerate(zip(clients, others, strict=True)):
@@ -110,17 +110,17 @@ def etcd(directory: Path) -> tuple[list[str], list[list[str]]]:
     return [f"{LOOPBACK}:{port}" for port in clients], commands
 
 
-def zookeeper(directory: Path) -> tuple[list[str], list[list[str]]]:
+def configure_zookeeper(directory: Path) -> tuple[list[str], list[list[str]]]:
     """Write the configuration of a ZooKeeper cluster, and return its client addresses and start commands.
 
     ZooKeeper syncs every transaction by default (forceSync).
     """
-    ports = free_ports(3 * MEMBERS)
-    clients = ports[:MEMBERS]
+    ports = free_ports(3 * MEMBER_COUNT)
+    clients = ports[:MEMBER_COUNT]
     lines = ["tickTime=2000", "initLimit=10", "syncLimit=5", "admin.enableServer=false", "maxClientCnxns=0"]
     lines += [
-        f"server.{number}={LOOPBACK}:{ports[MEMBERS + number]}:{ports[2 * MEMBERS + number]}"
-        for number in range(MEMBERS)
+        f"server.{number}={LOOPBACK}:{ports[MEMBER_COUNT + number]}:{ports[2 * MEMBER_COUNT + number]}"
+        for number in range(MEMBER_COUNT)
     ]
     commands = []
     for number, port in enumerate(clients):
@@ -135,7 +135,9 @@ def zookeeper(directory: Path) -> tuple[list[str], list[list[str]]]:
     return [f"{LOOPBACK}:{port}" for port in clients], commands
 
 
-async def wait_for(addresses: Sequence[str], processes: Sequence[subprocess.Popen[bytes]], directory: Path) -> None:
+async def wait_until_listening(
+    addresses: Sequence[str], processes: Sequence[subprocess.Popen[bytes]], directory: Path
+) -> None:
     """Wait until all addresses accept connections.
 
     Raises:
@@ -150,7 +152,7 @@ async def wait_for(addresses: Sequence[str], processes: Sequence[subprocess.Pope
                 break
             except OSError:
                 ended = [number for number, process in enumerate(processes) if process.poll() is not None]
-                if ended or time.monotonic() - began > PATIENCE_S:
+                if ended or time.monotonic() - began > STARTUP_TIMEOUT_S:
                     log = (directory / f"{(ended or [0])[0]}.log").read_bytes()[-1000:].decode(errors="replace")
                     raise BenchmarkError(
                         f"{address} does not accept connections; a server log ends with:\n{log}"
@@ -158,21 +160,21 @@ async def wait_for(addresses: Sequence[str], processes: Sequence[subprocess.Pope
                 await asyncio.sleep(POLL_S)
 
 
-async def leader_of(peer: Peer, addresses: Sequence[str]) -> str:
+async def wait_for_leader(peer: PeerSystem, addresses: Sequence[str]) -> str:
     """Wait until the cluster has a leader, and return the leader's address.
 
     Raises:
         TimeoutError: If there is no leader within `STARTUP_TIMEOUT_S`.
     """
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(STARTUP_TIMEOUT_S):
         while True:
             for address in addresses:
-                if await (etcd_leads if peer is ETCD else zookeeper_leads)(address):
+                if await (is_etcd_leader if peer is ETCD else is_zookeeper_leader)(address):
                     return address
             await asyncio.sleep(POLL_S)
 
 
-async def etcd_leads(address: str) -> bool:
+async def is_etcd_leader(address: str) -> bool:
     """Return whether the etcd member at `address` reports that it is the leader."""
     import aetcd
 
@@ -185,7 +187,7 @@ async def etcd_leads(address: str) -> bool:
         return False
 
 
-async def zookeeper_leads(address: str) -> bool:
+async def is_zookeeper_leader(address: str) -> bool:
     """Return whether the ZooKeeper server at `address` reports that it is the leader."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))

@@ -8,19 +8,39 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from benchmarks import locks
-from benchmarks.benchmark import Benchmark, BenchmarkError, Case, Options, Picture, Plan
-from benchmarks.cluster import Servers, job
-from benchmarks.cluster import running as running_copycat
+from benchmarks.benchmark import Benchmark, BenchmarkError, Case, ChartSpec, Options, Plan
+from benchmarks.cluster import RunningCluster, create_job
+from benchmarks.cluster import running_cluster as running_copycat
 from benchmarks.figures import LOAD_COLUMNS, PER_SECOND
-from benchmarks.peer_member import FOLLOWER, LEADER, WORK
-from benchmarks.peer_servers import ETCD, LOOPBACK, MEMBERS, PEERS, PYSYNCOBJ, ZOOKEEPER, Peer, leader_of, running
-from benchmarks.yardstick import ceiling
+from benchmarks.peer_member import FOLLOWER, LEADER, WORK_COMMAND
+from benchmarks.peer_servers import (
+    ETCD,
+    LOOPBACK,
+    MEMBER_COUNT,
+    PEERS,
+    PYSYNCOBJ,
+    ZOOKEEPER,
+    PeerSystem,
+    running_peer_cluster,
+    wait_for_leader,
+)
+from benchmarks.yardstick import baseline_cases
 from copycat.cli.bench_client import BenchJob
-from copycat.cli.measuring import Figures, costs, end, hear, measure, measure_each, spawn, tell, together
+from copycat.cli.measuring import (
+    Measurements,
+    combine_client_results,
+    kill_clients,
+    measure,
+    measure_each,
+    read_line,
+    send_line,
+    server_cpu_costs,
+    spawn,
+)
 from copycat.testing.processes import free_ports
 
 ROOT = Path(__file__).parent.parent
-STALE = "SERIALIZABLE"
+STALE_CONSISTENCY = "SERIALIZABLE"
 
 NOTES = [
     "The servers of Copycat, etcd and ZooKeeper run all the time, and clients talk to the leader. These three flush "
@@ -31,63 +51,67 @@ NOTES = [
 
 @asynccontextmanager
 async def prepare(options: Options) -> AsyncIterator[Plan]:
-    absent = [why for peer in PEERS if (why := peer.missing()) is not None]
-    present = [peer for peer in PEERS if peer.missing() is None]
+    absent = [why for peer in PEERS if (why := peer.skip_reason()) is not None]
+    present = [peer for peer in PEERS if peer.skip_reason() is None]
     async with AsyncExitStack() as stack:
         servers = await stack.enter_async_context(running_copycat(options))
         clusters = {}
         for peer in (ETCD, ZOOKEEPER):
             if peer in present:
-                cluster = await stack.enter_async_context(running(peer, options))
-                leader = await leader_of(peer, cluster.addresses)
+                cluster = await stack.enter_async_context(running_peer_cluster(peer, options))
+                leader = await wait_for_leader(peer, cluster.addresses)
                 clusters[peer] = (cluster, leader)
         cases = []
         for name, one in jobs(options).items():
-            cases.append(copycat(f"Copycat: {name}", options, servers, one))
+            cases.append(copycat_case(f"Copycat: {name}", options, servers, one))
             for peer, (cluster, leader) in clusters.items():
-                if peer is ETCD or one.kind != "get" or one.consistency == STALE:
+                if peer is ETCD or one.kind != "get" or one.consistency == STALE_CONSISTENCY:
                     at = list(cluster.process_ids)[cluster.addresses.index(leader)]
-                    cases.append(Case(f"{peer.name}: {name}", client(peer, cluster.process_ids, at, leader, one)))
+                    cases.append(
+                        Case(f"{peer.name}: {name}", peer_measurement(peer, cluster.process_ids, at, leader, one))
+                    )
             if one.kind == "put":
                 if PYSYNCOBJ in present:
-                    cases.append(Case(f"{PYSYNCOBJ.name}: {name}", members(options, one)))
-                cases += ceiling(options, f"ceiling: {name}", one.in_flight)
+                    cases.append(Case(f"{PYSYNCOBJ.name}: {name}", pysyncobj_measurement(options, one)))
+                cases += baseline_cases(options, f"ceiling: {name}", one.in_flight)
         yield Plan(cases, notes=[*NOTES, *absent])
 
 
 def jobs(options: Options) -> dict[str, BenchJob]:
     """Return the jobs that every system runs, by case name."""
-    some, many = options.pick((64, 1024), (2, 4))
-    keys = options.pick(1_000, 10)
+    some, many = options.full_or_tiny((64, 1024), (2, 4))
+    keys = options.full_or_tiny(1_000, 10)
     found = {}
     for in_flight in (1, some, many):
-        found[f"put, {in_flight:,}"] = job(options, "", in_flight=in_flight, keys=keys)
-    for name, level in (("get", "LINEARIZABLE"), ("stale get", STALE)):
+        found[f"put, {in_flight:,}"] = create_job(options, "", in_flight=in_flight, keys=keys)
+    for name, level in (("get", "LINEARIZABLE"), ("stale get", STALE_CONSISTENCY)):
         for in_flight in (1, many):
-            found[f"{name}, {in_flight:,}"] = job(options, "", "get", in_flight=in_flight, keys=keys, consistency=level)
-    found["lock and unlock, 1"] = job(options, "", "cycle", keys=keys)
+            found[f"{name}, {in_flight:,}"] = create_job(
+                options, "", "get", in_flight=in_flight, keys=keys, consistency=level
+            )
+    found["lock and unlock, 1"] = create_job(options, "", "cycle", keys=keys)
     return found
 
 
-def copycat(name: str, options: Options, servers: Servers, one: BenchJob) -> Case:
+def copycat_case(name: str, options: Options, servers: RunningCluster, bench_job: BenchJob) -> Case:
     """Create the case that runs a job on Copycat."""
 
-    async def measure_copycat() -> Figures:
-        if one.kind == "cycle":
-            return await locks.cycles(options, servers, 1)
+    async def measure_copycat() -> Measurements:
+        if bench_job.kind == "cycle":
+            return await locks.measure_uncontended(options, servers, 1)
         (leader,) = await servers.addresses("leader")
-        return await servers.load(BenchJob(**{**one.as_dict(), "members": leader}))
+        return await servers.run_jobs(BenchJob(**{**bench_job.as_dict(), "members": leader}))
 
     return Case(name, measure_copycat)
 
 
-def client(
-    peer: Peer, process_ids: dict[str, int], leader: str, address: str, one: BenchJob
-) -> Callable[[], Awaitable[Figures]]:
+def peer_measurement(
+    peer: PeerSystem, process_ids: dict[str, int], leader: str, address: str, bench_job: BenchJob
+) -> Callable[[], Awaitable[Measurements]]:
     """Return a function that measures a job with one client process connected to the leader of `peer`."""
 
-    async def measure_peer() -> Figures:
-        arguments = json.dumps({**one.as_dict(), "members": address})
+    async def measure_peer() -> Measurements:
+        arguments = json.dumps({**bench_job.as_dict(), "members": address})
         return await measure(
             [await spawn("benchmarks.peer_client", peer.name, arguments, cwd=ROOT)], process_ids, leader
         )
@@ -95,46 +119,46 @@ def client(
     return measure_peer
 
 
-def members(options: Options, one: BenchJob) -> Callable[[], Awaitable[Figures]]:
+def pysyncobj_measurement(options: Options, bench_job: BenchJob) -> Callable[[], Awaitable[Measurements]]:
     """Return a function that starts three PySyncObj members and measures a job that runs in their leader."""
 
-    async def measure_members() -> Figures:
+    async def measure_members() -> Measurements:
         with tempfile.TemporaryDirectory(prefix="pysyncobj-benchmark-", dir=options.directory) as directory:
-            addresses = [f"{LOOPBACK}:{port}" for port in free_ports(MEMBERS)]
+            addresses = [f"{LOOPBACK}:{port}" for port in free_ports(MEMBER_COUNT)]
             processes = []
             try:
                 for number, own in enumerate(addresses):
                     others = ",".join(each for each in addresses if each != own)
-                    arguments = own, others, f"{directory}/{number}", json.dumps(one.as_dict())
+                    arguments = own, others, f"{directory}/{number}", json.dumps(bench_job.as_dict())
                     processes.append(await spawn("benchmarks.peer_member", *arguments, cwd=ROOT))
-                return await lead(processes)
+                return await run_job_in_leader(processes)
             finally:
-                await end(processes)
+                await kill_clients(processes)
 
     return measure_members
 
 
-async def lead(processes: list[asyncio.subprocess.Process]) -> Figures:
+async def run_job_in_leader(processes: list[asyncio.subprocess.Process]) -> Measurements:
     """Run the job in the PySyncObj leader, and return the results.
 
     The client runs inside the leader's process, so its CPU time is counted as the leader's.
     """
-    roles = [await hear(process) for process in processes]
-    if sorted(roles) != sorted([LEADER, *[FOLLOWER] * (MEMBERS - 1)]):
+    roles = [await read_line(process) for process in processes]
+    if sorted(roles) != sorted([LEADER, *[FOLLOWER] * (MEMBER_COUNT - 1)]):
         raise BenchmarkError(f"PySyncObj does not have exactly one leader: its members reported {roles}")
     at = roles.index(LEADER)
-    tell(processes[at], WORK)
+    send_line(processes[at], WORK_COMMAND)
     others = {str(number): process.pid for number, process in enumerate(processes) if number != at}
     found, used = await measure_each([processes[at]], others)
     used[LEADER] = found[0]["cpu_seconds"]
-    figures = {**together(found), **costs(used, LEADER, found[0]["count"])}
+    figures = {**combine_client_results(found), **server_cpu_costs(used, LEADER, found[0]["count"])}
     return {**figures, "cpu_us_client": None}
 
 
 BENCHMARK = Benchmark(
     name="peers",
-    question="The same work on etcd, ZooKeeper and PySyncObj, through aetcd, kazoo and PySyncObj itself.",
+    description="The same work on etcd, ZooKeeper and PySyncObj, through aetcd, kazoo and PySyncObj itself.",
     columns=LOAD_COLUMNS,
-    picture=Picture(PER_SECOND),
+    chart=ChartSpec(PER_SECOND),
     prepare=prepare,
 )

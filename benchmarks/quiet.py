@@ -4,16 +4,16 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-Reading = tuple[int, int]
+CpuTicks = tuple[int, int]
 """The busy ticks and the total ticks of all CPUs since boot."""
 
-QUIET_SHARE = 0.25
+IDLE_UTILIZATION_MAX = 0.25
 """The highest CPU utilization at which the machine counts as idle. An idle server uses about 1 %."""
 
 SAMPLE_S = 0.5
 
 
-def read_cpus(path: Path = Path("/proc/stat")) -> Reading | None:
+def read_cpu_ticks(path: Path = Path("/proc/stat")) -> CpuTicks | None:
     """Read the CPU tick counters from /proc/stat, or return None if the file is not available."""
     try:
         first = path.read_text().splitlines()[0]
@@ -26,14 +26,14 @@ def read_cpus(path: Path = Path("/proc/stat")) -> Reading | None:
     return sum(ticks) - idle, sum(ticks)
 
 
-def share(before: Reading | None, after: Reading | None) -> float | None:
+def cpu_utilization(before: CpuTicks | None, after: CpuTicks | None) -> float | None:
     """Return the CPU utilization between two readings, from 0 to 1, or None if it is unknown."""
     if before is None or after is None or after[1] <= before[1]:
         return None
     return (after[0] - before[0]) / (after[1] - before[1])
 
 
-class Quiet:
+class IdleWaiter:
     """Waits for the machine to become idle, and records the CPU utilization at the end of each wait.
 
     Args:
@@ -41,21 +41,21 @@ class Quiet:
     """
 
     def __init__(
-        self, patience: float, *, sample: float = SAMPLE_S, read: Callable[[], Reading | None] = read_cpus
+        self, budget_seconds: float, *, sample: float = SAMPLE_S, read: Callable[[], CpuTicks | None] = read_cpu_ticks
     ) -> None:
-        self._patience = patience
-        self._sample = sample
-        self._read = read
-        self.shares: list[float] = []
+        self._budget_seconds = budget_seconds
+        self._sample_seconds = sample
+        self._read_ticks = read
+        self.utilizations: list[float] = []
 
     async def wait(self) -> None:
         """Wait until CPU utilization is low, or until the waiting budget is used up."""
         while True:
-            before = self._read()
-            await asyncio.sleep(self._sample)
-            busy = share(before, self._read())
-            if busy is None or busy <= QUIET_SHARE or self._patience <= 0:
+            before = self._read_ticks()
+            await asyncio.sleep(self._sample_seconds)
+            busy = cpu_utilization(before, self._read_ticks())
+            if busy is None or busy <= IDLE_UTILIZATION_MAX or self._budget_seconds <= 0:
                 break
-            self._patience -= self._sample
+            self._budget_seconds -= self._sample_seconds
         if busy is not None:
-            self.shares.append(busy)
+            self.utilizations.append(busy)

@@ -8,15 +8,15 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.benchmark import Benchmark, Case, Options, Picture, Plan
+from benchmarks.benchmark import Benchmark, Case, ChartSpec, Options, Plan
 from benchmarks.figures import MEDIAN_MS, PER_SECOND, Column, Ratio
-from copycat.cli.measuring import Figures, Load
+from copycat.cli.measuring import LoadGenerator, Measurements
 from copycat.io.transport import LocalTransport
 from copycat.replica import CopycatReplica
 from copycat.resource import Command, Commit, Executor, Resource, StateMachine, command
 
 IN_FLIGHT = 256
-NUMBER = 2
+DEPOSIT_OPERATION_ID = 2
 CPU_US = Column("cpu_us", "CPU µs", 1)
 
 
@@ -36,13 +36,13 @@ class Bank(StateMachine):
 
     def configure(self, executor: Executor) -> None:
         executor.register(Deposit, lambda commit, command: self.add(command.name, command.amount))
-        executor.register_command(NUMBER, self.take)
+        executor.register_command(DEPOSIT_OPERATION_ID, self.deposit_by_number)
 
     @command
     def deposit(self, name: str, amount: int = 1) -> int:
         return self.add(name, amount)
 
-    def take(self, commit: Commit, name: str, amount: int) -> int:
+    def deposit_by_number(self, commit: Commit, name: str, amount: int) -> int:
         return self.add(name, amount)
 
     def add(self, name: str, amount: int) -> int:
@@ -56,8 +56,8 @@ class Accounts(Resource, machine=Bank):
     def deposit(self, name: str, amount: int = 1) -> Future[int]:
         return self.submit(Deposit(name, amount))
 
-    def deposit_quickly(self, name: str, amount: int = 1) -> Future[int]:
-        return self.command(NUMBER, name, amount, what="deposit")
+    def deposit_by_number(self, name: str, amount: int = 1) -> Future[int]:
+        return self.command(DEPOSIT_OPERATION_ID, name, amount, what="deposit")
 
 
 @asynccontextmanager
@@ -67,12 +67,12 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         ways: dict[str, Callable[[str, int], Future[Any]]] = {
             "method": bank.deposit,
             "class": accounts.deposit,
-            "number": accounts.deposit_quickly,
+            "number": accounts.deposit_by_number,
         }
 
         def case(way: str, in_flight: int) -> Case:
-            async def measure() -> Figures:
-                load = Load([lambda: ways[way]("ann", 5)], in_flight)
+            async def measure() -> Measurements:
+                load = LoadGenerator([lambda: ways[way]("ann", 5)], in_flight)
                 before = time.process_time()
                 seconds = await load.run(options.seconds)
                 count = len(load.latencies)
@@ -89,15 +89,20 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 BENCHMARK = Benchmark(
     name="resources",
-    question=(
+    description=(
         "The cost of a user-defined command that is declared as a method, a class or a number, in memory, one at a "
         f"time and {IN_FLIGHT} in flight. The CPU time includes the embedded replica."
     ),
     columns=(PER_SECOND, CPU_US, MEDIAN_MS),
-    picture=Picture(PER_SECOND),
+    chart=ChartSpec(PER_SECOND),
     prepare=prepare,
     ratios=[
-        Ratio(name=f"CPU, method / class, {size} in flight", key="cpu_us", case=f"method, {size}", to=f"class, {size}")
+        Ratio(
+            name=f"CPU, method / class, {size} in flight",
+            key="cpu_us",
+            case=f"method, {size}",
+            baseline_case=f"class, {size}",
+        )
         for size in (1, IN_FLIGHT)
     ],
 )

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from benchmarks.micro import Timer, micro, time_with_pyperf
+from benchmarks.micro import Timer, micro_benchmark, time_with_pyperf
 from copycat.io.serializer import Serializer
 
 
@@ -40,11 +40,11 @@ def encode_value(value: Any) -> Timer:
 
 
 def decode_value(value: Any, kind: Any = Any) -> Timer:
-    def make() -> Callable[[], Any]:
+    def setup() -> Callable[[], Any]:
         serializer = make_serializer()
         return partial(serializer.decode_value, serializer.encode_value(value), kind)
 
-    return Timer(make)
+    return Timer(setup)
 
 
 TIMERS = {
@@ -62,7 +62,7 @@ TIMERS = {
     "decode value, dataclass": decode_value(USER, User),
 }
 
-BENCHMARK = micro("serializer", "Microseconds to encode or decode one key or value.", TIMERS)
+BENCHMARK = micro_benchmark("serializer", "Microseconds to encode or decode one key or value.", TIMERS)
 
 if __name__ == "__main__":
     time_with_pyperf("benchmarks.serializer", TIMERS)

@@ -8,15 +8,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from benchmarks.micro import Timer, micro, time_with_pyperf
-from copycat.io.storage.base import ORIGIN, BaseLog
+from benchmarks.micro import Timer, micro_benchmark, time_with_pyperf
+from copycat.io.storage.base import EMPTY_LOG_BASE, BaseLog
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.log import Log
 from copycat.io.storage.record import BODY_BYTES_MAX, Block, decode_record, encode_record
 
-ITEMS = 2  # the block type for commands; the log does not interpret it
+COMMAND_BLOCK_KIND = 2  # the block type for commands; the log does not interpret it
 COMMAND_BYTES = 130  # the encoded size of a put with a 100-byte value
-MANY = 256
+LARGE_BATCH_SIZE = 256
 BLOCKS = 1_000
 
 
@@ -24,17 +24,17 @@ def next_block(log: BaseLog, commands: int) -> Block:
     """Build a block of `commands` commands that follows the last block of `log`."""
     body = bytes(commands * COMMAND_BYTES)
     chain = zlib.crc32(body, log.last_chain)
-    return Block(log.last_index + 1, commands, 1, ITEMS, log.last_time, 0, log.last_chain, chain, body)
+    return Block(log.last_index + 1, commands, 1, COMMAND_BLOCK_KIND, log.last_time, 0, log.last_chain, chain, body)
 
 
-class Scratch:
+class TemporaryLog:
     """A log on a real disk, in a temporary directory that is deleted when this object is garbage-collected."""
 
     def __init__(self, **options: Any) -> None:
         self._directory = tempfile.mkdtemp(prefix="copycat-benchmark-")
         self._options = options
         self.log = self.open()
-        weakref.finalize(self, let_go, self.log, self._directory)
+        weakref.finalize(self, close_and_delete, self.log, self._directory)
 
     def open(self) -> Log:
         """Open the log from its files."""
@@ -47,78 +47,78 @@ class Scratch:
         prewrite = self.log.take_prewrite()
         if prewrite is not None:
             prewrite.run()
-            self.log.prewritten(prewrite)
+            self.log.complete_prewrite(prewrite)
         flush = self.log.take_flush()
         if flush is not None:
             flush.run()
-            self.log.flushed(flush)
+            self.log.complete_flush(flush)
 
     def reopen(self) -> None:
         """Open the log from its files, which runs recovery, and close it again."""
         self.open().close()
 
 
-def let_go(log: Log, directory: str) -> None:
+def close_and_delete(log: Log, directory: str) -> None:
     """Close a log and delete its directory."""
     log.close()
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def flushed(commands: int) -> Timer:
+def append_and_flush_timer(commands: int) -> Timer:
     """Create a timer for appending one block and syncing it to disk. The result is per block, not per command."""
 
-    def make() -> Callable[[], Any]:
-        scratch = Scratch()
+    def setup() -> Callable[[], Any]:
+        scratch = TemporaryLog()
         scratch.append(1)
         return partial(scratch.append, commands)
 
-    return Timer(make)
+    return Timer(setup)
 
 
-def filled(**options: Any) -> Scratch:
+def filled_log(**options: Any) -> TemporaryLog:
     """Create a temporary log that contains `BLOCKS` blocks."""
-    scratch = Scratch(**options)
+    scratch = TemporaryLog(**options)
     scratch.append(1, count=BLOCKS)
     return scratch
 
 
-def read_all(**options: Any) -> Timer:
+def read_all_timer(**options: Any) -> Timer:
     """Create a timer for reading every block, as the leader does for a lagging follower."""
 
-    def make() -> Callable[[], Any]:
-        scratch = filled(**options)
+    def setup() -> Callable[[], Any]:
+        scratch = filled_log(**options)
         return lambda: scratch.log.read_records(1, BLOCKS, 1 << 30)
 
-    return Timer(make, BLOCKS)
+    return Timer(setup, BLOCKS)
 
 
-def recover() -> Callable[[], Any]:
+def setup_recovery() -> Callable[[], Any]:
     """Create a filled log, and return a function that reopens it."""
-    return filled().reopen
+    return filled_log().reopen
 
 
-def encode(commands: int) -> Timer:
-    return Timer(lambda: partial(encode_record, next_block(BaseLog(None, ORIGIN), commands), 0))
+def encode_timer(commands: int) -> Timer:
+    return Timer(lambda: partial(encode_record, next_block(BaseLog(None, EMPTY_LOG_BASE), commands), 0))
 
 
-def decode(commands: int) -> Timer:
-    record = encode_record(next_block(BaseLog(None, ORIGIN), commands), 0)
+def decode_timer(commands: int) -> Timer:
+    record = encode_record(next_block(BaseLog(None, EMPTY_LOG_BASE), commands), 0)
     return Timer(lambda: partial(decode_record, record, 0, BODY_BYTES_MAX))
 
 
 TIMERS = {
-    "encode a block of 1 command": encode(1),
-    f"encode a block of {MANY} commands": encode(MANY),
-    "decode a block of 1 command": decode(1),
-    f"decode a block of {MANY} commands": decode(MANY),
-    "append and flush a block of 1 command": flushed(1),
-    f"append and flush a block of {MANY} commands": flushed(MANY),
-    "read a block from memory": read_all(),
-    "read a block from disk": read_all(cache_size=0),
-    "recover a block": Timer(recover, BLOCKS),
+    "encode a block of 1 command": encode_timer(1),
+    f"encode a block of {LARGE_BATCH_SIZE} commands": encode_timer(LARGE_BATCH_SIZE),
+    "decode a block of 1 command": decode_timer(1),
+    f"decode a block of {LARGE_BATCH_SIZE} commands": decode_timer(LARGE_BATCH_SIZE),
+    "append and flush a block of 1 command": append_and_flush_timer(1),
+    f"append and flush a block of {LARGE_BATCH_SIZE} commands": append_and_flush_timer(LARGE_BATCH_SIZE),
+    "read a block from memory": read_all_timer(),
+    "read a block from disk": read_all_timer(cache_size=0),
+    "recover a block": Timer(setup_recovery, BLOCKS),
 }
 
-BENCHMARK = micro(
+BENCHMARK = micro_benchmark(
     "storage", "Microseconds for one block; flushes wait for the disk that holds temporary files.", TIMERS
 )
 

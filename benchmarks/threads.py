@@ -7,19 +7,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import copycat
-from benchmarks.benchmark import Benchmark, Case, Options, Picture, Plan
+from benchmarks.benchmark import Benchmark, Case, ChartSpec, Options, Plan
 from benchmarks.figures import MEDIAN_MS, P99_MS, PER_SECOND, Column, Ratio
 from copycat import blocking
-from copycat.cli.measuring import Figures, summary
+from copycat.cli.measuring import Measurements, summarize_latencies
 from copycat.collections import DistributedMap
 
-AWAITED = "awaited"
-WAITED = "waited for"
-TOGETHER = "waited for, in 8 threads"
-STARTED = "started, 100 at a time"
+AWAITED_CASE = "awaited"
+BLOCKING_CASE = "waited for"
+MULTI_THREAD_CASE = "waited for, in 8 threads"
+PIPELINED_CASE = "started, 100 at a time"
 THREADS = 8
 IN_FLIGHT = 100
-CPU = Column("cpu_us", "CPU µs", 1)
+CPU_COLUMN = Column("cpu_us", "CPU µs", 1)
 
 
 @asynccontextmanager
@@ -38,16 +38,16 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
                     started.join()
 
             yield Plan([
-                Case(AWAITED, lambda: await_puts(awaited, options.seconds)),
-                Case(WAITED, lambda: wait_for(put, options.seconds)),
-                Case(TOGETHER, lambda: wait_for(put, options.seconds, threads=THREADS)),
-                Case(STARTED, lambda: wait_for(put_many, options.seconds, puts=IN_FLIGHT)),
+                Case(AWAITED_CASE, lambda: measure_awaited_puts(awaited, options.seconds)),
+                Case(BLOCKING_CASE, lambda: measure_blocking_calls(put, options.seconds)),
+                Case(MULTI_THREAD_CASE, lambda: measure_blocking_calls(put, options.seconds, threads=THREADS)),
+                Case(PIPELINED_CASE, lambda: measure_blocking_calls(put_many, options.seconds, puts=IN_FLIGHT)),
             ])  # fmt: skip
         finally:
             await asyncio.to_thread(waiting.close)
 
 
-async def await_puts(values: DistributedMap[str, int], seconds: float) -> Figures:
+async def measure_awaited_puts(values: DistributedMap[str, int], seconds: float) -> Measurements:
     """Measure sequential awaited puts for `seconds`."""
     latencies = []
     began = time.perf_counter()
@@ -55,10 +55,12 @@ async def await_puts(values: DistributedMap[str, int], seconds: float) -> Figure
     while (now := time.perf_counter()) < began + seconds:
         await values.put("key", 1)
         latencies.append(time.perf_counter() - now)
-    return figures(latencies, time.perf_counter() - began, time.process_time() - cpu)
+    return summarize_calls(latencies, time.perf_counter() - began, time.process_time() - cpu)
 
 
-async def wait_for(call: Callable[[], object], seconds: float, *, threads: int = 1, puts: int = 1) -> Figures:
+async def measure_blocking_calls(
+    call: Callable[[], object], seconds: float, *, threads: int = 1, puts: int = 1
+) -> Measurements:
     """Call `call` in a loop in each of `threads` threads for `seconds`, and return the measurements.
 
     Args:
@@ -75,20 +77,27 @@ async def wait_for(call: Callable[[], object], seconds: float, *, threads: int =
     with ThreadPoolExecutor(threads) as pool:
         began, cpu = time.perf_counter(), time.process_time()
         found = await asyncio.to_thread(lambda: [each for worker in pool.map(work, range(threads)) for each in worker])
-        return figures(found, time.perf_counter() - began, time.process_time() - cpu, puts)
+        return summarize_calls(found, time.perf_counter() - began, time.process_time() - cpu, puts)
 
 
-def figures(latencies: list[float], seconds: float, cpu: float, puts: int = 1) -> Figures:
+def summarize_calls(latencies: list[float], seconds: float, cpu: float, puts: int = 1) -> Measurements:
     """Compute latency, throughput and CPU time per put, for calls that each perform `puts` puts."""
     count = len(latencies) * puts
-    return {**summary(latencies), "per_second": count / seconds, "cpu_us": cpu * 1e6 / count}
+    return {**summarize_latencies(latencies), "per_second": count / seconds, "cpu_us": cpu * 1e6 / count}
 
 
 BENCHMARK = Benchmark(
     name="threads",
-    question="The throughput of blocking puts and of awaited puts, and the CPU time of the process per put.",
-    columns=(PER_SECOND, MEDIAN_MS, P99_MS, CPU),
-    picture=Picture(PER_SECOND),
+    description="The throughput of blocking puts and of awaited puts, and the CPU time of the process per put.",
+    columns=(PER_SECOND, MEDIAN_MS, P99_MS, CPU_COLUMN),
+    chart=ChartSpec(PER_SECOND),
     prepare=prepare,
-    ratios=(Ratio(name="a put that is waited for, to one that is awaited", key="median_ms", case=WAITED, to=AWAITED),),
+    ratios=(
+        Ratio(
+            name="a put that is waited for, to one that is awaited",
+            key="median_ms",
+            case=BLOCKING_CASE,
+            baseline_case=AWAITED_CASE,
+        ),
+    ),
 )

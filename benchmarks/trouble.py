@@ -27,19 +27,19 @@ from copycat.testing.processes import free_ports
 
 COPYCAT = "Copycat"
 REDIS = "Redis"
-TROUBLE_SECONDS = 5.0
-CALM_SECONDS = 3.0
-PAUSE_SECONDS = 0.02
-SMALL_BYTES = 2 << 30
+FAULT_SECONDS = 5.0
+FAULT_FREE_SECONDS = 3.0
+POLL_INTERVAL_SECONDS = 0.02
+FILE_SYSTEM_BYTES_MAX = 2 << 30
 """The size of the largest file system that this program will fill. A larger one may be in use by other programs."""
 
 
-class Call(NamedTuple):
+class CallRecord(NamedTuple):
     """The start time and end time of a call, and whether the call succeeded."""
 
     began: float
     ended: float
-    is_well: bool
+    succeeded: bool
 
 
 class Server:
@@ -62,27 +62,27 @@ class Server:
         while self._process.poll() is None:
             with suppress(OSError), socket.create_connection(("127.0.0.1", self._port)):
                 return
-            time.sleep(PAUSE_SECONDS)
+            time.sleep(POLL_INTERVAL_SECONDS)
         raise SystemExit(f"{self._command} exited during startup")
 
-    def end(self) -> None:
+    def kill(self) -> None:
         self._process.kill()
         self._process.wait()
 
     @contextmanager
     def killed(self) -> Iterator[None]:
-        self.end()
+        self.kill()
         yield
         self._start()
 
     @contextmanager
-    def stopped(self) -> Iterator[None]:
+    def paused(self) -> Iterator[None]:
         self._process.send_signal(signal.SIGSTOP)
         yield
         self._process.send_signal(signal.SIGCONT)
 
     @contextmanager
-    def full(self) -> Iterator[None]:
+    def disk_full(self) -> Iterator[None]:
         filler = self._directory / "filler"
         with filler.open("wb", buffering=0) as file, suppress(OSError):
             while True:
@@ -91,7 +91,7 @@ class Server:
         filler.unlink()
 
 
-def calls(system: str, url: str) -> dict[str, Callable[[], object]]:
+def shop_calls(system: str, url: str) -> dict[str, Callable[[], object]]:
     """Return the calls that a typical web shop makes, by name. Each call returns a true value on success."""
     import limits
     from celery import Celery
@@ -110,12 +110,17 @@ def calls(system: str, url: str) -> dict[str, Callable[[], object]]:
     send, hit = partial(app.send_task, "charge"), partial(limiter.hit, limits.parse("1000000/hour"), "ann")
     cache.set("menu", "x" * 200, None)
 
-    def page() -> bool:
+    def render_page() -> bool:
         """Make all four calls even if some fail, like a page that treats each of them as optional."""
         steps: list[Any] = [hit, partial(cache.get, "menu"), lambda: cache.set_many({"seen": 1}) == [], send]
         return all([succeeds(step) for step in steps])  # noqa: C419  # a list, so that all() does not short-circuit
 
-    return {"sending": send, "cache.get": partial(cache.get, "menu"), "a rate limit": hit, "a page with all": page}
+    return {
+        "sending": send,
+        "cache.get": partial(cache.get, "menu"),
+        "a rate limit": hit,
+        "a page with all": render_page,
+    }
 
 
 def succeeds(call: Callable[[], object]) -> bool:
@@ -125,12 +130,12 @@ def succeeds(call: Callable[[], object]) -> bool:
         return False
 
 
-def repeat(call: Callable[[], object], is_over: Event) -> list[Call]:
+def repeat_until_stopped(call: Callable[[], object], stop: Event) -> list[CallRecord]:
     made = []
-    while not is_over.wait(PAUSE_SECONDS):
+    while not stop.wait(POLL_INTERVAL_SECONDS):
         began = time.monotonic()
-        is_well = succeeds(call)
-        made.append(Call(began, time.monotonic(), is_well))
+        succeeded = succeeds(call)
+        made.append(CallRecord(began, time.monotonic(), succeeded))
     return made
 
 
@@ -141,39 +146,39 @@ def measure(system: str, directory: Path) -> Iterator[tuple[str, str, str]]:
     """
     server = Server(system, directory)
     try:
-        named = calls(system, server.url)
-        for name, trouble in (("killed", server.killed), ("stopped", server.stopped), ("disk full", server.full)):
+        named = shop_calls(system, server.url)
+        for name, trouble in (("killed", server.killed), ("stopped", server.paused), ("disk full", server.disk_full)):
             is_over = Event()
             with ThreadPoolExecutor(len(named)) as threads:
-                running = [threads.submit(repeat, call, is_over) for call in named.values()]
+                running = [threads.submit(repeat_until_stopped, call, is_over) for call in named.values()]
                 try:
-                    time.sleep(CALM_SECONDS)
+                    time.sleep(FAULT_FREE_SECONDS)
                     with trouble():
-                        time.sleep(TROUBLE_SECONDS)
+                        time.sleep(FAULT_SECONDS)
                     back = time.monotonic()
-                    time.sleep(CALM_SECONDS)
+                    time.sleep(FAULT_FREE_SECONDS)
                 finally:
                     is_over.set()
             for what, each in zip(named, running, strict=True):
                 made = each.result()
-                failed = max((call.began for call in made if not call.is_well), default=0.0)
+                failed = max((call.began for call in made if not call.succeeded), default=0.0)
                 well = next((call.ended for call in made if call.began > failed and call.ended > back), None)
                 longest = max(call.ended - call.began for call in made)
                 yield name, what, f"{longest:.2f} | " + ("never" if well is None else f"{well - back:.2f}")
     finally:
-        server.end()
+        server.kill()
 
 
-def main(small: Path) -> None:
+def main(mount_point: Path) -> None:
     from django.conf import settings
 
-    if shutil.disk_usage(small).total > SMALL_BYTES:
-        raise SystemExit(f"{small} is not on a small file system of its own, and would be filled")
+    if shutil.disk_usage(mount_point).total > FILE_SYSTEM_BYTES_MAX:
+        raise SystemExit(f"{mount_point} is not on a small file system of its own, and would be filled")
     settings.configure()
     logging.disable()
     rows: dict[tuple[str, str], list[str]] = {}
     for system in (COPYCAT, REDIS):
-        with TemporaryDirectory(dir=small) as directory:
+        with TemporaryDirectory(dir=mount_point) as directory:
             for trouble, call, figures in measure(system, Path(directory)):
                 rows.setdefault((trouble, call), []).append(figures)
     print(f"| The server | Call | {COPYCAT}: longest wait, s | well after, s | {REDIS}: longest wait | well after |")

@@ -17,8 +17,8 @@ from pathlib import Path
 from tests.etcd.patroni_page import MEMBERS, Hosts
 
 from benchmarks.benchmark import Options
-from benchmarks.gateway import leader_of
-from benchmarks.peer_servers import ETCD, running
+from benchmarks.gateway import find_leader
+from benchmarks.peer_servers import ETCD, running_peer_cluster
 
 Kill = Callable[[], object]
 
@@ -52,11 +52,11 @@ def with_copycat() -> tuple[float, float]:
 
 async def with_etcd() -> tuple[float, float]:
     """Measure the failovers with a separate three-member etcd cluster."""
-    async with running(ETCD, Options(directory=Path(tempfile.gettempdir()))) as cluster:
+    async with running_peer_cluster(ETCD, Options(directory=Path(tempfile.gettempdir()))) as cluster:
         addresses = dict(zip(cluster.process_ids, cluster.addresses, strict=True))
 
         def kill_leader() -> None:
-            os.kill(cluster.process_ids[leader_of(addresses)], signal.SIGKILL)
+            os.kill(cluster.process_ids[find_leader(addresses)], signal.SIGKILL)
 
         with Hosts(",".join(cluster.addresses)) as hosts:
             return await asyncio.to_thread(measure, hosts, kill_leader)

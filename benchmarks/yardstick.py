@@ -15,9 +15,9 @@ import sys
 import tempfile
 
 from benchmarks.benchmark import BenchmarkError, Case, Options
-from copycat.cli.measuring import Figures
+from copycat.cli.measuring import Measurements
 
-KEYS = {
+RESULT_KEY_MAP = {
     "per_second": "rate",
     "median_ms": "p50_ms",
     "p99_ms": "p99_ms",
@@ -28,14 +28,16 @@ KEYS = {
 }
 
 
-def ceiling(options: Options, name: str, in_flight: int, *, clients: int = 1, value_bytes: int = 100) -> list[Case]:
+def baseline_cases(
+    options: Options, name: str, in_flight: int, *, clients: int = 1, value_bytes: int = 100
+) -> list[Case]:
     """Return a list with one case that runs the baseline program, or an empty list if none is configured."""
     if not options.ceiling:
         return []
-    return [Case(name, lambda: run(options, in_flight, clients, value_bytes))]
+    return [Case(name, lambda: run_baseline(options, in_flight, clients, value_bytes))]
 
 
-async def run(options: Options, in_flight: int, clients: int, value_bytes: int) -> Figures:
+async def run_baseline(options: Options, in_flight: int, clients: int, value_bytes: int) -> Measurements:
     """Run the baseline program once, and return its results.
 
     Raises:
@@ -54,4 +56,4 @@ async def run(options: Options, in_flight: int, clients: int, value_bytes: int) 
             f"{options.ceiling[0]} ended with exit status {process.returncode}: {errors.decode()[-500:]}"
         )
     found = json.loads(output)
-    return {key: found.get(theirs) for key, theirs in KEYS.items()}
+    return {key: found.get(theirs) for key, theirs in RESULT_KEY_MAP.items()}

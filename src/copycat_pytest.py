@@ -41,21 +41,21 @@ MARKER = (
     "copycat(seeds=[0], members=3, resources=[], machines=None, config=None, rule=None): what copycat_cluster is; the "
     "test runs once for each seed"
 )
-OPTIONS = ("members", "resources", "machines", "config", "rule")
+CLUSTER_OPTIONS = ("members", "resources", "machines", "config", "rule")
 """The marker arguments that are passed to SimulatedCluster."""
 
-RUN = "_copycat_run"
+RUN_ATTRIBUTE = "_copycat_run"
 """The attribute of a test item in which the fixture stores its ClusterRun. `item.stash` would need pytest 7."""
 
 
-class Run(NamedTuple):
+class ClusterRun(NamedTuple):
     """A test's simulated cluster, and the runner of its event loop."""
 
     runner: asyncio.Runner
     cluster: SimulatedCluster
 
 
-class AsInstalled:
+class NoRewriteFinder:
     """An import finder that loads the `copycat` package without pytest's assertion rewriting.
 
     pytest rewrites assertions in every package that is distributed with a plugin. It would recompile each Copycat
@@ -75,7 +75,7 @@ class AsInstalled:
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Install NoRewriteFinder before anything imports Copycat."""
-    finder = AsInstalled()
+    finder = NoRewriteFinder()
     sys.meta_path.insert(0, finder)
     early_config.add_cleanup(lambda: sys.meta_path.remove(finder))
 
@@ -109,26 +109,28 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         return
     if _coroutine_function(metafunc.function) is None:
         pytest.fail(f"{name} takes {FIXTURE}, so it has to be an async def: that runs in virtual time", pytrace=False)
-    seeds = _seeds(name, _marked(metafunc.definition).pop("seeds", (0,)))
+    seeds = _validate_seeds(name, _marker_options(metafunc.definition).pop("seeds", (0,)))
     count = metafunc.config.getoption("--copycat-seeds")
     chosen = range(count) if count is not None else seeds
     metafunc.parametrize(FIXTURE, chosen, indirect=True, ids=[f"seed-{seed}" for seed in chosen])
 
 
-def _seeds(name: str, given: Any) -> list[int]:
+def _validate_seeds(name: str, given: Any) -> list[int]:
     seeds = list(given) if isinstance(given, Iterable) else [given]
     if not isinstance(given, Iterable) or not seeds or not all(type(seed) is int for seed in seeds):
         pytest.fail(f"{name}: seeds must be integers, such as range(10), not {given!r}", pytrace=False)
     return seeds
 
 
-def _marked(item: pytest.Item) -> dict[str, Any]:
+def _marker_options(item: pytest.Item) -> dict[str, Any]:
     """Merge the arguments of a test's `copycat` markers. The marker closest to the test takes precedence."""
     found: dict[str, Any] = {}
     for mark in item.iter_markers("copycat"):
-        unknown = [repr(each) for each in mark.args] + [key for key in mark.kwargs if key not in ("seeds", *OPTIONS)]
+        unknown = [repr(each) for each in mark.args] + [
+            key for key in mark.kwargs if key not in ("seeds", *CLUSTER_OPTIONS)
+        ]
         if unknown:
-            takes = ", ".join(f"{key}=…" for key in ("seeds", *OPTIONS))
+            takes = ", ".join(f"{key}=…" for key in ("seeds", *CLUSTER_OPTIONS))
             pytest.fail(f"{item.name}: the marker copycat takes {takes}, not {', '.join(unknown)}", pytrace=False)
         found = {**mark.kwargs, **found}
     return found
@@ -143,14 +145,14 @@ def copycat_cluster(request: pytest.FixtureRequest) -> Iterator[SimulatedCluster
     from copycat.testing.simulator.loop import VirtualLoop
 
     item = request.node
-    options = {key: value for key, value in _marked(item).items() if key in OPTIONS}
+    options = {key: value for key, value in _marker_options(item).items() if key in CLUSTER_OPTIONS}
 
     async def make() -> SimulatedCluster:
         return SimulatedCluster(seed=request.param, **options)
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         cluster = runner.run(make())
-        vars(item)[RUN] = Run(runner, cluster)
+        vars(item)[RUN_ATTRIBUTE] = ClusterRun(runner, cluster)
         yield cluster
 
 
@@ -163,7 +165,7 @@ def _coroutine_function(function: Any) -> Any:
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a test that uses `copycat_cluster` in virtual time. Return None to leave other tests to pytest."""
-    found: Run | None = vars(pyfuncitem).get(RUN)
+    found: ClusterRun | None = vars(pyfuncitem).get(RUN_ATTRIBUTE)
     if found is None:
         return None
     test = _coroutine_function(pyfuncitem.obj)
@@ -182,7 +184,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     """Add the seed, and a command that reproduces the failure, to the report of a failed test."""
     outcome = yield
     report: pytest.TestReport = outcome.get_result()
-    found: Run | None = vars(item).get(RUN)
+    found: ClusterRun | None = vars(item).get(RUN_ATTRIBUTE)
     if found is not None and report.failed:
         cluster = found.cluster
         at = f"seed {cluster.streams.seed}, after {cluster.loop.now:.3f} simulated s"

@@ -6,16 +6,16 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from copycat.cli.authority import Authority
+from copycat.cli.authority import CertificateAuthority
 from copycat.io.transport.transport import Role
 
 
 class Certificates:
     """Files in a directory, all of one CA: `member("a")` makes a.pem, `user("orders")` orders.pem."""
 
-    def __init__(self, directory: Path, authority: Authority | None = None) -> None:
+    def __init__(self, directory: Path, authority: CertificateAuthority | None = None) -> None:
         self.directory = directory
-        self.authority = authority if authority is not None else Authority.new(datetime.now(UTC))
+        self.authority = authority if authority is not None else CertificateAuthority.new(datetime.now(UTC))
 
     def member(self, name: str, *, days: float = 730, host: str = "") -> Path:
         return self.write(name, Role.MEMBER, days, host)

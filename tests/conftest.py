@@ -11,7 +11,7 @@ from resource import RUSAGE_SELF, getrusage
 import pytest
 from hypothesis import HealthCheck, settings
 
-from copycat.util.lazy_import import spare_collector
+from copycat.util.lazy_import import tune_garbage_collector
 
 # These download the test suites of other projects. `make judges` names them explicitly.
 collect_ignore = ["etcd/test_judges.py", "frameworks/test_judges.py"]
@@ -65,7 +65,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 def pytest_collection_finish() -> None:
     """Spare Python's collector the modules and tests, which stay: it would look at them again in every test."""
-    spare_collector()
+    tune_garbage_collector()
 
 
 GROWTH = 100_000  # KiB on Linux

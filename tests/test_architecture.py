@@ -71,15 +71,15 @@ def files_named(heading: str) -> set[str]:
     return named
 
 
-def test_the_journey_of_a_put_names_the_files_that_a_put_enters() -> None:
+def test_put_walkthrough_lists_exactly_the_files_that_put_executes() -> None:
     named, entered = files_named("A put"), files_entered_by_a_put()
 
     assert sorted(entered - named) == [], "entered, but not named"
     assert sorted(named - entered) == [], "named, but not entered"
 
 
-def test_a_resource_stands_in_the_six_files_that_the_page_names() -> None:
-    names = re.compile(r"\b(DistributedCounter|CounterKind|CounterWork)\b")
+def test_counter_resource_appears_in_the_six_documented_files() -> None:
+    names = re.compile(r"\b(DistributedCounter|CounterAdapter|CounterWorkload)\b")
     source = PACKAGE.parent
     files = {path.relative_to(source).as_posix(): path for path in source.rglob("*.py")}
     found = {name for name, path in files.items() if names.search(path.read_text(encoding="utf-8"))}
@@ -87,8 +87,8 @@ def test_a_resource_stands_in_the_six_files_that_the_page_names() -> None:
     assert {name for name in found if not name.startswith("copycat/blocking/")} == {
         "copycat/atomic/counter.py",
         "copycat/atomic/__init__.py",
-        "copycat/kinds/counter.py",
-        "copycat/kinds/kind.py",
+        "copycat/adapters/counter.py",
+        "copycat/adapters/base.py",
         "copycat_trials/workload/counter.py",
         "copycat_trials/workload/workload.py",
     }
@@ -104,11 +104,11 @@ def test_a_resource_stands_in_the_six_files_that_the_page_names() -> None:
         "A member that starts from an old directory",
     ],
 )
-def test_the_other_journeys_name_files_that_exist(heading: str) -> None:
+def test_other_walkthroughs_reference_existing_files(heading: str) -> None:
     assert len(files_named(heading)) >= 8
 
 
-def test_an_option_stands_in_the_files_of_the_table_and_no_others() -> None:
+def test_memory_limit_option_appears_only_in_documented_files() -> None:
     """What `make fix` writes does not count."""
     files = {path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py") if path.parent.name != "blocking"}
 
@@ -117,7 +117,7 @@ def test_an_option_stands_in_the_files_of_the_table_and_no_others() -> None:
     assert found == files_named("A new option") - {"raft/client/options.py"} | {"raft/server/memory.py"}
 
 
-def test_the_table_of_packages_has_them_all() -> None:
+def test_package_table_lists_every_package() -> None:
     inner = {"raft", "io"}  # whose parts have rows of their own
     names = {path.stem for path in PACKAGE.iterdir() if path.is_dir() or path.suffix == ".py"}
     names |= {f"{name}/{path.stem}" for name in inner for path in (PACKAGE / name).iterdir() if path.is_dir()}
@@ -127,7 +127,7 @@ def test_the_table_of_packages_has_them_all() -> None:
     assert not missing
 
 
-def test_the_table_of_a_server_has_all_its_modules_and_no_others() -> None:
+def test_server_module_table_matches_server_package() -> None:
     modules = {path.stem for path in (PACKAGE / "raft" / "server").glob("*.py")} - {"__init__"}
 
     assert first_cells("A server, module by module") == modules

@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 import pytest
 
 from copycat.atomic import DistributedAtomicValue
-from copycat.backups import PATH, BackupNote
+from copycat.backups import BACKUP_STATUS_PATH, BackupNote
 from copycat.collections import DistributedMap
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import ALONE
+from copycat.opening import STANDALONE_MEMBER
 from copycat.replica import CopycatReplica
 
 DAY = 86_400.0
@@ -16,7 +16,7 @@ DAY = 86_400.0
 
 def alone() -> CopycatReplica:
     """A cluster of one, on this loop."""
-    return CopycatReplica(ALONE, [ALONE], transport=LocalTransport(), thread=False)
+    return CopycatReplica(STANDALONE_MEMBER, [STANDALONE_MEMBER], transport=LocalTransport(), thread=False)
 
 
 def ago(seconds: float) -> str:
@@ -25,14 +25,14 @@ def ago(seconds: float) -> str:
 
 def told(cc: CopycatReplica) -> list[tuple[str, str]]:
     """The problems there are now."""
-    cc.server.health.look()
+    cc.server.health.run_checks()
     return [(problem.name, problem.text) for problem in cc.server.health.problems.current]
 
 
-async def test_a_backup_that_is_late_is_missed_until_there_is_one() -> None:
+async def test_overdue_backup_is_reported_until_next_backup_completes() -> None:
     async with alone() as cc:
         assert told(cc) == []  # none is wanted
-        note = await cc.create(PATH, DistributedAtomicValue[BackupNote])
+        note = await cc.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])
         assert told(cc) == []
 
         await note.set(BackupNote(every_s=DAY, last=ago(1.2 * DAY)))
@@ -44,9 +44,9 @@ async def test_a_backup_that_is_late_is_missed_until_there_is_one() -> None:
         assert told(cc) == []
 
 
-async def test_backups_that_fail_are_missed_until_none_are_wanted() -> None:
+async def test_failing_backups_are_reported_until_schedule_is_cleared() -> None:
     async with alone() as cc:
-        note = await cc.create(PATH, DistributedAtomicValue[BackupNote])
+        note = await cc.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])
         await note.set(BackupNote(every_s=DAY, problem="the disk is full"))
         assert told(cc) == [("no_backup", "no backup: the disk is full; there is none yet")]
         await note.set(None)
@@ -54,13 +54,13 @@ async def test_backups_that_fail_are_missed_until_none_are_wanted() -> None:
 
 
 @pytest.mark.parametrize("found", [5, "daily", {"every_s": "often"}, {"every_s": 1, "last": "yesterday"}])
-async def test_what_somebody_else_has_written_there_is_no_problem(found: object) -> None:
+async def test_unrelated_value_at_backup_status_path_is_ignored(found: object) -> None:
     async with alone() as cc:
-        await (await cc.create(PATH, DistributedAtomicValue)).set(found)
+        await (await cc.create(BACKUP_STATUS_PATH, DistributedAtomicValue)).set(found)
         assert told(cc) == []
 
 
-async def test_another_resource_at_the_path_is_no_problem() -> None:
+async def test_other_resource_type_at_backup_status_path_is_ignored() -> None:
     async with alone() as cc:
-        await cc.create(PATH, DistributedMap)
+        await cc.create(BACKUP_STATUS_PATH, DistributedMap)
         assert told(cc) == []

@@ -93,7 +93,7 @@ async def _do_a_job(here: Copycat, there: Copycat) -> None:
     [_use, _submit, _guard_a_call, _guard_by_token, _guard_a_transaction, _do_a_job],
     ids=lambda way: way.__name__,
 )
-async def test_what_belongs_to_another_cluster_is_refused_by_name_and_nothing_is_sent(
+async def test_objects_from_another_cluster_are_rejected_before_sending(
     way: Callable[[Copycat, Copycat], Awaitable[None]], cc: Copycat, replicas: Replicas
 ) -> None:
     there = await _elsewhere()
@@ -106,7 +106,7 @@ async def test_what_belongs_to_another_cluster_is_refused_by_name_and_nothing_is
     assert replicas.index == before
 
 
-async def test_clients_of_one_cluster_may_share_what_they_have(cc: Copycat, replicas: Replicas) -> None:
+async def test_clients_of_same_cluster_can_share_handles_and_guards(cc: Copycat, replicas: Replicas) -> None:
     other = await connect(replicas)
     fruit, lock = await other.create("fruit", DistributedMap[str, int]), await other.create("lock", DistributedLock)
 
@@ -118,7 +118,7 @@ async def test_clients_of_one_cluster_may_share_what_they_have(cc: Copycat, repl
     assert await fruit.get("apples") == 1
 
 
-async def test_an_item_is_done_by_the_queue_that_gave_it(cc: Copycat) -> None:
+async def test_transaction_rejects_completing_item_from_another_queue(cc: Copycat) -> None:
     mail, bills = await cc.create("mail", DistributedQueue[str]), await cc.create("bills", DistributedQueue[str])
     await mail.put("a letter")
     with pytest.raises(ConfigurationError, match="is an item that `take` gave, not 7"):
@@ -135,7 +135,7 @@ async def _done(t: Transaction, queue: DistributedQueue[str], job: Any) -> None:
 
 
 @pytest.mark.parametrize("ends_well", [True, False])
-async def test_nothing_takes_part_in_a_transaction_that_has_ended(cc: Copycat, ends_well: bool) -> None:
+async def test_using_finished_transaction_raises_usage_error(cc: Copycat, ends_well: bool) -> None:
     fruit, visits = await cc.create("fruit", DistributedMap[str, int]), await cc.create("visits", DistributedCounter)
     names, mail = await cc.create("names", DistributedSet[str]), await cc.create("mail", DistributedQueue[str])
     account = await cc.create("account", BankAccount)
@@ -168,7 +168,7 @@ async def test_nothing_takes_part_in_a_transaction_that_has_ended(cc: Copycat, e
         await fruits.get("apples")
 
 
-async def test_the_guard_of_a_handle_also_guards_what_it_does_in_a_transaction(cc: Copycat) -> None:
+async def test_handle_guard_also_applies_inside_transaction(cc: Copycat) -> None:
     fruit, account = await cc.create("fruit", DistributedMap[str, int]), await cc.create("account", BankAccount)
     mine, others = await cc.create("lock", DistributedLock), await cc.create("lock", DistributedLock)
     token = await mine.lock()
@@ -198,7 +198,7 @@ async def _put(t: Transaction, fruit: DistributedMap[str, int], number: int) -> 
     t.use(fruit).put("apples", number)
 
 
-async def test_a_loss_that_is_known_here_refuses_a_transaction_before_it_is_sent(
+async def test_transaction_with_locally_known_lost_guard_is_rejected_before_sending(
     cc: Copycat, replicas: Replicas
 ) -> None:
     fruit, lock = await cc.create("fruit", DistributedMap[str, int]), await cc.create("lock", DistributedLock)

@@ -57,7 +57,9 @@ LONG = [pytest.param(ending, marks=pytest.mark.long) for ending in ("with", "sys
 
 
 @pytest.mark.parametrize("ending", ["close", "exit", *LONG])
-def test_started_writes_arrive(ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_started_writes_are_flushed_on_close_or_exit(
+    ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("COPYCAT_KEEPER", "0")
     address = f"127.0.0.1:{free_ports(1)[0]}"
     served, alone = f"copycat://{tmp_path}/served", f"copycat://{tmp_path}/alone"

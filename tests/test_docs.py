@@ -108,7 +108,7 @@ class Reader:
         return shown
 
 
-def test_users_have_no_more_to_read_than_they_can() -> None:
+def test_user_manual_stays_within_word_limit() -> None:
     """Without programs, what is made from the code, and what is for people who work on Copycat."""
     texts = {name(page): page.read_text(encoding="utf-8") for page in PAGES if not name(page).startswith(INTERNAL)}
     written = [text for text in texts.values() if " writes this page -->" not in text]
@@ -126,7 +126,7 @@ def test_users_have_no_more_to_read_than_they_can() -> None:
         (r"10,000 take ([\d,]+) %", {"docs/faq.md": "{} % of the leader's processor"}),
     ],
 )
-def test_figures_in_sentences_are_those_that_were_measured(measured: str, said: dict[str, str]) -> None:
+def test_figures_in_prose_match_benchmark_results(measured: str, said: dict[str, str]) -> None:
     """They are rounded to one digit, because each run of `make bench ARGS=page` writes others into the tables."""
     (found, *_) = re.findall(measured, (ROOT / "docs" / "reference" / "performance.md").read_text(encoding="utf-8"))
     figure = float(f"{float(found.replace(',', '')):.0e}")
@@ -135,7 +135,7 @@ def test_figures_in_sentences_are_those_that_were_measured(measured: str, said: 
         assert sentence.format(f"{figure:,.0f}") in (ROOT / page).read_text(encoding="utf-8")
 
 
-def test_the_sizes_of_machines_follow_from_what_was_measured() -> None:
+def test_machine_sizing_table_matches_benchmark_results() -> None:
     """Each row has ten times the data of the one before. Memory is twice what is in use, within a server's limit."""
     measured = (ROOT / "benchmarks" / "results" / "README.md").read_text(encoding="utf-8")
     (found,) = re.findall(r"^\| a server with 1,000,000 keys, .+? \| ([\d,.]+) \|.* ([\d.]+) \|$", measured, re.M)
@@ -151,7 +151,7 @@ def test_the_sizes_of_machines_follow_from_what_was_measured() -> None:
     ]
 
 
-def test_every_module_that_the_protocol_names_is_there() -> None:
+def test_modules_named_in_protocol_reference_exist() -> None:
     named = re.findall(r"`([\w/]+/\w+\.py)`", (ROOT / "docs" / "reference" / "protocol.md").read_text(encoding="utf-8"))
 
     assert named
@@ -160,7 +160,7 @@ def test_every_module_that_the_protocol_names_is_there() -> None:
     ] == []
 
 
-def test_every_command_on_a_page_is_one() -> None:
+def test_documented_commands_are_accepted_by_cli_parser() -> None:
     """`…` stands for what the reader puts there."""
     parser, _ = make_parsers(map(load, NAMES))
     typed = {
@@ -178,7 +178,7 @@ def test_every_command_on_a_page_is_one() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_the_python_of_a_page_is_python(page: Path) -> None:
+def test_python_blocks_in_docs_compile(page: Path) -> None:
     """What imports Copycat looks like a file that can be saved and run, unless the page is for the prompt."""
     for block in blocks(page):
         is_file = re.search(r"^import copycat$", block, re.MULTILINE) and page.stem != "recipes"
@@ -204,11 +204,11 @@ def reader(
 
 @pytest.mark.long
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_a_program_in_a_page_runs_after_those_of_other_pages(program: str, reader: Reader) -> None:
+def test_documented_programs_run_in_sequence_in_one_directory(program: str, reader: Reader) -> None:
     assert reader.run(program)
 
 
-def test_what_was_written_to_one_replica_is_there_when_it_has_grown_to_three(reader: Reader) -> None:
+def test_documented_example_keeps_data_when_growing_to_three_replicas(reader: Reader) -> None:
     (program,) = blocks(GROWING)
 
     assert reader.run(program) == "ann is 41\n"
@@ -225,7 +225,7 @@ async def at_the_prompt(text: str) -> dict[str, Any]:
     return names
 
 
-async def test_the_recipes_run_at_the_prompt_in_their_order(
+async def test_recipes_run_in_order_in_the_repl(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "displayhook", display)
@@ -242,7 +242,7 @@ async def test_the_recipes_run_at_the_prompt_in_their_order(
     ]
 
 
-async def test_the_tutorial_s_prompt_shows_what_the_page_says(
+async def test_tutorial_repl_output_matches_page(
     reader: Reader, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "displayhook", display)
@@ -276,11 +276,11 @@ def passed(tmp_path_factory: pytest.TempPathFactory) -> Counter[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("page", [page for page, _ in TESTS], ids=name)
-def test_a_test_in_a_page_passes_as_often_as_the_page_shows(page: Path, passed: Counter[str]) -> None:
+def test_example_tests_pass_with_documented_pass_count(page: Path, passed: Counter[str]) -> None:
     assert f"\n{passed[page.stem.replace('-', '_')]} passed " in page.read_text(encoding="utf-8")
 
 
-def test_pages_show_examples_as_they_are() -> None:
+def test_examples_in_docs_match_example_files() -> None:
     shown = {block: name(page) for page in PAGES for block in blocks(page) if block.startswith('"""')}
 
     assert not [page for block, page in shown.items() if block not in EXAMPLES_TEXT.values()], "copy the example again"
@@ -289,7 +289,7 @@ def test_pages_show_examples_as_they_are() -> None:
     } <= shown.keys()
 
 
-def test_pages_show_what_is_new_in_second_releases_as_it_is() -> None:
+def test_upgrade_diffs_in_docs_match_example_releases() -> None:
     shown = [
         block
         for page in PAGES
@@ -303,11 +303,11 @@ def test_pages_show_what_is_new_in_second_releases_as_it_is() -> None:
     assert shown == ["".join([*unified_diff(*both, n=1)][2:]) for both in releases]
 
 
-def test_a_resource_of_ones_own_keeps_its_promise(reader: Reader) -> None:
+def test_custom_resource_example_prints_expected_output(reader: Reader) -> None:
     assert reader.run(EXAMPLES_TEXT["custom_resource.py"]) == "balance: 50\nrefused: only 50 left\n"
 
 
-def test_the_invoices_of_a_night_are_sent_once_whoever_leads(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nightly_job_example_runs_once_across_leader_change(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two leaders follow each other, and each looks twice, on a day that does not change meanwhile."""
     answers = iter([False, False, True] * 2)
     monkeypatch.setattr(Term, "wait", lambda *_: next(answers))
@@ -317,7 +317,7 @@ def test_the_invoices_of_a_night_are_sent_once_whoever_leads(reader: Reader, mon
     assert [reader.run(program), reader.run(program)] == ["sending the invoices of 2026-12-24\n", ""]
 
 
-def test_raft_without_resources_survives_its_leader(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raft_only_example_survives_leader_failure(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["raft_only.py", three_members()])
 
     shown = reader.run(EXAMPLES_TEXT["raft_only.py"])
@@ -325,7 +325,7 @@ def test_raft_without_resources_survives_its_leader(reader: Reader, monkeypatch:
     assert [line.partition(": ")[2] for line in ast.literal_eval(shown)] == ["one", "two", "three"]
 
 
-async def test_three_workers_do_each_job_once(reader: Reader, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_workers_example_runs_each_job_exactly_once(reader: Reader, capfd: pytest.CaptureFixture[str]) -> None:
     main, members = runpy.run_path(str(EXAMPLES / "workers.py"))["main"], three_members()
 
     await asyncio.gather(*(main(worker, members) for worker in ("a", "b", "c")))

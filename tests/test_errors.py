@@ -12,7 +12,7 @@ ERRORS = [each for each in vars(errors).values() if isinstance(each, type) and i
 
 
 @pytest.mark.parametrize("kind", ERRORS)
-async def test_an_error_says_the_same_in_another_process(kind: type[CopycatError]) -> None:
+async def test_errors_keep_type_message_and_outcome_when_pickled(kind: type[CopycatError]) -> None:
     error = kind("what happened")
     if isinstance(error, CommandTimeoutError):
         error.operation = asyncio.get_running_loop().create_future()

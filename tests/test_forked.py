@@ -31,7 +31,7 @@ LAST = {
 @pytest.mark.long
 @pytest.mark.process
 @pytest.mark.parametrize("last", LAST)
-def test_a_fork_does_what_a_process_does_until(last: str, tmp_path: Path) -> None:
+def test_forked_process_has_same_output_and_exit_status_as_subprocess(last: str, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM.replace("{last}", LAST[last]))
     options = {"cwd": tmp_path, "env": {**os.environ, "WORD": "a"}, "start_new_session": True, "text": True}
     pipes = {"capture_output": True, "stdin": subprocess.DEVNULL}
@@ -44,7 +44,7 @@ def test_a_fork_does_what_a_process_does_until(last: str, tmp_path: Path) -> Non
 
 
 @pytest.mark.process
-def test_a_fork_is_killed_and_waited_for() -> None:
+def test_forked_process_supports_poll_wait_and_kill() -> None:
     for _ in range(2):
         process = forked.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
         assert process.poll() is None

@@ -57,7 +57,7 @@ IMPORTED: Final = (
 """What pages import before, or leave to their readers."""
 
 
-async def test_fragments_of_pages_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_code_fragments_in_docs_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     whole = {each.values[0] for each in PROGRAMS} | {test for _, test in TESTS} | {*EXAMPLES_TEXT.values()}
     bank = runpy.run_path(str(EXAMPLES / "custom_resource.py"))["Bank"]

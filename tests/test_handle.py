@@ -33,7 +33,7 @@ async def cc(replicas: Replicas) -> Copycat:
     return await connect(replicas)
 
 
-async def test_create_finds_what_another_created(replicas: Replicas, cc: Copycat) -> None:
+async def test_create_returns_resource_created_by_another_client(replicas: Replicas, cc: Copycat) -> None:
     other = await connect(replicas)
     await (await cc.create("a", Counter)).add(5)
 
@@ -41,26 +41,26 @@ async def test_create_finds_what_another_created(replicas: Replicas, cc: Copycat
     assert await (await other.get("a", Counter)).total() == 5
 
 
-async def test_get_creates_nothing(cc: Copycat) -> None:
+async def test_get_raises_for_missing_resource_without_creating_it(cc: Copycat) -> None:
     with pytest.raises(UnknownResourceError, match="there is no resource at path 'a'; create it"):
         await cc.get("a", Counter)
     assert not await cc.exists("a")
 
 
 @pytest.mark.parametrize("verb", ["create", "get"])
-async def test_a_path_of_another_type_names_both(cc: Copycat, verb: str) -> None:
+async def test_resource_type_mismatch_error_names_both_types(cc: Copycat, verb: str) -> None:
     await cc.create("a", Counter)
 
     with pytest.raises(ResourceTypeError, match=r"path 'a' holds a 'test\.counter' of version 1, not a 'copycat\.map'"):
         await getattr(cc, verb)("a", DistributedMap[str, int])
 
 
-async def test_a_type_the_servers_do_not_run_says_what_to_do(cc: Copycat) -> None:
+async def test_unregistered_resource_type_error_explains_how_to_register_it(cc: Copycat) -> None:
     with pytest.raises(UnknownResourceTypeError, match=r"start each with it, as resources=\[\.\.\.\] or --resources"):
         await cc.create("bank", BankAccount)
 
 
-async def test_delete_frees_the_path(cc: Copycat) -> None:
+async def test_delete_frees_path_and_invalidates_handles(cc: Copycat) -> None:
     counter = await cc.create("a", Counter)
 
     assert (await cc.delete("a"), await cc.delete("a"), await cc.exists("a")) == (True, False, False)
@@ -68,7 +68,7 @@ async def test_delete_frees_the_path(cc: Copycat) -> None:
         await counter.total()
 
 
-async def test_paths_are_found_by_prefix_and_type(cc: Copycat) -> None:
+async def test_paths_filters_by_prefix_and_resource_type(cc: Copycat) -> None:
     for path in ("b", "a/2", "a/1"):
         await cc.create(path, Counter)
     await cc.create("a/map", DistributedMap)
@@ -79,7 +79,7 @@ async def test_paths_are_found_by_prefix_and_type(cc: Copycat) -> None:
     assert await cc.paths("c") == []
 
 
-async def test_a_slash_is_a_letter_like_any_other(cc: Copycat) -> None:
+async def test_leading_slash_is_significant_in_path(cc: Copycat) -> None:
     await (await cc.create("/a", Counter)).add(1)
 
     assert await (await cc.create("a", Counter)).total() == 0
@@ -96,7 +96,7 @@ async def test_a_slash_is_a_letter_like_any_other(cc: Copycat) -> None:
         ("é" * 257, TooLargeError, "has 514 bytes; the limit is 512"),
     ],
 )
-async def test_what_is_no_path_is_refused_before_it_is_sent(
+async def test_invalid_path_is_rejected_before_sending(
     cc: Copycat, path: Any, error: type[Exception], message: str
 ) -> None:
     for call in (
@@ -111,11 +111,11 @@ async def test_what_is_no_path_is_refused_before_it_is_sent(
     assert client.calls == []
 
 
-async def test_the_longest_path_is_a_path(cc: Copycat) -> None:
+async def test_path_of_maximum_length_is_accepted(cc: Copycat) -> None:
     assert (await cc.create("é" * 256, Counter)).path == "é" * 256
 
 
-async def test_a_mistaken_class_is_told_apart(cc: Copycat) -> None:
+async def test_non_resource_class_raises_resource_type_error(cc: Copycat) -> None:
     wrong: Any
     for wrong in (dict, "map", 5):
         with pytest.raises(ResourceTypeError, match="is no Resource class"):
@@ -125,14 +125,14 @@ async def test_a_mistaken_class_is_told_apart(cc: Copycat) -> None:
         await cc.get("a", wrong)
 
 
-async def test_a_mistaken_level_is_told(cc: Copycat) -> None:
+async def test_invalid_consistency_level_raises_configuration_error(cc: Copycat) -> None:
     wrong: Any = "strong"
 
     with pytest.raises(ConfigurationError, match="'strong' is no ConsistencyLevel"):
         await cc.create("a", Counter, consistency=wrong)
 
 
-async def test_a_resource_of_a_newer_encoding_is_refused(cc: Copycat) -> None:
+async def test_get_rejects_resource_with_newer_encoding_version(cc: Copycat) -> None:
     client = local_client(cc)
     await client.command(CATALOG, 0, CREATE, ("a", "test.counter", 1, 2))
 
@@ -140,7 +140,7 @@ async def test_a_resource_of_a_newer_encoding_is_refused(cc: Copycat) -> None:
         await cc.get("a", Counter)
 
 
-async def test_deadlines_are_the_calls_or_the_copycats(replicas: Replicas) -> None:
+async def test_call_timeout_overrides_default_timeout(replicas: Replicas) -> None:
     cc = await connect(replicas, timeout=9)
     client = local_client(cc)
     await cc.exists("a")
@@ -153,7 +153,7 @@ async def test_deadlines_are_the_calls_or_the_copycats(replicas: Replicas) -> No
 # -- life --------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_copycat_is_opened_by_with_or_by_await(replicas: Replicas) -> None:
+async def test_copycat_can_be_opened_by_async_with_or_await(replicas: Replicas) -> None:
     async with Copycat(LocalClient(replicas)) as cc:
         assert repr(cc) == "<Copycat CONNECTED leader=a>"
         counter = await cc.create("a", Counter)
@@ -165,7 +165,7 @@ async def test_a_copycat_is_opened_by_with_or_by_await(replicas: Replicas) -> No
     assert await again.exists("a")
 
 
-async def test_state_listeners_and_status_are_the_sessions(replicas: Replicas) -> None:
+async def test_state_listeners_and_status_reflect_underlying_session(replicas: Replicas) -> None:
     cc = Copycat(LocalClient(replicas))
     heard: list[Any] = []
     listener = cc.on_state_change(heard.append)
@@ -178,21 +178,21 @@ async def test_state_listeners_and_status_are_the_sessions(replicas: Replicas) -
     assert heard == ["CONNECTED", "CLOSED"]
 
 
-async def test_a_copycat_without_servers_has_no_backups(replicas: Replicas) -> None:
+async def test_backup_raises_when_there_are_no_servers(replicas: Replicas) -> None:
     async with Copycat(LocalClient(replicas)) as cc:
         with pytest.raises(ConfigurationError, match="nothing to back up"):
             await cc.backup("backup")
 
 
 @pytest.mark.parametrize("kind", [blocking.DistributedLeaderElection, blocking.DistributedMap[str, int]])
-async def test_a_class_of_copycat_blocking_is_told_apart(cc: Copycat, kind: Any) -> None:
+async def test_async_create_rejects_blocking_class_and_suggests_async_equivalent(cc: Copycat, kind: Any) -> None:
     with pytest.raises(
         ResourceTypeError, match=r"is for copycat\.blocking; with await, use Distributed\w+ of copycat\.co"
     ):
         await cc.create("a", kind)
 
 
-async def test_with_needs_an_async(cc: Copycat) -> None:
+async def test_plain_with_statement_raises_and_suggests_async_with(cc: Copycat) -> None:
     wrong: Any = cc
     with pytest.raises(UsageError, match=r"write `async with copycat\.open"), wrong:
         pass
@@ -201,7 +201,7 @@ async def test_with_needs_an_async(cc: Copycat) -> None:
 # -- namespaces --------------------------------------------------------------------------------------------------------
 
 
-async def test_applications_in_namespaces_do_not_see_one_another(replicas: Replicas, cc: Copycat) -> None:
+async def test_namespaces_isolate_resources_with_same_path(replicas: Replicas, cc: Copycat) -> None:
     orders, bills = await connect(replicas, namespace="orders"), await connect(replicas, namespace="bills/eu")
     mine, theirs = await orders.create("total", Counter), await bills.create("total", Counter)
     await mine.add(5)
@@ -218,8 +218,8 @@ async def test_applications_in_namespaces_do_not_see_one_another(replicas: Repli
     assert await cc.paths() == []
 
 
-async def test_paths_in_a_namespace_come_in_pages_too(replicas: Replicas, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.handle.PAGE_MAX", 2)
+async def test_paths_in_namespace_are_paginated(replicas: Replicas, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.handle.PAGE_ITEMS_MAX", 2)
     orders = await connect(replicas, namespace="orders")
     for name in "abcde":
         await orders.create(name, Counter)
@@ -227,12 +227,12 @@ async def test_paths_in_a_namespace_come_in_pages_too(replicas: Replicas, monkey
 
 
 @pytest.mark.parametrize("namespace", ["/", "/orders", "orders/"])
-async def test_what_is_no_namespace_is_refused(replicas: Replicas, namespace: str) -> None:
+async def test_invalid_namespace_is_rejected(replicas: Replicas, namespace: str) -> None:
     with pytest.raises(ConfigurationError, match="a namespace begins paths, as 'orders' or 'orders/eu' do"):
         await connect(replicas, namespace=namespace)
 
 
-async def test_a_path_counts_with_its_namespace(replicas: Replicas) -> None:
+async def test_namespace_counts_towards_path_length_limit(replicas: Replicas) -> None:
     orders = await connect(replicas, namespace="orders")
     await orders.create("x" * 505, Counter)
     with pytest.raises(TooLargeError, match="has 513 bytes; the limit is 512"):

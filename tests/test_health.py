@@ -14,30 +14,30 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 GOOD = Health(live=True, ready=True)
 
 
-async def test_a_replica_that_leads_is_well() -> None:
+async def test_leader_replica_reports_healthy() -> None:
     async with copycat.open() as cc:
         assert await cc.health() == GOOD
 
 
-async def test_a_shared_directory_is_well(tmp_path: Path) -> None:
+async def test_shared_directory_reports_healthy(tmp_path: Path) -> None:
     async with copycat.open(tmp_path, shared=True) as cc:
         assert await cc.health() == GOOD
 
 
-def test_it_is_asked_without_await_as_well() -> None:
+def test_health_is_available_in_blocking_api() -> None:
     with blocking.open() as cc:
         assert cc.health() == GOOD
 
 
 @pytest.mark.parametrize("target", ["", "copycat://127.0.0.1:1"])
-async def test_what_is_not_open_lives_and_is_not_ready(target: str) -> None:
+async def test_unopened_copycat_is_live_but_not_ready(target: str) -> None:
     cc = copycat.open(target) if target else copycat.open()
     health = await cc.health()
     assert (health.live, health.ready, health.problems) == (True, False, [])
     assert "not open" in str(health.why_not)
 
 
-async def test_a_replica_that_opens_lives_and_says_whom_it_misses() -> None:
+async def test_opening_replica_is_live_and_reports_that_it_waits_for_members() -> None:
     first, second = free_ports(2)
     cc = copycat.CopycatReplica("a", f"a=127.0.0.1:{first},b=127.0.0.1:{second}", timeout=None)
     async with asyncio.TaskGroup() as tasks:
@@ -50,7 +50,7 @@ async def test_a_replica_that_opens_lives_and_says_whom_it_misses() -> None:
     assert (health.live, health.ready) == (True, False)
 
 
-def test_a_client_tells_what_is_wrong_at_its_server() -> None:
+def test_client_health_includes_problems_reported_by_its_server() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         client = await cluster.client()
@@ -69,7 +69,7 @@ def test_a_client_tells_what_is_wrong_at_its_server() -> None:
     simulate(scenario)
 
 
-def test_servers_of_other_releases_are_understood() -> None:
+def test_health_tolerates_missing_and_unknown_status_fields() -> None:
     assert Health.of({"role": "leader", "leader": "a"}) == GOOD
     assert Health.of({"role": "candidate", "leader": None}).why_not == "no leader is known"
     told = {"name": "new", "member": "a", "text": "t", "todo": "d", "runbook": "r", "since_ms": 1, "colour": "red"}

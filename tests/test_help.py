@@ -19,7 +19,7 @@ ROOT = Path(__file__).parent.parent
 def documented() -> Iterator[tuple[str, object]]:
     """Each function, class and method of modules that are public as a whole."""
     for module in (each for each, chosen in interface.MODULES.items() if not chosen):
-        for name, thing in interface.entries(module):
+        for name, thing in interface.documented_names(module):
             inside = inspect.getmembers(thing, inspect.isfunction) if inspect.isclass(thing) else []
             for path, each in [(name, thing), *((f"{name}.{method}", function) for method, function in inside)]:
                 if callable(each) and not path.rpartition(".")[2].startswith("_"):
@@ -34,42 +34,46 @@ def signatures() -> Iterator[tuple[str, str]]:
             continue
 
 
-def test_the_page_of_names_is_what_the_code_says() -> None:
-    assert interface.PAGE.read_text(encoding="utf-8") == interface.page(), "docs/reference/python.md is stale: make fix"
+def test_python_reference_page_is_up_to_date() -> None:
+    assert interface.PAGE.read_text(encoding="utf-8") == interface.render_page(), (
+        "docs/reference/python.md is stale: make fix"
+    )
 
 
-def test_the_page_of_settings_is_what_the_code_says() -> None:
-    assert settings.PAGE.read_text(encoding="utf-8") == settings.page(), "docs/reference/settings.md is stale: make fix"
+def test_settings_reference_page_is_up_to_date() -> None:
+    assert settings.PAGE.read_text(encoding="utf-8") == settings.render_page(), (
+        "docs/reference/settings.md is stale: make fix"
+    )
 
 
-def test_the_page_of_commands_is_what_their_help_says() -> None:
-    assert commands.PAGE.read_text(encoding="utf-8") == commands.page(), "command-line.md is stale: make fix"
+def test_command_line_reference_page_is_up_to_date() -> None:
+    assert commands.PAGE.read_text(encoding="utf-8") == commands.render_page(), "command-line.md is stale: make fix"
 
 
-def test_no_default_is_the_address_of_an_object() -> None:
+def test_signature_defaults_show_no_memory_addresses() -> None:
     shown = dict(signatures())
 
     assert shown["copycat.open"].startswith("(target: str | os.PathLike[str] = ..., *")
     assert {name: text for name, text in shown.items() if " at 0x" in text} == {}
 
 
-def test_the_page_of_promises_calls_provisional_what_the_page_of_names_does() -> None:
+def test_promises_page_and_api_reference_agree_on_provisional_names() -> None:
     page = (interface.PAGE.parent / "promises.md").read_text(encoding="utf-8")
     (row,) = (line for line in page.splitlines() if line.startswith("| **Provisional**"))
 
     named = set(re.findall(r"`([\w.]+)`", row.partition(";")[0]))
 
-    assert named == {*interface.PROVISIONAL, *interface.BUT["copycat"]}
+    assert named == {*interface.PROVISIONAL, *interface.STABILITY_EXCEPTIONS["copycat"]}
 
 
-def test_every_method_that_is_kept_says_what_it_is_for() -> None:
+def test_every_stable_public_method_is_documented() -> None:
     """So none is public by accident. Else the text of its class names it."""
     silent = [
         f"{name}.{member}"
         for module in interface.MODULES
-        for name, kind in interface.names_in(module)
+        for name, kind in interface.section_entries(module)
         if isinstance(kind, type) and not interface.is_provisional(module, name)
-        for member, each in interface.members_of(kind).items()
+        for member, each in interface.public_members(kind).items()
         if (inspect.isfunction(each) or isinstance(each, property)) and not inspect.getdoc(getattr(kind, member))
         if member not in (kind.__doc__ or "")
     ]
@@ -77,8 +81,12 @@ def test_every_method_that_is_kept_says_what_it_is_for() -> None:
     assert silent == []
 
 
-def test_old_names_work_are_struck_through_and_are_not_taught() -> None:
-    names = dict(interface.entries("copycat")) | dict(interface.entries("copycat.collections")) | vars(transport)
+def test_deprecated_names_work_are_marked_and_do_not_appear_in_guides() -> None:
+    names = (
+        dict(interface.documented_names("copycat"))
+        | dict(interface.documented_names("copycat.collections"))
+        | vars(transport)
+    )
     sources = [*ROOT.glob("src/copycat/**/*.py")]
     marked = {
         name for path in sources for name in re.findall(r"@deprecated\(.*\)\n\s+def (\w+)", path.read_text("utf-8"))
@@ -86,15 +94,15 @@ def test_old_names_work_are_struck_through_and_are_not_taught() -> None:
     pages = [*ROOT.glob("docs/how-to/*.md"), *ROOT.glob("docs/resources/*.md"), *ROOT.glob("docs/topics/*.md")]
     taught = "".join(page.read_text("utf-8") for page in [*pages, ROOT / "README.md"])
 
-    for old in interface.OLD:
+    for old in interface.OLD_NAMES:
         owner, _, member = old.partition(".")
         found = getattr(names[owner], member) if member else getattr(transport, owner)
         assert not inspect.isfunction(found) or member in marked, f"{old} is not @deprecated"
         assert not re.search(rf"\b{member or owner}\b" + r"\(\)" * (member == "delete"), taught), old
-    assert marked <= {old.partition(".")[2] for old in interface.OLD}
+    assert marked <= {old.partition(".")[2] for old in interface.OLD_NAMES}
 
 
-async def test_what_is_held_offers_five_names_and_answers_to_former_ones() -> None:
+async def test_held_lock_exposes_five_public_names_and_keeps_legacy_aliases() -> None:
     lock = await (await connect(Replicas(DistributedLock))).create("lock", DistributedLock)
 
     async with lock.hold() as held:
@@ -104,7 +112,7 @@ async def test_what_is_held_offers_five_names_and_answers_to_former_ones() -> No
                 getattr(thing, former)
 
 
-async def test_the_status_has_the_fields_that_its_type_names() -> None:
+async def test_status_keys_match_cluster_status_type() -> None:
     async with copycat.open() as cc:
         status = await cc.status()
 

@@ -71,8 +71,9 @@ record(_thread, "start_new_thread")
 for name in ("signal", "set_wakeup_fd", "pthread_sigmask"):
     record(signal, name)
 record(os, "register_at_fork", lambda before=None, **_: before is not None)
-# The handler `_end_all` only stops Copycat's own threads, if there are any. Frameworks register handlers of their own.
-record(atexit, "register", lambda call, *_: call.__module__.startswith("copycat") and "_end_all" not in repr(call))
+# The handler `_stop_all_threads` only stops Copycat's own threads, if there are any. Frameworks register handlers of
+# their own.
+record(atexit, "register", lambda call, *_: call.__module__.startswith("copycat") and "_stop_all" not in repr(call))
 
 for module in map(importlib.import_module, modules):
     for name in getattr(module, "__all__", ()):
@@ -82,14 +83,14 @@ print(json.dumps(sorted(effects)))
 """
 
 
-def test_importing_every_public_name_changes_nothing_in_the_process() -> None:
+def test_importing_public_names_has_no_process_wide_side_effects() -> None:
     plugins = [f"copycat.{name}" for name in ("celery", "channels", "django", "limits") if find_spec(name)]
 
     assert run(RECORD_IMPORTS, copycat.__path__[0], *DOCUMENTED, *plugins) == []
 
 
 @pytest.mark.parametrize("package", ["atomic", "collections", "coordination", "io", "raft", "resource", "shared"])
-def test_packages_that_two_threads_may_load_at_once_do_not_import_their_own_modules(package: str) -> None:
+def test_concurrently_imported_packages_do_not_import_their_own_submodules(package: str) -> None:
     source = Path(copycat.__path__[0])
     for file in (source / package).rglob("__init__.py"):
         name = ".".join(file.parent.relative_to(source.parent).parts)
@@ -107,7 +108,7 @@ print(0)
 """
 
 
-def test_gevent_does_not_warn_if_it_patches_after_the_import() -> None:
+def test_gevent_patching_after_import_emits_no_warning() -> None:
     pytest.importorskip("gevent")
 
     assert run(BEFORE_GEVENT) == 0
@@ -149,7 +150,7 @@ print(json.dumps([name for name in on_loop if not name.startswith("encodings.")]
 @pytest.mark.parametrize(
     "place", ["directory", "shared directory", "member", pytest.param("shared member", marks=pytest.mark.long)]
 )
-def test_opening_a_replica_and_creating_resources_import_nothing_on_the_loop(place: str, tmp_path: Path) -> None:
+def test_open_and_create_import_no_modules_on_event_loop(place: str, tmp_path: Path) -> None:
     options: dict[str, object] = {"shared": "shared" in place}
     if "member" in place:
         options |= {"id": "a", "members": f"a=127.0.0.1:{free_ports(1)[0]}"}
@@ -157,7 +158,7 @@ def test_opening_a_replica_and_creating_resources_import_nothing_on_the_loop(pla
     assert run(RECORD_LOOP, "asyncio", tmp_path, json.dumps(options)) == []
 
 
-def test_a_program_that_imports_copycat_before_asyncio_loads_only_small_modules_on_the_loop() -> None:
+def test_importing_copycat_before_asyncio_loads_only_small_modules_on_event_loop() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with blocking.open(id="a", members=f"a={address}"):
         loaded = run(RECORD_LOOP, "copycat", f"copycat://{address}", "{}")
@@ -179,7 +180,7 @@ def test_a_program_that_imports_copycat_before_asyncio_loads_only_small_modules_
         ("data", {"id": "a", "members": "a=127.0.0.1:1", "tls_optional": True}),
     ],
 )
-async def test_the_first_call_on_a_loop_refuses_bad_addresses_and_conflicting_options_at_once(
+async def test_deferred_open_rejects_invalid_arguments_immediately(
     target: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -238,5 +239,5 @@ print(json.dumps(sorted({"early", "relative", "wrong"}.intersection(os.listdir(s
 """
 
 
-def test_a_copycat_whose_modules_are_not_loaded_yet_behaves_like_any_other(tmp_path: Path) -> None:
+def test_deferred_copycat_behaves_like_fully_loaded_copycat(tmp_path: Path) -> None:
     assert run(USE_DEFERRED, tmp_path) == ["early", "relative"]

@@ -21,7 +21,7 @@ from tests.raft.server.cluster import QUICK
 # -- what is opened ----------------------------------------------------------------------------------------------------
 
 
-async def test_without_an_argument_it_is_a_replica_in_memory_and_says_so(caplog: pytest.LogCaptureFixture) -> None:
+async def test_open_without_arguments_gives_in_memory_replica_and_warns(caplog: pytest.LogCaptureFixture) -> None:
     async with copycat.open() as cc:
         users = await cc.create("users", DistributedMap[str, int])
         await users.put("ann", 41)
@@ -45,7 +45,7 @@ async def test_without_an_argument_it_is_a_replica_in_memory_and_says_so(caplog:
         ("copycat://h1:5000", {}, ""),
     ],
 )
-def test_a_url_or_an_argument_names_a_namespace(target: str, options: Any, namespace: str, tmp_path: Path) -> None:
+def test_namespace_comes_from_url_or_argument(target: str, options: Any, namespace: str, tmp_path: Path) -> None:
     target = target if "://" in target else str(tmp_path / target)
     assert copycat.open(target, **options)._namespace == namespace
 
@@ -59,12 +59,12 @@ def test_a_url_or_an_argument_names_a_namespace(target: str, options: Any, names
         ("/orders?tls=a.pem&leader", "LEADER"),
     ],
 )
-def test_a_url_says_which_server_is_preferred(query: str, selection: str) -> None:
+def test_url_query_sets_server_selection_policy(query: str, selection: str) -> None:
     client: Any = copycat.open(f"copycat://h1:5000,h2:5000{query}")
     assert client._session.selection == ServerSelection(selection)
 
 
-def test_localhost_is_a_directory_with_a_warning_until_it_is_there(
+def test_localhost_target_warns_unless_that_directory_exists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -75,14 +75,14 @@ def test_localhost_is_a_directory_with_a_warning_until_it_is_there(
     assert caplog.text.count('"localhost" is taken for a directory') == 1
 
 
-def test_a_url_says_whether_other_servers_are_tried() -> None:
+def test_only_flag_in_url_disables_server_discovery() -> None:
     for query, discover in (("", True), ("?only", False), ("/orders?leader&only", False)):
         client: Any = copycat.open(f"copycat://h1:5000{query}")
         assert client._session.discover is discover
 
 
 @pytest.mark.parametrize("make", [str, Path])
-async def test_a_directory_keeps_the_data(tmp_path: Path, make: Any) -> None:
+async def test_data_in_directory_persists_across_reopen(tmp_path: Path, make: Any) -> None:
     target = make(tmp_path / "data")
     async with copycat.open(target) as cc:
         await (await cc.create("users", DistributedMap[str, int])).put("ann", 41)
@@ -90,7 +90,7 @@ async def test_a_directory_keeps_the_data(tmp_path: Path, make: Any) -> None:
         assert await (await cc.get("users", DistributedMap[str, int])).get("ann") == 41
 
 
-async def test_a_url_opens_a_client_of_the_servers_it_names() -> None:
+async def test_url_opens_client_for_listed_servers() -> None:
     cc = copycat.open("copycat://h1:5000,h2:5000/", session_timeout=2, timeout=None)
     assert isinstance(cc, CopycatClient)
     client: Any = cc._client
@@ -98,7 +98,7 @@ async def test_a_url_opens_a_client_of_the_servers_it_names() -> None:
     assert (client.session_timeout, client.timeout) == (2, None)
 
 
-async def test_id_and_members_make_it_a_member_of_a_cluster(tmp_path: Path) -> None:
+async def test_id_and_members_open_a_cluster_member(tmp_path: Path) -> None:
     cc = copycat.open(tmp_path, id="a", members="a=127.0.0.1:5001,b=127.0.0.1:5002", listen="127.0.0.1:6001")
     assert isinstance(cc, CopycatReplica)
     assert (cc.server.member.id, len(cc.server.members)) == ("a", 2)
@@ -106,7 +106,7 @@ async def test_id_and_members_make_it_a_member_of_a_cluster(tmp_path: Path) -> N
 
 @pytest.mark.long
 @pytest.mark.parametrize("shared", [False, True])
-async def test_one_grows_to_three_by_the_same_line_on_each_host(tmp_path: Path, shared: bool) -> None:
+async def test_single_replica_grows_to_three_members_with_join_option(tmp_path: Path, shared: bool) -> None:
     names = ["node-1", "node-2", "node-3"]
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip(names, free_ports(3), strict=True))
     async with copycat.open(tmp_path / "node-1", shared=shared) as cc:
@@ -124,7 +124,7 @@ async def test_one_grows_to_three_by_the_same_line_on_each_host(tmp_path: Path, 
                 await asyncio.sleep(0.02)
 
 
-async def test_members_and_clients_speak_through_the_transport_they_are_given(tmp_path: Path) -> None:
+async def test_members_and_clients_use_given_transport(tmp_path: Path) -> None:
     """As with TLS, which is a transport's."""
     registry = LocalRegistry()
     member = copycat.open(tmp_path, id="a", members="a=127.0.0.1:1", transport=LocalTransport(registry))
@@ -135,7 +135,7 @@ async def test_members_and_clients_speak_through_the_transport_they_are_given(tm
 
 @pytest.mark.long
 @pytest.mark.parametrize("shared", [False, True])
-async def test_tls_is_one_setting_wherever_it_is_said(
+async def test_tls_can_be_set_by_argument_url_or_environment_variable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared: bool
 ) -> None:
     certificates = Certificates(tmp_path)
@@ -169,7 +169,7 @@ def exists_for_threads(url: str) -> bool:
         return cc.exists("users")
 
 
-def test_what_the_environment_names_does_not_matter_without_connections(
+def test_tls_environment_variable_is_ignored_if_empty_or_no_network_is_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COPYCAT_TLS", "missing.pem")
@@ -179,7 +179,7 @@ def test_what_the_environment_names_does_not_matter_without_connections(
     copycat.open("copycat://127.0.0.1:1")
 
 
-async def test_it_may_be_awaited() -> None:
+async def test_open_can_be_awaited() -> None:
     cc = await copycat.open()
     assert not await cc.exists("users")
     await cc.close()
@@ -189,7 +189,7 @@ async def test_it_may_be_awaited() -> None:
 
 
 @pytest.mark.parametrize("target", [None, 5, ["data/"], b"data/"])
-def test_what_is_no_target_is_refused_and_the_three_ways_are_told(target: Any) -> None:
+def test_open_raises_type_error_for_invalid_target_type(target: Any) -> None:
     with pytest.raises(TypeError) as caught:
         copycat.open(target)
     assert str(caught.value) == (
@@ -199,7 +199,7 @@ def test_what_is_no_target_is_refused_and_the_three_ways_are_told(target: Any) -
 
 
 @pytest.mark.parametrize("target", ["host:5000", "h1:5000,h2:5001", "127.0.0.1:5000"])
-def test_an_address_is_refused_and_written_as_it_should_be(target: str) -> None:
+def test_bare_address_is_rejected_as_ambiguous_with_suggested_spellings(target: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         copycat.open(target)
     assert str(caught.value) == (
@@ -209,7 +209,7 @@ def test_an_address_is_refused_and_written_as_it_should_be(target: str) -> None:
 
 
 @pytest.mark.parametrize("target", ["https://host:5000", "copycats://h:1", "copycat+tls://h:1"])
-def test_another_url_is_no_directory(target: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_url_with_other_scheme_is_rejected(target: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigurationError, match=r"is no directory, .*; servers are copycat://host:5001"):
         copycat.open(target)
@@ -229,7 +229,7 @@ def test_another_url_is_no_directory(target: str, tmp_path: Path, monkeypatch: p
     ],
 )
 @pytest.mark.parametrize("shared", [False, True])
-def test_a_url_with_a_slip_of_the_pen_is_no_directory(
+def test_mistyped_url_is_rejected_with_suggested_correction(
     target: str | Path, url: str, shared: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -237,7 +237,7 @@ def test_a_url_with_a_slip_of_the_pen_is_no_directory(
         copycat.open(target, shared=shared)
 
 
-def test_a_directory_that_looks_like_an_address_is_a_directory_if_it_is_there(
+def test_existing_directory_named_like_an_address_opens_as_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("host:5000", "copycat:/host:5000"):
@@ -321,7 +321,7 @@ MEMBERS = "a=h:1,b=h:2"
         ("data/", {"resources": [dict]}, "resources are Resource or StateMachine classes, not <class 'dict'>"),
     ],
 )
-def test_arguments_that_contradict_each_other_are_refused_before_anything_is_opened(
+def test_conflicting_arguments_are_rejected_before_opening(
     target: str, options: dict[str, Any], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -332,7 +332,7 @@ def test_arguments_that_contradict_each_other_are_refused_before_anything_is_ope
     assert at_fault in ({*options, "id", "members", "tls"} if options else {"", "members"})
 
 
-async def test_servers_that_are_not_there_are_listed_with_the_reason() -> None:
+async def test_connect_error_lists_each_unreachable_server_with_reason() -> None:
     client: Any = copycat.open("copycat://127.0.0.1:1,127.0.0.1:2")._client
     with pytest.raises(ConnectError) as caught:
         await client.open(timeout=0.2)
@@ -369,20 +369,20 @@ class Door:
             raise self._on_close
 
 
-async def test_several_are_opened_at_once_and_closed_in_the_end() -> None:
+async def test_open_all_opens_every_argument_and_closes_them_on_exit() -> None:
     doors = [Door(), Door()]
     async with copycat.open_all(*doors):
         assert [door.events for door in doors] == [["opening", "open"]] * 2
     assert [door.events[-1] for door in doors] == ["closed"] * 2
 
 
-async def test_several_may_be_awaited_and_stay_open() -> None:
+async def test_awaited_open_all_leaves_arguments_open() -> None:
     door = Door()
     await copycat.open_all(door)
     assert door.events == ["opening", "open"]
 
 
-async def test_if_one_fails_its_error_is_raised_at_once_and_all_are_closed() -> None:
+async def test_open_all_fails_fast_and_closes_everything_when_one_open_fails() -> None:
     doors = [Door(never=True), Door(error=ConfigurationError("port 1 is in use")), Door()]
     async with asyncio.timeout(10):
         with pytest.raises(ConfigurationError, match="port 1 is in use"):
@@ -390,7 +390,7 @@ async def test_if_one_fails_its_error_is_raised_at_once_and_all_are_closed() -> 
     assert [door.events[-1] for door in doors] == ["closed"] * 3
 
 
-async def test_the_first_failure_is_the_cause() -> None:
+async def test_open_all_raises_first_failure() -> None:
     class Late(Door):
         async def open(self) -> None:
             try:
@@ -402,7 +402,7 @@ async def test_the_first_failure_is_the_cause() -> None:
         await copycat.open_all(Late(never=True), Door(error=ConfigurationError("the cause")))
 
 
-async def test_an_opening_that_is_cancelled_closes_all() -> None:
+async def test_cancelled_open_all_closes_everything() -> None:
     door = Door(never=True)
 
     async def work() -> None:
@@ -417,7 +417,7 @@ async def test_an_opening_that_is_cancelled_closes_all() -> None:
     assert door.events == ["opening", "closed"]
 
 
-async def test_an_error_while_closing_is_raised_when_all_are_closed() -> None:
+async def test_open_all_closes_everything_before_raising_close_error() -> None:
     doors = [Door(on_close=ClosedError("twice")), Door()]
     with pytest.raises(ClosedError, match="twice"):
         async with copycat.open_all(*doors):
@@ -425,7 +425,7 @@ async def test_an_error_while_closing_is_raised_when_all_are_closed() -> None:
     assert [door.events[-1] for door in doors] == ["closed"] * 2
 
 
-async def test_three_replicas_opened_together_are_a_cluster() -> None:
+async def test_open_all_forms_cluster_from_three_replicas() -> None:
     registry = LocalRegistry()
     members = "a=127.0.0.1:1,b=127.0.0.1:2,c=127.0.0.1:3"
     replicas = [
@@ -439,7 +439,7 @@ async def test_three_replicas_opened_together_are_a_cluster() -> None:
         assert {replica.leader for replica in replicas} <= {"a", "b", "c"}
 
 
-async def test_a_replica_without_an_address_whose_cluster_has_grown_says_what_it_lacks(tmp_path: Path) -> None:
+async def test_opening_grown_cluster_without_address_explains_missing_leader(tmp_path: Path) -> None:
     async with copycat.open(tmp_path / "a"):
         pass
     one, two = (f"node-{number}=127.0.0.1:{port}" for number, port in enumerate(free_ports(2), start=1))

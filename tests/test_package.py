@@ -23,20 +23,20 @@ def description() -> str:
     return body
 
 
-def test_no_link_of_the_description_needs_the_repository(description: str) -> None:
+def test_package_description_has_only_absolute_links(description: str) -> None:
     targets = TARGETS.findall(description)
 
     assert "https://raft.github.io" in targets
     assert [target for target in targets if not re.match("https?://", target)] == []
 
 
-def test_the_description_is_the_readme_word_for_word(description: str) -> None:
+def test_package_description_matches_readme(description: str) -> None:
     readme = re.sub(r"\]\([^)]*\)|\[", "", (ROOT / "README.md").read_text())
 
     assert re.sub(r"\]\([^)]*\)|\[", "", description).startswith(readme)
 
 
-def test_the_latest_release_of_the_changelog_is_this_one_and_all_that_is_said_names_it() -> None:
+def test_version_matches_changelog_wheel_metadata_and_readme() -> None:
     latest, *earlier = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
 
     assert latest == copycat.__version__ == WheelBuilder(str(ROOT)).metadata.version
@@ -44,7 +44,7 @@ def test_the_latest_release_of_the_changelog_is_this_one_and_all_that_is_said_na
     assert f"It is an alpha, {latest.rpartition('.')[0]}:" in (ROOT / "README.md").read_text()
 
 
-def test_the_source_has_what_make_needs() -> None:
+def test_sdist_includes_files_needed_by_make() -> None:
     files = {file.relative_path for file in SdistBuilder(str(ROOT)).recurse_included_files()}
 
     assert {"Makefile", "requirements-dev.lock", "README.md", "docs/README.md", "tests/test_package.py"} <= files

@@ -15,11 +15,11 @@ import pytest
 
 import copycat
 from copycat.cli import server
-from copycat.cli.command import SOME_MEMBERS, Setting, resolve
-from copycat.cli.servers import members_of, place_named
+from copycat.cli.command import MEMBERS_SETTING, Setting, resolve_settings
+from copycat.cli.servers import parse_member_addresses, parse_target
 from copycat.errors import ConfigurationError
 from copycat.plugins import Location
-from copycat.util.place import DataDirectory, Servers, directory_of
+from copycat.util.place import DataDirectory, Servers, parse_directory
 
 celery = pytest.importorskip("celery")
 channels = pytest.importorskip("copycat.channels")
@@ -40,7 +40,7 @@ def opened(text: str) -> Place:
     if isinstance(found, copycat.CopycatReplica):
         return (str(Path(found.server.storage.directory or "")),)
     if not isinstance(found, copycat.CopycatClient):
-        return (str(Path(found._holder._storage.directory)),)  # a directory that is shared
+        return (str(Path(found._replica_host._storage.directory)),)  # a directory that is shared
     return of_servers([member.address for member in found._client.members], found._namespace)
 
 
@@ -62,7 +62,7 @@ def application(text: str, **more: str) -> Any:
 def scheduled(text: str) -> Place:
     from copycat.celery.schedule import Scheduler
 
-    return located(Scheduler(application("memory://", beat_place=text), lazy=True)._place)
+    return located(Scheduler(application("memory://", beat_place=text), lazy=True)._location)
 
 
 def in_django(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
@@ -76,9 +76,9 @@ def set_for(setting: Setting, text: str, monkeypatch: pytest.MonkeyPatch, *, fil
     if file is not None:
         file.write_text(f"[server]\n{setting.name} = {json.dumps(text)}\n", encoding="utf-8")
         environment = {"COPYCAT_CONFIG": str(file)}
-    options = Namespace(config=None, **{setting.attribute: None})
-    resolve([setting], options, command="server", prefix="COPYCAT_", environment=environment)
-    return getattr(options, setting.attribute)
+    options = Namespace(config=None, **{setting.attribute_name: None})
+    resolve_settings([setting], options, command="server", prefix="COPYCAT_", environment=environment)
+    return getattr(options, setting.attribute_name)
 
 
 DATA: Final = next(each for each in server.SETTINGS if each.name == "data")
@@ -95,19 +95,19 @@ FOR_ALL: dict[str, Door] = {
 """Doors that take paths and URLs."""
 
 FOR_URLS: dict[str, Door] = {
-    "Celery's broker": lambda text, _: located(application(text).connection().transport.place),
-    "Celery's results": lambda text, _: located(application(text).backend._place),
-    "limits": lambda text, _: located(limits.storage.storage_from_string(text)._place),
+    "Celery's broker": lambda text, _: located(application(text).connection().transport.location),
+    "Celery's results": lambda text, _: located(application(text).backend._location),
+    "limits": lambda text, _: located(limits.storage.storage_from_string(text)._location),
 }
 
 
 def commanded(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
     """What `COPYCAT_MEMBERS` names."""
-    named = set_for(SOME_MEMBERS, text, monkeypatch)
-    place = place_named(named)
+    named = set_for(MEMBERS_SETTING, text, monkeypatch)
+    place = parse_target(named)
     if isinstance(place, DataDirectory):
         return (str(Path(place.path)),)
-    return tuple(member.address for member in members_of(named))
+    return tuple(member.address for member in parse_member_addresses(named))
 
 
 # -- directories -------------------------------------------------------------------------------------------------------
@@ -133,7 +133,7 @@ def spellings(path: str, home: Path) -> dict[str, str]:
 @pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("is_there", [False, True], ids=["new", "there"])
-def test_each_spelling_of_a_directory_is_that_directory_at_each_door(
+def test_directory_spellings_resolve_identically_at_every_entry_point(
     name: str, is_there: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -150,12 +150,12 @@ def test_each_spelling_of_a_directory_is_that_directory_at_each_door(
         assert found == dict.fromkeys(found, (str(path),)), spelling
 
 
-def test_a_relative_path_is_taken_by_programs_and_refused_in_settings_of_frameworks(
+def test_relative_path_is_accepted_by_open_but_rejected_in_framework_settings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     for text in ("data", "./data", "data\n"):
-        assert Path(directory_of(text)) == Path("data")
+        assert Path(parse_directory(text)) == Path("data")
         with pytest.raises(ConfigurationError, match="in its own working directory: write an absolute path"):
             Location(text, setting="WHERE")
 
@@ -164,29 +164,29 @@ def test_a_relative_path_is_taken_by_programs_and_refused_in_settings_of_framewo
     ("text", "name", "usual"),
     [("~/data", "~/data", "home/data"), ("data\n", "data\n", "data"), ("data ", "data ", "data")],
 )
-def test_data_that_a_release_has_stored_under_the_literal_name_is_found_or_the_error_names_it(
+def test_legacy_directory_with_literal_name_is_used_unless_ambiguous(
     text: str, name: str, usual: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
     (tmp_path / name).mkdir(parents=True)
 
-    found = directory_of(text)
+    found = parse_directory(text)
     assert Path(found) == tmp_path / name
-    assert directory_of(found) == found  # also where it is read again
+    assert parse_directory(found) == found  # also where it is read again
 
     (tmp_path / usual).mkdir(parents=True)
     with pytest.raises(ConfigurationError, match="there is a directory for each: write ") as refused:
-        directory_of(text)
+        parse_directory(text)
     one, other = (eval(each) for each in str(refused.value).partition(": write ")[2].split(" or "))
-    assert {Path(directory_of(one)), Path(directory_of(other))} == {tmp_path / name, tmp_path / usual}
+    assert {Path(parse_directory(one)), Path(parse_directory(other))} == {tmp_path / name, tmp_path / usual}
 
 
-def test_a_path_that_was_put_into_a_url_as_it_is_is_found_by_its_folder(tmp_path: Path) -> None:
+def test_unescaped_url_path_resolves_to_existing_directory(tmp_path: Path) -> None:
     """As in `f"copycat://{DATA}"`, where a build has made folders such as `job%2Fmain`."""
     (tmp_path / "job%2Fmain").mkdir()
 
-    assert directory_of(f"copycat://{tmp_path}/job%2Fmain/data") == f"{tmp_path}/job%2Fmain/data"
+    assert parse_directory(f"copycat://{tmp_path}/job%2Fmain/data") == f"{tmp_path}/job%2Fmain/data"
 
 
 # -- servers -----------------------------------------------------------------------------------------------------------
@@ -210,7 +210,9 @@ def test_a_path_that_was_put_into_a_url_as_it_is_is_found_by_its_folder(tmp_path
         ("copycat://h1:5001/магазин", ("h1:5001", "/магазин")),
     ],
 )
-def test_a_url_names_the_same_servers_at_each_door(text: str, expected: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_url_resolves_identically_at_every_entry_point(
+    text: str, expected: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
     found = {door: read(text, monkeypatch) for door, read in (FOR_ALL | FOR_URLS).items()}
     if expected[-1][0] != "/":
         found["COPYCAT_MEMBERS"] = commanded(text, monkeypatch)
@@ -232,7 +234,7 @@ def test_a_url_names_the_same_servers_at_each_door(text: str, expected: Place, m
         ("https://h1:5001", ["/srv/data", "copycat://host:5001"]),
     ],
 )
-def test_a_text_with_two_readings_is_refused_at_each_door_and_the_error_names_both(
+def test_ambiguous_target_is_rejected_everywhere_with_both_interpretations(
     text: str, readings: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     doors = {**FOR_ALL, **(FOR_URLS if text.startswith("copycat:") else {}), "COPYCAT_MEMBERS": commanded}
@@ -255,7 +257,7 @@ def test_a_text_with_two_readings_is_refused_at_each_door_and_the_error_names_bo
         ("copycat:/srv/data", "copycat://srv:5001", "/srv/data"),
     ],
 )
-def test_an_address_without_its_scheme_may_be_a_directory_too(
+def test_address_without_scheme_is_rejected_as_ambiguous(
     text: str, servers: str, directory: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -265,12 +267,12 @@ def test_an_address_without_its_scheme_may_be_a_directory_too(
         assert f"write {servers!r}, for a directory {str(tmp_path / directory)!r}" in str(refused.value), door
 
 
-def test_celery_parts_urls_at_a_semicolon_so_one_in_a_name_is_refused(tmp_path: Path) -> None:
+def test_unescaped_semicolon_in_celery_url_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"'two' follows a ;.* write 'copycat://two' .* or %3B for"):
         application(f"copycat://{tmp_path}/one;two").connection().transport  # noqa: B018  # made now
 
 
-def test_a_command_says_how_to_name_what_is_in_a_namespace() -> None:
+def test_cli_rejects_namespace_in_url_and_suggests_path_prefix() -> None:
     with pytest.raises(ConfigurationError, match="write 'copycat://h1:5001', and begin paths with 'shop/'"):
-        members_of("copycat://h1:5001/shop")
-    assert isinstance(place_named("copycat://h1:5001/shop"), Servers)
+        parse_member_addresses("copycat://h1:5001/shop")
+    assert isinstance(parse_target("copycat://h1:5001/shop"), Servers)

@@ -13,7 +13,7 @@ from struct import Struct
 from types import ModuleType
 
 import pytest
-from tools.site.build import PLACES, place_of
+from tools.site.build import SITE_PATHS, site_path_of
 from tools.site.menu import MENU, pages_in
 
 from copycat.io import keys, msgpack
@@ -178,7 +178,7 @@ def breaches() -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-def test_the_package_keeps_the_rule(rule: Rule) -> None:
+def test_source_follows_style_rule(rule: Rule) -> None:
     broken = breaches()[rule.__name__]
 
     assert not broken, "\n".join(["", *broken])
@@ -205,21 +205,21 @@ def test_the_package_keeps_the_rule(rule: Rule) -> None:
         (dangling_citations, '"""Source: docs/decisions/9999-nothing.md."""'),
     ],
 )
-def test_the_rule_sees_a_breach(rule: Rule, text: str) -> None:
+def test_style_rule_detects_violation(rule: Rule, text: str) -> None:
     assert len(rule("made/up.py", text)) == 1
 
 
-def test_prose_does_not_count_towards_the_size_of_a_file() -> None:
+def test_comments_and_docstrings_do_not_count_towards_file_size_limit() -> None:
     assert too_long("made/up.py", 'x = 1\n"""Docstring."""\n\n# Comment.\n' * LINES_MAX) == []
 
 
-def test_a_tidy_file_breaks_no_rule() -> None:
+def test_clean_file_passes_all_style_rules() -> None:
     text = '"""Tidy."""\n\nfrom copycat.errors import check\n\ncheck(True, "pickle and assert may be spoken of")\n'
 
     assert [broken for rule in RULES for broken in rule("made/up.py", text)] == []
 
 
-def test_links_between_pages_lead_somewhere() -> None:
+def test_docs_have_no_broken_internal_links() -> None:
     broken = []
     for page in pages():
         text = re.sub(r"^```.*?^```|`[^`\n]+`", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
@@ -234,7 +234,7 @@ def test_links_between_pages_lead_somewhere() -> None:
     assert not broken, "\n".join(["", *broken])
 
 
-def test_the_list_of_pages_has_them_all() -> None:
+def test_docs_index_lists_every_page() -> None:
     docs = ROOT / "docs"
     listed = re.findall(r"\]\(([^)#]+\.md)\)", (docs / "README.md").read_text(encoding="utf-8"))
     pages = {page.relative_to(docs).as_posix() for page in docs.rglob("*.md") if page.parent.name != "decisions"}
@@ -242,16 +242,16 @@ def test_the_list_of_pages_has_them_all() -> None:
     assert not pages - {"README.md"} - set(listed)
 
 
-def test_the_menu_of_the_site_has_every_page_once() -> None:
-    pages = {place_of(each.relative_to(ROOT).as_posix()) for each in (ROOT / "docs").rglob("*.md")}
+def test_site_menu_lists_every_page_once() -> None:
+    pages = {site_path_of(each.relative_to(ROOT).as_posix()) for each in (ROOT / "docs").rglob("*.md")}
     named = [*pages_in(MENU)]
 
     assert len(named) == len(set(named))
     assert {each for each in pages - set(named) if not each.startswith("decisions/")} == {"contents.md"}
-    assert set(named) - pages == set(PLACES.values()) - {"contents.md"}
+    assert set(named) - pages == set(SITE_PATHS.values()) - {"contents.md"}
 
 
-def test_the_tests_that_pages_name_exist() -> None:
+def test_tests_referenced_in_docs_exist() -> None:
     named = {
         name for page in pages() for name in re.findall(r"`((?:test_|Test)\w+)`", page.read_text(encoding="utf-8"))
     }
@@ -267,7 +267,7 @@ def test_the_tests_that_pages_name_exist() -> None:
     [keys, msgpack, metadata, record, segment, snapshot_file, frame, entries, wire],
     ids=lambda module: module.__name__,
 )
-def test_the_layouts_in_the_reference_are_those_of_the_code(module: ModuleType) -> None:
+def test_documented_binary_layouts_match_code(module: ModuleType) -> None:
     text = (REFERENCE / "protocol.md").read_text(encoding="utf-8")
     layouts = {name: each for name, each in vars(module).items() if isinstance(each, Struct)}
 
@@ -275,18 +275,18 @@ def test_the_layouts_in_the_reference_are_those_of_the_code(module: ModuleType) 
     assert not [name for name, layout in layouts.items() if f"`{layout.format}" not in text]
 
 
-def test_the_reference_names_every_tag_kind_and_reason() -> None:
+def test_protocol_reference_lists_every_tag_kind_and_reason() -> None:
     text = (REFERENCE / "protocol.md").read_text(encoding="utf-8")
 
     assert not [tag for tag in wire.Tag if f"| {tag:d} | {tag.name} |" not in text]
     assert not [kind for kind in entries.ItemKind if f"| {kind:d} | {kind.name} |" not in text]
     assert not [kind for kind in entries.BlockKind if f"{kind:d} {kind.name}" not in text]
     text = " ".join(text.split())
-    for words in (wire.Reason, entries.End):
+    for words in (wire.Reason, entries.SessionEndReason):
         assert not [each for each in words if f"{each:d} {each.name.lower().replace('_', ' ')}" not in text]
 
 
-def test_the_messages_on_their_page_are_those_of_the_code() -> None:
+def test_documented_error_messages_exist_in_source() -> None:
     rows = re.findall(r"^\| `([^`]+)` \|", (REFERENCE / "messages.md").read_text(encoding="utf-8"), re.MULTILINE)
     texts = "\n".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
     said = re.sub(r"%\w+", "…", re.sub(r'"\s+f?"', "", texts))  # a string may go on in the next line
@@ -314,7 +314,7 @@ def unlogged(quoted: list[str]) -> list[str]:
     return [part for part in quoted if part.strip(" :,.;") not in texts]
 
 
-def test_no_merge_was_left_half_done() -> None:
+def test_no_merge_conflict_markers_remain() -> None:
     """Python notices by itself; pages, scripts and settings do not."""
     left = re.compile(r"^(<{7}|>{7}) ", re.MULTILINE)
     kinds = {".css", ".html", ".js", ".json", ".md", ".toml", ".yaml"}

@@ -25,11 +25,11 @@ PURE_NAMES = {"msgspec.Struct", "msgspec.field"}
 """To define records: there a Struct is what a dataclass is, and takes a twentieth of the time."""
 
 
-def test_core_and_machine_reach_only_pure_modules() -> None:
+def test_core_and_machine_packages_import_only_pure_modules() -> None:
     assert find_impurities(SOURCE, PURE_PACKAGES) == []
 
 
-def test_a_barred_module_is_found_with_the_chain_that_leads_to_it(tmp_path: Path) -> None:
+def test_purity_check_reports_import_chain_to_forbidden_module(tmp_path: Path) -> None:
     write(tmp_path, "copycat/raft/core/raft.py", "from copycat.raft.protocol.members import Member")
     write(tmp_path, "copycat/raft/protocol/members.py", "def now():\n    import time\n    return time.time()")
 
@@ -38,7 +38,7 @@ def test_a_barred_module_is_found_with_the_chain_that_leads_to_it(tmp_path: Path
     ]
 
 
-def test_every_kind_of_import_is_seen(tmp_path: Path) -> None:
+def test_purity_check_detects_every_form_of_import(tmp_path: Path) -> None:
     for statement, culprit in (
         ("import asyncio", "asyncio"),
         ("import os.path", "os.path"),
@@ -62,7 +62,7 @@ def test_every_kind_of_import_is_seen(tmp_path: Path) -> None:
         assert impurity.startswith(f"copycat.raft.machine.bad → {culprit}: ")
 
 
-def test_a_package_that_reexports_an_impure_module_is_found(tmp_path: Path) -> None:
+def test_purity_check_detects_impure_reexport_from_package(tmp_path: Path) -> None:
     write(tmp_path, "copycat/raft/protocol/__init__.py", "from copycat.raft.protocol.wire import encode")
     write(tmp_path, "copycat/raft/protocol/wire.py", "import msgspec\ndef encode(): ...")
     write(tmp_path, "copycat/raft/protocol/members.py", "")
@@ -73,7 +73,7 @@ def test_a_package_that_reexports_an_impure_module_is_found(tmp_path: Path) -> N
     ]
 
 
-def test_pure_imports_pass(tmp_path: Path) -> None:
+def test_purity_check_accepts_pure_imports(tmp_path: Path) -> None:
     write(tmp_path, "copycat/__init__.py", "import asyncio")
     write(tmp_path, "copycat/errors.py", "import enum")
     write(tmp_path, "copycat/raft/core/raft.py", "import zlib\nfrom collections.abc import Callable\n")

@@ -29,7 +29,7 @@ from copycat.coordination import (
     hold_all,
 )
 from copycat.testing import Replicas, connect, local_client
-from copycat.util.tasks import Contained
+from copycat.util.tasks import CallbackGuard
 from tests.coordination.support import turns
 
 
@@ -232,7 +232,7 @@ KINDS = (
 
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLBACKS)
-def test_an_error_ends_only_the_callback_or_job_that_raises_it(
+def test_exception_in_callback_or_job_is_contained_and_logged_once(
     place: str, error: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     trip = Trip(ERRORS[error]())
@@ -355,7 +355,7 @@ CALLERS: dict[str, Place] = {
 
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLERS)
-def test_an_error_of_a_body_or_a_function_reaches_its_caller(place: str, error: str) -> None:
+def test_exception_in_scope_body_or_user_function_propagates_to_caller(place: str, error: str) -> None:
     trip = Trip(ERRORS[error]())
 
     run(CALLERS[place], trip)
@@ -370,13 +370,13 @@ def ctrl_c() -> None:
 
 
 @pytest.mark.usefixtures("ctrl_c")
-def test_what_comes_from_outside_passes_a_callback() -> None:
+def test_callback_wrapper_lets_ctrl_c_and_cancellation_propagate() -> None:
     """Ctrl-C where Python raises it at any place of the main thread, and the end of a task that was cancelled."""
-    with pytest.raises(KeyboardInterrupt), Contained():
+    with pytest.raises(KeyboardInterrupt), CallbackGuard():
         signal.raise_signal(signal.SIGINT)
 
     async def listen() -> None:
-        with Contained():
+        with CallbackGuard():
             await asyncio.get_running_loop().create_future()
 
     async def cancel() -> None:
@@ -390,7 +390,7 @@ def test_what_comes_from_outside_passes_a_callback() -> None:
 
 
 @pytest.mark.usefixtures("ctrl_c")
-def test_ctrl_c_ends_a_program_whose_worker_is_at_a_job() -> None:
+def test_ctrl_c_cancels_running_queue_job_and_exits_program() -> None:
     done: list[str] = []
 
     async def do(job: HeldItem[int]) -> None:

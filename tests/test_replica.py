@@ -51,7 +51,7 @@ async def users() -> AsyncIterator[DistributedMap[Any, Any]]:
 # -- life --------------------------------------------------------------------------------------------------------------
 
 
-async def test_opening_is_idempotent_also_for_two_at_once(replica: CopycatReplica) -> None:
+async def test_open_is_idempotent_even_when_called_concurrently(replica: CopycatReplica) -> None:
     first, second = await asyncio.gather(replica.open(), replica.open())
     assert first is second is replica
     assert replica.state is ClientState.CONNECTED
@@ -60,7 +60,7 @@ async def test_opening_is_idempotent_also_for_two_at_once(replica: CopycatReplic
     await replica.close()
 
 
-async def test_closing_is_idempotent_also_for_two_at_once(replica: CopycatReplica) -> None:
+async def test_close_is_idempotent_even_when_called_concurrently(replica: CopycatReplica) -> None:
     await replica.open()
     await asyncio.gather(replica.close(), replica.close())
     await replica.close()
@@ -68,21 +68,21 @@ async def test_closing_is_idempotent_also_for_two_at_once(replica: CopycatReplic
     assert not [thread for thread in threading.enumerate() if thread.name == "copycat-a"]
 
 
-async def test_one_that_was_closed_does_not_open_again(replica: CopycatReplica) -> None:
+async def test_closed_replica_cannot_be_reopened(replica: CopycatReplica) -> None:
     await replica.open()
     await replica.close()
     with pytest.raises(ClosedError, match=r"^the replica is closed: open another$"):
         await replica.open()
 
 
-async def test_one_that_was_never_opened_may_be_closed(replica: CopycatReplica) -> None:
+async def test_unopened_replica_can_be_closed(replica: CopycatReplica) -> None:
     await replica.close()
     with pytest.raises(ClosedError, match="the replica is closed: open another"):
         await replica.open()
 
 
 @pytest.mark.parametrize("thread", [True, False])
-async def test_without_a_majority_opening_says_who_is_missing_and_leaves_nothing_open(thread: bool) -> None:
+async def test_open_without_quorum_names_missing_members_and_cleans_up(thread: bool) -> None:
     lonely = CopycatReplica("a", "a=127.0.0.1:1,b=127.0.0.1:2", transport=LocalTransport(), thread=thread)
     with pytest.raises(NoLeaderError, match=r"no leader within 0\.2 s: .*b"):
         await lonely.open(timeout=0.2)
@@ -92,7 +92,7 @@ async def test_without_a_majority_opening_says_who_is_missing_and_leaves_nothing
         await lonely.open()
 
 
-async def test_closing_ends_an_opening_that_waits_for_a_leader() -> None:
+async def test_close_aborts_open_that_is_waiting_for_leader() -> None:
     lonely = CopycatReplica("a", "a=127.0.0.1:1,b=127.0.0.1:2", transport=LocalTransport())
     opening = asyncio.create_task(lonely.open(timeout=None))
     while not [thread for thread in threading.enumerate() if thread.name == "copycat-a"]:  # noqa: ASYNC110  # rings no bell
@@ -104,7 +104,7 @@ async def test_closing_ends_an_opening_that_waits_for_a_leader() -> None:
 
 @pytest.mark.parametrize("times", [1, 2, 1000])
 @pytest.mark.parametrize("thread", [True, False])
-async def test_a_closing_that_is_cancelled_leaves_the_directory_free(tmp_path: Path, thread: bool, times: int) -> None:
+async def test_cancelled_close_still_releases_directory(tmp_path: Path, thread: bool, times: int) -> None:
     def durable() -> CopycatReplica:
         storage = Storage(tmp_path)
         return CopycatReplica("a", "a=127.0.0.1:1", storage=storage, transport=LocalTransport(), thread=thread)
@@ -127,14 +127,14 @@ async def test_a_closing_that_is_cancelled_leaves_the_directory_free(tmp_path: P
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("copycat-a")]
 
 
-async def test_the_replica_s_timeout_is_also_that_of_opening_it() -> None:
+async def test_replica_timeout_also_applies_to_open() -> None:
     lonely = CopycatReplica("a", "a=127.0.0.1:1,b=127.0.0.1:2", transport=LocalTransport(), timeout=0.2)
     with pytest.raises(NoLeaderError, match=r"no leader within 0\.2 s"):
         async with lonely:
             pass
 
 
-async def test_status_of_the_server_needs_it_to_be_open(replica: CopycatReplica) -> None:
+async def test_server_status_requires_open_replica(replica: CopycatReplica) -> None:
     with pytest.raises(ClosedError, match=r"^the replica is not open: await its open\(\)$"):
         await replica.server_status()
     async with replica:
@@ -144,7 +144,7 @@ async def test_status_of_the_server_needs_it_to_be_open(replica: CopycatReplica)
         await replica.server_status()
 
 
-async def test_a_client_of_a_cluster_reaches_what_a_replica_made() -> None:
+async def test_client_reads_data_written_through_replica() -> None:
     transport = LocalTransport()
     async with CopycatReplica("a", "a=127.0.0.1:1", transport=transport, thread=False) as cc:
         await (await cc.create("users", DistributedMap[str, int])).put("ann", 41)
@@ -228,7 +228,7 @@ async def test_a_client_of_a_cluster_reaches_what_a_replica_made() -> None:
         ),
     ],
 )
-async def test_a_mistake_raises_at_the_call_and_nothing_happens(
+async def test_invalid_call_raises_immediately_and_changes_nothing(
     users: DistributedMap[Any, Any], call: Any, error: type[Exception], message: str
 ) -> None:
     with pytest.raises(error) as caught:
@@ -251,7 +251,7 @@ async def test_a_mistake_raises_at_the_call_and_nothing_happens(
         ),
     ],
 )
-async def test_a_path_that_does_not_hold_what_was_expected_says_what_it_holds(
+async def test_get_explains_missing_resource_or_type_mismatch(
     path: str, resource: type[Resource], error: type[CopycatError], message: str
 ) -> None:
     async with alone(resources=[Counter]) as cc:
@@ -261,14 +261,14 @@ async def test_a_path_that_does_not_hold_what_was_expected_says_what_it_holds(
         assert str(caught.value).startswith(message)
 
 
-async def test_what_was_deleted_is_named_by_the_call(users: DistributedMap[Any, Any]) -> None:
+async def test_call_on_deleted_resource_names_operation_and_path_in_error(users: DistributedMap[Any, Any]) -> None:
     await users.delete()
     for call, what in ((users.get, "get"), (users.remove, "remove")):
         with pytest.raises(UnknownResourceError, match=f"^{what} on 'users': there is no resource"):
             await call("ann")
 
 
-async def test_a_handle_is_of_no_use_before_open_and_after_close() -> None:
+async def test_calls_raise_closed_error_before_open_and_after_close() -> None:
     cc = alone()
     with pytest.raises(ClosedError, match=r"^the client is not open: await its open\(\)$"):
         await cc.create("users", DistributedMap)
@@ -281,7 +281,7 @@ async def test_a_handle_is_of_no_use_before_open_and_after_close() -> None:
         await cc.paths()
 
 
-async def test_a_foreign_thread_is_refused_by_name_and_does_no_harm() -> None:
+async def test_call_from_another_thread_is_rejected_without_side_effects() -> None:
     cc = await alone()
     users = await cc.create("users", DistributedMap)
     told: list[str] = []
@@ -312,7 +312,7 @@ async def test_a_foreign_thread_is_refused_by_name_and_does_no_harm() -> None:
     await cc.close()
 
 
-async def test_a_forked_child_is_refused_and_may_close_what_it_inherited() -> None:
+async def test_forked_child_cannot_use_but_can_close_inherited_replica() -> None:
     cc = await alone()
     users = await cc.create("users", DistributedMap)
     reader, writer = os.pipe()
@@ -337,7 +337,7 @@ async def test_a_forked_child_is_refused_and_may_close_what_it_inherited() -> No
     await cc.close()
 
 
-async def test_a_member_that_is_not_in_its_list_is_refused_when_it_is_made() -> None:
+async def test_constructor_rejects_member_missing_from_member_list() -> None:
     for member in ("c", copycat.Member("a", "h", 9)):
         with pytest.raises(ConfigurationError, match=r"member .* is not in the member list a=h:1, b=h:2"):
             CopycatReplica(member, "a=h:1,b=h:2")
@@ -346,7 +346,7 @@ async def test_a_member_that_is_not_in_its_list_is_refused_when_it_is_made() -> 
 # -- backups -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_replica_writes_backups_while_it_is_open(replica: CopycatReplica, tmp_path: Path) -> None:
+async def test_backup_works_only_on_open_replica_and_never_overwrites(replica: CopycatReplica, tmp_path: Path) -> None:
     with pytest.raises(ClosedError, match="not open"):
         await replica.backup(tmp_path / "early")
     async with replica as cc:
@@ -361,7 +361,7 @@ async def test_a_replica_writes_backups_while_it_is_open(replica: CopycatReplica
     assert not (tmp_path / "early").exists()
 
 
-async def test_a_call_says_why_the_server_in_this_process_has_halted() -> None:
+async def test_call_error_includes_reason_why_embedded_server_halted() -> None:
     class Tree(StateMachine, name="test.deep tree"):
         @command
         def grow(self) -> None:

@@ -51,7 +51,7 @@ class Deeds(list[str]):
 
 
 @pytest.mark.parametrize(("page", "deeds"), SHOWN.items())
-async def test_what_a_page_shows_beside_its_program_runs(page: str, deeds: set[str]) -> None:
+async def test_snippets_on_resource_pages_run(page: str, deeds: set[str]) -> None:
     path = ROOT / "docs" / "resources" / f"{page}.md"
     done = Deeds()
     async with copycat.open() as cc:
@@ -92,7 +92,7 @@ async def test_what_a_page_shows_beside_its_program_runs(page: str, deeds: set[s
     assert deeds <= set(done)
 
 
-async def test_the_console_of_the_page_is_for_the_administrator(
+async def test_documented_console_example_admits_only_administrator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -32,7 +32,7 @@ from copycat.errors import (
     QueryTimeoutError,
     UnknownResourceError,
 )
-from copycat.raft.protocol.levels import OWN, Level
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.resource import Command, Commit, Entry, Executor, PersistenceMode, Resource, StateMachine, command, query
 from copycat.testing import local_client
 from tests.coordination.walk import Walk
@@ -97,7 +97,7 @@ async def stock(cc: Copycat) -> DistributedMap[str, int]:
     return stock
 
 
-async def test_everything_is_written_at_one_index(
+async def test_transaction_commits_all_writes_at_one_log_index(
     cc: Copycat, stock: DistributedMap[str, int], replicas: Replicas
 ) -> None:
     sold = await cc.create("sold", DistributedSet[str])
@@ -123,7 +123,7 @@ async def test_everything_is_written_at_one_index(
     assert await sold.contains("apples")
 
 
-async def test_a_function_runs_again_with_what_is_there_now_and_asks_for_nothing(
+async def test_conflicting_transaction_reruns_with_fresh_values_without_extra_reads(
     cc: Copycat, stock: DistributedMap[str, int], replicas: Replicas
 ) -> None:
     others = await (await connect(replicas)).create("stock", DistributedMap[str, int])
@@ -145,7 +145,9 @@ async def test_a_function_runs_again_with_what_is_there_now_and_asks_for_nothing
     assert [call["consistency"] is None for call in local_client(cc).calls[-2:]] == [True, True]
 
 
-async def test_what_has_changed_may_be_too_large_for_one_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_conflict_response_is_retried_unless_transaction_submits_commands(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Then it was not applied, although the answer to any other command would mean that."""
     monkeypatch.setattr("copycat.raft.machine.executor.RESULTS_BYTES_MAX", 10_000)
     runs = 0
@@ -174,7 +176,7 @@ async def test_what_has_changed_may_be_too_large_for_one_answer(monkeypatch: pyt
             await cc.transaction(edit_and_pay)
 
 
-async def test_who_only_adds_to_a_counter_need_not_run_again(cc: Copycat, replicas: Replicas) -> None:
+async def test_counter_add_without_read_does_not_cause_conflict(cc: Copycat, replicas: Replicas) -> None:
     visits = await cc.create("visits", DistributedCounter)
     others = await (await connect(replicas)).create("visits", DistributedCounter)
     seen: list[int] = []
@@ -202,7 +204,7 @@ async def test_who_only_adds_to_a_counter_need_not_run_again(cc: Copycat, replic
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_an_error_counts_only_if_what_was_read_was_true(
+async def test_exception_propagates_only_if_transaction_reads_were_current(
     cc: Copycat, stock: DistributedMap[str, int], replicas: Replicas
 ) -> None:
     others = await (await connect(replicas)).create("stock", DistributedMap[str, int])
@@ -224,7 +226,7 @@ async def test_an_error_counts_only_if_what_was_read_was_true(
 
 
 @pytest.mark.parametrize("what", ["reads", "raises", "writes"])
-async def test_only_what_writes_may_end_in_doubt(what: str) -> None:
+async def test_session_expiry_is_indeterminate_only_for_transactions_that_write(what: str) -> None:
     """The session ends before the answer. What wrote nothing is read and checked again."""
     outcomes: list[object] = []
     for moment in range(12):
@@ -253,7 +255,7 @@ async def test_only_what_writes_may_end_in_doubt(what: str) -> None:
     assert set(outcomes) == {"reads": {"3"}, "raises": {"KeyError(3)"}, "writes": {"3", doubt}}[what]
 
 
-async def test_what_only_reads_and_has_no_answer_in_time_has_written_nothing(
+async def test_read_only_transaction_timeout_is_reported_as_not_applied(
     cc: Copycat, stock: DistributedMap[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def command(*_: Any, **__: Any) -> asyncio.Future[Any]:
@@ -267,7 +269,7 @@ async def test_what_only_reads_and_has_no_answer_in_time_has_written_nothing(
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_time_ends_a_transaction_that_others_are_always_ahead_of(
+async def test_persistent_conflicts_raise_conflict_error_at_timeout(
     cc: Copycat, stock: DistributedMap[str, int], replicas: Replicas
 ) -> None:
     others = await (await connect(replicas)).create("stock", DistributedMap[str, int])
@@ -286,7 +288,7 @@ async def test_time_ends_a_transaction_that_others_are_always_ahead_of(
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_the_lock_of_those_who_line_up_is_no_path_of_anybody_s(cc: Copycat, replicas: Replicas) -> None:
+async def test_internal_transaction_lock_is_hidden_from_paths(cc: Copycat, replicas: Replicas) -> None:
     stock = await cc.create("stock", DistributedMap[str, int])
     changes = iter(range(3))
 
@@ -305,7 +307,7 @@ async def test_the_lock_of_those_who_line_up_is_no_path_of_anybody_s(cc: Copycat
 
 
 @virtual
-async def test_a_transaction_within_another_waits_for_its_turn_only_for_a_while() -> None:
+async def test_nested_transaction_does_not_deadlock_on_contention_lock() -> None:
     cc = await connect(Replicas(*KINDS))
     stock = await cc.create("stock", DistributedMap[str, int])
     runs: list[str] = []
@@ -329,7 +331,7 @@ async def test_a_transaction_within_another_waits_for_its_turn_only_for_a_while(
     assert (await stock.get("outer"), await stock.get("inner")) == (9, 9)
 
 
-async def test_an_item_of_a_queue_is_done_together_with_its_effects(cc: Copycat, replicas: Replicas) -> None:
+async def test_queue_item_completes_atomically_with_transaction_writes(cc: Copycat, replicas: Replicas) -> None:
     mail, sent = await cc.create("mail", DistributedQueue[str]), await cc.create("sent", DistributedCounter)
     await mail.put("a letter")
     jobs: list[HeldItem[str]] = []
@@ -359,7 +361,7 @@ async def test_an_item_of_a_queue_is_done_together_with_its_effects(cc: Copycat,
         await work(fails=False)
 
 
-async def test_a_transaction_hands_an_item_on_together_with_its_effects(cc: Copycat) -> None:
+async def test_transaction_moves_items_between_queues_atomically(cc: Copycat) -> None:
     inbox, outbox = await cc.create("inbox", DistributedQueue[str]), await cc.create("outbox", DistributedQueue[str])
     count = await cc.create("count", DistributedCounter)
     await inbox.put("two letters")
@@ -391,7 +393,9 @@ async def test_a_transaction_hands_an_item_on_together_with_its_effects(cc: Copy
     assert await outbox.size() == 0
 
 
-async def test_a_transaction_rests_on_a_lock(cc: Copycat, stock: DistributedMap[str, int]) -> None:
+async def test_guarded_transaction_is_rejected_after_lock_is_released(
+    cc: Copycat, stock: DistributedMap[str, int]
+) -> None:
     lock = await cc.create("lock", DistributedLock)
 
     async def sell(t: Transaction) -> None:
@@ -406,7 +410,9 @@ async def test_a_transaction_rests_on_a_lock(cc: Copycat, stock: DistributedMap[
     assert await stock.get("apples") == 5
 
 
-async def test_a_machine_of_ones_own_takes_part_with_a_command(cc: Copycat, stock: DistributedMap[str, int]) -> None:
+async def test_custom_state_machine_command_commits_atomically_with_transaction(
+    cc: Copycat, stock: DistributedMap[str, int]
+) -> None:
     account = await cc.create("account", Account)
 
     def buy(amount: int, *more: int) -> Callable[[Transaction], Awaitable[None]]:
@@ -446,7 +452,7 @@ class Till(StateMachine):
         return self.balance
 
 
-async def test_commands_that_are_methods_are_checked_before_any_is_done() -> None:
+async def test_all_command_checks_run_before_any_command_is_applied() -> None:
     cc = await connect(Replicas(Till, count=2))
     mine, yours = await cc.create("mine", Till), await cc.create("yours", Till)
 
@@ -463,7 +469,7 @@ async def test_commands_that_are_methods_are_checked_before_any_is_done() -> Non
     assert (await mine.left(), await yours.left()) == (2, 1)
 
 
-def test_operations_that_are_methods_rest_on_a_lock_with_and_without_await() -> None:
+def test_blocking_state_machine_methods_support_guards_and_transactions() -> None:
     with blocking.open(resources=[Till]) as cc:
         till, lock = cc.create("till", Till), cc.create("lock", blocking.DistributedLock)
         with lock.hold() as held:
@@ -484,7 +490,7 @@ def test_operations_that_are_methods_rest_on_a_lock_with_and_without_await() -> 
         assert mail.size() == 0
 
 
-async def test_a_method_rests_on_whatever_is_held() -> None:
+async def test_semaphore_permit_can_guard_state_machine_method() -> None:
     cc = await connect(Replicas(Till, DistributedSemaphore))
     till, seats = await cc.create("till", Till), await cc.create("seats", DistributedSemaphore)
     async with seats.hold(limit=2) as held:
@@ -494,7 +500,7 @@ async def test_a_method_rests_on_whatever_is_held() -> None:
     assert await till.left() == 3
 
 
-def test_a_check_takes_what_its_command_takes() -> None:
+def test_command_check_must_have_same_parameters_as_command() -> None:
     for wrong in (lambda self: None, lambda self, total: None, "can_withdraw"):
         with pytest.raises(ConfigurationError, match=r"Wrong.withdraw has a check that takes something else"):
 
@@ -510,7 +516,7 @@ class User:
 
 
 @pytest.mark.parametrize("first", [User, Any, int])
-async def test_each_handle_reads_and_writes_by_its_own_types(first: Any, cc: Copycat) -> None:
+async def test_each_handle_in_transaction_uses_its_own_value_type(first: Any, cc: Copycat) -> None:
     users, others = (
         await cc.create("users", DistributedMap[str, User]),
         await cc.create("users", DistributedMap[str, first]),
@@ -537,7 +543,9 @@ async def test_each_handle_reads_and_writes_by_its_own_types(first: Any, cc: Cop
     assert [await post.get(), await mail.get()] == [one, ann]
 
 
-async def test_what_a_transaction_cannot_do_says_so(cc: Copycat, stock: DistributedMap[str, int]) -> None:
+async def test_invalid_transaction_usage_raises_descriptive_errors(
+    cc: Copycat, stock: DistributedMap[str, int]
+) -> None:
     topic = await cc.create("topic", DistributedTopic[str])
     wrong: Any
 
@@ -557,13 +565,13 @@ async def test_what_a_transaction_cannot_do_says_so(cc: Copycat, stock: Distribu
         await cc.transaction(lambda t: asyncio.sleep(0, t.use(stock).put("apples", 1)))
 
 
-async def test_nothing_is_sent_when_nothing_was_read_or_written(cc: Copycat) -> None:
+async def test_empty_transaction_sends_no_request(cc: Copycat) -> None:
     before = len(local_client(cc).calls)
     assert await cc.transaction(lambda t: asyncio.sleep(0, 7)) == 7
     assert len(local_client(cc).calls) == before
 
 
-async def test_what_it_writes_as_ephemeral_goes_with_its_session(cc: Copycat, replicas: Replicas) -> None:
+async def test_ephemeral_transaction_write_is_removed_when_session_closes(cc: Copycat, replicas: Replicas) -> None:
     mine = await cc.create("mine", DistributedMap[str, int])
     await cc.transaction(lambda t: asyncio.sleep(0, t.use(mine).put("here", 1, mode=PersistenceMode.EPHEMERAL)))
     others = await (await connect(replicas)).get("mine", DistributedMap[str, int])
@@ -572,8 +580,8 @@ async def test_what_it_writes_as_ephemeral_goes_with_its_session(cc: Copycat, re
     assert await others.get("here") is None
 
 
-async def test_until_every_member_knows_transactions_they_are_refused() -> None:
-    replicas = Replicas(*KINDS, levels={OWN: Level.ACCESS})
+async def test_transactions_are_rejected_until_all_members_support_them() -> None:
+    replicas = Replicas(*KINDS, levels={CORE_LEVEL_NAME: Level.ACCESS})
     cc = await connect(replicas)
     stock = await cc.create("stock", DistributedMap[str, int])
     with pytest.raises(NotYetSupportedError) as caught:
@@ -584,7 +592,7 @@ async def test_until_every_member_knows_transactions_they_are_refused() -> None:
 
 @pytest.mark.parametrize("way", ["waiting", "gone on", "twice"])
 @virtual
-async def test_who_is_cancelled_at_an_await_keeps_nobody_waiting(way: str) -> None:
+async def test_cancelled_transaction_releases_its_contention_locks(way: str) -> None:
     """At each place in turn. It loses twice, so it waits for its turn at both the gate and the lock."""
     place, is_reached = 0, True
     while is_reached:
@@ -611,8 +619,10 @@ async def test_who_is_cancelled_at_an_await_keeps_nobody_waiting(way: str) -> No
 
         for _ in range(20):
             await asyncio.sleep(0)
-        assert not cc._transactions.of_client.locked()
-        assert cc._transactions._has_asked == (cc._transactions._of_all is not None)  # or it would never line up again
+        assert not cc._transaction_locks.client_lock.locked()
+        assert cc._transaction_locks._has_tried_to_create == (
+            cc._transaction_locks._cluster_lock is not None
+        )  # or it would never line up again
         if await cc.exists("copycat/transactions"):
             assert not await (await others.create("copycat/transactions", DistributedLock)).is_locked()
         there = await stock.get("apples") or 0
@@ -627,7 +637,7 @@ async def _awaited(walk: Walk) -> Any:
     return await walk
 
 
-async def test_money_is_neither_made_nor_lost_and_nobody_loses_for_ever(replicas: Replicas) -> None:
+async def test_concurrent_transfers_conserve_total_without_starvation(replicas: Replicas) -> None:
     clients = [await connect(replicas) for _ in range(3)]
     purses = [await client.create("purses", DistributedMap[int, int]) for client in clients]
     banks = [await client.create("banks", DistributedMap[int, int]) for client in clients]
@@ -668,7 +678,7 @@ async def test_money_is_neither_made_nor_lost_and_nobody_loses_for_ever(replicas
     assert most < 20
 
 
-def test_without_await_the_function_runs_on_the_thread_of_its_caller() -> None:
+def test_blocking_transaction_runs_function_on_calling_thread() -> None:
     with blocking.open() as cc:
         stock = cc.create("stock", BlockingMap[str, int])
         names, last = (
@@ -715,7 +725,7 @@ READS: dict[str, tuple[Any, Callable[[Any], Awaitable[Any]]]] = {
 @pytest.mark.parametrize("own", [None, 30], ids=["no limit", "30 s"])
 @pytest.mark.parametrize("kind", READS)
 @virtual
-async def test_a_transaction_ends_in_time_when_what_it_reads_has_no_answer(kind: str, own: float | None) -> None:
+async def test_transaction_times_out_when_a_read_gets_no_response(kind: str, own: float | None) -> None:
     resource, read = READS[kind]
     cc = await connect(Replicas(resource))
     handle = (await cc.create("the one", resource)).with_timeout(own)

@@ -159,7 +159,7 @@ async def releases(*, are_registered: bool = False, **options: Any) -> list[Copy
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("way", WAYS)
-async def test_the_older_release_keeps_the_fields_that_it_does_not_know(way: Way, change: str) -> None:
+async def test_update_by_older_release_preserves_unknown_fields(way: Way, change: str) -> None:
     (old_type, new_type), before, function, after = CHANGES[change]
     old, new = await releases(are_registered=change == "registered")
     await way(new, new_type, lambda _: before)
@@ -171,7 +171,7 @@ async def test_the_older_release_keeps_the_fields_that_it_does_not_know(way: Way
     assert found == [after]
 
 
-async def test_what_is_written_without_reading_replaces_the_whole_value() -> None:
+async def test_blind_write_replaces_whole_value_including_unknown_fields() -> None:
     old, new = await releases()
     olds, news = (
         await old.create("map", DistributedMap[str, OldPlace]),
@@ -193,7 +193,7 @@ async def test_what_is_written_without_reading_replaces_the_whole_value() -> Non
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_what_cannot_be_stored_is_refused_as_always(way: Way) -> None:
+async def test_update_with_unknown_fields_still_rejects_invalid_or_oversized_values(way: Way) -> None:
     old, new = await releases(max_size=100)
     await way(new, Any, lambda _: {"city": "Rome", "story": "x" * 60})
 
@@ -203,7 +203,7 @@ async def test_what_cannot_be_stored_is_refused_as_always(way: Way) -> None:
         await way(old, OldPlace, lambda _: OldPlace("x" * 60))
 
 
-async def test_a_union_of_dataclasses_is_refused_with_what_to_write() -> None:
+async def test_union_of_dataclasses_is_rejected_with_advice_to_use_tagged_structs() -> None:
     old, _ = await releases()
 
     with pytest.raises(SerializationError, match=r"does not say which of them .* msgspec Structs with tag=True"):

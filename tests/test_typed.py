@@ -124,7 +124,7 @@ class Cluster:
 
 
 @pytest.mark.long
-def test_what_is_typed_does_what_the_page_shows(
+def test_documented_shell_commands_produce_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -156,7 +156,7 @@ def test_what_is_typed_does_what_the_page_shows(
     assert ran > 20
 
 
-def test_every_reason_is_needed() -> None:
+def test_every_skip_entry_matches_a_documented_command() -> None:
     lines = [line for page in PAGES if name(page) not in ELSEWHERE for line, _ in typed(page)]
 
     assert [begins for begins in NOT_HERE if not any(line.startswith(begins) for line in lines)] == []

@@ -15,23 +15,27 @@ from tools import versions
         ("3.13", "3.13-newest+"),
     ],
 )
-def test_the_extras_are_tried_at_both_ends_of_what_a_machine_has(there: str, tried: str) -> None:
-    found = versions.trials(dict.fromkeys(there.split(), Path()), versions.supported(), is_quick=True)
+def test_extras_are_tested_on_oldest_and_newest_available_python(there: str, tried: str) -> None:
+    found = versions.environments_to_test(
+        dict.fromkeys(there.split(), Path()), versions.supported_versions(), is_quick=True
+    )
 
     assert [f"{each}{'+' * each.has_extras}" for each in found] == tried.split()
 
 
-def test_every_dependency_is_pinned_to_its_lower_bound() -> None:
-    wanted = versions.requirements(versions.Trial(version="3.11", python=Path(), is_oldest=True, has_extras=True))
+def test_oldest_trial_pins_every_dependency_to_its_lower_bound() -> None:
+    wanted = versions.requirements(
+        versions.Environment(version="3.11", python=Path(), has_oldest_dependencies=True, has_extras=True)
+    )
 
     assert [each for each in wanted if "==" not in each] == []
-    assert versions.oldest("h2>=4.1,<5; sys_platform != 'win32'") == "h2==4.1; sys_platform != 'win32'"
+    assert versions.pin_to_lower_bound("h2>=4.1,<5; sys_platform != 'win32'") == "h2==4.1; sys_platform != 'win32'"
 
 
-def test_the_tests_that_are_named_are_there() -> None:
-    named = (*versions.OF_PYTHON, *versions.OF_DEPENDENCIES, *versions.NOT_QUICK, *versions.OF_TOOLS)
+def test_paths_listed_in_versions_tool_exist() -> None:
+    named = (*versions.QUICK_TESTS, *versions.DEPENDENCY_TESTS, *versions.SLOW_TESTS, *versions.DEV_TOOL_TESTS)
 
-    assert [each for each in versions.paths(named) if not (versions.ROOT / each).exists()] == []
+    assert [each for each in versions.pytest_paths(named) if not (versions.ROOT / each).exists()] == []
 
 
 @pytest.mark.parametrize(
@@ -45,7 +49,7 @@ def test_the_tests_that_are_named_are_there() -> None:
         ("contextlib", RuntimeWarning("coroutine 'put' was never awaited"), True),
     ],
 )
-def test_warnings_of_other_libraries_fail_no_test(module: str, warning: Warning, fails: bool) -> None:
+def test_third_party_warnings_do_not_fail_tests(module: str, warning: Warning, fails: bool) -> None:
     with warnings.catch_warnings(record=True) as shown:
         try:
             warnings.warn_explicit(warning, type(warning), "a.py", 1, module)

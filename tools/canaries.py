@@ -16,14 +16,14 @@ from tests.canaries.canary import Canary
 from tests.canaries.registry import CANARIES
 from tests.canaries.search import Finding, SearchError, judge_of, search
 
-STARTS = 3
-APART = 10_000
+SEARCHES_PER_CANARY = 3
+SEED_STRIDE = 10_000
 """The distance between the first seeds of two searches."""
 PROCESSES = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measure:
+class CanarySummary:
     """The summary of the searches for one canary, formatted for printing."""
 
     found_by: str
@@ -31,42 +31,44 @@ class Measure:
     seconds: str
 
 
-def measure(canary: Canary, starts: int) -> Measure:
+def summarize_searches(canary: Canary, starts: int) -> CanarySummary:
     """Search for a canary `starts` times, each from a different first seed, and summarize the results.
 
     Raises:
         SearchError: If a search does not find the canary, or if the seed that found it also fails without the canary.
     """
-    findings = [search(canary, start * APART) for start in range(starts)]
+    findings = [search(canary, start * SEED_STRIDE) for start in range(starts)]
     for finding in findings:
         if finding.seed is None:
             spent = f"{finding.seeds} seeds and {finding.cpu_seconds} s"
             raise SearchError(f"{canary.name}: not found, in {spent}. It means that {canary.danger}")
         # This raises if the seed also fails without the canary.
         search(None, finding.seed, seeds=1, simulation=canary.simulation)
-    return Measure(
-        found_by=", ".join(_judges(findings, canary)),
+    return CanarySummary(
+        found_by=", ".join(_detecting_checks(findings, canary)),
         seeds=f"{median(finding.seeds for finding in findings):.0f}",
         seconds=f"{median(finding.cpu_seconds for finding in findings):.1f}",
     )
 
 
-def _judges(findings: Iterable[Finding], canary: Canary) -> list[str]:
+def _detecting_checks(findings: Iterable[Finding], canary: Canary) -> list[str]:
     """Return the checks that detected the canary, in the order in which the canary lists them."""
-    spoke = {judge_of(finding.problem, canary) for finding in findings}
-    return [judge if judge.isdecimal() else f"“{judge}”" for judge in canary.judges if judge in spoke]
+    detected = {judge_of(finding.problem, canary) for finding in findings}
+    return [judge if judge.isdecimal() else f"“{judge}”" for judge in canary.judges if judge in detected]
 
 
 def main() -> int:
     """Search for injected bugs (canaries), and print which checks found them. Exit with 1 if a search fails."""
     parser = argparse.ArgumentParser(prog="make canaries", description=main.__doc__)
     parser.add_argument("--only", default="", metavar="TEXT", help="search only for canaries whose names contain TEXT")
-    parser.add_argument("--starts", type=int, default=STARTS, help="the number of searches for each canary")
+    parser.add_argument(
+        "--starts", type=int, default=SEARCHES_PER_CANARY, help="the number of searches for each canary"
+    )
     options = parser.parse_args()
     chosen = [canary for canary in CANARIES if options.only.lower() in canary.name.lower()]
     failures = 0
     with ThreadPoolExecutor(PROCESSES) as pool:
-        running = [(canary, pool.submit(measure, canary, options.starts)) for canary in chosen]
+        running = [(canary, pool.submit(summarize_searches, canary, options.starts)) for canary in chosen]
         for canary, future in running:
             try:
                 found = future.result()

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.fuzz.support import judge
 
-FOLDER = Path(".fuzz")
+CORPUS_DIRECTORY = Path(".fuzz")
 INPUT_BYTES_MAX = 4096
 INPUT_SECONDS_MAX = 5  # normally, thousands of inputs run per second
 MEMORY_MEBIBYTES_MAX = 1024
@@ -38,19 +38,19 @@ def main() -> int:
         target = TARGETS[names[0]]
         print(judge(lambda: target.read(data), len(data), *target.documented))
         return 0
-    failed = [name for name in names if not holds(name, max(1, options.seconds // len(names)))]
+    failed = [name for name in names if not fuzz_in_subprocess(name, max(1, options.seconds // len(names)))]
     print(f"{len(names) - len(failed)} of {len(names)} targets passed" + "".join(f"; {name} failed" for name in failed))
     return 1 if failed else 0
 
 
-def holds(name: str, seconds: int) -> bool:
+def fuzz_in_subprocess(name: str, seconds: int) -> bool:
     """Fuzz one target in a subprocess for `seconds`, print the outcome, and return whether the target passed."""
     limits = [
         f"-max_total_time={seconds}",
         f"-max_len={INPUT_BYTES_MAX}",
         f"-timeout={INPUT_SECONDS_MAX}",
         f"-rss_limit_mb={MEMORY_MEBIBYTES_MAX}",
-        f"-artifact_prefix={FOLDER}/{name}-",
+        f"-artifact_prefix={CORPUS_DIRECTORY}/{name}-",
     ]
     child = [sys.executable, "-c", f"from tools.fuzz import fuzz; fuzz({name!r}, {limits!r})"]
     done = subprocess.run(
@@ -70,7 +70,7 @@ def fuzz(name: str, limits: list[str]) -> None:
     with atheris.instrument_imports(include=["copycat"]):  # instruments only modules that are not yet imported
         from tests.fuzz.targets import TARGETS
     target = TARGETS[name]
-    corpus = FOLDER / name
+    corpus = CORPUS_DIRECTORY / name
     corpus.mkdir(parents=True, exist_ok=True)
     for number, each in enumerate(target.sound):
         (corpus / f"sound-{number}").write_bytes(each)

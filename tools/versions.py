@@ -22,30 +22,30 @@ from pathlib import Path
 from typing import Any, Final
 
 ROOT: Final = Path(__file__).parent.parent
-HOME: Final = ROOT / ".venv" / "versions"
+ENVIRONMENTS_DIRECTORY: Final = ROOT / ".venv" / "versions"
 
 EXTRAS: Final = ("fast", "cli", "certificates", "web", "examples")
 """The extras that users install. Development tools are listed in requirements-dev.lock instead."""
 
-TOOLS: Final = ("hypothesis", "prometheus_client", "pytest", "pytest-asyncio", "pytest-timeout", "PyYAML")
+TEST_TOOLS: Final = ("hypothesis", "prometheus_client", "pytest", "pytest-asyncio", "pytest-timeout", "PyYAML")
 
-OF_PYTHON: Final = (
+QUICK_TESTS: Final = (
     *("atomic", "collections", "coordination", "resource", "raft/client/test_submitter.py", "io/test_values.py"),
     *("test_handle.py", "test_transaction.py", "test_errors.py", "testing/simulator/test_loop.py"),
-    *("util/test_data_struct.py", "util/test_first_guesses.py", "util/test_tasks.py", "blocking/test_calls.py"),
+    *("util/test_data_struct.py", "util/test_usage_hints.py", "util/test_tasks.py", "blocking/test_calls.py"),
 )
 """The quick tests that run on every Python version. None of them starts a process or depends on the machine's speed."""
 
-OF_DEPENDENCIES: Final = (
+DEPENDENCY_TESTS: Final = (
     *("io/test_serializer.py", "cli/test_certificates.py", "web/test_serving.py", "etcd/test_http2.py"),
     *(f"frameworks/test_{each}.py" for each in ("celery_urls", "celery_broker", "channels", "django", "limits")),
 )
 """The additional quick tests that run with the oldest dependencies and on the newest Python."""
 
-NOT_QUICK: Final = ("resource/test_effort.py", "resource/test_turns.py", "collections/test_through_a_server.py")
+SLOW_TESTS: Final = ("resource/test_effort.py", "resource/test_turns.py", "collections/test_through_a_server.py")
 """The test files that a quick run skips, because they measure performance, are slow, or use the network."""
 
-OF_TOOLS: Final = (
+DEV_TOOL_TESTS: Final = (
     *("site", "benchmarks", "releases/test_interface.py", "releases/test_build.py"),
     *("blocking/test_generated.py", "deploy/test_manifests.py", "test_package.py"),
 )
@@ -53,7 +53,7 @@ OF_TOOLS: Final = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trial:
+class Environment:
     """A combination to test: one Python version, with either the oldest or the newest dependencies.
 
     Attributes:
@@ -62,24 +62,24 @@ class Trial:
 
     version: str
     python: Path
-    is_oldest: bool
+    has_oldest_dependencies: bool
     has_extras: bool
 
     def __str__(self) -> str:
-        return f"{self.version}-{'oldest' if self.is_oldest else 'newest'}"
+        return f"{self.version}-{'oldest' if self.has_oldest_dependencies else 'newest'}"
 
 
-def project() -> dict[str, Any]:
+def project_metadata() -> dict[str, Any]:
     found: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     return found
 
 
-def supported() -> list[str]:
+def supported_versions() -> list[str]:
     """Return the Python versions in the package's classifiers, oldest first."""
-    return re.findall(r":: (3\.\d+)", " ".join(project()["classifiers"]))
+    return re.findall(r":: (3\.\d+)", " ".join(project_metadata()["classifiers"]))
 
 
-def oldest(requirement: str) -> str:
+def pin_to_lower_bound(requirement: str) -> str:
     """Pin a requirement to its lower bound.
 
     Raises:
@@ -91,22 +91,30 @@ def oldest(requirement: str) -> str:
     return pinned
 
 
-def requirements(trial: Trial) -> list[str]:
+def requirements(environment: Environment) -> list[str]:
     """Return the requirements to install in a test environment."""
-    extras = [each for extra in EXTRAS if trial.has_extras for each in project()["optional-dependencies"][extra]]
-    wanted = [oldest(each) if trial.is_oldest else each for each in (*project()["dependencies"], *extras)]
+    extras = [
+        each
+        for extra in EXTRAS
+        if environment.has_extras
+        for each in project_metadata()["optional-dependencies"][extra]
+    ]
+    wanted = [
+        pin_to_lower_bound(each) if environment.has_oldest_dependencies else each
+        for each in (*project_metadata()["dependencies"], *extras)
+    ]
     pinned = (ROOT / "requirements-dev.lock").read_text("utf-8").splitlines()
-    return [*wanted, *(each for each in pinned if each.partition("==")[0] in TOOLS)]
+    return [*wanted, *(each for each in pinned if each.partition("==")[0] in TEST_TOOLS)]
 
 
-def find(version: str) -> Path | None:
+def find_python(version: str) -> Path | None:
     """Return the path of the interpreter for a Python version, or None if that version is not installed.
 
     The candidates are the running interpreter, PATH, pyenv, and directories such as .venv/python3.14.
     """
     name = f"python{version}"
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv", "versions")
-    own = HOME.parent / name / "bin" / name
+    own = ENVIRONMENTS_DIRECTORY.parent / name / "bin" / name
     places = [sys.executable, shutil.which(name), *pyenv.glob(f"{version}.*/bin/{name}"), own]
     ask = "import ssl, sys; print(*sys.version_info[:2], sep='.')"
     for place in places:
@@ -118,34 +126,38 @@ def find(version: str) -> Path | None:
     return None
 
 
-def trials(pythons: dict[str, Path], versions: Sequence[str], *, is_quick: bool) -> Iterator[Trial]:
+def environments_to_test(pythons: dict[str, Path], versions: Sequence[str], *, is_quick: bool) -> Iterator[Environment]:
     """Yield the environments to test with the installed `pythons`, slowest first.
 
     Args:
         versions: All supported Python versions, oldest first.
     """
     if versions[0] in pythons:
-        yield Trial(version=versions[0], python=pythons[versions[0]], is_oldest=True, has_extras=True)
+        yield Environment(
+            version=versions[0], python=pythons[versions[0]], has_oldest_dependencies=True, has_extras=True
+        )
     later = [each for each in pythons if each != versions[0]] or list(pythons)
     for version in reversed(later):
         has_extras = version == later[-1] or not is_quick
-        yield Trial(version=version, python=pythons[version], is_oldest=False, has_extras=has_extras)
+        yield Environment(
+            version=version, python=pythons[version], has_oldest_dependencies=False, has_extras=has_extras
+        )
 
 
-def prepare(trial: Trial) -> Path:
+def create_environment(environment: Environment) -> Path:
     """Create the virtual environment unless it is up to date, and return the path of its interpreter.
 
     Raises:
         CalledProcessError: If creating the environment or installing a package fails.
     """
-    home = HOME / str(trial)
-    wanted = requirements(trial)
+    home = ENVIRONMENTS_DIRECTORY / str(environment)
+    wanted = requirements(environment)
     python = home / "bin" / "python"
     stamp = home / ".set-up"
-    made_of = repr((trial, wanted, date.today()))
+    made_of = repr((environment, wanted, date.today()))
     if not stamp.exists() or stamp.read_text() != made_of:
         run = partial(subprocess.run, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-        run([trial.python, "-m", "venv", "--clear", "--without-pip", home])
+        run([environment.python, "-m", "venv", "--clear", "--without-pip", home])
         pip = [sys.executable, "-m", "pip", "--python", python, "install"]
         run([*pip, "--disable-pip-version-check", "--no-compile", *wanted])
         (site,) = home.glob("lib/python*/site-packages")
@@ -156,24 +168,24 @@ def prepare(trial: Trial) -> Path:
     return python
 
 
-def paths(tests: Sequence[str], flag: str = "") -> list[str]:
+def pytest_paths(tests: Sequence[str], flag: str = "") -> list[str]:
     return [f"{flag}tests/{each}" for each in tests]
 
 
-def attempt(trial: Trial, tests: Sequence[str], *, is_quick: bool) -> bool:
+def run_tests(environment: Environment, tests: Sequence[str], *, is_quick: bool) -> bool:
     """Run the tests in one environment, print the outcome, and return whether they passed."""
     began = time.monotonic()
-    chosen = [*OF_PYTHON, *(OF_DEPENDENCIES if trial.has_extras else ())]
-    quick = ["-m", "not (long or slow or process)", *paths(chosen), *paths(NOT_QUICK, "--ignore=")]
-    whole = ["-m", "not long", *paths(OF_TOOLS, "--ignore=")]
+    chosen = [*QUICK_TESTS, *(DEPENDENCY_TESTS if environment.has_extras else ())]
+    quick = ["-m", "not (long or slow or process)", *pytest_paths(chosen), *pytest_paths(SLOW_TESTS, "--ignore=")]
+    whole = ["-m", "not long", *pytest_paths(DEV_TOOL_TESTS, "--ignore=")]
     try:
-        pytest = [str(prepare(trial)), "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+        pytest = [str(create_environment(environment)), "-m", "pytest", "-q", "-p", "no:cacheprovider"]
         pytest += [*(quick if is_quick else whole), *tests]
         done = subprocess.run(pytest, cwd=ROOT, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     except subprocess.CalledProcessError as error:
-        print(f"{error.stdout}{trial}: FAILED", flush=True)
+        print(f"{error.stdout}{environment}: FAILED", flush=True)
         return False
-    print(f"{trial}: {done.stdout.splitlines()[-1]}; {time.monotonic() - began:.0f} s in all", flush=True)
+    print(f"{environment}: {done.stdout.splitlines()[-1]}; {time.monotonic() - began:.0f} s in all", flush=True)
     return True
 
 
@@ -186,13 +198,15 @@ def main() -> int:
         "--only", default="", help="run only the environments whose names contain this text, such as 3.13 or oldest"
     )
     options, tests = parser.parse_known_args()
-    versions = supported()
-    pythons = {version: python for version in versions if (python := find(version))}
+    versions = supported_versions()
+    pythons = {version: python for version in versions if (python := find_python(version))}
     for version in sorted({*versions} - pythons.keys()):
         print(f"{version}: skipped, because this machine does not have it", flush=True)
-    chosen = [each for each in trials(pythons, versions, is_quick=options.quick) if options.only in str(each)]
+    chosen = [
+        each for each in environments_to_test(pythons, versions, is_quick=options.quick) if options.only in str(each)
+    ]
     with ThreadPoolExecutor(2) as pool:
-        return not all(list(pool.map(partial(attempt, tests=tests, is_quick=options.quick), chosen)))
+        return not all(list(pool.map(partial(run_tests, tests=tests, is_quick=options.quick), chosen)))
 
 
 if __name__ == "__main__":

@@ -3,14 +3,14 @@
 import sys
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later, module_with
+from copycat.util.lazy_import import find_exporting_module, lazy_module_getattr
 from copycat.util.release import RELEASE
 
 
-def _place_of_resource(name: str) -> str | None:
+def _resource_import_hint(name: str) -> str | None:
     """Return a hint that names the modules to import the resource class `name` from, or None for other names."""
     places = ("copycat.atomic", "copycat.collections", "copycat.coordination")
-    place = module_with(name, places) if name.startswith("Distributed") else None
+    place = find_exporting_module(name, places) if name.startswith("Distributed") else None
     return None if place is None else f"{place}, and without await in copycat.blocking"
 
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from copycat.transaction import Transaction
     from copycat.util.listeners import Listener
 else:
-    __getattr__ = load_later(
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "Backup": "copycat.raft.client.backup",
@@ -62,7 +62,7 @@ else:
             "open": "copycat.opening",
             "open_all": "copycat.opening",
         },
-        _place_of_resource,
+        _resource_import_hint,
     )
     # Import it now: an asyncio program would first use `copycat.open` on its event loop, which the import would block.
     if "asyncio" in sys.modules:

@@ -6,11 +6,20 @@ from datetime import UTC, datetime
 from typing import Any, Protocol
 
 from copycat.errors import ConfigurationError
-from copycat.raft.protocol.rights import OF_PATH, OF_USER, USER_PREFIX, Act, Mode, Quota, Right, checked_quota
+from copycat.raft.protocol.rights import (
+    PATH_QUOTA,
+    USER_PREFIX,
+    USER_QUOTA,
+    AdminCommand,
+    Mode,
+    Quota,
+    Right,
+    validate_quota,
+)
 
 __all__ = ["Access", "AccessLog", "Grants", "Mode", "Quota", "Record", "Refusal", "Right", "Usage"]
 
-_EVERY = Right.READ | Right.WRITE | Right.CREATE | Right.LOCK
+_ALL_PATH_RIGHTS = Right.READ | Right.WRITE | Right.CREATE | Right.LOCK
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,10 +107,10 @@ class Usage:
     refusals: int
 
 
-class Administered(Protocol):
+class AdminClient(Protocol):
     """The part of a client that `Access` needs in order to send admin commands."""
 
-    async def administer(self, act: Act, *arguments: str | int, timeout: float | None) -> Any: ...
+    async def administer(self, act: AdminCommand, *arguments: str | int, timeout: float | None) -> Any: ...
 
 
 class Access:
@@ -118,13 +127,13 @@ class Access:
     - IndeterminateError, if the outcome is unknown. Repeat the call in that case.
     """
 
-    def __init__(self, client: Administered, timeout: float | None) -> None:
+    def __init__(self, client: AdminClient, timeout: float | None) -> None:
         self._client = client
         self._timeout = timeout
 
     async def grant(self, user: str, path: str, rights: Right) -> None:
         """Add to a user's rights at a path and all paths below it: `grant("ann", "orders", Right.READ)`."""
-        await self._do(Act.GRANT, user, path, int(rights))
+        await self._administer(AdminCommand.GRANT, user, path, int(rights))
 
     async def revoke(self, user: str, path: str, rights: Right | None = None) -> None:
         """Revoke rights that were granted at exactly this path. If `rights` is None, revoke all of them.
@@ -135,8 +144,8 @@ class Access:
         """
         if rights is None:
             granted = (await self.show()).users.get(user.removeprefix(USER_PREFIX), {})
-            rights = granted.get(path.rstrip("/"), _EVERY)  # if the user has none, the cluster reports that
-        await self._do(Act.REVOKE, user, path, int(rights))
+            rights = granted.get(path.rstrip("/"), _ALL_PATH_RIGHTS)  # if the user has none, the cluster reports that
+        await self._administer(AdminCommand.REVOKE, user, path, int(rights))
 
     async def open_etcd(self) -> None:
         """Admit all etcd clients again after the last right at the path "etcd" was revoked.
@@ -146,7 +155,7 @@ class Access:
         Raises:
             ConfigurationError: While any user has a right at that path.
         """
-        await self._do(Act.OPEN_ETCD)
+        await self._administer(AdminCommand.OPEN_ETCD)
 
     async def revoke_certificate(self, user: str, serial: str) -> None:
         """Revoke a certificate, so that it is refused from now on. This cannot be undone.
@@ -159,7 +168,7 @@ class Access:
             ConfigurationError: If the same number was revoked for another user, and the cluster has not yet been
                 upgraded to release 0.10 and its feature level.
         """
-        await self._do(Act.REVOKE_CERTIFICATE, user, serial)
+        await self._administer(AdminCommand.REVOKE_CERTIFICATE, user, serial)
 
     async def set_mode(self, mode: Mode | str) -> None:
         """Set whether permissions are enforced.
@@ -172,7 +181,7 @@ class Access:
         """
         if mode not in list(Mode):
             raise ConfigurationError(f"the mode is one of {', '.join(Mode)}, not {mode!r}")
-        await self._do(Act.MODE, str(mode))
+        await self._administer(AdminCommand.MODE, str(mode))
 
     async def set_quota(
         self,
@@ -205,9 +214,9 @@ class Access:
         for number in numbers:
             if number is not None and (type(number) is not int or number < 1):
                 raise ConfigurationError(f"the limits of a quota must be positive integers, not {number!r:.50}")
-        kind, name = (OF_PATH, path) if user is None else (OF_USER, user)
-        checked_quota(kind, name, tuple(each or 0 for each in numbers))
-        await self._do(Act.QUOTA, kind, str(name), *(each or 0 for each in numbers))
+        kind, name = (PATH_QUOTA, path) if user is None else (USER_QUOTA, user)
+        validate_quota(kind, name, tuple(each or 0 for each in numbers))
+        await self._administer(AdminCommand.QUOTA, kind, str(name), *(each or 0 for each in numbers))
 
     async def quotas(self) -> list[Usage]:
         """Return all quotas and their current usage.
@@ -215,11 +224,11 @@ class Access:
         A user without admin rights gets only the quotas that can refuse its calls: its own, and those at, above and
         below the paths where it has a right.
         """
-        found = await self._do(Act.QUOTAS)
+        found = await self._administer(AdminCommand.QUOTAS)
         return [
             Usage(
-                name if kind == OF_USER else None,
-                name if kind == OF_PATH else None,
+                name if kind == USER_QUOTA else None,
+                name if kind == PATH_QUOTA else None,
                 Quota(*limits),
                 Quota(*used),
                 refusals,
@@ -230,7 +239,7 @@ class Access:
 
     async def show(self) -> Grants:
         """Return the permissions that are currently in force."""
-        found = await self._do(Act.SHOW)
+        found = await self._administer(AdminCommand.SHOW)
         users = {
             name.partition("/")[2]: {path: Right(rights) for path, rights in grants.items()}
             for name, grants in found["grants"].items()
@@ -242,18 +251,18 @@ class Access:
 
     async def log(self) -> AccessLog:
         """Return the audit log of recent admin commands and refused calls."""
-        found = await self._do(Act.LOG)
-        acts = [Record(index, _time(at), *who_and_what) for index, at, *who_and_what in found["acts"]]
+        found = await self._administer(AdminCommand.LOG)
+        acts = [Record(index, _to_datetime(at), *who_and_what) for index, at, *who_and_what in found["acts"]]
         attempts = found.get("attempts") or [""] * len(found["refusals"])  # older releases do not send these
         refusals = [
-            Refusal(_time(at), name, Right(rights), path, attempt)
+            Refusal(_to_datetime(at), name, Right(rights), path, attempt)
             for (at, name, rights, path), attempt in zip(found["refusals"], attempts, strict=True)
         ]
         return AccessLog(acts, refusals)
 
-    async def _do(self, act: Act, *arguments: str | int) -> Any:
+    async def _administer(self, act: AdminCommand, *arguments: str | int) -> Any:
         return await self._client.administer(act, *arguments, timeout=self._timeout)
 
 
-def _time(milliseconds: int) -> datetime:
+def _to_datetime(milliseconds: int) -> datetime:
     return datetime.fromtimestamp(milliseconds / 1000, UTC)

@@ -17,9 +17,9 @@ from copycat.resource.operations import CATALOG, GET
 if TYPE_CHECKING:
     from copycat.raft.machine.executor import Machines
 
-PATH: Final = "copycat/backup"
+BACKUP_STATUS_PATH: Final = "copycat/backup"
 
-LATE: Final = 1.25
+OVERDUE_INTERVALS: Final = 1.25
 """The number of backup intervals after which a backup counts as overdue.
 
 The margin allows for the time that a backup takes, and for retries.
@@ -40,7 +40,7 @@ class BackupNote(msgspec.Struct, frozen=True, kw_only=True):
     problem: str | None = None
 
 
-def why_no_backup(machines: "Machines", now_ms: int) -> str | None:
+def describe_backup_problem(machines: "Machines", now_ms: int) -> str | None:
     """Return a description of a failing or overdue backup, according to this member's state.
 
     Return None if the backups are up to date, or none are scheduled.
@@ -48,10 +48,10 @@ def why_no_backup(machines: "Machines", now_ms: int) -> str | None:
     Args:
         now_ms: The current time, in milliseconds since the Unix epoch.
     """
-    entry = _ask(machines, CATALOG, GET, PATH)
+    entry = _query_locally(machines, CATALOG, GET, BACKUP_STATUS_PATH)
     if entry is None or entry[1] != value.ValueMachine.type_name:
         return None
-    data = _ask(machines, entry[0], value.GET)
+    data = _query_locally(machines, entry[0], value.GET)
     if data is None:
         return None
     try:
@@ -62,12 +62,12 @@ def why_no_backup(machines: "Machines", now_ms: int) -> str | None:
     since = f"the last one is of {note.last}" if note.last else "there is none yet"
     if note.problem is not None:
         return f"no backup: {note.problem}; {since}"
-    if last is None or now_ms / 1000 <= last + LATE * note.every_s:
+    if last is None or now_ms / 1000 <= last + OVERDUE_INTERVALS * note.every_s:
         return None
     every = f"{note.every_s / 3600:g} h" if note.every_s >= 3600 else f"{note.every_s / 60:g} min"
     return f"no backup: one is wanted every {every}, and {since}"
 
 
-def _ask(machines: "Machines", target: int, operation_id: int, *arguments: str) -> Any:
+def _query_locally(machines: "Machines", target: int, operation_id: int, *arguments: str) -> Any:
     (found,) = machines.query(None, [[target, 0, operation_id, *arguments]], alike=False)
     return msgspec.msgpack.decode(found) if isinstance(found, msgspec.Raw) else found

@@ -25,20 +25,20 @@ except ImportError:
     check_framework(limits, "4.1")
     raise
 
-HITS: Final = "limits/hits"
-WINDOWS: Final = "limits/windows"
-END: Final = " ends"
+HITS_PATH: Final = "limits/hits"
+MOVING_WINDOWS_PATH: Final = "limits/windows"
+EXPIRY_KEY_SUFFIX: Final = " ends"
 """The suffix that turns the key of a fixed window's counter into the key that stores the window's expiry time."""
-END_KEY_BYTES: Final = 4095 - len(END)
+EXPIRY_KEY_BASE_BYTES_MAX: Final = 4095 - len(EXPIRY_KEY_SUFFIX)
 """The maximum length of a key to which EXPIRY_KEY_SUFFIX can still be appended."""
 
 Hit = tuple[float, int]
 """The Unix time of a request, and the number of hits that it counts as."""
 
-Hits = DistributedMap[str, int]
+HitCounterMap = DistributedMap[str, int]
 
 
-class _FullError(Exception):
+class _LimitExceededError(Exception):
     """Aborts the update of a moving window when the new hits would exceed the rate limit."""
 
 
@@ -62,7 +62,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         **options: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions, **options)
-        self._place = Location(uri or "", open, setting="storage_uri", patience=socket_timeout)
+        self._location = Location(uri or "", open, setting="storage_uri", patience=socket_timeout)
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -70,34 +70,41 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return CopycatError
 
     @property
-    def _hits(self) -> Hits:
+    def _hit_counters(self) -> HitCounterMap:
         """The map of hit counters. A second key holds the expiry of each fixed window, in Unix milliseconds."""
-        return self._place.handle(HITS, Hits)
+        return self._location.handle(HITS_PATH, HitCounterMap)
 
     @property
-    def _windows(self) -> DistributedMap[str, list[Hit]]:
+    def _moving_windows(self) -> DistributedMap[str, list[Hit]]:
         """The map that holds the list of hits of each moving window, newest first."""
-        return self._place.handle(WINDOWS, DistributedMap[str, list[Hit]])
+        return self._location.handle(MOVING_WINDOWS_PATH, DistributedMap[str, list[Hit]])
 
     def check(self) -> bool:
         """Return whether the storage is reachable."""
         try:
-            self._hits.size()
+            self._hit_counters.size()
         except CopycatError:
             return False
         return True
 
     def reset(self) -> int | None:
         """Delete the state of all rate limits, and return how many were deleted."""
-        number = self._windows.size() + sum(not key.endswith(END) for key in self._hits.keys())  # noqa: SIM118
-        self._hits.clear()
-        self._windows.clear()
+        number = self._moving_windows.size() + sum(
+            not key.endswith(EXPIRY_KEY_SUFFIX)
+            for key in self._hit_counters.keys()  # noqa: SIM118
+        )
+        self._hit_counters.clear()
+        self._moving_windows.clear()
         return number
 
     def clear(self, key: str) -> None:
         """Delete the recorded hits of one rate limit."""
-        key = _key(key)
-        for counts, each in ((self._hits, key), (self._hits, _end(key)), (self._windows, key)):
+        key = _to_stored_key(key)
+        for counts, each in (
+            (self._hit_counters, key),
+            (self._hit_counters, _expiry_key(key)),
+            (self._moving_windows, key),
+        ):
             counts.remove(each)
 
     # -- fixed window --------------------------------------------------------------------------------------------------
@@ -108,31 +115,31 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         Args:
             elastic_expiry: Whether every hit restarts the window, as one strategy of `limits` 4 requires.
         """
-        key = _key(key)
-        ttl = _ttl(expiry)
-        hits = self._hits.add(key, amount, ttl=ttl)
+        key = _to_stored_key(key)
+        ttl = _window_ttl(expiry)
+        hits = self._hit_counters.add(key, amount, ttl=ttl)
         if elastic_expiry:
-            self._hits.touch(key, ttl=ttl)
+            self._hit_counters.touch(key, ttl=ttl)
         if elastic_expiry or hits == amount:
-            self._hits.start.put(_end(key), int((time() + expiry) * 1000), ttl=ttl)
+            self._hit_counters.start.put(_expiry_key(key), int((time() + expiry) * 1000), ttl=ttl)
         return hits
 
     def get(self, key: str) -> int:
         """Return the number of hits in the current fixed window."""
-        return self._window(key)[0]
+        return self._read_fixed_window(key)[0]
 
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which the fixed window ends, or the current time if there is no window."""
-        return self._window(key)[1]
+        return self._read_fixed_window(key)[1]
 
-    def _window(self, key: str) -> tuple[int, float]:
-        key = _key(key)
-        found = self._hits.get_many([key, _end(key)])
+    def _read_fixed_window(self, key: str) -> tuple[int, float]:
+        key = _to_stored_key(key)
+        found = self._hit_counters.get_many([key, _expiry_key(key)])
         now = time()
         # The expiry is missing if the first hit has not written it yet, or if an outage prevented the write.
-        if _end(key) not in found:
+        if _expiry_key(key) not in found:
             return found.get(key, 0), now
-        end = found[_end(key)] / 1000
+        end = found[_expiry_key(key)] / 1000
         return (found.get(key, 0), end) if end > now else (0, now)
 
     # -- moving window -------------------------------------------------------------------------------------------------
@@ -143,20 +150,20 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         if amount <= 0:
             return self.get_moving_window(key, limit, expiry)[1] + amount <= limit
 
-        def hit(old: list[Hit] | None) -> list[Hit]:
+        def add_hit(old: list[Hit] | None) -> list[Hit]:
             now = time()
             recent = [each for each in old or () if each[0] >= now - expiry]
             if sum(number for _, number in recent) + amount > limit:
-                raise _FullError
+                raise _LimitExceededError
             return [(now, amount), *recent]
 
         try:
             while True:
                 # A conflict only means that other processes are recording hits. It is not an outage, so retry.
                 with suppress(ConflictError):
-                    self._windows.update(_key(key), hit, ttl=_ttl(expiry))
+                    self._moving_windows.update(_to_stored_key(key), add_hit, ttl=_window_ttl(expiry))
                     return True
-        except _FullError:
+        except _LimitExceededError:
             return False
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
@@ -167,7 +174,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         now = time()
         oldest = now
         count = 0
-        for moment, number in self._windows.get(_key(key)) or ():
+        for moment, number in self._moving_windows.get(_to_stored_key(key)) or ():
             if count < limit and moment >= now - expiry and number > 0:
                 oldest = moment
                 count += number
@@ -177,28 +184,28 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Record hits in a sliding window unless they exceed `limit`. Return whether they were recorded."""
-        before, rest, now_there, _ = self.get_sliding_window(key, expiry)
-        earlier = before * rest / expiry
-        if amount > limit or floor(earlier + now_there) + amount > limit:
+        previous_count, previous_ttl, current_count, _ = self.get_sliding_window(key, expiry)
+        weighted_previous = previous_count * previous_ttl / expiry
+        if amount > limit or floor(weighted_previous + current_count) + amount > limit:
             return False
-        current = _key(self.sliding_window_keys(key, expiry, time())[1])
-        ttl = _ttl(2 * expiry)
-        if floor(earlier + self._hits.add(current, amount, ttl=ttl)) > limit:
-            self._hits.add(current, -amount, ttl=ttl)  # concurrent requests used up the limit first
+        current = _to_stored_key(self.sliding_window_keys(key, expiry, time())[1])
+        ttl = _window_ttl(2 * expiry)
+        if floor(weighted_previous + self._hit_counters.add(current, amount, ttl=ttl)) > limit:
+            self._hit_counters.add(current, -amount, ttl=ttl)  # concurrent requests used up the limit first
             return False
         return True
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the hit count and remaining TTL of the previous window, followed by those of the current window."""
         now = time()
-        before, this = map(_key, self.sliding_window_keys(key, expiry, now))
-        found = self._hits.get_many([before, this])
-        rest = expiry - now % expiry
+        previous_key, current_key = map(_to_stored_key, self.sliding_window_keys(key, expiry, now))
+        found = self._hit_counters.get_many([previous_key, current_key])
+        remaining = expiry - now % expiry
         return (
-            found.get(before, 0),
-            rest if before in found else 0.0,
-            found.get(this, 0),
-            rest + expiry if found else 0.0,
+            found.get(previous_key, 0),
+            remaining if previous_key in found else 0.0,
+            found.get(current_key, 0),
+            remaining + expiry if found else 0.0,
         )
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
@@ -207,13 +214,13 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
             self.clear(each)
 
 
-def _key(key: object) -> str:
+def _to_stored_key(key: object) -> str:
     return stored_key(f"{key}")  # the Redis storage also formats it, to add its prefix
 
 
-def _end(key: str) -> str:
-    return stored_key(key, END_KEY_BYTES) + END
+def _expiry_key(key: str) -> str:
+    return stored_key(key, EXPIRY_KEY_BASE_BYTES_MAX) + EXPIRY_KEY_SUFFIX
 
 
-def _ttl(expiry: float) -> float:
+def _window_ttl(expiry: float) -> float:
     return max(stored_ttl(expiry), 0.001)  # a zero-length window expires immediately

@@ -17,12 +17,12 @@ from mypy.plugin import AttributeContext, MethodContext, MethodSigContext, Plugi
 from mypy.typeops import bind_self
 from mypy.types import CallableType, ExtraAttrs, FunctionLike, Instance, Type, get_proper_type
 
-CREATORS = frozenset({"copycat.handle.Copycat.create", "copycat.handle.Copycat.get"})
-MACHINE = "copycat.raft.protocol.state_machine.StateMachine"
-RESOURCE = "copycat.resource.resource.Resource"
-EVENTS = "copycat.resource.event_stream.EventStream"
+HANDLE_FACTORIES = frozenset({"copycat.handle.Copycat.create", "copycat.handle.Copycat.get"})
+STATE_MACHINE_FULLNAME = "copycat.raft.protocol.state_machine.StateMachine"
+RESOURCE_FULLNAME = "copycat.resource.resource.Resource"
+EVENT_STREAM_FULLNAME = "copycat.resource.event_stream.EventStream"
 
-OF_BOTH = frozenset({"with_consistency", "with_guard", "with_timeout"})
+SHARED_METHODS = frozenset({"with_consistency", "with_guard", "with_timeout"})
 """The handle methods that `StateMachine` itself declares, so the plugin does not check them."""
 
 
@@ -31,7 +31,7 @@ class HandlePlugin(Plugin):
 
     def get_method_hook(self, fullname: str) -> Callable[[MethodContext], Type] | None:
         """Return a hook that marks the result of `Copycat.create` or `Copycat.get` as a handle."""
-        return self._mark if fullname in CREATORS else None
+        return self._mark_as_handle if fullname in HANDLE_FACTORIES else None
 
     def get_attribute_hook(self, fullname: str) -> Callable[[AttributeContext], Type] | None:
         """Return a hook that reports access to a state machine's state through a handle."""
@@ -40,7 +40,7 @@ class HandlePlugin(Plugin):
             return None
 
         def check(context: AttributeContext) -> Type:
-            if _is_handle(context.type) and not _has_base(context.default_attr_type, EVENTS):
+            if _is_handle(context.type) and not _has_base(context.default_attr_type, EVENT_STREAM_FULLNAME):
                 problem = f'"{node.name}" is state of {owner.name}: members have it, handles do not'
                 context.api.fail(problem, context.context)
             return context.default_attr_type
@@ -53,9 +53,9 @@ class HandlePlugin(Plugin):
         Methods that all handles have get their signature from `Resource`.
         """
         owner, node = self._machine_and_member(fullname)
-        if owner is None or not isinstance(node, FuncDef) or node.name in OF_BOTH:
+        if owner is None or not isinstance(node, FuncDef) or node.name in SHARED_METHODS:
             return None
-        own = self.lookup_fully_qualified(f"{RESOURCE}.{node.name}")
+        own = self.lookup_fully_qualified(f"{RESOURCE_FULLNAME}.{node.name}")
 
         def check(context: MethodSigContext) -> FunctionLike:
             if not _is_handle(context.type):
@@ -73,24 +73,28 @@ class HandlePlugin(Plugin):
         owner, _, name = fullname.rpartition(".")
         found = self.lookup_fully_qualified(owner)
         kind = found.node if found is not None else None
-        if not isinstance(kind, TypeInfo) or not kind.has_base(MACHINE) or (member := kind.get(name)) is None:
+        if (
+            not isinstance(kind, TypeInfo)
+            or not kind.has_base(STATE_MACHINE_FULLNAME)
+            or (member := kind.get(name)) is None
+        ):
             return None, None
         return kind, member.node
 
-    def _mark(self, context: MethodContext) -> Type:
-        coming = get_proper_type(context.default_return_type)
-        if not isinstance(coming, Instance) or not coming.args:
-            return coming
-        handle = get_proper_type(coming.args[-1])
-        if not isinstance(handle, Instance) or not _has_base(handle, MACHINE):
-            return coming
+    def _mark_as_handle(self, context: MethodContext) -> Type:
+        awaitable = get_proper_type(context.default_return_type)
+        if not isinstance(awaitable, Instance) or not awaitable.args:
+            return awaitable
+        handle = get_proper_type(awaitable.args[-1])
+        if not isinstance(handle, Instance) or not _has_base(handle, STATE_MACHINE_FULLNAME):
+            return awaitable
         marked = handle.copy_modified()
         marked.extra_attrs = ExtraAttrs({"path": context.api.named_generic_type("builtins.str", [])}, mod_name=None)
-        return coming.copy_modified(args=[*coming.args[:-1], marked])
+        return awaitable.copy_modified(args=[*awaitable.args[:-1], marked])
 
 
 def _is_handle(kind: Type) -> bool:
-    return isinstance(kind, Instance) and kind.extra_attrs is not None and _has_base(kind, MACHINE)
+    return isinstance(kind, Instance) and kind.extra_attrs is not None and _has_base(kind, STATE_MACHINE_FULLNAME)
 
 
 def _has_base(kind: Type, base: str) -> bool:

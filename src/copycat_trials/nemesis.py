@@ -15,18 +15,18 @@ from inspect import signature
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar
 
-DIGITS = 3  # drawn numbers are rounded, to keep scripts readable
-SOONEST = 10**-DIGITS  # keeps a rounded time from falling in the past
-SHORTEST_SECONDS = 0.05
-AGAIN_SECONDS = 0.5
+DECIMAL_PLACES = 3  # drawn numbers are rounded, to keep scripts readable
+DELAY_SECONDS_MIN = 10**-DECIMAL_PLACES  # keeps a rounded time from falling in the past
+FAULT_SECONDS_MIN = 0.05
+ORDERED_FAULT_INTERVAL_SECONDS = 0.5
 
-Value = str | float | tuple[str, ...]
+ArgumentValue = str | float | tuple[str, ...]
 """The value of a fault's argument: a host name, a number, or a tuple of host names."""
-Arguments = Mapping[str, Value]
-End = Callable[[], object]
+Arguments = Mapping[str, ArgumentValue]
+EndFault = Callable[[], object]
 
 
-class Ground(Protocol):
+class FaultTarget(Protocol):
     """A cluster into which faults can be injected: simulated, real processes, or processes that share a directory.
 
     Some faults need further methods, which must have the same names as in SimulatedCluster.
@@ -57,11 +57,11 @@ class Ground(Protocol):
     def revive(self, *names: str) -> None:
         """Restart the named members if they are down, unless they are permanently out of service."""
 
-    def pause(self, name: str) -> End:
+    def pause(self, name: str) -> EndFault:
         """Pause the named process, and return a function that resumes it."""
 
 
-G_co = TypeVar("G_co", bound=Ground, covariant=True)
+G_co = TypeVar("G_co", bound=FaultTarget, covariant=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,42 +86,42 @@ class Action:
                 yield from ((key, name) for name in ((value,) if isinstance(value, str) else value))
 
 
-class Chance(Generic[G_co]):
+class FaultPicker(Generic[G_co]):
     """Picks random members, clients and durations for a fault's arguments, based on the cluster's current state.
 
     Args:
         duration_max: The maximum duration of a fault, in seconds.
     """
 
-    def __init__(self, ground: G_co, chooser: Random, length: float) -> None:
-        self.ground = ground
-        self.chooser = chooser
-        self.length = length
+    def __init__(self, cluster: G_co, rng: Random, duration_max: float) -> None:
+        self.cluster = cluster
+        self.rng = rng
+        self.duration_max = duration_max
 
     def member(self) -> str:
         """Pick a random member, with a bias towards the leader."""
-        return self.ground.leader() if self.chooser.random() < 0.4 else self.chooser.choice(self.ground.there())
+        return self.cluster.leader() if self.rng.random() < 0.4 else self.rng.choice(self.cluster.there())
 
     def members(self) -> tuple[str, ...]:
         """Pick one random member, or occasionally two or all members."""
-        names = self.ground.there()
-        count = self.chooser.choice((1, 1, 1, 1, 2, len(names)))
-        return (self.member(),) if count == 1 else tuple(self.chooser.sample(names, min(count, len(names))))
+        names = self.cluster.there()
+        count = self.rng.choice((1, 1, 1, 1, 2, len(names)))
+        return (self.member(),) if count == 1 else tuple(self.rng.sample(names, min(count, len(names))))
 
-    def client(self, *, of: int = 1) -> str | None:
+    def client(self, *, alive_min: int = 1) -> str | None:
         """Pick a random live client, or return None if fewer than `alive_min` clients are alive."""
-        alive = self.ground.living_clients()
-        return self.chooser.choice(alive) if len(alive) >= of else None
+        alive = self.cluster.living_clients()
+        return self.rng.choice(alive) if len(alive) >= alive_min else None
 
     def hosts(self) -> list[str]:
         """Return the names of all members and live clients, in random order."""
-        names = [*self.ground.there(), *self.ground.living_clients()]
-        self.chooser.shuffle(names)
+        names = [*self.cluster.there(), *self.cluster.living_clients()]
+        self.rng.shuffle(names)
         return names
 
     def seconds(self, low: float, high: float) -> float:
         """Pick a rounded random number between `low` and `high`, usually a duration."""
-        return round(self.chooser.uniform(low, high), DIGITS)
+        return round(self.rng.uniform(low, high), DECIMAL_PLACES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,15 +138,15 @@ class Fault:
         may_add_member: Whether its `member` argument may name a new member.
     """
 
-    draw: Callable[[Chance[Any]], Mapping[str, Any] | None]
-    begin: Callable[..., End | None]
-    lasts: bool = True
-    shortest: float = SHORTEST_SECONDS
+    draw: Callable[[FaultPicker[Any]], Mapping[str, Any] | None]
+    begin: Callable[..., EndFault | None]
+    has_duration: bool = True
+    duration_min: float = FAULT_SECONDS_MIN
     loses_disk: bool = False
-    brings: bool = False
+    may_add_member: bool = False
 
     @property
-    def takes(self) -> tuple[str, ...]:
+    def argument_names(self) -> tuple[str, ...]:
         """The names of the fault's arguments, as used in scripts."""
         return tuple(signature(self.begin).parameters)[1:]
 
@@ -154,10 +154,10 @@ class Fault:
 # -- the nemesis -------------------------------------------------------------------------------------------------------
 
 
-def at_random(chooser: Random, kinds: Sequence[str]) -> Iterator[str]:
+def random_fault_names(rng: Random, kinds: Sequence[str]) -> Iterator[str]:
     """Yield random elements of `kinds` forever, or nothing if `kinds` is empty."""
     while kinds:
-        yield chooser.choice(kinds)
+        yield rng.choice(kinds)
 
 
 class Nemesis:
@@ -176,19 +176,19 @@ class Nemesis:
 
     def __init__(
         self,
-        ground: Ground,
+        cluster: FaultTarget,
         faults: Mapping[str, Fault],
         on_change: Callable[[Action, bool], object] = lambda _action, _has_begun: None,
     ) -> None:
-        self.ground = ground
+        self.cluster = cluster
         self.actions: list[Action] = []
         self._faults = faults
         self._on_change = on_change
-        self._is_over = False
+        self._is_stopped = False
 
-    def draw(
+    def start_random(
         self,
-        chooser: Random,
+        rng: Random,
         kinds: Iterator[str],
         *,
         pause: float,
@@ -206,84 +206,92 @@ class Nemesis:
             before: The time from which no further fault starts.
             times: The maximum number of faults.
         """
-        ground, chance = self.ground, Chance(self.ground, chooser, length)
+        cluster, picker = self.cluster, FaultPicker(self.cluster, rng, length)
 
-        def wait(left: float, longest: float = math.inf) -> None:
+        def schedule_next(left: float, longest: float = math.inf) -> None:
             if left > 0 and (name := next(kinds, None)) is not None:
-                at = round(ground.now + SOONEST + min(chooser.expovariate(1 / pause), longest), DIGITS)
-                ground.call_at(at, act, name, left)
+                at = round(cluster.now + DELAY_SECONDS_MIN + min(rng.expovariate(1 / pause), longest), DECIMAL_PLACES)
+                cluster.call_at(at, inject, name, left)
 
-        def act(name: str, left: float) -> None:
-            if not self._is_over and ground.now < before:
-                wait(left - self._try(chance, name))
+        def inject(name: str, left: float) -> None:
+            if not self._is_stopped and cluster.now < before:
+                schedule_next(left - self._try_inject(picker, name))
 
-        wait(times, first)
+        schedule_next(times, first)
 
-    def draw_in_order(self, chooser: Random, kinds: Sequence[str], *, at: float, length: float) -> None:
+    def start_in_order(self, rng: Random, kinds: Sequence[str], *, at: float, length: float) -> None:
         """Start injecting one fault of each type in `kinds`, in order, from the time `at` on.
 
         If a fault is not possible, for example because members have left, a voter is added and the fault is retried.
         """
-        chance, left = Chance(self.ground, chooser, length), list(kinds)
+        picker, left = FaultPicker(self.cluster, rng, length), list(kinds)
 
-        def act() -> None:
-            if not self._is_over and left:
-                if self._try(chance, left[0]):
+        def inject_next() -> None:
+            if not self._is_stopped and left:
+                if self._try_inject(picker, left[0]):
                     del left[0]
                 else:
-                    self._try(chance, "reinforce")
-                self.ground.call_at(round(self.ground.now + AGAIN_SECONDS, DIGITS), act)
+                    self._try_inject(picker, "reinforce")
+                self.cluster.call_at(
+                    round(self.cluster.now + ORDERED_FAULT_INTERVAL_SECONDS, DECIMAL_PLACES), inject_next
+                )
 
-        self.ground.call_at(round(at, DIGITS), act)
+        self.cluster.call_at(round(at, DECIMAL_PLACES), inject_next)
 
-    def _try(self, chance: Chance[Any], name: str) -> bool:
+    def _try_inject(self, picker: FaultPicker[Any], name: str) -> bool:
         """Draw and inject the named fault, and return whether that was possible in the cluster's current state."""
-        now = self.ground.now
+        now = self.cluster.now
         fault = self._faults[name]
-        arguments = fault.draw(chance) if self.ground.there() else None
+        arguments = fault.draw(picker) if self.cluster.there() else None
         if arguments is None:
             return False
-        until = round(now + chance.seconds(fault.shortest, chance.length), DIGITS) if fault.lasts else None
-        self._do(Action(at=now, fault=name, arguments=arguments, until=until))
+        until = (
+            round(now + picker.seconds(fault.duration_min, picker.duration_max), DECIMAL_PLACES)
+            if fault.has_duration
+            else None
+        )
+        self._inject(Action(at=now, fault=name, arguments=arguments, until=until))
         return True
 
-    def follow(self, actions: Sequence[Action]) -> None:
+    def replay(self, actions: Sequence[Action]) -> None:
         """Start injecting `actions` at their scheduled times. Overdue actions run immediately."""
         ordered = iter(sorted(actions, key=lambda action: action.at))
 
-        def wait() -> None:
+        def schedule_next() -> None:
             if (action := next(ordered, None)) is not None:
-                self.ground.call_at(action.at, act, action)
+                self.cluster.call_at(action.at, inject, action)
 
-        def act(action: Action) -> None:
-            if not self._is_over:
-                self._do(action)
-                wait()
+        def inject(action: Action) -> None:
+            if not self._is_stopped:
+                self._inject(action)
+                schedule_next()
 
-        wait()
+        schedule_next()
 
     def stop(self) -> None:
         """Stop starting and ending faults. The caller is expected to heal the cluster."""
-        self._is_over = True
+        self._is_stopped = True
 
-    def _do(self, action: Action) -> None:
+    def _inject(self, action: Action) -> None:
         self.actions.append(action)
         fault = self._faults[action.fault]
         # A replayed action may name a member that joined in the original run, but not in this run.
-        if not fault.brings and not all(self.ground.knows(name) for key, name in action.hosts() if key in ONE_BY_ONE):
+        if not fault.may_add_member and not all(
+            self.cluster.knows(name) for key, name in action.hosts() if key in VICTIM_ARGUMENTS
+        ):
             return
-        end = fault.begin(self.ground, **action.arguments)
+        end = fault.begin(self.cluster, **action.arguments)
         self._on_change(action, True)
         if end is None or action.until is None:
             self._on_change(action, False)
         else:
-            self.ground.call_at(action.until, self._end, action, end)
+            self.cluster.call_at(action.until, self._end_fault, action, end)
 
-    def _end(self, action: Action, end: End) -> None:
-        if not self._is_over:
+    def _end_fault(self, action: Action, end: EndFault) -> None:
+        if not self._is_stopped:
             end()
             self._on_change(action, False)
 
 
-ONE_BY_ONE = ("member", "members", "host", "client")
+VICTIM_ARGUMENTS = ("member", "members", "host", "client")
 """The arguments that name the hosts which a fault hits directly, as opposed to the sides of a partition."""

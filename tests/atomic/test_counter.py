@@ -42,7 +42,7 @@ async def counter(counters: list[DistributedCounter]) -> DistributedCounter:
 # -- counting ----------------------------------------------------------------------------------------------------------
 
 
-async def test_it_counts_from_nothing_for_all(counters: list[DistributedCounter]) -> None:
+async def test_counter_starts_at_zero_and_is_shared_between_clients(counters: list[DistributedCounter]) -> None:
     ann, bob = counters
 
     assert await ann.get() == 0
@@ -54,14 +54,14 @@ async def test_it_counts_from_nothing_for_all(counters: list[DistributedCounter]
     assert await bob.get() == 40
 
 
-async def test_calls_of_one_turn_all_count(counters: list[DistributedCounter]) -> None:
+async def test_concurrent_adds_are_all_counted(counters: list[DistributedCounter]) -> None:
     sums = await asyncio.gather(*(each.add(2) for each in counters * 50))
 
     assert sorted(sums) == [*range(2, 202, 2)]
 
 
 @pytest.mark.parametrize(("start", "step"), [(NUMBER_MAX, 1), (NUMBER_MIN, -1), (1, NUMBER_MAX), (-2, NUMBER_MIN)])
-async def test_what_leaves_64_bits_is_refused_and_changes_nothing(
+async def test_add_that_overflows_64_bits_is_refused_and_changes_nothing(
     counter: DistributedCounter, start: int, step: int
 ) -> None:
     await counter.set(start)
@@ -73,7 +73,7 @@ async def test_what_leaves_64_bits_is_refused_and_changes_nothing(
 
 
 @pytest.mark.parametrize("wrong", [1.5, "1", None, True, 1 << 63, -(1 << 63) - 1])
-async def test_what_is_no_whole_number_is_refused_at_the_call(counter: DistributedCounter, wrong: Any) -> None:
+async def test_non_integer_argument_is_rejected_before_sending(counter: DistributedCounter, wrong: Any) -> None:
     before = len(client(counter).calls)
 
     for call in (counter.set, counter.add, counter.get_and_add):
@@ -83,7 +83,9 @@ async def test_what_is_no_whole_number_is_refused_at_the_call(counter: Distribut
 
 
 @pytest.mark.parametrize("wrong", [(b"1",), (None,), (True,), (1.0,), (), (1, 2)])
-async def test_the_servers_refuse_it_too(counter: DistributedCounter, wrong: tuple[Any, ...]) -> None:
+async def test_server_rejects_invalid_set_and_add_arguments(
+    counter: DistributedCounter, wrong: tuple[Any, ...]
+) -> None:
     await counter.set(7)
 
     for operation in (SET, ADD):
@@ -94,7 +96,7 @@ async def test_the_servers_refuse_it_too(counter: DistributedCounter, wrong: tup
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["add", "set"]), st.integers(-3, 3)), max_size=20))
-def test_listeners_hear_of_what_changed_the_number(plan: list[tuple[str, int]]) -> None:
+def test_on_change_reports_only_writes_that_change_the_count(plan: list[tuple[str, int]]) -> None:
     async def run() -> None:
         ann, bob = await handles(Replicas(DistributedCounter), DistributedCounter, 2)
         heard: list[CounterChange] = []
@@ -115,7 +117,9 @@ def test_listeners_hear_of_what_changed_the_number(plan: list[tuple[str, int]]) 
 # -- waiting -----------------------------------------------------------------------------------------------------------
 
 
-async def test_what_is_so_already_is_not_waited_for(counter: DistributedCounter, replicas: Replicas) -> None:
+async def test_wait_for_returns_immediately_if_condition_already_holds(
+    counter: DistributedCounter, replicas: Replicas
+) -> None:
     await counter.set(3)
 
     assert await counter.wait_for(lambda number: number > 2) == 3
@@ -123,7 +127,7 @@ async def test_what_is_so_already_is_not_waited_for(counter: DistributedCounter,
 
 
 @pytest.mark.parametrize("is_lost", [False, True], ids=["", "session lost at the beginning"])
-async def test_whoever_waits_sees_a_number_that_passes(
+async def test_wait_for_sees_a_transient_count(
     counters: list[DistributedCounter], replicas: Replicas, is_lost: bool
 ) -> None:
     ann, bob = counters
@@ -142,7 +146,7 @@ async def test_whoever_waits_sees_a_number_that_passes(
 
 
 @pytest.mark.parametrize("are_others", [True, False])
-async def test_only_what_comes_after_the_call_ends_the_wait(
+async def test_wait_for_ignores_changes_made_before_the_call(
     counters: list[DistributedCounter], are_others: bool
 ) -> None:
     """Changes from before it may still be on their way, to other listeners of the handle."""
@@ -161,7 +165,7 @@ async def test_only_what_comes_after_the_call_ends_the_wait(
     assert await waiting == 7
 
 
-async def test_a_number_that_does_not_last_ends_the_wait_also_in_the_turn_of_the_call(
+async def test_wait_for_sees_transient_count_set_right_after_the_call(
     counter: DistributedCounter,
 ) -> None:
     with await counter.on_change(lambda _: None):
@@ -171,7 +175,7 @@ async def test_a_number_that_does_not_last_ends_the_wait_also_in_the_turn_of_the
         assert await waiting == 7
 
 
-async def test_a_latch_opens_when_all_have_come(counters: list[DistributedCounter]) -> None:
+async def test_counter_works_as_a_countdown_latch(counters: list[DistributedCounter]) -> None:
     await counters[0].set(5)
     passed: list[int] = []
 
@@ -185,7 +189,7 @@ async def test_a_latch_opens_when_all_have_come(counters: list[DistributedCounte
     assert passed == [0] * 5
 
 
-async def test_it_is_looked_at_again_after_the_session_was_lost(
+async def test_wait_for_rechecks_condition_after_session_loss(
     counters: list[DistributedCounter], replicas: Replicas
 ) -> None:
     ann, bob = counters
@@ -201,21 +205,21 @@ async def test_it_is_looked_at_again_after_the_session_was_lost(
     assert await waiting == 1
 
 
-async def test_what_the_condition_raises_is_raised(counter: DistributedCounter, replicas: Replicas) -> None:
+async def test_wait_for_propagates_exception_from_condition(counter: DistributedCounter, replicas: Replicas) -> None:
     with pytest.raises(ZeroDivisionError):
         await counter.wait_for(lambda number: 1 / number)
     await turns()
     assert listening(replicas) == []
 
 
-async def test_time_may_run_out(counter: DistributedCounter, replicas: Replicas) -> None:
+async def test_wait_for_raises_query_timeout_error_on_timeout(counter: DistributedCounter, replicas: Replicas) -> None:
     with pytest.raises(QueryTimeoutError, match=r"wait_for on 'the one': the condition was not met within 0\.01 s"):
         await counter.wait_for(lambda number: number > 0, timeout=0.01)
     await turns()
     assert listening(replicas) == []
 
 
-async def test_whoever_waits_hears_of_the_end(counters: list[DistributedCounter]) -> None:
+async def test_wait_for_raises_when_handle_is_closed_or_counter_is_deleted(counters: list[DistributedCounter]) -> None:
     ann, bob = counters
     waiting = [asyncio.ensure_future(each.wait_for(bool)) for each in (ann, bob)]
     await turns()
@@ -229,14 +233,14 @@ async def test_whoever_waits_hears_of_the_end(counters: list[DistributedCounter]
 
 
 @pytest.mark.parametrize("timeout", [-1, True, "5", float("nan"), 1e12])
-async def test_a_time_that_makes_no_sense_is_refused(counter: DistributedCounter, timeout: Any) -> None:
+async def test_wait_for_rejects_invalid_timeout(counter: DistributedCounter, timeout: Any) -> None:
     with pytest.raises(
         ConfigurationError, match="a time to wait is in seconds, 0 for not at all, or None for no limit"
     ):
         await counter.wait_for(bool, timeout=timeout)
 
 
-async def test_a_condition_is_a_plain_function(counter: DistributedCounter) -> None:
+async def test_wait_for_rejects_async_or_non_callable_condition(counter: DistributedCounter) -> None:
     async def condition(number: int) -> bool:
         return number > 0
 
@@ -250,7 +254,7 @@ async def test_a_condition_is_a_plain_function(counter: DistributedCounter) -> N
 # -- on the servers ----------------------------------------------------------------------------------------------------
 
 
-def test_a_counter_does_the_same_when_its_log_is_applied_once_more() -> None:
+def test_counter_log_replay_is_deterministic() -> None:
     counter = StateMachineHarness(CounterMachine)
     session = counter.session()
     counter.apply(LISTEN, session=session)
@@ -263,7 +267,9 @@ def test_a_counter_does_the_same_when_its_log_is_applied_once_more() -> None:
     counter.check_replay()
 
 
-async def test_a_deleted_counter_begins_anew(counter: DistributedCounter, replicas: Replicas) -> None:
+async def test_get_raises_unknown_resource_error_after_counter_is_deleted(
+    counter: DistributedCounter, replicas: Replicas
+) -> None:
     await counter.add(3)
     await counter.delete()
 
@@ -271,7 +277,7 @@ async def test_a_deleted_counter_begins_anew(counter: DistributedCounter, replic
         await counter.get()
 
 
-async def test_it_is_nothing_again_after_its_time(counter: DistributedCounter, replicas: Replicas) -> None:
+async def test_counter_resets_to_zero_when_ttl_expires(counter: DistributedCounter, replicas: Replicas) -> None:
     changes: list[CounterChange] = []
     await counter.on_change(changes.append)
     assert [await counter.add(ttl=60) for _ in range(3)] == [1, 2, 3]
@@ -296,7 +302,7 @@ async def test_it_is_nothing_again_after_its_time(counter: DistributedCounter, r
 
 
 @pytest.mark.parametrize("ttl", [0, -1, float("nan"), "60", True, 1e12])
-async def test_a_time_to_live_that_makes_no_sense_is_refused_at_once(counter: DistributedCounter, ttl: Any) -> None:
+async def test_invalid_ttl_is_rejected_before_sending(counter: DistributedCounter, ttl: Any) -> None:
     for call in (counter.add, counter.set):
         with pytest.raises(ConfigurationError, match="ttl"):
             call(1, ttl=ttl)

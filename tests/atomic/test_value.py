@@ -56,19 +56,19 @@ def timers(replicas: Replicas) -> int:
 # -- getting and setting -----------------------------------------------------------------------------------------------
 
 
-async def test_there_is_no_value_before_the_first_write(value: DistributedAtomicValue[Any]) -> None:
+async def test_value_is_none_before_first_write(value: DistributedAtomicValue[Any]) -> None:
     assert await value.get() is None
     assert await value.entry() is None
 
 
-async def test_what_is_set_is_got_by_all(values: list[DistributedAtomicValue[Any]]) -> None:
+async def test_written_value_is_visible_to_other_clients(values: list[DistributedAtomicValue[Any]]) -> None:
     await values[0].set({"age": 41})
     assert await values[1].get() == {"age": 41}
     await values[1].set([1])
     assert await values[0].get() == [1]
 
 
-async def test_get_and_set_answers_the_previous_value(value: DistributedAtomicValue[Any]) -> None:
+async def test_get_and_set_returns_previous_value(value: DistributedAtomicValue[Any]) -> None:
     assert await value.get_and_set(1) is None
     assert await value.get_and_set(2) == 1
     assert await value.get() == 2
@@ -83,14 +83,14 @@ async def test_setting_none_removes_the_value(value: DistributedAtomicValue[Any]
     assert await value.get() is None
 
 
-async def test_operations_take_effect_in_the_order_of_calls(value: DistributedAtomicValue[Any]) -> None:
+async def test_operations_are_applied_in_call_order(value: DistributedAtomicValue[Any]) -> None:
     assert await asyncio.gather(*(value.get_and_set(number) for number in range(20))) == [None, *range(19)]
 
 
 # -- comparing ---------------------------------------------------------------------------------------------------------
 
 
-async def test_compare_and_set_sets_what_is_as_expected(value: DistributedAtomicValue[Any]) -> None:
+async def test_compare_and_set_writes_only_if_current_value_matches(value: DistributedAtomicValue[Any]) -> None:
     await value.set("a")
     assert await value.compare_and_set("b", "c") is False
     assert await value.get() == "a"
@@ -98,7 +98,7 @@ async def test_compare_and_set_sets_what_is_as_expected(value: DistributedAtomic
     assert await value.get() == "c"
 
 
-async def test_compare_and_set_of_no_value_expects_none_and_stores_the_update(
+async def test_compare_and_set_expecting_none_succeeds_only_if_value_is_unset(
     value: DistributedAtomicValue[Any],
 ) -> None:
     assert await value.compare_and_set("a", "b") is False
@@ -109,7 +109,9 @@ async def test_compare_and_set_of_no_value_expects_none_and_stores_the_update(
     assert await value.get() == "b"
 
 
-async def test_a_value_that_went_equals_none(value: DistributedAtomicValue[Any], replicas: Replicas) -> None:
+async def test_compare_and_set_treats_expired_value_as_none(
+    value: DistributedAtomicValue[Any], replicas: Replicas
+) -> None:
     await value.set("a", ttl=5)
     replicas.advance(5)
     assert await value.compare_and_set("a", "b") is False
@@ -117,7 +119,7 @@ async def test_a_value_that_went_equals_none(value: DistributedAtomicValue[Any],
     assert await value.get() == "b"
 
 
-async def test_compare_and_set_may_remove(value: DistributedAtomicValue[Any]) -> None:
+async def test_compare_and_set_to_none_removes_the_value(value: DistributedAtomicValue[Any]) -> None:
     assert await value.compare_and_set(None, None) is True
     await value.set("a")
     assert await value.compare_and_set("b", None) is False
@@ -125,14 +127,16 @@ async def test_compare_and_set_may_remove(value: DistributedAtomicValue[Any]) ->
     assert await value.get() is None
 
 
-async def test_values_compare_by_type_too(value: DistributedAtomicValue[Any]) -> None:
+async def test_compare_and_set_distinguishes_equal_values_of_different_types(
+    value: DistributedAtomicValue[Any],
+) -> None:
     await value.set(1)
     for other in (True, 1.0, "1", (1,)):
         assert await value.compare_and_set(other, "changed") is False
     assert await value.compare_and_set(1, "changed") is True
 
 
-async def test_of_many_that_compare_one_sets(replicas: Replicas) -> None:
+async def test_concurrent_compare_and_set_has_exactly_one_winner(replicas: Replicas) -> None:
     programs = await handles(replicas, DistributedAtomicValue, 5)
     won = await asyncio.gather(*(each.compare_and_set(None, number) for number, each in enumerate(programs)))
 
@@ -140,7 +144,7 @@ async def test_of_many_that_compare_one_sets(replicas: Replicas) -> None:
     assert await programs[0].get() == won.index(True)
 
 
-async def test_a_failed_comparison_changes_nothing_not_even_the_time_to_live(
+async def test_failed_compare_and_set_leaves_value_and_ttl_unchanged(
     value: DistributedAtomicValue[Any], replicas: Replicas
 ) -> None:
     await value.set("a", ttl=10)
@@ -155,9 +159,7 @@ async def test_a_failed_comparison_changes_nothing_not_even_the_time_to_live(
 # -- values that go by themselves --------------------------------------------------------------------------------------
 
 
-async def test_a_value_goes_after_its_time_and_never_before(
-    value: DistributedAtomicValue[Any], replicas: Replicas
-) -> None:
+async def test_value_expires_exactly_at_its_ttl(value: DistributedAtomicValue[Any], replicas: Replicas) -> None:
     await value.set("a", ttl=30)
     replicas.advance(29.999)
     assert await value.get() == "a"
@@ -174,7 +176,7 @@ WRITES: list[Callable[[DistributedAtomicValue[Any]], Any]] = [
 
 
 @pytest.mark.parametrize("write", WRITES)
-async def test_every_write_replaces_time_to_live_and_mode(
+async def test_every_write_replaces_ttl_and_persistence_mode(
     values: list[DistributedAtomicValue[Any]], replicas: Replicas, write: Callable[[Any], Any]
 ) -> None:
     await values[0].set("a", ttl=30, mode=EPHEMERAL)
@@ -185,11 +187,11 @@ async def test_every_write_replaces_time_to_live_and_mode(
 
     assert await values[1].get() == "b"
     lifetimes = machine(replicas)._lifetimes
-    assert (lifetimes.by_key, lifetimes._owned) == ({}, {})
+    assert (lifetimes.by_key, lifetimes._keys_by_session) == ({}, {})
 
 
 @pytest.mark.parametrize("expired", [True, False])
-async def test_an_ephemeral_value_goes_with_the_session_that_wrote_it_last(
+async def test_ephemeral_value_is_removed_when_last_writers_session_ends(
     values: list[DistributedAtomicValue[Any]], replicas: Replicas, expired: bool
 ) -> None:
     await values[0].set("a", mode=EPHEMERAL)
@@ -202,17 +204,17 @@ async def test_an_ephemeral_value_goes_with_the_session_that_wrote_it_last(
     assert (await reader.get(), timers(replicas)) == (None, 0)
 
 
-async def test_removing_the_value_cancels_its_time(value: DistributedAtomicValue[Any], replicas: Replicas) -> None:
+async def test_removing_the_value_cancels_its_ttl_timer(value: DistributedAtomicValue[Any], replicas: Replicas) -> None:
     await value.set("a", ttl=5, mode=EPHEMERAL)
     await value.set(None)
     lifetimes = machine(replicas)._lifetimes
-    assert (lifetimes.by_key, lifetimes._owned, timers(replicas)) == ({}, {}, 0)
+    assert (lifetimes.by_key, lifetimes._keys_by_session, timers(replicas)) == ({}, {}, 0)
 
 
 # -- events ------------------------------------------------------------------------------------------------------------
 
 
-async def test_listeners_hear_of_every_change_with_old_and_new(
+async def test_on_change_reports_old_and_new_value_of_every_change(
     values: list[DistributedAtomicValue[Any]], replicas: Replicas
 ) -> None:
     heard: list[ValueChange[Any]] = []
@@ -252,7 +254,7 @@ async def test_listeners_hear_of_every_change_with_old_and_new(
     assert await news() == []
 
 
-async def test_a_change_has_the_version_at_which_it_happened(
+async def test_change_event_version_is_the_log_index_of_the_change(
     values: list[DistributedAtomicValue[Any]], replicas: Replicas
 ) -> None:
     heard: list[ValueChange[Any]] = []
@@ -269,7 +271,7 @@ async def test_a_change_has_the_version_at_which_it_happened(
 # -- types -------------------------------------------------------------------------------------------------------------
 
 
-async def test_values_come_back_as_the_type_the_resource_was_created_with(
+async def test_values_are_decoded_as_the_handles_type_argument(
     replicas: Replicas, caplog: pytest.LogCaptureFixture
 ) -> None:
     cc: Copycat = await connect(replicas)
@@ -316,7 +318,7 @@ async def test_values_come_back_as_the_type_the_resource_was_created_with(
         (lambda v: v.get(consistency="strong"), ConfigurationError, "'strong' is no ConsistencyLevel"),
     ],
 )
-async def test_a_mistake_raises_at_the_call_and_sends_nothing(
+async def test_invalid_argument_raises_before_anything_is_sent(
     value: DistributedAtomicValue[Any], wrong: Callable[[Any], Any], error: type[Exception], message: str
 ) -> None:
     before = len(client(value).calls)
@@ -326,7 +328,7 @@ async def test_a_mistake_raises_at_the_call_and_sends_nothing(
     assert len(client(value).calls) == before
 
 
-async def test_a_closed_handle_refuses_everything(value: DistributedAtomicValue[Any]) -> None:
+async def test_closed_handle_raises_closed_error_for_every_operation(value: DistributedAtomicValue[Any]) -> None:
     await value.close()
 
     for wrong in (
@@ -358,7 +360,7 @@ async def test_a_closed_handle_refuses_everything(value: DistributedAtomicValue[
         (SET, (), "TypeError"),
     ],
 )
-async def test_a_client_of_another_make_cannot_set_what_is_no_value(
+async def test_server_rejects_malformed_commands_without_changing_state(
     value: DistributedAtomicValue[Any], replicas: Replicas, operation: int, arguments: tuple[Any, ...], kind: str
 ) -> None:
     with pytest.raises((ApplicationError, ConfigurationError)) as caught:
@@ -368,7 +370,7 @@ async def test_a_client_of_another_make_cannot_set_what_is_no_value(
     assert (state._value, state._version, state._lifetimes.by_key, timers(replicas)) == (None, 0, {}, 0)
 
 
-async def test_levels_and_deadlines_are_the_calls_then_the_handles(value: DistributedAtomicValue[Any]) -> None:
+async def test_per_call_consistency_and_timeout_override_handle_defaults(value: DistributedAtomicValue[Any]) -> None:
     session = client(value)
     lax = value.with_consistency(ConsistencyLevel.SERIALIZABLE).with_timeout(9)
 
@@ -385,7 +387,7 @@ async def test_levels_and_deadlines_are_the_calls_then_the_handles(value: Distri
     assert await asked(lax.compare_and_set(1, 2, timeout=1)) == (None, 1)
 
 
-def test_a_value_does_the_same_when_its_log_is_applied_once_more() -> None:
+def test_value_log_replay_is_deterministic() -> None:
     value = StateMachineHarness(ValueMachine)
     session, other = value.session(), value.session()
     value.apply(LISTEN, session=session)
@@ -399,7 +401,9 @@ def test_a_value_does_the_same_when_its_log_is_applied_once_more() -> None:
     value.check_replay()
 
 
-async def test_a_value_is_waited_for(values: list[DistributedAtomicValue[Any]], replicas: Replicas) -> None:
+async def test_wait_for_returns_first_value_that_satisfies_condition(
+    values: list[DistributedAtomicValue[Any]], replicas: Replicas
+) -> None:
     ann, bob = values
     waiting = asyncio.ensure_future(ann.wait_for(lambda value: value == "ready"))
     await turns()

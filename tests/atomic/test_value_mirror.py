@@ -29,7 +29,7 @@ async def values(replicas: Replicas) -> list[DistributedAtomicValue[Any]]:
     return await handles(replicas, DistributedAtomicValue, 2)
 
 
-async def test_it_follows_writes_removals_and_time(
+async def test_mirror_reflects_writes_removals_and_expiry(
     replicas: Replicas, values: list[DistributedAtomicValue[Any]]
 ) -> None:
     reader, writer = values
@@ -55,7 +55,7 @@ async def test_it_follows_writes_removals_and_time(
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_it_never_goes_back_and_catches_up_after_lost_sessions(
+async def test_mirror_is_monotonic_and_catches_up_after_session_loss(
     values: list[DistributedAtomicValue[Any]], seed: int
 ) -> None:
     reader, writer = values
@@ -77,7 +77,7 @@ async def test_it_never_goes_back_and_catches_up_after_lost_sessions(
     assert told == sorted(set(told))
 
 
-async def test_a_value_of_another_type_is_an_error_until_the_next(
+async def test_mirror_raises_decode_error_until_wrongly_typed_value_is_replaced(
     replicas: Replicas, values: list[DistributedAtomicValue[Any]]
 ) -> None:
     (strict,) = await handles(replicas, DistributedAtomicValue[int], 1)
@@ -93,7 +93,9 @@ async def test_a_value_of_another_type_is_an_error_until_the_next(
         assert (local.value, told) == (2, [2])
 
 
-async def test_listeners_and_mirrors_of_one_handle_end_one_by_one(values: list[DistributedAtomicValue[Any]]) -> None:
+async def test_closing_a_listener_or_mirror_leaves_other_mirrors_running(
+    values: list[DistributedAtomicValue[Any]],
+) -> None:
     reader, writer = values
     async with reader.mirror() as local:
         (await reader.on_change(print)).close()
@@ -107,13 +109,13 @@ async def test_listeners_and_mirrors_of_one_handle_end_one_by_one(values: list[D
             await local.wait_for(lambda _: False)
 
 
-async def test_it_returns_with_the_right_to_read(
+async def test_mirror_resumes_when_read_permission_is_restored(
     values: list[DistributedAtomicValue[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> asyncio.Future[Any]:
         raise PermissionDeniedError("ann has no right to read 'price'")
 
-    monkeypatch.setattr(event_stream, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(event_stream, "IDLE_POLL_SECONDS", 0)
     told: asyncio.Queue[Any] = asyncio.Queue()
     async with values[0].mirror(on_change=told.put_nowait) as local:
         with monkeypatch.context() as revoked:
@@ -124,7 +126,7 @@ async def test_it_returns_with_the_right_to_read(
         assert (await told.get(), local.value) == (2, 2)
 
 
-def test_threads_have_copies_of_values_and_sets() -> None:
+def test_blocking_api_mirrors_values_and_sets() -> None:
     with blocking.open() as cc:
         price = cc.create("price", blocking.DistributedAtomicValue[int])
         banned = cc.create("banned", blocking.DistributedSet[str])
@@ -142,7 +144,7 @@ def test_threads_have_copies_of_values_and_sets() -> None:
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
-def test_copies_only_advance_while_servers_die_and_sessions_are_lost(seed: int) -> None:
+def test_mirrors_are_monotonic_under_server_crashes_and_session_loss(seed: int) -> None:
     """One client writes numbers that grow: into a value, and then into a set."""
     told: list[Any] = []
 
@@ -156,7 +158,7 @@ def test_copies_only_advance_while_servers_die_and_sessions_are_lost(seed: int) 
                 return len(found) == LAST
 
             await members.wait_for(is_whole)
-            await local.wait_for(lambda found: found == LAST, timeout=event_stream.IDLE_SECONDS / 2)
+            await local.wait_for(lambda found: found == LAST, timeout=event_stream.IDLE_POLL_SECONDS / 2)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         chooser, writer = cluster.streams["faults"], await cluster.client("writer", timeout=None)

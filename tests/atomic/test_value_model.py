@@ -115,7 +115,7 @@ class World:
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(steps, max_size=30))
-def test_a_value_is_the_variable_it_seems_to_be(plan: list[tuple[Any, ...]]) -> None:
+def test_atomic_value_matches_reference_model_under_random_operations(plan: list[tuple[Any, ...]]) -> None:
     async def run() -> None:
         world, model = World(), Model()
         await world.open()

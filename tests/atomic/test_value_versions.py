@@ -22,7 +22,7 @@ async def value(replicas: Replicas) -> DistributedAtomicValue[Any]:
     return (await handles(replicas, DistributedAtomicValue, 1))[0]
 
 
-async def test_an_entry_is_the_value_with_the_index_of_its_writing(
+async def test_entry_version_is_the_log_index_of_the_last_write(
     value: DistributedAtomicValue[Any], replicas: Replicas
 ) -> None:
     await value.set("a")
@@ -33,7 +33,7 @@ async def test_an_entry_is_the_value_with_the_index_of_its_writing(
     assert await value.entry() == Entry("b", replicas.index)
 
 
-async def test_replace_wants_that_very_version(value: DistributedAtomicValue[Any]) -> None:
+async def test_replace_succeeds_only_with_current_version(value: DistributedAtomicValue[Any]) -> None:
     await value.set("a")
     old = await value.entry()
     await value.set("a")
@@ -52,7 +52,7 @@ async def test_replace_wants_that_very_version(value: DistributedAtomicValue[Any
     assert await value.get() == "c"
 
 
-async def test_update_makes_the_value_of_what_it_is(value: DistributedAtomicValue[Any]) -> None:
+async def test_update_applies_function_to_current_value(value: DistributedAtomicValue[Any]) -> None:
     assert await value.update(lambda n: (n or 0) + 1) == 1
     assert await value.update(lambda n: (n or 0) + 1) == 2
     assert await value.get() == 2
@@ -64,7 +64,7 @@ async def test_update_makes_the_value_of_what_it_is(value: DistributedAtomicValu
     assert len(client(value).calls) == before + 1  # it was read, and there was nothing to write
 
 
-async def test_updates_that_meet_all_count(replicas: Replicas) -> None:
+async def test_concurrent_updates_are_all_applied(replicas: Replicas) -> None:
     async def count(handle: DistributedAtomicValue[Any]) -> None:
         for _ in range(10):
             await handle.update(lambda n: (n or 0) + 1)
@@ -78,7 +78,7 @@ async def test_updates_that_meet_all_count(replicas: Replicas) -> None:
     ("before", "meanwhile", "after", "seen"),
     [(None, 5, 7, [None, 5]), (1, 5, 7, [1, 5]), (1, None, 7, [1, None]), (1, 5, None, [1, 5]), (1, 1, 7, [1, 1])],
 )
-async def test_an_update_begins_anew_when_the_value_was_written_meanwhile(
+async def test_update_retries_after_conflicting_write(
     value: DistributedAtomicValue[Any], before: Any, meanwhile: Any, after: Any, seen: list[Any]
 ) -> None:
     await value.set(before)
@@ -95,7 +95,7 @@ async def test_an_update_begins_anew_when_the_value_was_written_meanwhile(
     assert await value.get() == after
 
 
-async def test_what_an_update_s_function_raises_is_raised_and_nothing_is_written(
+async def test_update_propagates_exception_from_function_and_writes_nothing(
     value: DistributedAtomicValue[Any],
 ) -> None:
     await value.set(1)
@@ -104,7 +104,7 @@ async def test_what_an_update_s_function_raises_is_raised_and_nothing_is_written
     assert await value.get() == 1
 
 
-async def test_an_update_reads_linearizably_whatever_the_handle_says(value: DistributedAtomicValue[Any]) -> None:
+async def test_update_reads_linearizably_regardless_of_handle_consistency(value: DistributedAtomicValue[Any]) -> None:
     await value.with_consistency(ConsistencyLevel.SERIALIZABLE).update(lambda _: 1, timeout=7)
 
     reading, writing = client(value).calls[-2:]
@@ -121,7 +121,7 @@ async def test_an_update_reads_linearizably_whatever_the_handle_says(value: Dist
         (lambda _: object(), {}, SerializationError, "object"),
     ],
 )
-async def test_a_mistake_in_an_update_writes_nothing(
+async def test_update_with_invalid_arguments_writes_nothing(
     value: DistributedAtomicValue[Any], function: Any, options: Any, error: type[Exception], message: str
 ) -> None:
     before = len(client(value).calls)

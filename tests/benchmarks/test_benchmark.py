@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 from benchmarks.__main__ import BENCHMARKS, main
-from benchmarks.benchmark import Benchmark, BenchmarkError, Case, Options, Picture, Plan, run
-from benchmarks.figures import MEDIAN_MS, PER_SECOND, Ratio, ratio_of
+from benchmarks.benchmark import Benchmark, BenchmarkError, Case, ChartSpec, Options, Plan, run
+from benchmarks.figures import MEDIAN_MS, PER_SECOND, Ratio, compute_ratio
 
-from copycat.cli.measuring import Figures
+from copycat.cli.measuring import Measurements
 
 HERE = Path()
 FAILS = -1.0
@@ -29,7 +29,7 @@ def made_up(values: dict[str, list[float | None]], seen: list[str], ratios: Sequ
     """Cases whose figures are these, round by round; `seen` is told what happens."""
 
     def case(name: str) -> Case:
-        async def measure() -> Figures:
+        async def measure() -> Measurements:
             seen.append(name)
             value = values[name].pop(0)
             if value == FAILS:
@@ -48,15 +48,15 @@ def made_up(values: dict[str, list[float | None]], seen: list[str], ratios: Sequ
 
     return Benchmark(
         name="made-up",
-        question="How many?",
+        description="How many?",
         columns=(PER_SECOND, MEDIAN_MS),
-        picture=Picture(PER_SECOND),
+        chart=ChartSpec(PER_SECOND),
         prepare=prepare,
         ratios=ratios,
     )
 
 
-async def test_every_round_goes_through_all_cases() -> None:
+async def test_each_benchmark_round_measures_all_cases_in_order() -> None:
     seen: list[str] = []
     benchmark = made_up({"one": [1.0, 2.0], "other": [3.0, 4.0]}, seen)
 
@@ -70,7 +70,7 @@ async def test_every_round_goes_through_all_cases() -> None:
     assert seen[1] == "made-up, round 1 of 2: one"
 
 
-async def test_a_report_has_the_medians_and_every_round() -> None:
+async def test_report_contains_medians_and_the_results_of_each_round() -> None:
     benchmark = made_up({"one": [1.0, 9.0, 2.0], "other": [3.0, None, 4.0]}, [])
 
     report = await run(benchmark, Options(directory=HERE), ignore)
@@ -84,9 +84,9 @@ async def test_a_report_has_the_medians_and_every_round() -> None:
     assert (report["rounds"], report["seconds"], report["benchmark"]) == (3, 3.0, "made-up")
 
 
-async def test_a_case_that_fails_costs_its_round_and_nothing_else() -> None:
+async def test_failed_case_is_omitted_only_from_the_round_in_which_it_failed() -> None:
     seen: list[str] = []
-    ratio = Ratio(name="one / other", key="per_second", case="one", to="other")
+    ratio = Ratio(name="one / other", key="per_second", case="one", baseline_case="other")
     benchmark = made_up(
         {"one": [1.0, FAILS, 3.0, 4.0], "other": [2.0, 3.0, 4.0, 5.0], "no": [FAILS] * 4}, seen, [ratio]
     )
@@ -102,7 +102,7 @@ async def test_a_case_that_fails_costs_its_round_and_nothing_else() -> None:
     assert report["ratios"] == [{"ratio": "one / other", "median": 0.75, "least": 0.5, "most": 0.8}]
 
 
-async def test_only_some_cases_may_be_measured() -> None:
+async def test_only_option_selects_cases_by_name() -> None:
     seen: list[str] = []
 
     report = await run(
@@ -114,14 +114,14 @@ async def test_only_some_cases_may_be_measured() -> None:
         await run(made_up({"one": []}, seen), Options(directory=HERE, only="none"), ignore)
 
 
-async def test_what_cannot_be_measured_says_why() -> None:
+async def test_benchmark_without_cases_raises_an_error_that_includes_its_notes() -> None:
     with pytest.raises(BenchmarkError, match=r"made-up: there is nothing to measure: A note\."):
         await run(made_up({}, []), Options(directory=HERE), ignore)
 
 
-async def test_ratios_are_taken_within_rounds() -> None:
-    ratio = Ratio(name="one / other", key="per_second", case="one", to="other")
-    absent = Ratio(name="one / none", key="per_second", case="one", to="none")
+async def test_ratios_are_computed_per_round_before_taking_the_median() -> None:
+    ratio = Ratio(name="one / other", key="per_second", case="one", baseline_case="other")
+    absent = Ratio(name="one / none", key="per_second", case="one", baseline_case="none")
     benchmark = made_up({"one": [1.0, 90.0, 4.0], "other": [2.0, 30.0, 4.0]}, [], [ratio, absent])
 
     report = await run(benchmark, Options(directory=HERE), ignore)
@@ -129,16 +129,16 @@ async def test_ratios_are_taken_within_rounds() -> None:
     assert report["ratios"] == [{"ratio": "one / other", "median": 1.0, "least": 0.5, "most": 3.0}]
 
 
-def test_a_ratio_needs_both_figures() -> None:
-    ratio = Ratio(name="", key="a", case="x", to="x", to_key="b")
+def test_ratio_is_none_if_a_value_is_missing_or_the_divisor_is_zero() -> None:
+    ratio = Ratio(name="", key="a", case="x", baseline_case="x", baseline_key="b")
 
-    assert ratio_of(ratio, [{"x": {"a": 6, "b": 2}}]) == {"ratio": "", "median": 3, "least": 3, "most": 3}
-    assert ratio_of(ratio, [{"x": {"a": 6, "b": 2}}, {"x": {"a": None, "b": 2}}]) is None
-    assert ratio_of(ratio, [{"x": {"a": 6, "b": 0}}]) is None
-    assert ratio_of(ratio, [{"y": {"a": 6, "b": 2}}]) is None
+    assert compute_ratio(ratio, [{"x": {"a": 6, "b": 2}}]) == {"ratio": "", "median": 3, "least": 3, "most": 3}
+    assert compute_ratio(ratio, [{"x": {"a": 6, "b": 2}}, {"x": {"a": None, "b": 2}}]) is None
+    assert compute_ratio(ratio, [{"x": {"a": 6, "b": 0}}]) is None
+    assert compute_ratio(ratio, [{"y": {"a": 6, "b": 2}}]) is None
 
 
-def test_names_are_found_once_and_match_their_modules() -> None:
+def test_benchmark_names_are_unique_and_match_their_module_names() -> None:
     names = [benchmark.name for benchmark in BENCHMARKS]
 
     assert len(set(names)) == len(names)
@@ -153,7 +153,9 @@ def test_names_are_found_once_and_match_their_modules() -> None:
         (["commands", "--rounds", "0"], "invalid positive_integer value: '0'"),
     ],
 )
-def test_wrong_usage_is_explained(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_print_a_usage_error_and_exit_with_status_2(
+    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as end:
         main(arguments)
 

@@ -8,7 +8,7 @@ import pytest
 from benchmarks import months
 
 
-def test_what_has_grown_by_more_than_a_tenth_since_the_first_tenth_is_named() -> None:
+def test_metrics_that_grow_more_than_10_percent_after_warm_up_are_reported() -> None:
     orders = range(10, 1001, 10)
     curves = {
         "warms up": [(at, min(at, 100.0)) for at in orders],
@@ -18,7 +18,7 @@ def test_what_has_grown_by_more_than_a_tenth_since_the_first_tenth_is_named() ->
         "was not measured": [],
     }
 
-    table, grown = months.judge(curves, 1000)
+    table, grown = months.check_growth(curves, 1000)
 
     assert grown == ["grows"]
     assert "| warms up | 100.00 | 100.00 | 1.00 |" in table
@@ -28,15 +28,17 @@ def test_what_has_grown_by_more_than_a_tenth_since_the_first_tenth_is_named() ->
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a process takes")
-def test_it_serves_orders_takes_backups_restarts_and_draws(
+def test_soak_run_reports_orders_backups_and_restarts_and_draws_a_chart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     # The members are not started with `forked.Popen`, because the benchmark waits for them as its own children.
-    for name, few in {"ORDERS": 150, "BACKUPS": 3, "RESTARTS": 1, "SECONDS": 0.1}.items():
+    for name, few in {"ORDERS": 150, "BACKUPS": 3, "RESTARTS": 1, "RUN_SECONDS": 0.1}.items():
         monkeypatch.setattr(months, name, few)
     # A backup fails if the leader changes meanwhile, so a busy host must not cause an election.
-    command = months.Members.command
-    monkeypatch.setattr(months.Members, "command", lambda *given: [*command(*given), "--election-timeout", "3000"])
+    command = months.FrequentSnapshotCluster.command
+    monkeypatch.setattr(
+        months.FrequentSnapshotCluster, "command", lambda *given: [*command(*given), "--election-timeout", "3000"]
+    )
     picture = tmp_path / "months.svg"
 
     months.main(["--out", str(tmp_path)])

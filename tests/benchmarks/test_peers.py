@@ -6,21 +6,21 @@ from pathlib import Path
 import pytest
 from benchmarks import peers
 from benchmarks.benchmark import Options, run
-from benchmarks.peer_servers import ETCD, PYSYNCOBJ, ZOOKEEPER, Peer, etcd, zookeeper
+from benchmarks.peer_servers import ETCD, PYSYNCOBJ, ZOOKEEPER, PeerSystem, configure_etcd, configure_zookeeper
 
 
-def test_what_is_not_installed_is_left_out_with_a_sentence() -> None:
-    assert Peer("Made-up", "no_such_library", "made-up", ()).missing() == (
+def test_peer_system_reports_its_missing_library_or_program() -> None:
+    assert PeerSystem("Made-up", "no_such_library", "made-up", ()).skip_reason() == (
         "Made-up was left out: no_such_library is not installed (`pip install -e '.[peers]'`)."
     )
-    assert Peer("Made-up", "json", "made-up-server", (sys.executable, "no-such-program")).missing() == (
+    assert PeerSystem("Made-up", "json", "made-up-server", (sys.executable, "no-such-program")).skip_reason() == (
         "Made-up was left out: no-such-program is not there (Debian's package made-up-server)."
     )
-    assert Peer("Made-up", "json", "", (sys.executable,)).missing() is None
+    assert PeerSystem("Made-up", "json", "", (sys.executable,)).skip_reason() is None
 
 
-def test_members_of_etcd_know_one_another(tmp_path: Path) -> None:
-    addresses, started = etcd(tmp_path)
+def test_etcd_members_are_started_with_the_same_initial_cluster(tmp_path: Path) -> None:
+    addresses, started = configure_etcd(tmp_path)
 
     assert len({*addresses}) == len(started) == 3
     clusters = {command[command.index("--initial-cluster") + 1] for command in started}
@@ -32,8 +32,8 @@ def test_members_of_etcd_know_one_another(tmp_path: Path) -> None:
     ]
 
 
-def test_members_of_zookeeper_know_one_another_and_flush(tmp_path: Path) -> None:
-    addresses, started = zookeeper(tmp_path)
+def test_zookeeper_config_lists_all_servers_and_leaves_fsync_enabled(tmp_path: Path) -> None:
+    addresses, started = configure_zookeeper(tmp_path)
 
     settings = [Path(command[-1]).read_text(encoding="utf-8") for command in started]
     ports = [address.rpartition(":")[2] for address in addresses]
@@ -46,8 +46,8 @@ def test_members_of_zookeeper_know_one_another_and_flush(tmp_path: Path) -> None
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.parametrize("peer", [ETCD, ZOOKEEPER, PYSYNCOBJ], ids=lambda peer: peer.name)
-async def test_a_peer_that_is_installed_is_measured(peer: Peer, tmp_path: Path) -> None:
-    if (why := peer.missing()) is not None:
+async def test_installed_peer_system_is_benchmarked(peer: PeerSystem, tmp_path: Path) -> None:
+    if (why := peer.skip_reason()) is not None:
         pytest.skip(why)
     options = Options(directory=tmp_path, rounds=1, seconds=0.05, tiny=True, only=f"{peer.name}: put, 2")
 

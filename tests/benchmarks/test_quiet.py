@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from benchmarks.quiet import Quiet, Reading, read_cpus, share
+from benchmarks.quiet import CpuTicks, IdleWaiter, cpu_utilization, read_cpu_ticks
 
 STAT = """\
 cpu  10 20 30 400 50 1 2 3 7 0
@@ -11,16 +11,16 @@ cpu0 10 20 30 400 50 1 2 3 7 0
 """
 
 
-def test_waiting_for_a_disk_is_not_work(tmp_path: Path) -> None:
+def test_io_wait_is_not_counted_as_busy_cpu_time(tmp_path: Path) -> None:
     (tmp_path / "stat").write_text(STAT)
 
-    assert read_cpus(tmp_path / "stat") == (66, 516)
+    assert read_cpu_ticks(tmp_path / "stat") == (66, 516)
 
 
-def test_where_the_system_does_not_tell_nothing_is_known(tmp_path: Path) -> None:
-    assert read_cpus(tmp_path / "nothing") is None
-    assert share(None, (1, 2)) is None
-    assert share((1, 2), (1, 2)) is None
+def test_cpu_usage_is_none_when_statistics_are_unavailable(tmp_path: Path) -> None:
+    assert read_cpu_ticks(tmp_path / "nothing") is None
+    assert cpu_utilization(None, (1, 2)) is None
+    assert cpu_utilization((1, 2), (1, 2)) is None
 
 
 @pytest.mark.parametrize(
@@ -32,19 +32,19 @@ def test_where_the_system_does_not_tell_nothing_is_known(tmp_path: Path) -> None
         (9, [(0, 0), (25, 100)], 0, 0.25),
     ],
 )
-async def test_it_waits_until_little_is_in_use(
-    patience: float, readings: list[Reading], left: int, found: float
+async def test_quiet_waits_until_cpu_usage_is_low_or_the_timeout_expires(
+    patience: float, readings: list[CpuTicks], left: int, found: float
 ) -> None:
-    quiet = Quiet(patience, sample=0.001, read=lambda: readings.pop(0))
+    quiet = IdleWaiter(patience, sample=0.001, read=lambda: readings.pop(0))
 
     await quiet.wait()
 
-    assert (len(readings), quiet.shares) == (left, [found])
+    assert (len(readings), quiet.utilizations) == (left, [found])
 
 
-async def test_it_does_not_wait_for_what_it_cannot_know() -> None:
-    quiet = Quiet(9, sample=0.001, read=lambda: None)
+async def test_quiet_does_not_wait_when_cpu_usage_is_unavailable() -> None:
+    quiet = IdleWaiter(9, sample=0.001, read=lambda: None)
 
     await quiet.wait()
 
-    assert quiet.shares == []
+    assert quiet.utilizations == []

@@ -7,12 +7,19 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
-from benchmarks.__main__ import ANSWERS, BENCHMARKS, PAGE, RESULTS, without_places
-from benchmarks.answers import answered
-from benchmarks.benchmark import Benchmark, Options, Picture, Plan
+from benchmarks.__main__ import BENCHMARKS, PERFORMANCE_PAGE, RESULTS, RESULTS_PAGE, reproducible_arguments
+from benchmarks.answers import fill_summary_tables
+from benchmarks.benchmark import Benchmark, ChartSpec, Options, Plan
 from benchmarks.figures import CPU_LEADER, MEDIAN_MS, PER_SECOND
-from benchmarks.picture import bars, lines
-from benchmarks.report import BUSY, NOTHING_KEPT, PAGE_HEAD, page, section, write
+from benchmarks.picture import bar_chart, line_chart
+from benchmarks.report import (
+    BUSY_MACHINE_WARNING,
+    NO_RESULTS_TEXT,
+    PAGE_HEADER,
+    format_page,
+    format_section,
+    write_report,
+)
 
 
 @asynccontextmanager
@@ -22,9 +29,9 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 BENCHMARK = Benchmark(
     name="puts",
-    question="How many puts?",
+    description="How many puts?",
     columns=(PER_SECOND, MEDIAN_MS, CPU_LEADER),
-    picture=Picture(PER_SECOND),
+    chart=ChartSpec(PER_SECOND),
     prepare=prepare,
 )
 REPORT: dict[str, Any] = {
@@ -64,45 +71,45 @@ A note.
 MACHINE = "2 CPUs, Linux, Python 3.12.1"
 
 
-def test_a_section_has_tables_notes_and_how_it_was_found() -> None:
-    assert section(BENCHMARK, REPORT) == f"{SECTION} On {MACHINE}.\n"
+def test_report_section_contains_tables_notes_command_and_machine() -> None:
+    assert format_section(BENCHMARK, REPORT) == f"{SECTION} On {MACHINE}.\n"
 
 
-def test_a_section_says_so_when_the_machine_was_busy() -> None:
-    assert f"A note.\n\n{BUSY}\n\n`python" in section(BENCHMARK, {**REPORT, "busy_before": 0.5})
-    assert BUSY not in section(BENCHMARK, {**REPORT, "busy_before": None})
+def test_report_section_warns_when_the_machine_was_busy() -> None:
+    assert f"A note.\n\n{BUSY_MACHINE_WARNING}\n\n`python" in format_section(BENCHMARK, {**REPORT, "busy_before": 0.5})
+    assert BUSY_MACHINE_WARNING not in format_section(BENCHMARK, {**REPORT, "busy_before": None})
 
 
-def test_a_run_leaves_json_and_a_picture(tmp_path: Path) -> None:
-    paths = write(BENCHMARK, REPORT, tmp_path / "results")
+def test_write_saves_the_report_as_json_and_an_svg_chart(tmp_path: Path) -> None:
+    paths = write_report(BENCHMARK, REPORT, tmp_path / "results")
 
     assert [path.name for path in paths] == ["puts.json", "puts.svg"]
     assert json.loads(paths[0].read_text(encoding="utf-8")) == REPORT
     assert ElementTree.fromstring(paths[1].read_text(encoding="utf-8")).tag.endswith("svg")
 
 
-def test_the_page_has_what_was_measured_in_order(tmp_path: Path) -> None:
-    write(BENCHMARK, REPORT, tmp_path)
-    absent = Benchmark(name="gets", question="?", columns=(), picture=Picture(PER_SECOND), prepare=prepare)
+def test_results_page_includes_only_benchmarks_that_have_results(tmp_path: Path) -> None:
+    write_report(BENCHMARK, REPORT, tmp_path)
+    absent = Benchmark(name="gets", description="?", columns=(), chart=ChartSpec(PER_SECOND), prepare=prepare)
 
-    text = page([absent, BENCHMARK], tmp_path)
+    text = format_page([absent, BENCHMARK], tmp_path)
 
     assert text.startswith("# Benchmarks\n\n")
     assert text.endswith(f"\nMeasured on {MACHINE}.\n\n## puts\n\n{SECTION}\n\n![puts](puts.svg)\n")
     assert "## gets" not in text
-    assert page([absent], tmp_path) == PAGE_HEAD + NOTHING_KEPT
+    assert format_page([absent], tmp_path) == PAGE_HEADER + NO_RESULTS_TEXT
 
 
-def test_the_pages_have_the_results_that_are_kept() -> None:
+def test_documentation_pages_match_the_stored_benchmark_results() -> None:
     """Otherwise: python -m benchmarks page."""
-    answers = ANSWERS.read_text(encoding="utf-8")
+    answers = PERFORMANCE_PAGE.read_text(encoding="utf-8")
 
-    assert PAGE.read_text(encoding="utf-8") == page(BENCHMARKS, RESULTS)
-    assert answers == answered(answers, RESULTS)
+    assert RESULTS_PAGE.read_text(encoding="utf-8") == format_page(BENCHMARKS, RESULTS)
+    assert answers == fill_summary_tables(answers, RESULTS)
 
 
-def test_bars_are_as_long_as_their_values() -> None:
-    drawn = bars("a < b", [("one", 100.0), ("half", 50.0)])
+def test_bar_length_is_proportional_to_value() -> None:
+    drawn = bar_chart("a < b", [("one", 100.0), ("half", 50.0)])
 
     assert ">a &lt; b</text>" in drawn
     assert '<rect x="300" y="34" width="370.0" height="14" fill="#3465a4"/>' in drawn
@@ -112,8 +119,8 @@ def test_bars_are_as_long_as_their_values() -> None:
     ElementTree.fromstring(drawn)
 
 
-def test_lines_go_tenfold_to_the_right_and_up_from_zero() -> None:
-    drawn = lines("costs", {"keys": [(1, 0.0), (10, 5.0), (100, 10.0)], "sessions": [(1, 10.0)]}, 1)
+def test_line_chart_has_logarithmic_x_axis_and_zero_based_y_axis() -> None:
+    drawn = line_chart("costs", {"keys": [(1, 0.0), (10, 5.0), (100, 10.0)], "sessions": [(1, 10.0)]}, 1)
 
     assert '<polyline points="80.0,294.0 375.0,164.0 670.0,34.0" fill="none" stroke="#3465a4"' in drawn
     assert '<polyline points="80.0,34.0" fill="none" stroke="#c4501b"' in drawn
@@ -122,26 +129,26 @@ def test_lines_go_tenfold_to_the_right_and_up_from_zero() -> None:
     ElementTree.fromstring(drawn)
 
 
-def test_nothing_known_is_drawn_as_nothing() -> None:
-    for drawn in (bars("empty", []), lines("empty", {}), bars("zero", [("none", 0.0)])):
+def test_charts_with_empty_or_zero_data_are_well_formed_svg() -> None:
+    for drawn in (bar_chart("empty", []), line_chart("empty", {}), bar_chart("zero", [("none", 0.0)])):
         ElementTree.fromstring(drawn)
 
 
-def test_a_picture_of_lines_takes_the_number_at_the_end_of_a_name(tmp_path: Path) -> None:
+def test_line_chart_takes_x_value_from_the_number_ending_the_case_name(tmp_path: Path) -> None:
     curve = Benchmark(
         name="puts",
-        question="?",
+        description="?",
         columns=(MEDIAN_MS,),
-        picture=Picture(MEDIAN_MS, "lines"),
+        chart=ChartSpec(MEDIAN_MS, "lines"),
         prepare=prepare,
     )
-    write(curve, REPORT, tmp_path)
+    write_report(curve, REPORT, tmp_path)
 
     drawn = (tmp_path / "puts.svg").read_text(encoding="utf-8")
     assert '<polyline points="80.0,' in drawn
     assert ">keys</text>" in drawn
 
 
-def test_a_command_is_told_as_others_would_repeat_it() -> None:
+def test_reported_command_line_omits_local_paths() -> None:
     given = ["ratios", "--out", "benchmarks/results", "--ceiling", "/home/ann/thin.py --flush inline", "--rounds", "5"]
-    assert without_places(given) == "ratios --ceiling 'thin.py --flush inline' --rounds 5"
+    assert reproducible_arguments(given) == "ratios --ceiling 'thin.py --flush inline' --rounds 5"

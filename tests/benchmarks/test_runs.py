@@ -34,8 +34,8 @@ from benchmarks import (
 )
 from benchmarks.__main__ import ROOT, main
 from benchmarks.benchmark import Benchmark, BenchmarkError, Options, run
-from benchmarks.micro import timed
-from benchmarks.yardstick import ceiling
+from benchmarks.micro import time_loops
+from benchmarks.yardstick import baseline_cases
 
 from copycat.cli import bench_client
 from copycat.testing.processes import LocalCluster
@@ -112,7 +112,9 @@ def tiny(directory: Path, **more: Any) -> Options:
     ],
     ids=lambda benchmark: benchmark.name,
 )
-async def test_it_measures_every_case(benchmark: Benchmark, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_benchmark_produces_a_result_for_every_case(
+    benchmark: Benchmark, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if benchmark is failover.BENCHMARK:
         # It waits for elections, so it gets a cluster of its own with the default timeout.
         monkeypatch.setattr(cluster, "LocalCluster", LocalCluster)
@@ -123,11 +125,11 @@ async def test_it_measures_every_case(benchmark: Benchmark, tmp_path: Path, monk
     missed = [each for each in report["results"] if all(each.get(key) is None for key in keys)]
     assert report["results"]
     assert not missed, report
-    assert any(result.get(benchmark.picture.column.key) is not None for result in report["results"])
+    assert any(result.get(benchmark.chart.column.key) is not None for result in report["results"])
 
 
 @pytest.mark.parametrize("only", ["live keys", "sessions", "serializable"])
-async def test_ratios_measure_what_they_compare(only: str, tmp_path: Path) -> None:
+async def test_ratios_benchmark_measures_throughput_of_the_selected_cases(only: str, tmp_path: Path) -> None:
     report = await run(ratios.BENCHMARK, tiny(tmp_path, only=only), lambda _: None)
 
     assert all(result["per_second"] > 0 for result in report["results"])
@@ -137,22 +139,22 @@ async def test_ratios_measure_what_they_compare(only: str, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("module", [storage, wire, serializer, core, etcd], ids=lambda module: module.__name__)
-def test_every_timer_can_be_called_again_and_again(module: Any) -> None:
+def test_every_microbenchmark_timer_can_run_repeatedly(module: Any) -> None:
     for timer in module.TIMERS.values():
-        assert timed(2, timer) > 0
+        assert time_loops(2, timer) > 0
 
 
-async def test_pyperf_times_a_case(tmp_path: Path) -> None:
+async def test_serializer_benchmark_times_a_case_with_pyperf(tmp_path: Path) -> None:
     report = await run(serializer.BENCHMARK, tiny(tmp_path, only="encode key, str"), lambda _: None)
 
     assert [result["us"] > 0 for result in report["results"]] == [True]
 
 
-async def test_a_ceiling_is_run_and_understood(tmp_path: Path) -> None:
+async def test_ceiling_case_runs_an_external_program_and_parses_its_output(tmp_path: Path) -> None:
     program = tmp_path / "ceiling.py"
     program.write_text(CEILING)
     options = tiny(tmp_path, ceiling=(str(program), "--flush", "inline"))
-    (case,) = ceiling(options, "least", 16, clients=2)
+    (case,) = baseline_cases(options, "least", 16, clients=2)
 
     assert await case.measure() == {
         "per_second": 1000,
@@ -163,15 +165,15 @@ async def test_a_ceiling_is_run_and_understood(tmp_path: Path) -> None:
         "cpu_us_servers": 9.0,
         "cpu_us_client": None,
     }
-    assert ceiling(tiny(tmp_path), "least", 16) == []
-    (failing,) = ceiling(options, "least", 17)
+    assert baseline_cases(tiny(tmp_path), "least", 16) == []
+    (failing,) = baseline_cases(options, "least", 17)
     with pytest.raises(BenchmarkError, match="ended with exit status 1"):
         await failing.measure()
 
 
-async def test_the_ceiling_measures_all_that_is_compared(tmp_path: Path) -> None:
+async def test_ceiling_program_reports_throughput_and_latency_and_leaves_no_files(tmp_path: Path) -> None:
     options = tiny(tmp_path, ceiling=(str(ROOT / "benchmarks" / "ceiling.py"), "--flush", "inline"))
-    (case,) = ceiling(options, "least", 16, clients=2)
+    (case,) = baseline_cases(options, "least", 16, clients=2)
     found = await case.measure()
 
     assert {name for name, figure in found.items() if figure is None} <= {each for each in found if "cpu" in each}
@@ -180,7 +182,7 @@ async def test_the_ceiling_measures_all_that_is_compared(tmp_path: Path) -> None
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_command_line_leaves_results_and_prints_them(
+def test_command_line_writes_result_files_and_prints_the_report(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     arguments = ["startup", "--tiny", "--rounds", "1", "--only", "import asyncio", "--out", str(tmp_path)]

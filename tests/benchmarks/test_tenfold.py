@@ -14,14 +14,14 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a process takes")
-async def test_each_kind_of_thing_is_filled_restarted_and_removed(
+async def test_tenfold_benchmark_reports_memory_restart_time_and_latency_for_each_case(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(LocalCluster, "_popen", staticmethod(forked.Popen))
     report = await run(tenfold.BENCHMARK, Options(directory=tmp_path, rounds=1, seconds=0.05, tiny=True), print)
 
     assert report["notes"] == []
-    assert len(report["results"]) == len(tenfold.THINGS)
+    assert len(report["results"]) == len(tenfold.DATASETS)
     for result in report["results"]:
         assert result["mib"] > 0
         assert result["restart_s"] > 0

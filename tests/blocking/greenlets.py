@@ -21,8 +21,8 @@ monkey.patch_all(thread=patched != "sockets", queue=patched != "sockets")
 
 from copycat import blocking  # noqa: E402  # after the patches
 from copycat.errors import ClosedError  # noqa: E402  # after gevent has patched
-from copycat.raft.client.loan import Loan  # noqa: E402  # after gevent has patched
-from copycat.shared.holder import KEEPS  # noqa: E402  # after gevent has patched
+from copycat.raft.client.direct_mode import DirectMode  # noqa: E402  # after gevent has patched
+from copycat.shared.holder import KEEPER_NOTE_PREFIX  # noqa: E402  # after gevent has patched
 
 real_thread = monkey.get_original("_thread", "get_ident")
 MAIN = real_thread()
@@ -42,8 +42,8 @@ def counting(cc: blocking.Copycat) -> None:
 
 def directly(cc: blocking.Copycat) -> None:
     """A greenlet that is alone talks to the server itself."""
-    counter, made, make = cc.create("counter", blocking.DistributedCounter), [False], Loan.make
-    Loan.make = lambda loan, call: made.append(make(loan, call)) or made[-1]  # type: ignore[method-assign,assignment,func-returns-value]  # to see it
+    counter, made, make = cc.create("counter", blocking.DistributedCounter), [False], DirectMode.try_call
+    DirectMode.try_call = lambda loan, call: made.append(make(loan, call)) or made[-1]  # type: ignore[method-assign,assignment,func-returns-value]  # to see it
     while not any(made):
         counter.get()
 
@@ -103,7 +103,7 @@ def kept(cc: blocking.Copycat) -> None:
     shared: Any = cc._awaited
     other = f"import sys; from copycat import blocking; cc = blocking.open({place!r}); sys.stdin.read()"
     with subprocess.Popen([sys.executable, "-c", other], stdin=subprocess.PIPE):
-        while not any(note.startswith(KEEPS) for note in shared._holder._notes()):
+        while not any(note.startswith(KEEPER_NOTE_PREFIX) for note in shared._replica_host._read_lock_notes()):
             assert cc.exists("counter")
             time.sleep(0.01)
 

@@ -42,7 +42,7 @@ def users(cc: blocking.Copycat) -> DistributedMap[str, int]:
 
 
 @pytest.mark.parametrize("cc", ["by its loop"], indirect=True)  # a member administers
-def test_users_have_rights_without_await_too(cc: blocking.Copycat) -> None:
+def test_blocking_access_api_grants_revokes_and_logs_user_rights(cc: blocking.Copycat) -> None:
     cc.access.grant("ann", "users", Right.READ)
     cc.access.grant("ann", "users", Right.WRITE)
     cc.access.revoke("ann", "users", Right.READ)
@@ -55,14 +55,14 @@ def test_users_have_rights_without_await_too(cc: blocking.Copycat) -> None:
     ]
 
 
-def test_what_one_wrote_the_next_finds_and_the_directory_is_free_at_once(tmp_path: Path) -> None:
+def test_closed_directory_can_be_reopened_immediately_with_its_data(tmp_path: Path) -> None:
     for expected in (None, 0, 1):
         with blocking.open(tmp_path) as cc:
             users = cc.create("users", DistributedMap[str, int])
             assert users.put("ann", 0 if expected is None else expected + 1) == expected
 
 
-def test_one_thread_runs_client_and_replica(tmp_path: Path) -> None:
+def test_client_and_replica_share_one_event_loop_thread(tmp_path: Path) -> None:
     threads = NewThreads()
     with blocking.open(tmp_path):
         names = threads.names()
@@ -71,7 +71,7 @@ def test_one_thread_runs_client_and_replica(tmp_path: Path) -> None:
     assert "copycat-node-1" not in names
 
 
-def test_resources_are_found_listed_and_deleted(cc: blocking.Copycat, caplog: pytest.LogCaptureFixture) -> None:
+def test_resources_can_be_looked_up_listed_and_deleted(cc: blocking.Copycat, caplog: pytest.LogCaptureFixture) -> None:
     cc.create("users", DistributedMap)
     cc.create("lock", DistributedLock)
 
@@ -88,12 +88,12 @@ def test_resources_are_found_listed_and_deleted(cc: blocking.Copycat, caplog: py
 
 
 @pytest.mark.parametrize("wrong", [collections.DistributedMap, collections.DistributedMap[str, int], dict, 5])
-def test_a_class_that_is_not_of_this_package_is_refused(cc: blocking.Copycat, wrong: Any) -> None:
+def test_create_rejects_class_that_is_not_a_blocking_resource(cc: blocking.Copycat, wrong: Any) -> None:
     with pytest.raises(ResourceTypeError, match=r"is no Resource class of copycat\.blocking"):
         cc.create("users", wrong)
 
 
-def test_a_class_that_is_to_be_awaited_is_refused_with_the_name_of_the_other(cc: blocking.Copycat) -> None:
+def test_create_rejects_async_resource_class_and_suggests_blocking_equivalent(cc: blocking.Copycat) -> None:
     class Own(collections.DistributedSet[str]): ...
 
     for kind, advice in (
@@ -105,7 +105,7 @@ def test_a_class_that_is_to_be_awaited_is_refused_with_the_name_of_the_other(cc:
             cc.create("users", wrong)
 
 
-def test_arguments_that_do_not_go_together_are_refused_and_leave_nothing_open() -> None:
+def test_open_with_id_but_no_members_fails_without_leaking_a_thread() -> None:
     threads = NewThreads()
     with pytest.raises(ConfigurationError, match="id= and members= go together"):
         blocking.open("data", id="a")
@@ -115,7 +115,7 @@ def test_arguments_that_do_not_go_together_are_refused_and_leave_nothing_open() 
 # -- resources ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_map_s_calls_wait(users: DistributedMap[str, int]) -> None:
+def test_blocking_map_methods_return_results_and_raise_errors_directly(users: DistributedMap[str, int]) -> None:
     assert users.put("ann", 1) is None
     assert users.put("ann", 2) == 1
     assert users.remove("ann", 7) is False
@@ -128,7 +128,7 @@ def test_a_map_s_calls_wait(users: DistributedMap[str, int]) -> None:
         users.get("ann")
 
 
-def test_an_update_calls_its_function_on_the_caller_s_thread_where_it_may_call_back(
+def test_update_runs_its_function_on_calling_thread_and_allows_nested_calls(
     users: DistributedMap[str, int], cc: blocking.Copycat
 ) -> None:
     def grow(age: int | None) -> int:
@@ -141,7 +141,7 @@ def test_an_update_calls_its_function_on_the_caller_s_thread_where_it_may_call_b
     assert value.update(grow) == 2
 
 
-def test_a_counter_is_waited_for(cc: blocking.Copycat) -> None:
+def test_counter_wait_for_blocks_until_predicate_is_true(cc: blocking.Copycat) -> None:
     left = cc.create("left", DistributedCounter)
     left.set(2)
     coming = [threading.Thread(target=left.add, args=(-1,)) for _ in range(2)]
@@ -154,7 +154,7 @@ def test_a_counter_is_waited_for(cc: blocking.Copycat) -> None:
         each.join()
 
 
-def test_pages_are_walked_and_may_be_left(users: DistributedMap[str, int]) -> None:
+def test_map_iterators_span_multiple_pages_and_can_be_abandoned_early(users: DistributedMap[str, int]) -> None:
     puts = [users.start.put(f"{number:04}", number) for number in range(2500)]
     puts[-1].join()
 
@@ -165,7 +165,7 @@ def test_pages_are_walked_and_may_be_left(users: DistributedMap[str, int]) -> No
         users.keys(5)  # type: ignore[arg-type]  # wrong on purpose
 
 
-def test_a_resource_of_ones_own_stands_in_front_of_the_one_that_is_awaited() -> None:
+def test_custom_blocking_resource_wraps_async_resource_class() -> None:
     class Count(blocking.Resource, of=Counter):
         add = blocking.waits(Counter.add)
 
@@ -176,7 +176,7 @@ def test_a_resource_of_ones_own_stands_in_front_of_the_one_that_is_awaited() -> 
         type("Wrong", (blocking.Resource,), {}, of=dict)
 
 
-def test_listeners_and_items_of_ones_own_resource_are_those_of_threads(cc: blocking.Copycat) -> None:
+def test_custom_blocking_resource_gets_synchronous_listeners_and_iterators(cc: blocking.Copycat) -> None:
     class Friends(blocking.Resource, of=collections.DistributedSet):
         add = blocking.waits(collections.DistributedSet[str].add)
         names = blocking.waits(collections.DistributedSet[str].members)
@@ -187,7 +187,7 @@ def test_listeners_and_items_of_ones_own_resource_are_those_of_threads(cc: block
 
     with friends.on_add(lambda name: heard.append([name, *friends.names()]), on_gap=lambda: None):
         friends.add("ann")
-        cc._bridge.callbacks.finish()
+        cc._bridge.callbacks.drain()
 
     assert heard == [["ann", "ann"]]
     assert str(inspect.signature(Friends.add)).endswith("-> bool")
@@ -196,7 +196,7 @@ def test_listeners_and_items_of_ones_own_resource_are_those_of_threads(cc: block
 # -- operations under way ----------------------------------------------------------------------------------------------
 
 
-def test_operations_that_were_started_take_effect_in_the_order_of_calls(users: DistributedMap[str, int]) -> None:
+def test_started_operations_are_applied_in_call_order(users: DistributedMap[str, int]) -> None:
     puts = [users.start.put("ann", number) for number in range(100)]
 
     assert [put.get() for put in puts] == [None, *range(99)]
@@ -204,7 +204,7 @@ def test_operations_that_were_started_take_effect_in_the_order_of_calls(users: D
     assert users.start.remove("ann", 99).get(timeout=150) is True
 
 
-def test_an_operation_that_was_started_goes_on_when_time_is_up(cc: blocking.Copycat) -> None:
+def test_started_operation_continues_after_get_times_out(cc: blocking.Copycat) -> None:
     going = threading.Event()
 
     async def work() -> int:
@@ -219,7 +219,7 @@ def test_an_operation_that_was_started_goes_on_when_time_is_up(cc: blocking.Copy
     assert caught.value.operation.get() == 5
 
 
-def test_a_failure_that_no_caller_asked_about_is_logged(
+def test_failure_of_started_operation_is_logged_if_result_is_never_retrieved(
     users: DistributedMap[str, int], caplog: pytest.LogCaptureFixture
 ) -> None:
     users.start.put("ann", "two")  # type: ignore[arg-type]  # wrong on purpose
@@ -231,7 +231,7 @@ def test_a_failure_that_no_caller_asked_about_is_logged(
     assert logged.startswith("a call failed, and its result was not asked for: SerializationError")
 
 
-def test_the_operation_of_a_command_without_an_answer_may_be_waited_for(cc: blocking.Copycat) -> None:
+def test_timed_out_command_can_be_waited_for_through_its_timeout_error(cc: blocking.Copycat) -> None:
     def time_out() -> Future[int]:
         loop = asyncio.get_running_loop()
         operation, call = loop.create_future(), loop.create_future()
@@ -248,7 +248,7 @@ def test_the_operation_of_a_command_without_an_answer_may_be_waited_for(cc: bloc
 
 
 @pytest.mark.long
-def test_eight_threads_count_together(users: DistributedMap[str, int]) -> None:
+def test_concurrent_updates_from_eight_threads_lose_no_increments(users: DistributedMap[str, int]) -> None:
     def count(_thread: int) -> None:
         for _ in range(25):
             users.update("count", lambda number: (number or 0) + 1)
@@ -264,7 +264,7 @@ def test_eight_threads_count_together(users: DistributedMap[str, int]) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "unused"), [("DistributedMap", "coordination"), ("DistributedLock", "collections")])
-def test_a_program_loads_only_the_resources_that_it_names(name: str, unused: str) -> None:
+def test_importing_a_resource_class_does_not_load_unrelated_packages(name: str, unused: str) -> None:
     program = f"import sys; from copycat.blocking import open, {name}; sys.exit('copycat.{unused}' in sys.modules)"
 
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -87,7 +87,7 @@ def work_until_the_end(handle: Any, begin: Callable[..., None], name: str, room:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("kind", "begin", "closes"), WAYS)
-def test_no_other_process_is_let_in_before_the_thread_that_worked_has_left(
+def test_closing_does_not_release_held_resource_until_worker_thread_exits_its_scope(
     tmp_path: Path, kind: Any, begin: Callable[..., None], closes: str
 ) -> None:
     room = Room()
@@ -112,7 +112,7 @@ def test_no_other_process_is_let_in_before_the_thread_that_worked_has_left(
 
 
 @pytest.mark.long
-def test_a_signal_handler_may_close_what_its_thread_closes_at_any_line() -> None:
+def test_signal_handler_can_call_close_while_close_is_in_progress() -> None:
     line, is_interrupted = 0, True
     while is_interrupted:
         threads = NewThreads()
@@ -126,7 +126,7 @@ def test_a_signal_handler_may_close_what_its_thread_closes_at_any_line() -> None
 
 @pytest.mark.parametrize("closes_handle", [False, True], ids=["copycat", "handle"])
 @pytest.mark.parametrize("scope", [DistributedLock.hold, DistributedLeaderElection.lead])
-def test_a_body_that_closes_what_it_stands_on_does_not_wait_for_itself(
+def test_close_inside_held_scope_does_not_deadlock(
     cc: blocking.Copycat, scope: Any, closes_handle: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     kind = DistributedLock if scope is DistributedLock.hold else DistributedLeaderElection

@@ -39,19 +39,19 @@ def public(kind: type) -> set[str]:
 
 
 @pytest.mark.parametrize("name", generator.MODULES)
-def test_a_module_is_what_the_sources_say(name: str) -> None:
+def test_generated_module_is_up_to_date(name: str) -> None:
     assert (BLOCKING / f"{name}.py").read_text("utf-8") == generator.module(name), f"blocking/{name}.py: make fix"
 
 
-def test_the_package_has_all_resources() -> None:
+def test_generated_package_init_is_up_to_date() -> None:
     assert (BLOCKING / "__init__.py").read_text("utf-8") == generator.package(), "blocking/__init__.py: make fix"
 
 
 @pytest.mark.parametrize(("awaited", "waiting"), PAIRS, ids=lambda kind: kind.__name__)
-def test_every_public_method_is_there_and_takes_the_same(awaited: type, waiting: type) -> None:
+def test_blocking_class_has_same_public_methods_and_parameters_as_async_class(awaited: type, waiting: type) -> None:
     authors = {name.partition(".")[2] for name in generator.AUTHORS} | {"machine"}
     of_claims = {
-        *("by_token", "claim", "forfeit", "let_go", "release", "stand_aside"),
+        *("by_token", "claim", "forfeit", "let_go", "release", "let_others_go_first"),
         *("thing", "why_refused", "item_type", "grant_type", "lost_error_type"),
     }
     if awaited is coordination.DistributedLock:
@@ -67,17 +67,17 @@ def test_every_public_method_is_there_and_takes_the_same(awaited: type, waiting:
             assert inspect.getdoc(after)
 
 
-def test_opening_takes_whatever_copycat_takes() -> None:
+def test_blocking_open_has_same_parameters_as_async_open() -> None:
     assert inspect.signature(blocking.open).parameters == inspect.signature(copycat.open).parameters
 
 
 @pytest.mark.parametrize("kind", [waiting for _, waiting in PAIRS])
-def test_nothing_speaks_of_what_must_be_awaited(kind: type) -> None:
+def test_blocking_docstrings_contain_no_async_terms(kind: type) -> None:
     for thing in (kind, blocking.open, *(getattr(kind, name) for name in public(kind))):
         assert not re.findall(r".*(?:await|async|[Ff]uture|cancel|coroutine).*", inspect.getdoc(thing) or "")
 
 
-def test_each_phrase_that_is_changed_is_there() -> None:
+def test_every_phrase_in_generator_replacement_table_occurs_in_sources() -> None:
     sources = {path for paths in generator.MODULES.values() for path in paths.values()}
     text = "\n".join((generator.SOURCE / path).read_text("utf-8") for path in sorted(sources))
 

@@ -32,13 +32,13 @@ def holds(patched: str, place: str, *parts: str) -> None:
 
 
 @pytest.mark.parametrize("patched", ["first", pytest.param("later", marks=pytest.mark.long)])
-def test_greenlets_hold_a_directory_and_then_use_its_keeper(patched: str, tmp_path: Path) -> None:
+def test_greenlets_can_serve_a_directory_and_then_use_its_keeper_process(patched: str, tmp_path: Path) -> None:
     holds(patched, f"copycat://{tmp_path}", *ALL, "kept", *OF_LINUX, "waiting")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("patched", "parts"), [("first", ALL), ("later", ALL), ("sockets", ("counting", "busy"))])
-def test_greenlets_use_a_server_by_its_name_and_with_tls(patched: str, parts: tuple[str, ...], tmp_path: Path) -> None:
+def test_greenlets_connect_to_server_by_hostname_over_tls(patched: str, parts: tuple[str, ...], tmp_path: Path) -> None:
     certificates, (port,) = Certificates(tmp_path), free_ports(1)
     with blocking.open(id="a", members=f"a=127.0.0.1:{port}", tls=certificates.member("a")):
         holds(patched, f"copycat://localhost:{port}?tls={certificates.user('ann')}", *parts, *OF_LINUX)
@@ -102,7 +102,9 @@ def running(folder: Path, text: str, *arguments: str, files: tuple[int, ...] = (
 
 @pytest.mark.long
 @pytest.mark.parametrize("more", [(), ("--preload",)], ids=["as usual", "preloaded"])
-def test_a_worker_of_gunicorn_serves_requests_while_others_wait(more: tuple[str, ...], tmp_path: Path) -> None:
+def test_gunicorn_gevent_worker_serves_requests_while_other_requests_block(
+    more: tuple[str, ...], tmp_path: Path
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port, number = listener.getsockname()[1], listener.fileno()
 
@@ -132,7 +134,7 @@ def test_a_worker_of_gunicorn_serves_requests_while_others_wait(more: tuple[str,
 
 
 @pytest.mark.long
-def test_the_pool_of_celery_does_tasks_while_others_wait(tmp_path: Path) -> None:
+def test_celery_gevent_pool_runs_tasks_while_other_tasks_block(tmp_path: Path) -> None:
     with running(tmp_path, TASKS, "celery", "--app", "meeting", "worker", "--pool", "gevent", "--concurrency", "20"):
         sent = subprocess.run([sys.executable, "meeting.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
 

@@ -58,7 +58,7 @@ def beside(function: Callable[..., Any], *arguments: Any) -> threading.Thread:
 # -- locks -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_lock_is_held_in_its_scope_and_nowhere_else(locks: list[DistributedLock]) -> None:
+def test_lock_hold_acquires_on_entry_and_releases_on_exit(locks: list[DistributedLock]) -> None:
     first, second = locks
     scope = first.hold(timeout=5)
 
@@ -78,7 +78,7 @@ def test_a_lock_is_held_in_its_scope_and_nowhere_else(locks: list[DistributedLoc
         scope.__enter__()
 
 
-def test_permits_are_held_in_their_scopes(cc: blocking.Copycat) -> None:
+def test_semaphore_hold_releases_permits_on_exit(cc: blocking.Copycat) -> None:
     gpus = cc.create("gpus", DistributedSemaphore)
 
     with gpus.hold(limit=3), gpus.hold(limit=3, permits=2) as held:
@@ -89,7 +89,7 @@ def test_permits_are_held_in_their_scopes(cc: blocking.Copycat) -> None:
     assert gpus.in_use() == 0
 
 
-def test_an_item_is_done_when_its_scope_is_left_unless_that_raises(cc: blocking.Copycat) -> None:
+def test_queue_take_retries_item_then_dead_letters_it_when_body_raises(cc: blocking.Copycat) -> None:
     jobs = cc.create("jobs", DistributedQueue[int])
     for each in [jobs.start.put(number) for number in (1, 2)]:
         each.join()
@@ -102,7 +102,7 @@ def test_an_item_is_done_when_its_scope_is_left_unless_that_raises(cc: blocking.
     assert jobs.size() == 0
 
 
-def test_many_read_or_one_writes(cc: blocking.Copycat) -> None:
+def test_read_write_lock_allows_multiple_readers_or_one_writer(cc: blocking.Copycat) -> None:
     rules = cc.create("rules", DistributedReadWriteLock)
 
     with rules.read(), rules.read(), pytest.raises(LockTimeoutError), rules.write(timeout=0):
@@ -111,7 +111,7 @@ def test_many_read_or_one_writes(cc: blocking.Copycat) -> None:
         assert rules.is_locked()
 
 
-def test_each_of_many_things_has_a_lock_and_several_are_held_together(cc: blocking.Copycat) -> None:
+def test_hold_all_acquires_and_releases_multiple_locks_together(cc: blocking.Copycat) -> None:
     accounts = cc.create("accounts", DistributedLocks[str])
     lock = cc.create("lock", DistributedLock)
 
@@ -129,7 +129,7 @@ def test_each_of_many_things_has_a_lock_and_several_are_held_together(cc: blocki
         hold_all(lock)  # type: ignore[arg-type]  # as programs without types may
 
 
-def test_a_body_that_holds_several_locks_is_told_of_a_loss(cc: blocking.Copycat) -> None:
+def test_hold_all_raises_lock_lost_error_when_any_lock_is_deleted(cc: blocking.Copycat) -> None:
     first, second = cc.create("first", DistributedLock), cc.create("second", DistributedLock)
 
     def work() -> None:
@@ -144,7 +144,7 @@ def test_a_body_that_holds_several_locks_is_told_of_a_loss(cc: blocking.Copycat)
     assert not first.is_locked()
 
 
-def test_several_items_are_done_together_unless_their_body_fails(cc: blocking.Copycat) -> None:
+def test_take_many_completes_whole_batch_unless_body_raises(cc: blocking.Copycat) -> None:
     jobs = cc.create("jobs", DistributedQueue[int])
     jobs.put_all(range(5))
 
@@ -157,7 +157,7 @@ def test_several_items_are_done_together_unless_their_body_fails(cc: blocking.Co
     assert jobs.size() == 0
 
 
-def test_a_leader_may_stand_again_for_later(elections: list[DistributedLeaderElection]) -> None:
+def test_current_leader_can_register_as_candidate_for_next_term(elections: list[DistributedLeaderElection]) -> None:
     """That waits for no other holder."""
     elected = threading.Event()
     with elections[0].lead():
@@ -167,7 +167,7 @@ def test_a_leader_may_stand_again_for_later(elections: list[DistributedLeaderEle
     listener.close()
 
 
-def test_a_thread_that_would_wait_for_itself_is_told_at_once(locks: list[DistributedLock]) -> None:
+def test_reacquiring_lock_on_same_thread_raises_instead_of_deadlocking(locks: list[DistributedLock]) -> None:
     first, second = locks
     with first.hold():
         for wait in (first.lock, second.lock, second.hold().__enter__):
@@ -180,7 +180,7 @@ def test_a_thread_that_would_wait_for_itself_is_told_at_once(locks: list[Distrib
     assert first.try_lock()
 
 
-def test_a_body_is_told_that_its_lock_is_lost_and_leaving_raises_that(locks: list[DistributedLock]) -> None:
+def test_losing_lock_wakes_holder_and_raises_lock_lost_error_on_exit(locks: list[DistributedLock]) -> None:
     told: list[bool] = []
 
     def work() -> None:
@@ -194,9 +194,7 @@ def test_a_body_is_told_that_its_lock_is_lost_and_leaving_raises_that(locks: lis
     assert told == [True]
 
 
-def test_a_write_with_a_guard_is_refused_once_the_lock_is_given_back(
-    cc: blocking.Copycat, locks: list[DistributedLock]
-) -> None:
+def test_guarded_write_is_rejected_after_lock_is_released(cc: blocking.Copycat, locks: list[DistributedLock]) -> None:
     stock = cc.create("stock", DistributedMap[str, int])
     with locks[0].hold() as held:
         stock.put("apples", 3, guard=held)
@@ -213,21 +211,23 @@ def test_a_write_with_a_guard_is_refused_once_the_lock_is_given_back(
     assert stock.get("apples") == 5
 
 
-def test_a_body_that_has_failed_raises_its_own_error_whatever_became_of_the_lock(locks: list[DistributedLock]) -> None:
+def test_exception_from_body_takes_precedence_over_lock_lost_error(locks: list[DistributedLock]) -> None:
     with pytest.raises(ZeroDivisionError), locks[0].hold():
         assert locks[0].delete() // 0
 
 
-def test_a_scope_that_was_never_left_gives_back_what_it_holds(locks: list[DistributedLock]) -> None:
+def test_garbage_collected_scope_releases_its_lock(locks: list[DistributedLock]) -> None:
     """As when Ctrl-C comes between the last line of a body and the first of leaving it."""
     locks[0].hold().__enter__()
 
     assert locks[1].lock(timeout=150)
 
 
-def test_a_scope_is_kept_by_its_thread_alone(locks: list[DistributedLock], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_loop_keeps_no_reference_to_entered_scope(
+    locks: list[DistributedLock], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise it gives back too late what it holds: the next claim of the thread would wait for itself."""
-    is_seen, end = threading.Event(), Pending._end
+    is_seen, end = threading.Event(), Pending._set_outcome
 
     def end_slowly(pending: Pending[Any], result: Any, error: BaseException | None = None) -> None:
         end(pending, result, error)
@@ -235,7 +235,7 @@ def test_a_scope_is_kept_by_its_thread_alone(locks: list[DistributedLock], monke
 
     scope = locks[0].hold()
     with monkeypatch.context() as here:
-        here.setattr(Pending, "_end", end_slowly)
+        here.setattr(Pending, "_set_outcome", end_slowly)
         scope.__enter__()
         kept = weakref.ref(scope)
         del scope
@@ -249,7 +249,7 @@ def test_a_scope_is_kept_by_its_thread_alone(locks: list[DistributedLock], monke
 # -- elections ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_function_leads_on_the_caller_s_thread_and_again_when_the_leadership_was_lost(
+def test_election_run_reruns_function_on_calling_thread_after_losing_leadership(
     elections: list[DistributedLeaderElection],
 ) -> None:
     epochs: list[int] = []
@@ -268,12 +268,12 @@ def test_a_function_leads_on_the_caller_s_thread_and_again_when_the_leadership_w
     assert elections[1].epoch() == 0
 
 
-def test_what_a_leader_raises_is_raised(elections: list[DistributedLeaderElection]) -> None:
+def test_election_run_propagates_exception_from_leader_function(elections: list[DistributedLeaderElection]) -> None:
     with pytest.raises(ZeroDivisionError):
         elections[0].run(lambda term: term.epoch // 0)
 
 
-def test_a_body_that_resigns_leaves_in_peace_and_one_whose_leadership_another_gave_up_does_not(
+def test_lead_raises_leadership_lost_error_only_if_another_thread_resigns(
     elections: list[DistributedLeaderElection],
 ) -> None:
     with elections[0].lead() as term:
@@ -282,7 +282,7 @@ def test_a_body_that_resigns_leaves_in_peace_and_one_whose_leadership_another_ga
         beside(elections[0].resign).join()
 
 
-def test_a_candidate_whose_callback_fails_leaves_the_leadership_to_the_next(
+def test_leadership_passes_to_next_candidate_when_election_callback_raises(
     elections: list[DistributedLeaderElection],
 ) -> None:
     told: list[Any] = []
@@ -301,7 +301,7 @@ def test_a_candidate_whose_callback_fails_leaves_the_leadership_to_the_next(
     assert told == ["elected", "lost", "the next"]
 
 
-def test_a_job_is_kept_up_though_it_fails_until_the_copycat_is_closed(
+def test_election_keep_restarts_failed_job_until_copycat_is_closed(
     cc: blocking.Copycat, caplog: pytest.LogCaptureFixture
 ) -> None:
     begun: list[int] = []
@@ -324,7 +324,7 @@ def test_a_job_is_kept_up_though_it_fails_until_the_copycat_is_closed(
 
 
 @pytest.mark.parametrize("call", [DistributedLeaderElection.run, DistributedLeaderElection.keep])
-def test_a_job_that_is_to_be_awaited_is_refused(cc: blocking.Copycat, call: Callable[..., Any]) -> None:
+def test_election_rejects_coroutine_function_as_job(cc: blocking.Copycat, call: Callable[..., Any]) -> None:
     async def job(term: Term) -> None: ...
 
     with pytest.raises(TypeError, match=r"copycat\.blocking calls plain functions, not"):
@@ -333,7 +333,7 @@ def test_a_job_that_is_to_be_awaited_is_refused(cc: blocking.Copycat, call: Call
         cc.create("job", DistributedLeaderElection).run(lambda term: job(term))
 
 
-def test_items_of_a_queue_are_done_on_threads(cc: blocking.Copycat) -> None:
+def test_queue_run_processes_items_concurrently_on_threads(cc: blocking.Copycat) -> None:
     mail = cc.create("mail", DistributedQueue[int])
     together = threading.Barrier(3, timeout=150)
     jobs: list[HeldItem[int]] = []
@@ -359,7 +359,7 @@ def test_items_of_a_queue_are_done_on_threads(cc: blocking.Copycat) -> None:
         mail.run(asyncio.sleep)
 
 
-def test_who_does_an_item_hears_of_its_loss_and_is_waited_for(cc: blocking.Copycat) -> None:
+def test_closing_queue_notifies_running_handler_and_requeues_its_item(cc: blocking.Copycat) -> None:
     mail = cc.create("mail", DistributedQueue[int])
     mail.put(1)
     heard: list[bool] = []
@@ -374,7 +374,7 @@ def test_who_does_an_item_hears_of_its_loss_and_is_waited_for(cc: blocking.Copyc
     assert cc.create("mail", DistributedQueue[int]).get(timeout=150) == 1
 
 
-def test_an_interrupted_program_begins_no_more_items_and_finishes_those_under_way(cc: blocking.Copycat) -> None:
+def test_interrupted_queue_run_finishes_current_items_and_starts_no_new_items(cc: blocking.Copycat) -> None:
     mail = cc.create("mail", DistributedQueue[int])
     main = threading.main_thread().ident or 0
     done: list[int] = []

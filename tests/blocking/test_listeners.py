@@ -9,7 +9,7 @@ from copycat import blocking
 from copycat.blocking import DistributedAtomicValue, DistributedMap, DistributedSet, DistributedTopic
 
 
-def test_a_listener_hears_in_order_and_calls_back(cc: blocking.Copycat) -> None:
+def test_listener_receives_events_in_order_and_can_call_other_resources(cc: blocking.Copycat) -> None:
     users = cc.create("users", DistributedMap[str, int])
     sums = cc.create("sums", DistributedAtomicValue[int])
     heard: list[Any] = []
@@ -20,15 +20,15 @@ def test_a_listener_hears_in_order_and_calls_back(cc: blocking.Copycat) -> None:
     with users.on_add(add):
         for number in range(10):
             users.put(str(number), number)
-        cc._bridge.callbacks.finish()
+        cc._bridge.callbacks.drain()
 
     assert heard == [(str(number), sum(range(number + 1))) for number in range(10)]
     users.put("after", 1)
-    cc._bridge.callbacks.finish()
+    cc._bridge.callbacks.drain()
     assert len(heard) == 10
 
 
-def test_a_listener_may_close_itself_and_then_hears_nothing_more(cc: blocking.Copycat) -> None:
+def test_listener_that_closes_itself_receives_no_further_events(cc: blocking.Copycat) -> None:
     tags = cc.create("tags", DistributedSet[str])
     heard: list[str] = []
 
@@ -39,26 +39,28 @@ def test_a_listener_may_close_itself_and_then_hears_nothing_more(cc: blocking.Co
     listener = tags.on_add(hear)
     for tag in ("one", "two", "three"):
         tags.add(tag)
-    cc._bridge.callbacks.finish()
+    cc._bridge.callbacks.drain()
 
     assert heard == ["one"]
     assert listener.is_closed
 
 
-def test_one_that_fails_is_logged_and_the_next_hears(cc: blocking.Copycat, caplog: pytest.LogCaptureFixture) -> None:
+def test_listener_exception_is_logged_and_other_listeners_still_run(
+    cc: blocking.Copycat, caplog: pytest.LogCaptureFixture
+) -> None:
     news = cc.create("news", DistributedTopic[str])
     heard: list[str] = []
     news.on_message(lambda message: int(message))
     news.on_message(heard.append)
 
     assert news.publish("one") == 1
-    cc._bridge.callbacks.finish()
+    cc._bridge.callbacks.drain()
 
     assert heard == ["one"]
     assert "a listener failed: ValueError" in caplog.text
 
 
-def test_what_was_heard_before_the_end_is_told_and_so_is_the_end() -> None:
+def test_close_delivers_pending_events_and_then_the_closed_state() -> None:
     heard: list[Any] = []
     with blocking.open() as cc:
         cc.on_state_change(lambda state: heard.append(str(state)))
@@ -72,7 +74,7 @@ def test_what_was_heard_before_the_end_is_told_and_so_is_the_end() -> None:
     listener.close()
 
 
-def test_messages_come_until_the_loop_is_left(cc: blocking.Copycat) -> None:
+def test_topic_iterator_yields_messages_and_unsubscribes_when_loop_exits(cc: blocking.Copycat) -> None:
     news = cc.create("news", DistributedTopic[int])
     is_heard = threading.Event()
 
@@ -98,7 +100,7 @@ def test_messages_come_until_the_loop_is_left(cc: blocking.Copycat) -> None:
 
 
 @pytest.mark.parametrize("wrong", [None, "a name", pytest.param(lambda: 0, id="a coroutine")])
-def test_what_is_no_plain_function_is_refused(cc: blocking.Copycat, wrong: Any) -> None:
+def test_listener_must_be_a_synchronous_callable(cc: blocking.Copycat, wrong: Any) -> None:
     async def hear(message: str) -> None: ...
 
     with pytest.raises(TypeError, match=r"copycat\.blocking calls plain functions, not"):

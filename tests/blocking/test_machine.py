@@ -33,7 +33,7 @@ def cc() -> Iterator[blocking.Copycat]:
         yield cc
 
 
-def test_a_handle_is_called_with_an_operation_and_what_it_takes(cc: blocking.Copycat) -> None:
+def test_state_machine_handle_is_called_with_operation_and_arguments(cc: blocking.Copycat) -> None:
     bank = cc.create("bank", Bank)
 
     assert [bank(Bank.deposit, "ann", 5), bank(Bank.deposit, name="ann")] == [5, 6]
@@ -42,7 +42,7 @@ def test_a_handle_is_called_with_an_operation_and_what_it_takes(cc: blocking.Cop
     assert cc.paths(resource=Bank) == ["bank"]
 
 
-def test_wrong_calls_are_refused_and_say_what_is_right(cc: blocking.Copycat) -> None:
+def test_invalid_state_machine_calls_raise_descriptive_errors(cc: blocking.Copycat) -> None:
     bank = cc.create("bank", Bank)
 
     with pytest.raises(ApplicationError, match="a deposit is positive"):

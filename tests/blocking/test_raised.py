@@ -55,7 +55,7 @@ def listen(kind: Any, name: str, change: Callable[[Any, int], object]) -> Place:
         getattr(shared, name)(trip)
         for number in (1, 2):
             change(shared, number)
-        cc._bridge.callbacks.finish()
+        cc._bridge.callbacks.drain()
         assert len(trip.calls) == 2
 
     return hear_twice
@@ -73,7 +73,7 @@ def follow_a_mirror(cc: blocking.Copycat, trip: Trip) -> None:
         for number in (1, 2):
             users.put("ann", number)
             local.reached()
-        cc._bridge.callbacks.finish()
+        cc._bridge.callbacks.drain()
     assert len(trip.calls) == 2
 
 
@@ -135,7 +135,7 @@ CALLBACKS: dict[str, Place] = {
 @pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLBACKS)
-def test_an_error_ends_only_the_callback_or_job_that_raises_it(
+def test_exception_in_callback_or_job_is_logged_and_client_keeps_working(
     place: str, error: str, cc: blocking.Copycat, caplog: pytest.LogCaptureFixture
 ) -> None:
     trip = Trip(ERRORS[error]())
@@ -199,14 +199,16 @@ CALLERS: dict[str, Callable[[blocking.Copycat, Trip], object]] = {
 @pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLERS)
-def test_an_error_of_a_body_or_a_function_reaches_its_caller(place: str, error: str, cc: blocking.Copycat) -> None:
+def test_exception_in_scope_body_or_user_function_propagates_to_caller(
+    place: str, error: str, cc: blocking.Copycat
+) -> None:
     trip = Trip(ERRORS[error]())
 
     assert trip.is_reached_by(on_a_thread(lambda: CALLERS[place](cc, trip)))
     assert on_a_thread(lambda: CALLERS[place](cc, trip)) is None
 
 
-def test_what_a_handler_of_signals_raises_on_the_main_thread_ends_what_is_kept_there(cc: blocking.Copycat) -> None:
+def test_system_exit_and_keyboard_interrupt_stop_election_keep_on_main_thread(cc: blocking.Copycat) -> None:
     election = cc.create("election", DistributedLeaderElection)
     for ending in (SystemExit, KeyboardInterrupt):
         with pytest.raises(ending):

@@ -24,7 +24,7 @@ BLOCKS = (
 )
 
 
-async def test_an_event_loop_is_not_blocked_and_its_threads_may_call() -> None:
+async def test_blocking_calls_raise_on_event_loop_but_work_via_to_thread() -> None:
     with pytest.raises(UsageError, match=BLOCKS):
         blocking.open()
     cc = await asyncio.to_thread(blocking.open)
@@ -36,7 +36,7 @@ async def test_an_event_loop_is_not_blocked_and_its_threads_may_call() -> None:
     await asyncio.to_thread(cc.close)
 
 
-def test_one_that_is_closed_says_so_and_may_be_closed_again() -> None:
+def test_close_is_idempotent_and_later_calls_raise_closed_error() -> None:
     cc = blocking.open()
     users = cc.create("users", DistributedMap)
     cc.close()
@@ -46,7 +46,7 @@ def test_one_that_is_closed_says_so_and_may_be_closed_again() -> None:
             call()
 
 
-def test_closing_ends_the_calls_of_every_thread() -> None:
+def test_close_aborts_pending_calls_on_all_threads() -> None:
     cc = blocking.open()
     users, lock = cc.create("users", DistributedMap[int, int]), cc.create("lock", DistributedLock)
     lock.lock()
@@ -68,7 +68,7 @@ def test_closing_ends_the_calls_of_every_thread() -> None:
         assert {type(call.exception()) for call in calls} <= {ClosedError, IndeterminateError}
 
 
-def test_a_child_is_refused_what_its_parent_opened_and_opens_its_own(cc: blocking.Copycat) -> None:
+def test_forked_child_must_open_its_own_copycat_instead_of_using_inherited_handles(cc: blocking.Copycat) -> None:
     users, scope = cc.create("users", DistributedMap[str, int]), cc.create("lock", DistributedLock).hold()
     never: blocking.Pending[object] = cc._bridge.start(asyncio.Event().wait)
     reader, writer = os.pipe()
@@ -101,7 +101,7 @@ def test_a_child_is_refused_what_its_parent_opened_and_opens_its_own(cc: blockin
 
 
 @pytest.mark.parametrize("copy", [pickle.dumps, deepcopy])
-def test_no_handle_leaves_its_process(cc: blocking.Copycat, copy: Callable[[object], object]) -> None:
+def test_handles_cannot_be_pickled_or_copied(cc: blocking.Copycat, copy: Callable[[object], object]) -> None:
     users = cc.create("users", DistributedMap[str, int])
     for each in (cc, users, users.put, users.start.put, users.start.size(), users.mirror(), cc.access):
         with pytest.raises(SerializationError, match="stay in the process that opened it: pass on where the data is"):
@@ -109,7 +109,9 @@ def test_no_handle_leaves_its_process(cc: blocking.Copycat, copy: Callable[[obje
 
 
 @pytest.mark.parametrize(("module", "name"), [(threading, "get_ident"), (queue, "SimpleQueue")])
-def test_patched_threads_are_refused(monkeypatch: pytest.MonkeyPatch, module: ModuleType, name: str) -> None:
+def test_open_raises_if_eventlet_has_patched_threading(
+    monkeypatch: pytest.MonkeyPatch, module: ModuleType, name: str
+) -> None:
     monkeypatch.setattr(module, name, type(name, (), {"__module__": "eventlet.some"}))
 
     with pytest.raises(UsageError, match=rf"eventlet has patched {name} .*use gevent with monkey.patch_all\(\)"):
@@ -134,7 +136,7 @@ class Uwsgi(ModuleType):
     ],
     ids=["in the master", "in the first of several workers", "without threads"],
 )
-def test_uwsgi_is_told_apart_where_no_thread_would_run(
+def test_open_raises_in_uwsgi_process_that_cannot_run_threads(
     uwsgi: ModuleType, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "uwsgi", uwsgi)
@@ -143,7 +145,7 @@ def test_uwsgi_is_told_apart_where_no_thread_would_run(
         blocking.open()
 
 
-def test_a_thread_that_uwsgi_s_master_began_lets_it_fork_before_it_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_on_uwsgi_master_thread_waits_for_fork_before_raising(monkeypatch: pytest.MonkeyPatch) -> None:
     paused: list[float] = []
     monkeypatch.setitem(sys.modules, "uwsgi", Uwsgi(0, os.getpid()))
     monkeypatch.setattr(surroundings, "time", SimpleNamespace(sleep=paused.append))
@@ -151,10 +153,10 @@ def test_a_thread_that_uwsgi_s_master_began_lets_it_fork_before_it_fails(monkeyp
     with ThreadPoolExecutor(1) as thread:
         assert isinstance(thread.submit(blocking.open).exception(), UsageError)
 
-    assert paused == [surroundings.FORKING_SECONDS]
+    assert paused == [surroundings.UWSGI_FORK_DELAY_SECONDS]
 
 
-def test_in_uwsgi_the_import_loads_what_a_thread_would_load_while_workers_are_forked() -> None:
+def test_import_under_uwsgi_loads_open_eagerly() -> None:
     program = "import sys; sys.modules['uwsgi'] = sys; from copycat import blocking; assert 'open' in vars(blocking)"
     subprocess.run([sys.executable, "-c", program], check=True)
 
@@ -164,7 +166,9 @@ def test_in_uwsgi_the_import_loads_what_a_thread_would_load_while_workers_are_fo
     [Uwsgi(1, 1), Uwsgi(0, 0, numproc=1), Uwsgi(0, 1), ModuleType("uwsgi")],
     ids=["a worker", "the only process", "a spooler", "another module of that name"],
 )
-def test_in_processes_of_uwsgi_that_run_threads_it_opens(uwsgi: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_succeeds_in_uwsgi_process_with_threads_enabled(
+    uwsgi: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "uwsgi", uwsgi)
 
     blocking.open().close()

@@ -9,7 +9,7 @@ from copycat.blocking import DistributedGroup
 from copycat.errors import ClosedError, MembershipLostError
 
 
-def test_a_thread_is_a_member_while_its_body_runs(cc: blocking.Copycat) -> None:
+def test_group_membership_lasts_for_duration_of_with_block(cc: blocking.Copycat) -> None:
     workers: DistributedGroup[int] = cc.create("workers", DistributedGroup[int])
     with workers.join("a", 1) as team:
         with cc.create("workers", DistributedGroup[int]).join("b", 2):
@@ -22,7 +22,7 @@ def test_a_thread_is_a_member_while_its_body_runs(cc: blocking.Copycat) -> None:
         team.owner("x")
 
 
-def test_a_thread_hears_that_another_has_its_name(cc: blocking.Copycat) -> None:
+def test_member_gets_membership_lost_error_when_its_name_is_taken_over(cc: blocking.Copycat) -> None:
     workers: DistributedGroup[Any] = cc.create("workers", DistributedGroup)
     older = workers.join("a", "older")
     older.__enter__()

@@ -39,7 +39,7 @@ WAITS: dict[str, Callable[[blocking.Copycat], Any]] = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("what", WAITS)
-def test_ctrl_c_ends_the_wait_for(what: str, cc: blocking.Copycat) -> None:
+def test_ctrl_c_interrupts_blocking_wait_and_leaves_nothing_held(what: str, cc: blocking.Copycat) -> None:
     lock, election = cc.create("lock", DistributedLock), cc.create("election", DistributedLeaderElection)
     lock.lock()
     cc._bridge.wait(election._awaited.claim, "lead", None, lambda term: term)  # not by a body of this thread
@@ -64,7 +64,9 @@ def hold_together_shortly(lock: DistributedLock) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("take", [DistributedLock.lock, hold_shortly, hold_together_shortly])
-def test_ctrl_c_at_any_line_leaves_nothing_held(take: Callable[[DistributedLock], Any], cc: blocking.Copycat) -> None:
+def test_ctrl_c_at_any_line_of_acquisition_leaves_lock_free(
+    take: Callable[[DistributedLock], Any], cc: blocking.Copycat
+) -> None:
     first, second = (cc.create("lock", DistributedLock) for _ in range(2))
     line = 0
     while interrupted_at(line, lambda: take(first)):
@@ -84,7 +86,7 @@ def _raise_soft_time_limit() -> None:
 
 
 @pytest.mark.long
-def test_what_a_signal_handler_raises_at_any_line_ends_the_leadership_and_is_raised(cc: blocking.Copycat) -> None:
+def test_signal_handler_exception_in_election_run_releases_leadership_and_propagates(cc: blocking.Copycat) -> None:
     first, second = (cc.create("election", DistributedLeaderElection) for _ in range(2))
 
     lines, is_swallowed = 0, None
@@ -99,7 +101,7 @@ def test_what_a_signal_handler_raises_at_any_line_ends_the_leadership_and_is_rai
 
 
 @pytest.mark.long
-def test_a_program_that_keeps_the_error_keeps_no_lock(cc: blocking.Copycat) -> None:
+def test_keeping_reference_to_interrupt_exception_does_not_keep_lock_held(cc: blocking.Copycat) -> None:
     """But when the error comes before the first line of leaving, where nothing can be done until it is dropped."""
     first, second = (cc.create("lock", DistributedLock) for _ in range(2))
     line, kept = 0, 0
@@ -122,7 +124,7 @@ def test_a_program_that_keeps_the_error_keeps_no_lock(cc: blocking.Copycat) -> N
 
 
 @pytest.mark.long
-def test_ctrl_c_at_any_line_leaves_no_member_behind(cc: blocking.Copycat) -> None:
+def test_ctrl_c_at_any_line_of_join_leaves_no_stale_group_member(cc: blocking.Copycat) -> None:
     workers = cc.create("workers", DistributedGroup[str])
 
     def stay_shortly() -> None:
@@ -139,7 +141,7 @@ def test_ctrl_c_at_any_line_leaves_no_member_behind(cc: blocking.Copycat) -> Non
     assert line > 30
 
 
-def test_ctrl_c_ends_an_opening_that_waits_for_a_leader_and_leaves_nothing_open(tmp_path: Path) -> None:
+def test_ctrl_c_aborts_open_waiting_for_leader_and_frees_directory(tmp_path: Path) -> None:
     threads = NewThreads()
     with interrupted():
         blocking.open(tmp_path, id="a", members="a=127.0.0.1:1,b=127.0.0.1:2", transport=LocalTransport())

@@ -11,7 +11,7 @@ from copycat.blocking import DistributedMap, MapMirror
 from copycat.errors import ClosedError, ForkedError, QueryTimeoutError
 
 
-def test_every_change_is_iterated_over(cc: blocking.Copycat) -> None:
+def test_map_watch_yields_every_change_after_given_version(cc: blocking.Copycat) -> None:
     flags = cc.create("flags", DistributedMap[str, int])
     with flags.mirror():  # keeps changes from now on
         flags.put("a", 1)
@@ -31,7 +31,7 @@ def test_every_change_is_iterated_over(cc: blocking.Copycat) -> None:
     assert watch.version >= steps[2][1][0].version
 
 
-def test_a_watch_begins_before_the_reading_or_with_it(cc: blocking.Copycat) -> None:
+def test_set_watch_yields_changes_made_after_entering_with_block(cc: blocking.Copycat) -> None:
     online = cc.create("online", blocking.DistributedSet[str])
     with online.watch() as changes:
         online.add("ann")
@@ -45,7 +45,7 @@ def test_a_watch_begins_before_the_reading_or_with_it(cc: blocking.Copycat) -> N
     assert list(changes) == []
 
 
-def test_a_copy_is_read_on_any_thread_while_it_follows(cc: blocking.Copycat) -> None:
+def test_map_mirror_stays_current_and_is_readable_from_any_thread(cc: blocking.Copycat) -> None:
     flags = cc.create("flags", DistributedMap[str, int])
     flags.put("new", 1)
     told: list[Any] = []
@@ -62,14 +62,14 @@ def test_a_copy_is_read_on_any_thread_while_it_follows(cc: blocking.Copycat) -> 
         local.wait_for(lambda flags: len(flags) == 3)
         with pytest.raises(QueryTimeoutError):
             local.wait_for(lambda flags: not flags, timeout=0.01)
-        cc._bridge.callbacks.finish()
+        cc._bridge.callbacks.drain()
         assert [[change.key for change in changes] for changes in told] == [["old"], ["third"]]
         assert local.version == told[-1][0].version
     with pytest.raises(ClosedError):
         len(local)
 
 
-def test_a_copy_ends_with_its_copycat_and_is_not_left_to_a_child(cc: blocking.Copycat) -> None:
+def test_map_mirror_raises_after_fork_or_close(cc: blocking.Copycat) -> None:
     local: MapMirror[str, int]
     with cc.create("flags", DistributedMap[str, int]).mirror() as local:
         cc._bridge._process_id = os.getpid() + 1  # as it is in a child
@@ -81,7 +81,7 @@ def test_a_copy_ends_with_its_copycat_and_is_not_left_to_a_child(cc: blocking.Co
             local.get("a")
 
 
-def test_threads_share_what_they_iterate_over_and_leaving_it_ends_them_all(cc: blocking.Copycat) -> None:
+def test_closing_shared_iterator_stops_all_consuming_threads(cc: blocking.Copycat) -> None:
     flags, news = cc.create("flags", DistributedMap[str, int]), cc.create("news", blocking.DistributedTopic[int])
     heard: list[Any] = []
 

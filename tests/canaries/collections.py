@@ -22,8 +22,8 @@ COLLECTIONS: tuple[Canary, ...] = (
     Canary(
         name="An addition to a key forgets what was there",
         module="copycat.collections.map_machine",
-        before="there = 0 if record is None else number_in(record.value)",
-        after="there = 0",
+        before="current = 0 if record is None else decode_number(record.value)",
+        after="current = 0",
         danger="a rate limit lets everybody through",
         judges=("10",),
     ),
@@ -40,13 +40,13 @@ COLLECTIONS: tuple[Canary, ...] = (
         module="copycat.collections.cache",
         before="""
             if not self._entries:
-                self._order.forget(self._executor.let_go)
+                self._key_order.clear(self._executor.let_go)
             if self._history is not None:
-                self.keep_change(self._history, key, value, None)
+                self.record_change(self._history, key, value, None)
         """,
         after="""
             if not self._entries:
-                self._order.forget(self._executor.let_go)
+                self._key_order.clear(self._executor.let_go)
         """,
         danger="a worker serves pages that no other has, and its memory grows",
         judges=("38",),
@@ -54,7 +54,7 @@ COLLECTIONS: tuple[Canary, ...] = (
     Canary(
         name="A cache writes over what is there, and says that it did not",
         module="copycat.collections.cache",
-        before="return not self._has(key) and self._put(commit, key, value, ttl_ms)",
+        before="return not self._has_live_entry(key) and self._put(commit, key, value, ttl_ms)",
         after="return not self._put(commit, key, value, ttl_ms)",
         danger="of two who compute a page, the slower one replaces the page that all others have seen",
         judges=("10",),
@@ -62,16 +62,16 @@ COLLECTIONS: tuple[Canary, ...] = (
     Canary(
         name="Whatever its cluster, a handle is taken",
         module="copycat.resource.guard",
-        before="if there is not here and there.cluster_id != here.cluster_id:",
-        after="if there is not here and not there.cluster_id:",
+        before="if owner is not user and owner.cluster_id != user.cluster_id:",
+        after="if owner is not user and not owner.cluster_id:",
         danger="a transaction writes to a resource that nobody named",
         judges=("41",),
     ),
     Canary(
         name="Only the latest of what a process wrote returns",
         module="copycat.resource.entries",
-        before="keys = [key for key in self._owned.get(session.id, ()) if key in self._marked]",
-        after="keys = [key for key in self._owned.get(session.id, ()) if key in self._marked][1:]",
+        before="keys = [key for key in self._keys_by_session.get(session.id, ()) if key in self._restorable_keys]",
+        after="keys = [key for key in self._keys_by_session.get(session.id, ()) if key in self._restorable_keys][1:]",
         danger="a service that lost its session for a moment is never found again",
         judges=("42",),
     ),
@@ -84,7 +84,7 @@ COLLECTIONS: tuple[Canary, ...] = (
         """,
         after="""
             else:
-                await self.skip(...)
+                await self.skip_to_latest(...)
         """,
         danger="a program that was started again never hears of what happened meanwhile",
         judges=("38",),
@@ -92,15 +92,15 @@ COLLECTIONS: tuple[Canary, ...] = (
     Canary(
         name="The pages of a copy are taken for those of one moment",
         module="copycat.collections.watching",
-        before="await self._lay_over(fresh, timeout)",
-        after="await self._feed.skip(timeout)",
+        before="await self._replay_changes(fresh, timeout)",
+        after="await self._feed.skip_to_latest(timeout)",
         danger="a copy lacks what was written while it was read, until somebody writes it again",
         judges=("38",),
     ),
     Canary(
         name="All timers that are due fire with one block",
         module="copycat.raft.machine.executor",
-        before="if context.has(Level.TIMERS_IN_PARTS):",
+        before="if context.has_level(Level.TIMERS_IN_PARTS):",
         after="if False:",
         danger="when the entries of a day end at midnight, a client that has nothing to do with them loses its lock",
         judges=("47",),
@@ -109,8 +109,8 @@ COLLECTIONS: tuple[Canary, ...] = (
     Canary(
         name="All entries of a session are removed at its end",
         module="copycat.resource.entries",
-        before="if len(lifetimes._owned.get(session.id, ())) <= GONE_AT_ONCE or self._executor.version < IN_PARTS:",
-        after="if True:",
+        before="or self._executor.version < INCREMENTAL_CLEANUP_VERSION",
+        after="or True",
         danger="a process with very many entries dies, and all others wait for seconds",
         judges=("47",),
         simulation="masses",

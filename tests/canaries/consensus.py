@@ -16,14 +16,14 @@ CONSENSUS = (
         module="copycat.raft.core.raft",
         before="""
             if self.leader != member:
-                self.leader, self.led_term = member, self.term
-                self.tell_role()
+                self.leader, self.last_term_with_leader = member, self.term
+                self.emit_role_changed()
         """,
         after="""
             if self.leader != member:
-                self.leader, self.led_term, self.vote = member, self.term, ""
+                self.leader, self.last_term_with_leader, self.vote = member, self.term, ""
                 self.effects.append(Persist(self.term, ""))
-                self.tell_role()
+                self.emit_role_changed()
         """,
         danger="the member may vote a second time in the term: two leaders",
         judges=("2",),
@@ -31,9 +31,13 @@ CONSENSUS = (
     Canary(
         name="A candidate asks for votes before its own is on the disk",
         module="copycat.raft.core.candidate",
-        before="raft.become(Candidate(deadline_ms=raft.now, polling=False, transfer=transfer))",
+        before=(
+            "raft.become(Candidate(deadline_ms=raft.now, is_pre_vote=False, "
+            "is_leadership_transfer=is_leadership_transfer))"
+        ),
         after="""
-            raft.become(Candidate(deadline_ms=raft.now, polling=False, transfer=transfer))
+            role = Candidate(deadline_ms=raft.now, is_pre_vote=False, is_leadership_transfer=is_leadership_transfer)
+            raft.become(role)
             for member in raft.others:
                 raft.send(
                     member, VoteRequest(term=raft.term, last_index=raft.log.last_index, last_term=raft.log.last_term)
@@ -44,15 +48,15 @@ CONSENSUS = (
     ),
     Canary(
         name="A majority of an even number is half of it",
-        module="copycat.raft.core.member_lists",
-        before="return voters // 2 + 1",
-        after="return (voters + 1) // 2",
+        module="copycat.raft.core.membership_log",
+        before="return voter_count // 2 + 1",
+        after="return (voter_count + 1) // 2",
         danger="in a cluster of four, two halves elect a leader each, and both go on",
         judges=("1", "2", "5", "34"),
     ),
     Canary(
         name="Half of an even number commits",
-        module="copycat.raft.core.member_lists",
+        module="copycat.raft.core.membership_log",
         before="return ordered[len(ordered) // 2]",
         after="return ordered[(len(ordered) - 1) // 2]",
         danger="an acknowledged write is on two of four members, and the other two elect a leader without it",
@@ -69,8 +73,8 @@ CONSENSUS = (
     Canary(
         name="A leader counts itself before its own disk has the entry",
         module="copycat.raft.core.leader",
-        before="index = agreed(tally(raft, raft.durable_index, [progress.match_index for progress in role.voting]))",
-        after="index = agreed(tally(raft, raft.log.last_index, [progress.match_index for progress in role.voting]))",
+        before="voter_values(raft, raft.durable_index, [progress.match_index for progress in role.quorum_members])",
+        after="voter_values(raft, raft.log.last_index, [progress.match_index for progress in role.quorum_members])",
         danger="a power cut takes acknowledged writes from a majority",
         judges=("5",),
     ),
@@ -79,14 +83,14 @@ CONSENSUS = (
         module="copycat.raft.core.follower",
         before="""
             for position, block in enumerate(request.blocks):
-                held = log.term_at(block.first_index)
+                local_term = log.term_at(block.first_index)
         """,
         after="""
             end = request.blocks[-1].last_index if request.blocks else request.previous_index
             if log.last_index > end:
                 raft.truncate(end)
             for position, block in enumerate(request.blocks):
-                held = log.term_at(block.first_index)
+                local_term = log.term_at(block.first_index)
         """,
         danger="a repeated or delayed request takes back entries that were acknowledged",
         judges=(
@@ -109,7 +113,7 @@ CONSENSUS = (
     Canary(
         name="A block that was replaced is applied, because it was still at hand",
         module="copycat.raft.server.driver",
-        before="self._recent.truncate_after(effect.index)",
+        before="self._block_cache.truncate_after(effect.index)",
         after="pass",
         danger="one member applies what was never committed",
         judges=("6", "blocks are applied in order", "no time passed"),

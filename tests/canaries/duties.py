@@ -6,7 +6,7 @@ DUTIES: tuple[Canary, ...] = (
     Canary(
         name="A vote is never written",
         module="copycat.raft.server.directory",
-        before="self._save(term=term, vote=vote, lease_ms=_as_stored(max(lease_ms, self._lease_ms)))",
+        before="self._save(term=term, vote=vote, lease_ms=_encode_lease(max(lease_ms, self._lease_ms)))",
         after="return",
         danger="after a crash a member votes twice in a term, and two lead it",
         judges=("2",),
@@ -22,8 +22,8 @@ DUTIES: tuple[Canary, ...] = (
     Canary(
         name="A member whose log has a hole votes and campaigns",
         module="copycat.raft.server.directory",
-        before="voting=not log.is_faulty,",
-        after="voting=True,",
+        before="is_log_intact=not log.is_faulty,",
+        after="is_log_intact=True,",
         danger="it helps to elect a leader that lacks what it once acknowledged",
         judges=("7", "5"),
     ),
@@ -45,25 +45,25 @@ DUTIES: tuple[Canary, ...] = (
     ),
     Canary(
         name="A claim is granted although there is a holder, now and then",
-        module="copycat.coordination.claim_queue",
+        module="copycat.coordination.wait_queue",
         before="""
             if self._holder is None:
                 self._grant(claim)
-                return self._token
+                return self._fencing_token
         """,
         after="""
             if self._holder is None or request % 7 == 6:
                 self._grant(claim)
-                return self._token
+                return self._fencing_token
         """,
         danger="two hold one lock, or lead",
         judges=("21", "22"),
     ),
     Canary(
         name="The tokens of a lock start from the beginning again",
-        module="copycat.coordination.claim_queue",
-        before="self._token = max(self._executor.index, self._token + 1)",
-        after="self._token = 1 + self._token % 3",
+        module="copycat.coordination.wait_queue",
+        before="self._fencing_token = max(self._executor.index, self._fencing_token + 1)",
+        after="self._fencing_token = 1 + self._fencing_token % 3",
         danger="a store behind the lock lets an old holder write",
         judges=("21", "22"),
     ),

@@ -5,7 +5,7 @@ from tests.canaries.canary import Canary
 HASTE = Canary(
     name="A member that has just started elects a shorter log than one that is there",
     module="copycat.raft.core.raft",
-    before="return max([own, *self.announced.values()]) if self.now < self.defers_until else own",
+    before="return max([own, *self.peer_log_ends.values()]) if self.now < self.startup_deferral_until_ms else own",
     after="return own",
     danger="a leader that lost its last write elects a member that lacks it, too",
     judges=("5",),
@@ -26,8 +26,8 @@ FORGETTING = (
     Canary(
         name="A leader that stood still says alone that a session has ended",
         module="copycat.raft.server.admission",
-        before="self._confirm(origin, partial(_tell_end, origin, session_id))",
-        after="_tell_end(origin, session_id)",
+        before="self._after_leadership_confirmed(origin, partial(_send_session_ended, origin, session_id))",
+        after="_send_session_ended(origin, session_id)",
         danger="a client gives up a session that a later leader has let in, and everything that it holds",
         judges=("18",),
         simulation="standstills",

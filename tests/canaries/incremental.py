@@ -6,7 +6,7 @@ INCREMENTAL = (
     Canary(
         name="A snapshot that falls due is queued behind another scan",
         module="copycat.raft.server.driver",
-        before="is_due = not self._looks and self.snapshots.taker.is_due(now, self.executor.applied_index)",
+        before="is_due = not self._pending_scans and self.snapshots.taker.is_due(now, self.executor.applied_index)",
         after="is_due = self.snapshots.taker.is_due(now, self.executor.applied_index)",
         danger="a snapshot or a backup during a state check or a quota count halts the member",
         judges=("one snapshot is written at a time",),
@@ -14,7 +14,7 @@ INCREMENTAL = (
     Canary(
         name="A claim skips a limited number of expired items, and remembers that outside the snapshot",
         module="copycat.coordination.queue_machine",
-        before="if until and self._executor.version >= 5:",
+        before="if expires_at and self._executor.version >= 5:",
         after="if False:",
         danger="a member that was restored during a mass expiry diverges, and finished items come back",
         judges=("6", "21", "28", "30", "DivergenceError"),

@@ -6,7 +6,7 @@ LASTING = (
     Canary(
         name="Members change although too few are there to agree",
         module="copycat.raft.core.leader",
-        before="reason = reason or who_is_missed(raft.membership, wanted, present(raft, role))",
+        before="reason = reason or missing_quorum_reason(raft.membership, proposed, responsive_members(raft, role))",
         after="",
         danger="with one of three dead, removing a living member ends the cluster for good",
         judges=("34",),
@@ -15,11 +15,11 @@ LASTING = (
         name="Commands that come together with a wish to hand over are refused",
         module="copycat.raft.core.raft",
         before="""
-            if type(raft.role) is leader.Leader and raft.is_ready:
+            if type(raft.role) is leader.Leader and raft.is_ready_leader:
                 leader.propose(raft, raft.role, event)
         """,
         after="""
-            if type(raft.role) is leader.Leader and raft.is_ready and raft.role.successor is None:
+            if type(raft.role) is leader.Leader and raft.is_ready_leader and raft.role.transferee is None:
                 leader.propose(raft, raft.role, event)
         """,
         danger="when the successor falls silent their clients are never answered again",
@@ -29,7 +29,7 @@ LASTING = (
         name="Only the answer to the latest piece of a snapshot is believed",
         module="copycat.raft.core.snapshot_transfer",
         before="""
-            if response.serial == transfer.answered and response.offset <= transfer.offset:
+            if response.serial == transfer.acknowledged_serial and response.offset <= transfer.offset:
                 return  # a duplicate response
         """,
         after="""
@@ -42,7 +42,7 @@ LASTING = (
     Canary(
         name="A member that stood still blames the others for their silence",
         module="copycat.raft.core.raft",
-        before="self.excused_until = self.now + timeout + min(late_ms, STANDSTILLS * timeout)",
+        before="self.stall_grace_until_ms = self.now + timeout + min(late_ms, STALL_GRACE_TIMEOUTS_MAX * timeout)",
         after="pass",
         danger="a command that takes longer than an election timeout costs elections",
         judges=("34",),

@@ -40,7 +40,7 @@ LATER: tuple[Canary, ...] = (
         module="copycat.coordination.queue_machine",
         before="""
             else:
-                heappush(self._ready, id_)
+                heappush(self._ready_ids, id_)
         """,
         after="",
         danger="nobody ever does what a worker was doing when it was killed",
@@ -51,7 +51,7 @@ LATER: tuple[Canary, ...] = (
         module="copycat.etcd.machine",
         before="""
                 self._records[record.key] = record
-                self._count(record)
+                self._account_for_record(record)
         """,
         after="self._records[record.key] = record",
         danger="there is a leader still, according to that member, when it is dead and another leads",
@@ -60,7 +60,7 @@ LATER: tuple[Canary, ...] = (
     Canary(
         name="A member that begins with a snapshot does not know how much of the past is kept",
         module="copycat.etcd.machine",
-        before="(self.kept,) = part",
+        before="(self.history_revisions,) = part",
         after="pass",
         danger="a client hears from one member what happened, and from another that nobody knows any more",
         judges=("6", "27", "30"),
@@ -70,9 +70,9 @@ LATER: tuple[Canary, ...] = (
         module="copycat.etcd.machine",
         before="""
         lease.timer.cancel()
-        return self._begin(id_, lease.ttl)
+        return self._start_lease_timer(id_, lease.ttl)
         """,
-        after="return self._begin(id_, lease.ttl)",
+        after="return self._start_lease_timer(id_, lease.ttl)",
         danger="a database that works is told that another one leads",
         judges=("23",),
     ),
@@ -80,7 +80,7 @@ LATER: tuple[Canary, ...] = (
         name="Of several keys that go together, those who follow a store are told of one",
         module="copycat.etcd.machine",
         before="self._history.add(revision, key, before, after)",
-        after="key == self._new[-1][1] and self._history.add(revision, key, before, after)",
+        after="key == self._pending_changes[-1][1] and self._history.add(revision, key, before, after)",
         danger="whoever has a copy of the store goes on with keys that are gone",
         judges=("38",),
     ),
@@ -95,7 +95,7 @@ LATER: tuple[Canary, ...] = (
     Canary(
         name="An item that was put back for later never has its time",
         module="copycat.coordination.queue_machine",
-        before="self._executor.schedule(item.due - self._executor.time, self._ripen, id_)",
+        before="self._executor.schedule(item.ready_at - self._executor.time, self._ripen, id_)",
         after="pass",
         danger="work is lost that failed once",
         judges=("25", "21", "cannot be read in the end"),
@@ -103,15 +103,15 @@ LATER: tuple[Canary, ...] = (
     Canary(
         name="Of the items that are put together the last one is kept",
         module="copycat.coordination.queue_machine",
-        before="id_ = self._newest = max(self._executor.index, self._newest + 1)",
-        after="id_ = self._newest = self._executor.index",
+        before="id_ = self._last_item_id = max(self._executor.index, self._last_item_id + 1)",
+        after="id_ = self._last_item_id = self._executor.index",
         danger="work is lost that was acknowledged",
         judges=("6", "21", "25", "cannot be read in the end"),
     ),
     Canary(
         name="An id keeps no second item out",
         module="copycat.coordination.queue_machine",
-        before="return holder is not None and holder not in self._dead",
+        before="return holder is not None and holder not in self._dead_items",
         after="return False",
         danger="a mail is sent twice whose sender was not sure that it had been put",
         judges=("15", "25"),
@@ -120,30 +120,30 @@ LATER: tuple[Canary, ...] = (
         name="The id of an item that is done is free at once",
         module="copycat.coordination.queue_machine",
         before="if is_done and mark.keep_ms:",
-        after="if is_done and mark.until:",
+        after="if is_done and mark.expires_at:",
         danger="a mail is sent twice that was sent before its sender asked again",
         judges=("15",),
     ),
     Canary(
         name="An error that is no fault of an item costs it an attempt",
         module="copycat.coordination.items",
-        before="return min(max(now - self._since, retry.pause), retry.pause_max), False",
-        after="return min(max(now - self._since, retry.pause), retry.pause_max), True",
+        before="return min(max(now - self._started_at, retry.pause), retry.pause_max), False",
+        after="return min(max(now - self._started_at, retry.pause), retry.pause_max), True",
         danger="all mails lie aside that were to be sent while the mail server was down",
         judges=("25",),
     ),
     Canary(
         name="A worker of several queues gives an item back to the first of them",
         module="copycat.coordination.items",
-        before="return HeldScope(queues[claims.index(claim)], partial(_itself, claim))",
-        after="return HeldScope(queues[0], partial(_itself, claim))",
+        before="return HeldScope(queues[claims.index(claim)], partial(_identity, claim))",
+        after="return HeldScope(queues[0], partial(_identity, claim))",
         danger="an item that has failed once is done by nobody while that worker lives",
         judges=("25",),
     ),
     Canary(
         name="Of many locks one may be held by several",
         module="copycat.coordination.locks",
-        before="return claim.terms[0] not in self._taken",
+        before="return claim.terms[0] not in self._holders_by_key",
         after="return True",
         danger="two work at one order at the same time",
         judges=("21", "6"),
@@ -151,7 +151,7 @@ LATER: tuple[Canary, ...] = (
     Canary(
         name="Whoever leaves a group stays in it for as long as its session lives",
         module="copycat.group",
-        before="removed = self._members._first.remove(self.name, self._entry, timeout=None)",
+        before="removed = self._members._original_handle.remove(self.name, self._entry, timeout=None)",
         after="return None",
         danger="what falls to a process that has left is done by nobody",
         judges=("20",),

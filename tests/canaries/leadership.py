@@ -6,7 +6,7 @@ LEADERSHIP = (
     Canary(
         name="A vote looks at the length of the log alone",
         module="copycat.raft.core.votes",
-        before="is_up_to_date = (request.last_term, request.last_index) >= raft.least_log",
+        before="is_up_to_date = (request.last_term, request.last_index) >= raft.required_log_end",
         after="is_up_to_date = request.last_index >= raft.log.last_index",
         danger="a leader that was cut off with much that nobody has comes back and takes away what was acknowledged",
         judges=("4", "5", "6"),
@@ -36,7 +36,7 @@ LEADERSHIP = (
     Canary(
         name="A linearizable read is answered without asking whether one still leads",
         module="copycat.raft.core.leader",
-        before="role.reads.append(token)",
+        before="role.new_reads.append(token)",
         after="raft.effects.append(ReadReady([token], raft.commit_index))",
         danger="a leader that was replaced, and does not know it yet, answers with what was true before",
         judges=("10", "11"),
@@ -44,7 +44,7 @@ LEADERSHIP = (
     Canary(
         name="What a follower has promised its leader is not kept",
         module="copycat.raft.core.raft",
-        before="self.promised_until = max(self.promised_until, self.now + lease_ms)",
+        before="self.vote_lockout_until_ms = max(self.vote_lockout_until_ms, self.now + lease_ms)",
         after="",
         danger="the old leader answers reads by its lease while another one writes",
         judges=("12", "34"),
@@ -52,8 +52,8 @@ LEADERSHIP = (
     Canary(
         name="A lease lasts for as long as its leader leads",
         module="copycat.raft.server.clients",
-        before="return now < lease_until(raft, raft.role)",
-        after="return lease_until(raft, raft.role) > 0",
+        before="return now < leader_lease_deadline(raft, raft.role)",
+        after="return leader_lease_deadline(raft, raft.role) > 0",
         danger="a leader that was replaced, and does not know it yet, answers with what was true before",
         judges=("12",),
     ),

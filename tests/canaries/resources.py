@@ -5,15 +5,15 @@ from tests.canaries.canary import Canary
 RESOURCES = (
     Canary(
         name="The token of a lock is the session that holds it",
-        module="copycat.coordination.claim_queue",
-        before="self._token = max(self._executor.index, self._token + 1)",
-        after="self._token = claim.session.id",
+        module="copycat.coordination.wait_queue",
+        before="self._fencing_token = max(self._executor.index, self._fencing_token + 1)",
+        after="self._fencing_token = claim.session.id",
         danger="a store that keeps the highest token lets an earlier holder write",
         judges=("21", "22"),
     ),
     Canary(
         name="A guard agrees although another holds the lock",
-        module="copycat.coordination.claim_queue",
+        module="copycat.coordination.wait_queue",
         before="return None if current and token == current else current",
         after="return None if current else current",
         danger="a holder that wakes up late overwrites what the next one wrote",
@@ -22,8 +22,8 @@ RESOURCES = (
     Canary(
         name="Operations are done together although a check refuses",
         module="copycat.resource.manager",
-        before="return refused or failure or self._do(steps)",
-        after="return self._do(steps)",
+        before="return refused or failure or self._apply_steps(steps)",
+        after="return self._apply_steps(steps)",
         danger="writes are applied whose lock is another's, and transactions whose reads are old",
         judges=("39", "40"),
     ),

@@ -8,12 +8,12 @@ RIGHTS = (
         module="copycat.raft.machine.access",
         before="""
             if self.mode == Mode.ON:
-                self._leave(lambda owner: owner.name == name)
-            self.renew()
+                self._evict_sessions(lambda owner: owner.name == name)
+            self.refresh_session_rights()
         """,
         after="""
             if self.mode == Mode.ON:
-                self._leave(lambda owner: owner.name == name)
+                self._evict_sessions(lambda owner: owner.name == name)
         """,
         danger="who was locked out goes on writing until its session ends",
         judges=("6", "37"),
@@ -21,7 +21,7 @@ RIGHTS = (
     Canary(
         name="Users and their rights are missing from a snapshot",
         module="copycat.raft.machine.executor",
-        before="return {**hosts, ACCESS: self._access_host} if self.access.is_used else hosts",
+        before="return {**hosts, ACCESS_TARGET_ID: self._access_host} if self.access.is_used else hosts",
         after="return hosts",
         danger="a member that begins with one lets everybody do everything, and differs from the others",
         judges=("6", "27", "28", "30", "37"),
@@ -29,7 +29,7 @@ RIGHTS = (
     Canary(
         name="A listener that may not read any more is not told that it misses something",
         module="copycat.raft.machine.host",
-        before="if receiver.level < Level.LISTENERS_TOLD or receiver.id in context.access.left:",
+        before="if receiver.level < Level.PERMISSION_GAP_EVENTS or receiver.id in context.access.evicted_sessions:",
         after="if receiver.level:",
         danger="a copy of the state stays as it was, and looks right",
         judges=("44",),
@@ -37,15 +37,15 @@ RIGHTS = (
     Canary(
         name="Any right is enough to take backups",
         module="copycat.raft.machine.access",
-        before="if act == Act.BACKUP and self._holds(caller, Right.BACKUP):",
-        after="if act == Act.BACKUP and caller.name in self.grants:",
+        before="if act == AdminCommand.BACKUP and self._has_cluster_right(caller, Right.BACKUP):",
+        after="if act == AdminCommand.BACKUP and caller.name in self.grants:",
         danger="a team reads what belongs to all others",
         judges=("37",),
     ),
     Canary(
         name="What is on its way into the state does not count against a quota",
         module="copycat.raft.server.usage",
-        before="self._added += amount",
+        before="self._uncounted_amount += amount",
         after="",
         danger="a team that calls quickly gets more than its quota",
         judges=("43",),

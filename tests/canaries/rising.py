@@ -7,8 +7,8 @@ NOT_WANTED = "a level rises when every member wants it"
 RISING = (
     Canary(
         name="A leader takes levels for raised as soon as it has asked for them",
-        module="copycat.raft.server.duties",
-        before="self._asked += rising",
+        module="copycat.raft.server.leader_tasks",
+        before="self._proposed_levels += rising",
         after="in_force.update(rising)",
         danger="it applies what was on its way by other rules than the others",
         judges=("6", "28", "30"),

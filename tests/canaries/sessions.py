@@ -37,16 +37,16 @@ SESSIONS = (
     Canary(
         name="A new leader counts the silence of sessions from before its election",
         module="copycat.raft.server.admission",
-        before="self.heard_ms: dict[int, int] = {session.id: now_ms for session in sessions}",
-        after="self.heard_ms: dict[int, int] = {session.id: 0 for session in sessions}",
+        before="self.last_contact_ms: dict[int, int] = {session.id: now_ms for session in sessions}",
+        after="self.last_contact_ms: dict[int, int] = {session.id: 0 for session in sessions}",
         danger="every change of leader ends all sessions, and releases locks that are held",
         judges=("18", "19", "21"),
     ),
     Canary(
         name="Results are forgotten before they were acknowledged",
         module="copycat.raft.machine.sessions",
-        before="self.runs.append(run)",
-        after="self.runs = [run]",
+        before="self.stored_results.append(run)",
+        after="self.stored_results = [run]",
         danger="a client whose answer was lost never learns what became of its command",
         judges=("15", "34"),
     ),
@@ -67,15 +67,15 @@ SESSIONS = (
         module="copycat.raft.client.session",
         before="""
             outcomes.append(ended)
-            operations = self._operations[failed:]
-            tokens = self._tokens[failed:]
+            operations = self._unsent_operations[failed:]
+            tokens = self._unsent_tokens[failed:]
         """,
         after="""
             again = [batch for batch in self._in_flight if batch.results is None]
             ended.sent.clear()
             outcomes.append(ended)
-            operations = [each for batch in again for each in batch.operations()] + self._operations[failed:]
-            tokens = [each for batch in again for each in batch.tokens] + self._tokens[failed:]
+            operations = [each for batch in again for each in batch.operations()] + self._unsent_operations[failed:]
+            tokens = [each for batch in again for each in batch.tokens] + self._unsent_tokens[failed:]
         """,
         danger="a command takes effect twice, for a new session's commands are new ones",
         judges=("15", "10", "13", "16"),

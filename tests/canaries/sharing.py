@@ -15,7 +15,10 @@ SHARING = (
     Canary(
         name="The wills of those who died with the last holder are not read",
         module="copycat.shared.files",
-        before="self._connection = await self._transport.connect(self._address, HELLO, self._on_frames)\nself.look()",
+        before=(
+            "self._connection = await self._transport.connect(self._address, HELLO, self._on_frames)\n"
+            "self.start_scanning()"
+        ),
         after="self._connection = await self._transport.connect(self._address, HELLO, self._on_frames)",
         danger="what a killed holder had locked stays locked until its session times out",
         judges=("a will",),
@@ -24,8 +27,8 @@ SHARING = (
     Canary(
         name="A holder that closes gives up the directory before its server has stopped",
         module="copycat.shared.holder",
-        before="held, self.held = self.held, None",
-        after="held, self.held = self.held, None\nself._storage.close()",
+        before="held, self.running_replica = self.running_replica, None",
+        after="held, self.running_replica = self.running_replica, None\nself._storage.close()",
         danger="two processes write into one log",
         judges=("one holder",),
         simulation="shared directory",
@@ -33,7 +36,7 @@ SHARING = (
     Canary(
         name="A holder goes on when its directory is no longer at its path",
         module="copycat.raft.server.disk",
-        before="self._on_gone(error)",
+        before="self._on_directory_lost(error)",
         after="self.start()",
         danger="it grants and acknowledges what nobody else will ever see",
         judges=("one directory",),
@@ -42,7 +45,7 @@ SHARING = (
     Canary(
         name="A keeper does not notice that its last user has gone",
         module="copycat.shared.keeping",
-        before="while next(held.users(), None) is not None:",
+        before="while next(held.live_processes(), None) is not None:",
         after="while True:",
         danger="the directory stays locked for as long as the machine runs",
         judges=("a keeper stays",),
@@ -51,7 +54,7 @@ SHARING = (
     Canary(
         name="A keeper begins a directory again that was moved away",
         module="copycat.shared.keeping",
-        before="if not self._wills.disk.exists(self._wills.directory):\n    return False",
+        before="if not self._last_wills.disk.exists(self._last_wills.directory):\n    return False",
         after="",
         danger="acknowledged writes are gone when the directory comes back",
         judges=("one directory",),

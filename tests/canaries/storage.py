@@ -26,14 +26,14 @@ STORAGE = (
         name="A sync that fails is taken for one that did not",
         module="copycat.io.storage.log",
         before="""
-            if self.active is not None:
-                self.active.sync()
+            if self.active_segment is not None:
+                self.active_segment.sync()
             self.failed = False
         """,
         after="""
-            if self.active is not None:
+            if self.active_segment is not None:
                 try:
-                    self.active.sync()
+                    self.active_segment.sync()
                 except OSError:
                     pass
             self.failed = False
@@ -45,8 +45,8 @@ STORAGE = (
         name="The log is written and not synced",
         module="copycat.io.storage.log",
         before="""
-            if self.active is not None:
-                self.active.sync()
+            if self.active_segment is not None:
+                self.active_segment.sync()
             self.failed = False
         """,
         after="self.failed = False",

@@ -28,7 +28,7 @@ ANY = CANARIES[0]
 
 
 @pytest.mark.parametrize("canary", CANARIES, ids=lambda canary: canary.name)
-def test_a_canary_is_a_change_of_one_function_that_compiles(canary: Canary) -> None:
+def test_each_canary_changes_a_single_function_and_still_compiles(canary: Canary) -> None:
     source = canary.path.read_text(encoding="utf-8")
 
     changed = canary.applied_to(source)
@@ -37,7 +37,7 @@ def test_a_canary_is_a_change_of_one_function_that_compiles(canary: Canary) -> N
     assert compile(changed, str(canary.path), "exec") != compile(source, str(canary.path), "exec")
 
 
-def test_canaries_have_names_of_their_own() -> None:
+def test_canary_names_are_unique() -> None:
     assert len({canary.name for canary in CANARIES}) == len(CANARIES)
 
 
@@ -46,17 +46,17 @@ def test_canaries_have_names_of_their_own() -> None:
     ("name", "seed"),
     [pytest.param(*each, marks=[pytest.mark.long] * (number > 0)) for number, each in enumerate(FOUND.items())],
 )
-def test_a_canary_is_found_by_the_seed_that_found_it_before(name: str, seed: int) -> None:
+def test_canary_is_detected_by_its_recorded_seed(name: str, seed: int) -> None:
     assert search(by_name(name), seed, seeds=1).seed == seed
 
 
 @pytest.mark.long
 @pytest.mark.simulation
-def test_a_seed_that_finds_canaries_finds_nothing_without_one() -> None:
+def test_canary_detecting_seed_passes_on_unmodified_code() -> None:
     assert search(None, 105, seeds=1).seed is None
 
 
-def test_a_judge_is_heard_by_its_number_or_its_words_and_in_no_other_number() -> None:
+def test_failure_is_attributed_to_a_checker_by_exact_invariant_number_or_message() -> None:
     def heard(problem: str, *judges: str) -> str | None:
         return judge_of(problem, replace(ANY, judges=judges))
 
@@ -68,34 +68,34 @@ def test_a_judge_is_heard_by_its_number_or_its_words_and_in_no_other_number() ->
 
 
 @pytest.mark.parametrize("before", ["return 1 +", "pass\npass", "raft.nowhere()"])
-def test_a_canary_whose_lines_are_gone_or_not_alone_says_so(before: str) -> None:
+def test_canary_raises_if_its_target_lines_are_missing_or_ambiguous(before: str) -> None:
     canary = replace(ANY, before=before)
 
     with pytest.raises(CanaryError, match="times, not once"):
         canary.applied_to("def one():\n    pass\n    pass\n    pass\n")
 
 
-def test_a_canary_that_reaches_beyond_one_function_says_so() -> None:
+def test_canary_raises_if_its_target_lines_are_outside_a_function() -> None:
     lines = ANY.path.read_text(encoding="utf-8").splitlines()
-    at = next(number for number, line in enumerate(lines) if line.startswith("CARRY_MEMBERSHIP = "))
+    at = next(number for number, line in enumerate(lines) if line.startswith("MEMBERSHIP_BLOCK_KINDS = "))
 
     with pytest.raises(CanaryError, match="not within one function"):
         _ = replace(ANY, before=lines[at]).function
 
 
-def test_a_canary_is_put_where_its_lines_were_indented_alike() -> None:
+def test_canary_patch_preserves_the_indentation_of_the_replaced_lines() -> None:
     canary = replace(ANY, before="if old:\n    go()", after="if new:\n    stay()")
 
     assert canary.applied_to("def one():\n    if old:\n        go()\n") == "def one():\n    if new:\n        stay()\n"
 
 
-def test_a_canary_comes_too_late_once_the_package_is_imported() -> None:
+def test_injecting_a_canary_raises_if_copycat_is_already_imported() -> None:
     import copycat  # noqa: F401  # as it has been by other tests, unless this one runs alone
 
     with pytest.raises(CanaryError, match="imported before"):
         let_in(ANY)
 
 
-def test_a_search_that_goes_wrong_says_what_went_wrong() -> None:
+def test_search_for_an_unknown_canary_raises_search_error() -> None:
     with pytest.raises(SearchError, match="there is no canary"):
         search(replace(ANY, name="A canary that is none"), 0, seeds=1)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat_trials.chaos.servers import ClockError, build_library, set_shift
+from copycat_trials.chaos.servers import ClockError, build_clock_library, set_clock_shift
 from copycat_trials.chaos.servers import clock_environment as environment
 from tests.cli.support import first_line
 
@@ -22,14 +22,16 @@ for _ in sys.stdin:
 @pytest.fixture
 def library(tmp_path: Path) -> Path:
     try:
-        return build_library(tmp_path)
+        return build_clock_library(tmp_path)
     except ClockError as error:
         pytest.skip(str(error))
 
 
-def test_a_shift_concerns_the_wall_clock_alone_and_at_once(library: Path, tmp_path: Path) -> None:
+def test_clock_shift_immediately_changes_the_wall_clock_but_not_the_monotonic_clock(
+    library: Path, tmp_path: Path
+) -> None:
     file = tmp_path / "shift"
-    set_shift(file, 0)
+    set_clock_shift(file, 0)
     with subprocess.Popen(
         [sys.executable, "-c", PROGRAM],
         stdin=subprocess.PIPE,
@@ -39,7 +41,7 @@ def test_a_shift_concerns_the_wall_clock_alone_and_at_once(library: Path, tmp_pa
     ) as process:
         assert process.stdin is not None
         for shift in (0, 100_000_000, -86_400, 0):
-            set_shift(file, shift)
+            set_clock_shift(file, shift)
             process.stdin.write("\n")
             process.stdin.flush()
             wall, date, monotonic = map(float, first_line(process).split())
@@ -50,9 +52,9 @@ def test_a_shift_concerns_the_wall_clock_alone_and_at_once(library: Path, tmp_pa
         process.stdin.close()
 
 
-def test_a_machine_without_a_compiler_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_build_library_raises_clock_error_without_a_c_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(shutil, "which", lambda _name: None)
 
     with pytest.raises(ClockError, match="there is no C compiler"):
-        build_library(tmp_path)
+        build_clock_library(tmp_path)

@@ -11,17 +11,22 @@ import pytest
 
 from copycat.testing.recorder import Recorder
 from copycat_trials.chaos import faults
-from copycat_trials.chaos.faults import KINDS, Processes, impossible, in_turn
+from copycat_trials.chaos.faults import (
+    FAULTS_BY_CATEGORY,
+    ProcessFaultTarget,
+    cycle_fault_names,
+    find_unsupported_faults,
+)
 from copycat_trials.chaos.servers import ChaosServers, TracingError, client_name
-from copycat_trials.nemesis import Chance
+from copycat_trials.nemesis import FaultPicker
 
 MEMBERS = ["a", "b", "c"]
 CLIENTS = 2
-ALL = [f"{kind}: {what}" for kind, choices in KINDS.items() for what in choices]
+ALL = [f"{kind}: {what}" for kind, choices in FAULTS_BY_CATEGORY.items() for what in choices]
 
 
 def drawn(seed: int, count: int, kinds: list[str] | None = None, **more: Any) -> list[str]:
-    return list(islice(in_turn(Random(seed), kinds or list(KINDS), **more), count))
+    return list(islice(cycle_fault_names(Random(seed), kinds or list(FAULTS_BY_CATEGORY), **more), count))
 
 
 class Watched(ChaosServers):
@@ -47,10 +52,10 @@ class Watched(ChaosServers):
     def resume(self, name: str) -> None:
         self.done.append(("resume", name))
 
-    def bury(self) -> list[str]:
+    def reap_exited(self) -> list[str]:
         return []
 
-    def limit_files(self, name: str, size: int | None) -> None:
+    def limit_file_size(self, name: str, size: int | None) -> None:
         self.done.append(("limit", name, size))
 
     async def trace(self, name: str, injection: str) -> None:
@@ -92,20 +97,20 @@ def clients() -> WatchedClients:
 
 
 @pytest.fixture
-async def ground(servers: Watched, clients: WatchedClients) -> Processes:
-    return Processes(servers, clients, Recorder(), lambda: "b")
+async def ground(servers: Watched, clients: WatchedClients) -> ProcessFaultTarget:
+    return ProcessFaultTarget(servers, clients, Recorder(), lambda: "b")
 
 
 Undo = Callable[[], Awaitable[None]]
 
 
-async def suffer(ground: Processes, name: str, **arguments: Any) -> Undo:
+async def suffer(ground: ProcessFaultTarget, name: str, **arguments: Any) -> Undo:
     """Begin this fault; the result ends it."""
     kind, _, what = name.partition(": ")
-    end = KINDS[kind][what].begin(ground, **arguments)
+    end = FAULTS_BY_CATEGORY[kind][what].begin(ground, **arguments)
 
     async def settle() -> None:
-        await ground.in_turn(asyncio.sleep(0))
+        await ground.run_serially(asyncio.sleep(0))
 
     async def undo() -> None:
         if end is not None:
@@ -119,68 +124,72 @@ async def suffer(ground: Processes, name: str, **arguments: Any) -> Undo:
 # -- what comes when ---------------------------------------------------------------------------------------------------
 
 
-def test_a_seed_draws_the_same_again_and_another_seed_another() -> None:
+def test_fault_sequence_is_determined_by_the_seed() -> None:
     assert drawn(1, 30) == drawn(1, 30)
     assert drawn(1, 30) != drawn(2, 30)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_kind_comes_before_any_comes_again(seed: int) -> None:
-    assert {each.partition(":")[0] for each in drawn(seed, len(KINDS))} == set(KINDS)
+def test_every_fault_kind_is_drawn_before_any_kind_repeats(seed: int) -> None:
+    assert {each.partition(":")[0] for each in drawn(seed, len(FAULTS_BY_CATEGORY))} == set(FAULTS_BY_CATEGORY)
 
 
-def test_everything_of_a_kind_comes_before_any_of_it_comes_again() -> None:
-    for kind, choices in KINDS.items():
+def test_every_variant_of_a_fault_kind_is_drawn_before_any_variant_repeats() -> None:
+    for kind, choices in FAULTS_BY_CATEGORY.items():
         assert sorted(drawn(1, len(choices), [kind])) == sorted(f"{kind}: {what}" for what in choices)
 
 
-def test_what_is_impossible_does_not_come() -> None:
-    names = drawn(1, 100, without={"clock": "no", "disk: full": "no", "disk: sync error": "no"})
+def test_unavailable_faults_are_never_drawn() -> None:
+    names = drawn(1, 100, excluded={"clock": "no", "disk: full": "no", "disk: sync error": "no"})
 
     assert {each for each in ALL if each.startswith(("clock", "disk"))} & {*names} == {"disk: slow sync"}
 
 
 @pytest.mark.parametrize("name", ALL)
-async def test_a_fault_hits_members_and_clients_that_exist(name: str, ground: Processes) -> None:
+async def test_faults_target_only_existing_members_and_clients(name: str, ground: ProcessFaultTarget) -> None:
     kind, _, what = name.partition(": ")
-    fault = KINDS[kind][what]
+    fault = FAULTS_BY_CATEGORY[kind][what]
     known = {*MEMBERS, *map(client_name, range(CLIENTS))}
     for seed in range(20):
-        arguments = fault.draw(Chance(ground, Random(seed), 6.0))
+        arguments = fault.draw(FaultPicker(ground, Random(seed), 6.0))
         assert arguments is not None
-        assert tuple(arguments) == fault.takes
+        assert tuple(arguments) == fault.argument_names
         words = [value for value in arguments.values() if not isinstance(value, float)]
         assert words
         assert known.issuperset(each for word in words for each in ([word] if isinstance(word, str) else word))
 
 
-def test_leaders_at_work_are_stopped_for_longer_than_an_election_takes() -> None:
-    assert KINDS["pause"]["leader at work"].shortest >= faults.LONG
+def test_pause_of_a_busy_leader_lasts_longer_than_an_election() -> None:
+    assert FAULTS_BY_CATEGORY["pause"]["leader at work"].duration_min >= faults.LEADER_PAUSE_SECONDS_MIN
 
 
-def test_what_cannot_be_done_here_is_named_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(faults, "why_no_strace", lambda: "strace is not installed")
+def test_faults_unavailable_on_this_host_are_reported_with_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(faults, "strace_unavailable_reason", lambda: "strace is not installed")
 
-    found = impossible(["kill", "clock", "disk"], "there is no C compiler")
+    found = find_unsupported_faults(["kill", "clock", "disk"], "there is no C compiler")
 
     assert found["clock"] == "there is no C compiler"
     assert found["disk: sync error"] == found["disk: slow sync"] == "strace is not installed"
     assert "kill" not in found
-    assert impossible(["kill"], "there is no C compiler") == {}
-    assert impossible(["clock"]) == {}
+    assert find_unsupported_faults(["kill"], "there is no C compiler") == {}
+    assert find_unsupported_faults(["clock"]) == {}
 
 
 # -- doing it ----------------------------------------------------------------------------------------------------------
 
 
-async def test_members_are_killed_and_started_again(ground: Processes, servers: Watched) -> None:
+async def test_kill_fault_stops_the_member_and_undo_restarts_the_member(
+    ground: ProcessFaultTarget, servers: Watched
+) -> None:
     await (await suffer(ground, "kill: leader", members=("b",)))()
 
     assert servers.done == [("down", "b"), ("up", "b")]
 
 
 @pytest.mark.parametrize("what", ["one", "leader at work"])
-async def test_pauses_end(ground: Processes, servers: Watched, what: str) -> None:
+async def test_undoing_a_pause_fault_resumes_the_process(
+    ground: ProcessFaultTarget, servers: Watched, what: str
+) -> None:
     await (await suffer(ground, f"pause: {what}", host="a"))()
 
     assert servers.done == [("pause", "a"), ("resume", "a")]
@@ -194,23 +203,23 @@ async def test_pauses_end(ground: Processes, servers: Watched, what: str) -> Non
         ("slow sync", {"seconds": 0.25}, ("trace", "a", "fdatasync:delay_enter=250000")),
     ],
 )
-async def test_disks_fail_until_they_are_mended_and_the_member_is_started_again(
-    ground: Processes, servers: Watched, what: str, arguments: dict[str, float], call: tuple[Any, ...]
+async def test_undoing_a_disk_fault_repairs_the_disk_and_restarts_the_member(
+    ground: ProcessFaultTarget, servers: Watched, what: str, arguments: dict[str, float], call: tuple[Any, ...]
 ) -> None:
     await (await suffer(ground, f"disk: {what}", member="a", **arguments))()
 
     assert servers.done == [call, ("untrace", "a"), ("limit", "a", None), ("up", "a")]
 
 
-async def test_a_clock_that_jumped_is_set_right_in_the_end(ground: Processes, servers: Watched) -> None:
+async def test_heal_resets_the_clock_after_a_clock_jump(ground: ProcessFaultTarget, servers: Watched) -> None:
     await suffer(ground, "clock: jump", host="a", seconds=-10_000.0)
     await ground.heal()
 
     assert [each for each in servers.done if each[:2] == ("clock", "a")] == [("clock", "a", -10_000), ("clock", "a", 0)]
 
 
-async def test_clients_are_killed_and_replaced_and_paused_and_resumed(
-    ground: Processes, clients: WatchedClients
+async def test_undoing_client_faults_restarts_killed_clients_and_resumes_paused_clients(
+    ground: ProcessFaultTarget, clients: WatchedClients
 ) -> None:
     await (await suffer(ground, "client: kill", members=("client-1",)))()
     await (await suffer(ground, "client: pause", host="client-0"))()
@@ -222,8 +231,8 @@ def held(servers: ChaosServers) -> set[str]:
     """From whom to whom nothing passes."""
     ways = set()
     for (near, far), link in servers.links.items():
-        for direction, lane in link._lanes.items():
-            if lane.holds:
+        for direction, lane in link._directions.items():
+            if lane.hold_count:
                 ways.add(f"{near}→{far}" if direction.value == "forward" else f"{far}→{near}")
     return ways
 
@@ -260,8 +269,8 @@ def both(*pairs: str) -> set[str]:
         pytest.param("network: stall", {"source": "b", "target": "client-1"}, {"b→client-1"}, id="a link stalls"),
     ],
 )
-async def test_nothing_passes_until_a_partition_ends(
-    ground: Processes, servers: Watched, name: str, arguments: dict[str, Any], ways: set[str]
+async def test_partition_blocks_links_until_it_is_undone(
+    ground: ProcessFaultTarget, servers: Watched, name: str, arguments: dict[str, Any], ways: set[str]
 ) -> None:
     undo = await suffer(ground, name, **arguments)
     assert held(servers) == ways
@@ -269,7 +278,9 @@ async def test_nothing_passes_until_a_partition_ends(
     assert held(servers) == set()
 
 
-async def test_a_slow_link_is_good_again_when_its_fault_has_ended(ground: Processes, servers: Watched) -> None:
+async def test_undoing_a_slow_link_fault_restores_latency_and_bandwidth(
+    ground: ProcessFaultTarget, servers: Watched
+) -> None:
     undo = await suffer(ground, "network: slow", source="client-0", target="a", latency=0.2, rate=20_000.0)
     link = servers.links["client-0", "a"]
     assert (link.delay, link.bytes_per_second) == (0.2, 20_000.0)
@@ -277,42 +288,42 @@ async def test_a_slow_link_is_good_again_when_its_fault_has_ended(ground: Proces
     assert (link.delay, link.bytes_per_second) == (0.0, None)
 
 
-async def test_what_was_done_is_recorded_and_counted(
+async def test_injected_faults_are_recorded_in_the_history_and_counted(
     servers: Watched, clients: WatchedClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(faults, "PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(faults, "FAULT_INTERVAL_SECONDS", 0.01)
     recorder = Recorder()
-    ground = Processes(servers, clients, recorder, lambda: "b")
-    await ground.suffer(1, 0.6, ["clock"])
+    ground = ProcessFaultTarget(servers, clients, recorder, lambda: "b")
+    await ground.inject_faults(1, 0.6, ["clock"])
     await ground.heal()
 
     *events, last = recorder.history.events
     begins, ends = (dict(event.value) for event in events[:2])
     assert (begins["state"], begins["kind"], begins["what"]) == ("begins", "clock", "jump")
     assert (ends["state"], ends["number"], ends["whom"]) == ("ends", begins["number"], begins["whom"])
-    assert ground.done == {"clock: jump": len(events) // 2}
+    assert ground.fault_counts == {"clock: jump": len(events) // 2}
     assert last.f == "heal"
 
 
-async def test_what_strace_refuses_is_told_and_not_counted(
+async def test_fault_refused_by_strace_is_reported_and_not_counted(
     servers: Watched, clients: WatchedClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refuse(name: str, injection: str) -> None:
         raise TracingError("Operation not permitted")
 
     monkeypatch.setattr(servers, "trace", refuse)
-    monkeypatch.setattr(faults, "PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(faults, "FAULT_INTERVAL_SECONDS", 0.01)
     recorder = Recorder()
-    ground = Processes(servers, clients, recorder, lambda: "b")
-    await ground.suffer(1, 0.6, ["disk"], without={"disk: full": "no"})
+    ground = ProcessFaultTarget(servers, clients, recorder, lambda: "b")
+    await ground.inject_faults(1, 0.6, ["disk"], excluded={"disk: full": "no"})
     await ground.heal()
 
-    assert set(ground.undone.values()) == {"Operation not permitted"}
-    assert not ground.done
+    assert set(ground.failed_injections.values()) == {"Operation not permitted"}
+    assert not ground.fault_counts
     assert {event.f for event in recorder.history.events} == {"heal"}
 
 
-async def test_healing_makes_everything_work(ground: Processes, servers: Watched) -> None:
+async def test_heal_clears_all_faults_and_restarts_all_members(ground: ProcessFaultTarget, servers: Watched) -> None:
     servers.links["a", "b"].hold()
     servers.links["a", "c"].delay = 1.0
     await ground.heal()

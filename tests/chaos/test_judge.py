@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from copycat.testing.history import FAIL, INFO, INVOKE, OK, Event, History
-from copycat_trials.chaos.judge import judge, longest_stop, oldest_answer
-from copycat_trials.chaos.processes import cut_short
+from copycat_trials.chaos.judge import check_history, longest_write_outage, max_read_staleness
+from copycat_trials.chaos.processes import close_killed_listeners
 from copycat_trials.workload import work as judging
-from copycat_trials.workload.work import NOTES, kind_of
+from copycat_trials.workload.work import NOTES_SUFFIX, strip_era
 from tests.chaos.histories import LEDGER, READS, TOPIC, Writer, good
 
 CHECKS = [
@@ -27,7 +27,7 @@ CHECKS = [
 
 def broken(history: History) -> dict[str, str]:
     """The promises that are not kept, and what is said of the first breach."""
-    return {each.name: "; ".join(each.breaches) for each in judge(history) if not each.is_kept}
+    return {each.name: "; ".join(each.breaches) for each in check_history(history) if not each.has_passed}
 
 
 def changed(history: History, which: Callable[[Event], bool], **facts: object) -> History:
@@ -42,40 +42,40 @@ def answer(f: str, resource: str) -> Callable[[Event], bool]:
     return lambda event: (event.f, event.resource, event.type) == (f, resource, OK)
 
 
-def test_a_history_in_which_everything_held_passes_every_check() -> None:
-    checks = judge(good().history())
+def test_valid_history_passes_every_check() -> None:
+    checks = check_history(good().history())
 
     assert [each.name for each in checks] == CHECKS
-    assert all(each.is_kept for each in checks), [each.breaches for each in checks]
+    assert all(each.has_passed for each in checks), [each.breaches for each in checks]
 
 
-def test_a_check_that_has_nothing_to_look_at_is_not_passed() -> None:
+def test_empty_history_fails_every_check() -> None:
     assert set(broken(History(()))) == set(CHECKS)
 
 
-def test_a_search_that_runs_out_of_steps_is_not_passed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(judging, "STEPS_MAX", 1)
+def test_linearizability_check_fails_as_undecided_at_the_step_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(judging, "SEARCH_STEPS_MAX", 1)
 
-    (found, *_) = judge(good().history())
+    (found, *_) = check_history(good().history())
 
-    assert not found.is_kept
+    assert not found.has_passed
     assert "undecided" in found.breaches[0]
     assert found.undecided == 1
 
 
-def test_an_acknowledged_write_that_is_gone_after_the_last_restart_is_found() -> None:
+def test_checker_detects_an_acknowledged_write_lost_after_the_last_restart() -> None:
     doctored = changed(good().history(), answer("get", "map"), value=None)
 
     assert list(broken(doctored)) == ["map: linearizable"]
 
 
-def test_a_counter_that_counted_twice_is_found() -> None:
+def test_checker_detects_an_increment_applied_twice() -> None:
     doctored = changed(good().history(), answer("increment", "counter-0"), value=2)
 
     assert list(broken(doctored)) == ["counter: linearizable"]
 
 
-def test_a_token_that_is_granted_twice_is_found() -> None:
+def test_checker_detects_a_fencing_token_granted_twice() -> None:
     doctored = changed(good().history(), answer("lock", "lock"), value=11)
     log = good()
     log.granted(3000, "cid", 15)
@@ -84,7 +84,7 @@ def test_a_token_that_is_granted_twice_is_found() -> None:
     assert broken(log.history()) == {"lock: one holder": "21: lock: cid was granted token 15, as bob was before"}
 
 
-def test_a_holder_that_is_sure_of_its_lock_while_another_has_it_is_found() -> None:
+def test_checker_detects_two_simultaneous_lock_holders() -> None:
     log = good()
     log.used(3000, "ann", 11)
 
@@ -100,7 +100,9 @@ def test_a_holder_that_is_sure_of_its_lock_while_another_has_it_is_found() -> No
         (("1.1-1", "0.0-1", "0.0-2", "last"), "25: 0.0-1 was acknowledged at 0 and is at 1"),
     ],
 )
-def test_a_ledger_that_is_not_what_was_acknowledged_is_found(entries: tuple[str, ...], what: str) -> None:
+def test_checker_detects_a_ledger_that_differs_from_the_acknowledged_appends(
+    entries: tuple[str, ...], what: str
+) -> None:
     assert what in broken(good(entries=entries).history())["ledger: exactly once, nothing lost, in order"]
 
 
@@ -131,22 +133,24 @@ def looked(found: int, after_seconds: float) -> History:
 @pytest.mark.parametrize(
     ("found", "after_seconds", "age"), [(3, 9.0, 0.0), (2, 0.6, 0.6), (2, 0.8, 0.8), (1, 0.1, 1.1), (0, 0.5, 2.5)]
 )
-def test_an_answer_is_as_old_as_the_first_append_it_does_not_show(found: int, after_seconds: float, age: float) -> None:
+def test_read_staleness_is_measured_from_the_first_append_that_the_read_misses(
+    found: int, after_seconds: float, age: float
+) -> None:
     history = looked(found, after_seconds)
 
-    assert oldest_answer(history) == pytest.approx(age)
+    assert max_read_staleness(history) == pytest.approx(age)
     said = broken(history).get("reads: the state at one index, new enough", "")
     expected = f"13: 2.2 saw {found} entries at {found} by SERIALIZABLE, when more had been known for {age:.3f} s"
     assert said == (expected if age > 0.7 else "")
 
 
-def test_how_old_an_answer_may_be_is_a_fact_of_the_history() -> None:
+def test_staleness_limit_is_taken_from_the_history_metadata() -> None:
     history = replace(looked(2, 0.8), facts={"staleness_seconds": 1.0})
 
     assert "reads: the state at one index, new enough" not in broken(history)
 
 
-def test_a_linearizable_answer_shows_what_anybody_knew_when_it_was_asked_for() -> None:
+def test_checker_detects_a_linearizable_read_that_misses_an_acknowledged_append() -> None:
     log = good()
     log.call(2001, "append", READS, "0.0-1", 1)
     log.call(2002, "look", READS, ("1.1", "LINEARIZABLE"), (71, 1, "0.0-0"))
@@ -156,7 +160,7 @@ def test_a_linearizable_answer_shows_what_anybody_knew_when_it_was_asked_for() -
     )
 
 
-def test_what_was_refused_must_not_be_there_and_what_is_unknown_may() -> None:
+def test_failed_append_must_be_absent_but_an_indeterminate_append_may_be_present() -> None:
     refused = appended((1, INVOKE, "0.0-1", None), (1, FAIL, "0.0-1", None), entries=("0.0-1",))
     unknown = appended((1, INVOKE, "0.0-1", None), (1, INFO, "0.0-1", None), entries=("0.0-1",))
     absent = appended((1, INVOKE, "0.0-1", None), (1, INFO, "0.0-1", None), entries=())
@@ -165,7 +169,7 @@ def test_what_was_refused_must_not_be_there_and_what_is_unknown_may() -> None:
     assert (unknown, absent) == ("", "")
 
 
-def test_what_one_client_called_first_must_come_first() -> None:
+def test_checker_detects_reordered_appends_of_a_single_client() -> None:
     lines = [(1, INVOKE, "0.0-1", None), (2, INVOKE, "0.0-2", None), (1, OK, "", 1), (2, OK, "", 0)]
 
     assert appended(*lines, entries=("0.0-2", "0.0-1")) == (
@@ -173,7 +177,7 @@ def test_what_one_client_called_first_must_come_first() -> None:
     )
 
 
-def test_what_was_answered_comes_before_what_was_called_after_that() -> None:
+def test_checker_detects_appends_that_violate_real_time_order() -> None:
     lines = [(1, INVOKE, "0.0-1", None), (1, OK, "", 1), (2, INVOKE, "1.1-1", None), (2, OK, "", 0)]
 
     assert "10: 1.1-1 is at 0, but when it was appended position 1 had been answered" in appended(
@@ -195,7 +199,7 @@ def heard(*received: tuple[int, str], listen: int = 0, close: bool = False) -> s
     return broken(log.history()).get("ledger: events once, in order, no gap", "")
 
 
-def test_events_are_heard_once_in_order_without_a_gap_and_to_the_end() -> None:
+def test_checker_detects_missing_duplicated_or_wrong_events() -> None:
     first, second, third = (0, "t-1"), (1, "t-2"), (2, "t-3")
 
     assert heard(first, second, third) == ""
@@ -208,29 +212,33 @@ def test_events_are_heard_once_in_order_without_a_gap_and_to_the_end() -> None:
     assert heard(first, second) == "16: process 5 heard nothing from 2 on, of 3 entries"
 
 
-def test_a_message_that_is_missing_is_found() -> None:
+def test_checker_detects_an_undelivered_topic_message() -> None:
     log = good()
     log.call(2000, "publish", TOPIC, "later", 1)
 
     assert "later" in broken(log.history())["topic: messages once, in one order, none missing"]
 
 
-def test_the_longest_stop_is_between_two_acknowledged_writes_until_the_end_that_is_asked_for() -> None:
+def test_longest_stop_measures_the_largest_gap_between_acknowledged_writes() -> None:
     log = Writer()
     log.call(1, "put", "map", "x", None, key="k")
     for _ in range(10):
         log.call(1, "get", "map", None, "x", key="k")
     log.call(1, "put", "map", "y", "x", key="k")
 
-    assert longest_stop(log.history(), 10**12) == 0.022
-    assert longest_stop(log.history(), 10_000_000) == 0.0
+    assert longest_write_outage(log.history(), 10**12) == 0.022
+    assert longest_write_outage(log.history(), 10_000_000) == 0.0
 
 
-def test_eras_of_a_kind_are_one_kind() -> None:
-    assert [kind_of(path) for path in ("map", "value-12", f"lock-3{NOTES}")] == ["map", "value", f"lock{NOTES}"]
+def test_kind_of_strips_the_numeric_suffix_from_a_resource_path() -> None:
+    assert [strip_era(path) for path in ("map", "value-12", f"lock-3{NOTES_SUFFIX}")] == [
+        "map",
+        "value",
+        f"lock{NOTES_SUFFIX}",
+    ]
 
 
-def test_listeners_of_a_killed_process_need_hear_no_more_and_what_it_had_begun_is_unknown() -> None:
+def test_cut_short_ends_the_listeners_and_pending_receives_of_a_killed_process() -> None:
     log = Writer()
     log.call(5, "listen", LEDGER, None, 0)
     log.call(6, "listen", TOPIC, None, None)
@@ -239,7 +247,7 @@ def test_listeners_of_a_killed_process_need_hear_no_more_and_what_it_had_begun_i
     log.line(6, INVOKE, "receive", TOPIC)
     log.line(8, INVOKE, "put", "map", key="k", value="x")
 
-    ends = cut_short(log.history(), 10**9).events[len(log.events) :]
+    ends = close_killed_listeners(log.history(), 10**9).events[len(log.events) :]
 
     assert [(end.process, end.type, end.f, end.time) for end in ends] == [
         (5, INVOKE, "close", 10**9),

@@ -9,7 +9,7 @@ from copycat.collections import DistributedMap
 from copycat.io.storage.inspection import inspect_directory
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import ALONE
+from copycat.opening import STANDALONE_MEMBER
 from copycat.replica import CopycatReplica
 from copycat_trials.chaos.judge import compare_members
 
@@ -19,7 +19,7 @@ LARGE = bytes(700_000)  # so that one segment of the log does not hold them all
 async def filled(directory: Path, *, snapshot: bool) -> int:
     """Fill a data directory, whose log begins behind the snapshot if there is one; returns the last index."""
     storage = Storage(directory, max_segment_size=1 << 20, snapshot_log_size=1 << 10 if snapshot else 1 << 30)
-    replica = CopycatReplica(ALONE, [ALONE], storage=storage, transport=LocalTransport())
+    replica = CopycatReplica(STANDALONE_MEMBER, [STANDALONE_MEMBER], storage=storage, transport=LocalTransport())
     async with replica as cc:
         values = await cc.create("values", DistributedMap[str, bytes])
         for key in ("one", "two", "three"):
@@ -33,17 +33,17 @@ async def filled(directory: Path, *, snapshot: bool) -> int:
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
-async def test_those_with_one_log_are_equal(tmp_path: Path, snapshot: bool) -> None:
+async def test_members_with_identical_logs_compare_equal(tmp_path: Path, snapshot: bool) -> None:
     index = await filled(tmp_path / "a", snapshot=snapshot)
     shutil.copytree(tmp_path / "a", tmp_path / "b")
 
     found = compare_members({name: tmp_path / name for name in "ab"}, index)
 
     assert (found.breaches, found.parts) == ((), 2)
-    assert found.is_kept
+    assert found.has_passed
 
 
-async def test_one_with_another_log_differs_and_one_that_ends_early_lacks_what_it_applied(tmp_path: Path) -> None:
+async def test_compare_members_reports_divergent_and_truncated_logs(tmp_path: Path) -> None:
     index, other = [await filled(tmp_path / name, snapshot=False) for name in "ab"]
 
     found = compare_members({name: tmp_path / name for name in "ab"}, min(index, other))

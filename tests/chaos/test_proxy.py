@@ -83,7 +83,7 @@ async def idle() -> None:
         await asyncio.sleep(0.001)
 
 
-async def test_a_good_link_passes_everything_on_unchanged_both_ways() -> None:
+async def test_healthy_link_forwards_data_unchanged_in_both_directions() -> None:
     async with linked() as (link, echo), dialled(link) as (reader, writer):
         writer.write(TEXT)
         assert await reader.readexactly(len(TEXT)) == TEXT
@@ -91,7 +91,7 @@ async def test_a_good_link_passes_everything_on_unchanged_both_ways() -> None:
         assert link.connections == 1
 
 
-async def test_a_closed_connection_is_closed_at_the_other_end() -> None:
+async def test_closing_a_connection_closes_the_other_end() -> None:
     async with linked() as (link, echo):
         async with dialled(link) as (reader, writer):
             writer.write(b"x")
@@ -101,7 +101,7 @@ async def test_a_closed_connection_is_closed_at_the_other_end() -> None:
 
 
 @pytest.mark.parametrize("direction", list(Direction))
-async def test_what_is_held_in_one_direction_comes_whole_when_it_is_released(direction: Direction) -> None:
+async def test_data_held_in_one_direction_arrives_intact_after_release(direction: Direction) -> None:
     async with linked() as (link, echo), dialled(link) as (reader, writer):
         link.hold(direction)
         writer.write(TEXT)
@@ -114,7 +114,7 @@ async def test_what_is_held_in_one_direction_comes_whole_when_it_is_released(dir
         assert await reader.readexactly(len(TEXT)) == TEXT
 
 
-async def test_a_link_that_two_faults_hold_is_open_when_both_have_ended() -> None:
+async def test_link_held_twice_stays_blocked_until_both_holds_are_released() -> None:
     async with linked() as (link, echo), dialled(link) as (reader, writer):
         link.hold()
         link.hold(Direction.FORWARD)
@@ -126,7 +126,7 @@ async def test_a_link_that_two_faults_hold_is_open_when_both_have_ended() -> Non
         assert await reader.readexactly(4) == b"late"
 
 
-async def test_a_cut_lets_half_of_what_comes_next_pass_and_ends_the_connection() -> None:
+async def test_cut_forwards_half_of_the_next_chunk_and_closes_the_connection() -> None:
     async with linked() as (link, echo):
         async with dialled(link) as (reader, writer):
             link.cut()
@@ -139,7 +139,7 @@ async def test_a_cut_lets_half_of_what_comes_next_pass_and_ends_the_connection()
             assert await reader.readexactly(5) == b"again"
 
 
-async def test_a_corrupted_chunk_differs_in_one_bit_and_the_next_in_none() -> None:
+async def test_corrupt_flips_one_bit_in_the_next_chunk_only() -> None:
     async with linked() as (link, _), dialled(link) as (reader, writer):
         link.corrupt(Direction.BACKWARD)
         writer.write(b"12345678")
@@ -149,12 +149,12 @@ async def test_a_corrupted_chunk_differs_in_one_bit_and_the_next_in_none() -> No
         assert await reader.readexactly(8) == b"12345678"
 
 
-async def test_a_dropped_connection_ends_at_both_ends_and_the_next_one_works() -> None:
+async def test_drop_closes_both_ends_and_allows_new_connections() -> None:
     async with linked() as (link, echo):
         async with dialled(link) as (reader, writer):
             writer.write(b"x")
             await reader.readexactly(1)
-            link.drop()
+            link.reset_connections()
             assert await broken(reader) == b""
             await echo.until(lambda: echo.ends == 1)
         async with dialled(link) as (reader, writer):
@@ -162,13 +162,11 @@ async def test_a_dropped_connection_ends_at_both_ends_and_the_next_one_works() -
             assert await reader.readexactly(5) == b"again"
 
 
-async def test_a_forgotten_connection_has_ended_at_the_far_end_and_the_near_end_is_not_told_until_it_is_healed() -> (
-    None
-):
+async def test_forget_leaves_the_client_side_half_open_until_the_link_is_healed() -> None:
     async with linked() as (link, echo), dialled(link) as (reader, writer):
         writer.write(b"x")
         await reader.readexactly(1)
-        link.forget()
+        link.make_half_open()
         await echo.until(lambda: echo.ends == 1)
         writer.write(b"into the void")
         end = asyncio.ensure_future(broken(reader))
@@ -179,24 +177,24 @@ async def test_a_forgotten_connection_has_ended_at_the_far_end_and_the_near_end_
         assert await end == b""
 
 
-async def test_what_was_under_way_when_the_far_end_went_tells_the_near_end_nothing() -> None:
+async def test_data_in_flight_does_not_reveal_a_half_open_connection_to_the_client() -> None:
     async with linked() as (link, echo), dialled(link) as (reader, writer):
         writer.write(b"x")
         await reader.readexactly(1)
         link.hold()
         writer.write(b"under way")
         await idle()
-        link.forget()
+        link.make_half_open()
         link.release()
         end = asyncio.ensure_future(broken(reader))
         await idle()
         assert not end.done()
         assert bytes(echo.heard) == b"x"
-        link.drop()
+        link.reset_connections()
         assert await end == b""
 
 
-async def test_a_link_to_a_dead_server_refuses_and_breaks_what_stood_until_it_is_started_again() -> None:
+async def test_refuse_breaks_open_connections_and_rejects_new_connections_until_restart() -> None:
     async with linked() as (link, _):
         async with dialled(link) as (reader, writer):
             writer.write(b"x")
@@ -211,7 +209,7 @@ async def test_a_link_to_a_dead_server_refuses_and_breaks_what_stood_until_it_is
             assert await reader.readexactly(5) == b"again"
 
 
-async def test_a_link_to_nowhere_resets_who_dials() -> None:
+async def test_link_resets_the_client_connection_if_the_target_is_not_listening() -> None:
     here, nowhere = free_ports(2)
     link = Link("a→b", here, Address("127.0.0.1", nowhere), random=random.Random(1))
     await link.start()
@@ -220,7 +218,7 @@ async def test_a_link_to_nowhere_resets_who_dials() -> None:
     await link.close()
 
 
-async def test_a_slow_and_narrow_link_takes_at_least_its_time() -> None:
+async def test_link_enforces_its_delay_and_bandwidth_limit() -> None:
     loop = asyncio.get_running_loop()
     async with linked() as (link, _), dialled(link) as (reader, writer):
         link.delay, link.bytes_per_second = 0.02, 20_000.0
@@ -233,7 +231,7 @@ async def test_a_slow_and_narrow_link_takes_at_least_its_time() -> None:
         assert not link.bytes_per_second
 
 
-async def test_healing_opens_what_is_held_however_often() -> None:
+async def test_heal_clears_repeated_holds_and_pending_faults() -> None:
     async with linked() as (link, _), dialled(link) as (reader, writer):
         link.hold()
         link.hold()

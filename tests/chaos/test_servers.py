@@ -37,31 +37,31 @@ def servers(tmp_path: Path) -> Doomed:
 
 
 @pytest.mark.parametrize("status", [EXIT_STATUS, 1])
-def test_a_member_may_end_while_its_disk_fails(tmp_path: Path, status: int) -> None:
+def test_member_exit_during_a_disk_fault_is_expected(tmp_path: Path, status: int) -> None:
     servers = Doomed(tmp_path, 1, 0, random=Random(1))
     servers.status = status
     servers.start()
-    servers.expect_end("a")
+    servers.expect_disk_exit("a")
     servers.end()
 
-    assert (servers.bury(), servers.ended, servers.stopped_by_disk) == (["a"], [], 1)
+    assert (servers.reap_exited(), servers.unexpected_exits, servers.stopped_by_disk) == (["a"], [], 1)
 
 
-def test_one_that_was_stopped_meanwhile_ends_later(servers: Doomed) -> None:
-    servers.expect_end("a")
-    servers.expect_end("a", is_over=True)
+def test_delayed_member_exit_after_a_disk_fault_is_still_expected(servers: Doomed) -> None:
+    servers.expect_disk_exit("a")
+    servers.expect_disk_exit("a", is_over=True)
     servers.end()
 
-    assert (servers.bury(), servers.ended, servers.stopped_by_disk) == (["a"], [], 1)
+    assert (servers.reap_exited(), servers.unexpected_exits, servers.stopped_by_disk) == (["a"], [], 1)
 
 
-def test_a_later_one_has_no_such_reason_and_is_quoted(servers: Doomed) -> None:
-    servers.expect_end("a")
-    servers.expect_end("a", is_over=True)
+def test_exit_of_a_restarted_member_is_reported_with_its_last_output(servers: Doomed) -> None:
+    servers.expect_disk_exit("a")
+    servers.expect_disk_exit("a", is_over=True)
     servers.take_down(["a"])
     servers.start()
     servers.end()
 
-    assert servers.bury() == ["a"]
-    assert servers.ended == [f"a ended by itself with exit status {EXIT_STATUS}: its last words"]
+    assert servers.reap_exited() == ["a"]
+    assert servers.unexpected_exits == [f"a ended by itself with exit status {EXIT_STATUS}: its last words"]
     assert servers.stopped_by_disk == 0

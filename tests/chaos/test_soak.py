@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from tools.soak import __main__ as program
 from tools.soak.bank import Bank
-from tools.soak.checks import FinishedItems, Increments, Ingredient, SoakError, check_log, missing_ingredients
+from tools.soak.checks import CounterBounds, FinishedItems, RequiredEvent, SoakError, check_log, missing_events
 from tools.soak.cluster import Certificates, SoakCluster
-from tools.soak.load import APP, GUEST, Load, etcd_key, probe
+from tools.soak.load import APP_USER, GUEST_USER, Load, etcd_key, probe_unauthorized_access
 from tools.soak.plan import Plan
 from tools.soak.run import Report, Soak
 
@@ -30,42 +30,42 @@ def start_servers_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SoakCluster, "_popen", staticmethod(forked.Popen))
 
 
-def test_the_full_plan_has_the_promised_size() -> None:
+def test_hour_long_plan_has_the_expected_workload_size() -> None:
     assert (HOUR.entries, HOUR.maps, HOUR.backup_interval) == (500_000, 3_000, 20)
 
 
-def counter_at_two() -> Increments:
-    increments = Increments("map")
+def counter_at_two() -> CounterBounds:
+    increments = CounterBounds("map")
     for value in (1, 2):
-        increments.sent(7)
-        increments.acknowledged(7, value)
+        increments.record_sent(7)
+        increments.record_acknowledged(7, value)
     return increments
 
 
 @pytest.mark.parametrize(
     ("values", "message"), [({7: 1}, "lost"), ({}, "lost"), ({7: 3}, "repeated"), ({7: 2, 8: 1}, "repeated")]
 )
-def test_a_wrong_final_value_fails(values: dict[int, int], message: str) -> None:
+def test_verification_fails_on_a_wrong_final_counter_value(values: dict[int, int], message: str) -> None:
     with pytest.raises(SoakError, match=message):
         counter_at_two().verify(values)
 
 
 @pytest.mark.parametrize(("value", "message"), [(2, "lost"), (4, "repeated")])
-def test_a_wrong_answer_fails_at_once(value: int, message: str) -> None:
+def test_wrong_increment_result_fails_immediately(value: int, message: str) -> None:
     increments = counter_at_two()
-    increments.sent(7)
+    increments.record_sent(7)
 
     with pytest.raises(SoakError, match=message):
-        increments.acknowledged(7, value)
+        increments.record_acknowledged(7, value)
 
 
-def test_a_write_with_an_unknown_outcome_may_be_applied_late_but_a_refused_one_may_not() -> None:
+def test_indeterminate_write_may_apply_late_but_a_refused_write_may_not() -> None:
     increments = counter_at_two()
-    increments.sent(7)  # never answered
-    increments.sent(7)
-    increments.not_applied(7)
-    increments.sent(7)
-    increments.acknowledged(7, 3)
+    increments.record_sent(7)  # never answered
+    increments.record_sent(7)
+    increments.record_not_applied(7)
+    increments.record_sent(7)
+    increments.record_acknowledged(7, 3)
 
     increments.verify({7: 3})
     increments.verify({7: 4})
@@ -73,34 +73,34 @@ def test_a_write_with_an_unknown_outcome_may_be_applied_late_but_a_refused_one_m
         increments.verify({7: 5})
 
 
-def test_a_finished_item_must_not_return_and_is_completed_once() -> None:
+def test_verification_fails_if_a_finished_item_is_redelivered_or_not_completed_exactly_once() -> None:
     finished = FinishedItems()
-    finished.taken(5)
-    finished.taken(5)  # the first worker was lost
+    finished.check_not_finished(5)
+    finished.check_not_finished(5)  # the first worker was lost
     finished.items.add(5)
     finished.verify({5: 1})
 
     with pytest.raises(SoakError, match="handed out again"):
-        finished.taken(5)
+        finished.check_not_finished(5)
     for completions in ({}, {5: 2}):
         with pytest.raises(SoakError, match="not once"):
             finished.verify(completions)
 
 
-@pytest.mark.parametrize("ingredient", Ingredient)
-def test_each_ingredient_is_required(ingredient: Ingredient) -> None:
-    counts = dict.fromkeys(Ingredient, 10_000)
-    assert missing_ingredients(HOUR, counts) == {}
+@pytest.mark.parametrize("ingredient", RequiredEvent)
+def test_missing_ingredients_reports_any_activity_that_never_occurred(ingredient: RequiredEvent) -> None:
+    counts = dict.fromkeys(RequiredEvent, 10_000)
+    assert missing_events(HOUR, counts) == {}
 
     del counts[ingredient]
 
-    assert list(missing_ingredients(HOUR, counts)) == [ingredient]
+    assert list(missing_events(HOUR, counts)) == [ingredient]
 
 
-def test_a_few_backups_are_too_few_for_an_hour() -> None:
-    counts = dict.fromkeys(Ingredient, 10_000) | {Ingredient.BACKUPS: 5}
+def test_hour_long_plan_requires_a_minimum_number_of_backups() -> None:
+    counts = dict.fromkeys(RequiredEvent, 10_000) | {RequiredEvent.BACKUPS: 5}
 
-    assert missing_ingredients(HOUR, counts) == {Ingredient.BACKUPS: 36}
+    assert missing_events(HOUR, counts) == {RequiredEvent.BACKUPS: 36}
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_a_few_backups_are_too_few_for_an_hour() -> None:
         "ERROR copycat.raft.server.status: states differ at index 9, and more members must answer",
     ],
 )
-def test_a_logged_halt_or_divergence_fails(line: str) -> None:
+def test_check_log_fails_on_a_logged_halt_or_divergence(line: str) -> None:
     check_log("a", ["2026-01-01 12:00:00,000 WARNING copycat.raft.server.status: slow disk"])
 
     with pytest.raises(SoakError, match="member a logged"):
@@ -152,7 +152,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[SoakCluster]:
 
 @pytest.mark.long
 @pytest.mark.process
-async def test_a_member_that_has_exited_fails_the_run_even_if_it_is_killed_next(cluster: SoakCluster) -> None:
+async def test_crashing_a_member_that_has_already_exited_fails_the_run(cluster: SoakCluster) -> None:
     process_id = cluster.process_id("a")
     os.kill(process_id, signal.SIGKILL)
     await asyncio.to_thread(os.waitid, os.P_PID, process_id, os.WEXITED | os.WNOWAIT)
@@ -163,7 +163,7 @@ async def test_a_member_that_has_exited_fails_the_run_even_if_it_is_killed_next(
 
 @pytest.mark.long
 @pytest.mark.process
-async def test_the_verification_notices_each_change_that_the_load_did_not_make(cluster: SoakCluster) -> None:
+async def test_verification_detects_changes_made_outside_the_workload(cluster: SoakCluster) -> None:
     load = Load(cluster, TINY)
 
     async def fails(message: str) -> None:
@@ -175,12 +175,12 @@ async def test_the_verification_notices_each_change_that_the_load_did_not_make(c
         await load.verify(cluster)
         # Each change is one that the verification looks for earlier than the changes before it.
         async with cluster.client("admin") as admin:
-            await admin.access.grant(GUEST, "shop", Right.READ)
+            await admin.access.grant(GUEST_USER, "shop", Right.READ)
             await fails("admitted the user 'guest'$")
-            await admin.access.grant(GUEST, "etcd", Right.READ)
+            await admin.access.grant(GUEST_USER, "etcd", Right.READ)
             with pytest.raises(SoakError, match="admitted the user 'guest' at its port for etcd"):
-                await probe(cluster, "a", GUEST)
-            await cluster.call_etcd("a", APP, "kv/put", {"key": etcd_key("counter/1")})
+                await probe_unauthorized_access(cluster, "a", GUEST_USER)
+            await cluster.call_etcd("a", APP_USER, "kv/put", {"key": etcd_key("counter/1")})
             await fails("etcd: a write was repeated")
             await (await admin.get("jobs", DistributedQueue[int])).put(1)
             await fails("queue: it has items again")
@@ -197,9 +197,9 @@ async def test_the_verification_notices_each_change_that_the_load_did_not_make(c
 
 @pytest.mark.long
 @pytest.mark.process
-async def test_a_small_run_passes_with_every_ingredient(tmp_path: Path) -> None:
+async def test_small_soak_run_passes_and_exercises_every_activity(tmp_path: Path) -> None:
     report = await Soak(tmp_path, TINY).run()
 
     assert report.failures == []
-    assert all(report.counts[ingredient] for ingredient in Ingredient)
+    assert all(report.counts[ingredient] for ingredient in RequiredEvent)
     assert report.checks

@@ -4,7 +4,7 @@ import re
 from xml.etree import ElementTree
 
 from copycat.testing.history import INVOKE
-from copycat_trials.chaos.timeline import Band, Stroke, picture_of, render
+from copycat_trials.chaos.timeline import FaultSpan, OperationSpan, build_timeline, render
 from tests.chaos.histories import Writer, good
 
 SLOTS = {0: 0, 1: 1}
@@ -21,57 +21,57 @@ VERDICT = {
 }
 
 
-def test_operations_are_strokes_of_their_client_and_kind_from_call_to_answer() -> None:
-    picture = picture_of(good().history(), SLOTS)
+def test_operation_is_drawn_as_a_line_from_invocation_to_response() -> None:
+    picture = build_timeline(good().history(), SLOTS)
 
-    put = next(each for each in picture.strokes if each.row == "map")
-    assert put == Stroke(slot=0, row="map", outcome="ok", begins=put.begins, ends=put.begins + 1_000_000)
-    assert {each.row for each in picture.strokes} == {"map", "value", "counter", "lock", "ledger", "topic", "reads"}
-    assert {each.slot for each in picture.strokes} == {0, 1}
+    put = next(each for each in picture.operations if each.row == "map")
+    assert put == OperationSpan(slot=0, row="map", outcome="ok", begins=put.begins, ends=put.begins + 1_000_000)
+    assert {each.row for each in picture.operations} == {"map", "value", "counter", "lock", "ledger", "topic", "reads"}
+    assert {each.slot for each in picture.operations} == {0, 1}
 
 
-def test_what_a_killed_client_had_begun_is_an_unknown_stroke() -> None:
+def test_unfinished_operation_of_a_killed_client_is_drawn_with_unknown_outcome() -> None:
     log = good()
     log.line(3001, INVOKE, "put", "map", key="k", value="x")
-    picture = picture_of(log.history(), SLOTS)
+    picture = build_timeline(log.history(), SLOTS)
 
-    (unknown,) = [each for each in picture.strokes if each.outcome == "unknown"]
+    (unknown,) = [each for each in picture.operations if each.outcome == "unknown"]
     assert (unknown.slot, unknown.row, unknown.begins) == (1, "map", log.events[-1].time)
 
 
-def test_faults_are_bands_and_leaders_change() -> None:
-    picture = picture_of(good().history(), SLOTS)
+def test_timeline_shows_faults_as_bands_and_marks_leader_changes() -> None:
+    picture = build_timeline(good().history(), SLOTS)
 
-    (band,) = picture.bands
-    assert band == Band(kind="kill", what="leader", whom="a", begins=band.begins, ends=band.ends)
+    (band,) = picture.faults
+    assert band == FaultSpan(category="kill", variant="leader", hosts="a", begins=band.begins, ends=band.ends)
     assert band.begins < band.ends
     assert [leader for _, leader in picture.leaders] == ["a", None, "b"]
-    assert picture.healed is not None
+    assert picture.healed_at is not None
 
 
-def test_a_fault_that_never_ended_goes_on_to_the_end() -> None:
+def test_unfinished_fault_extends_to_the_end_of_the_timeline() -> None:
     log = Writer()
     log.call(0, "get", "map", None, None, key="k")
     log.fault("kill", kind="kill", what="one", whom=("a",), number=0, state="begins")
     log.call(0, "get", "map", None, None, key="k")
 
-    (band,) = picture_of(log.history(), SLOTS).bands
+    (band,) = build_timeline(log.history(), SLOTS).faults
     assert band.ends == log.events[-1].time
 
 
-def test_writes_are_counted_and_reads_are_not() -> None:
+def test_timeline_counts_writes_but_not_reads() -> None:
     log = Writer()
     log.call(0, "put", "map", "x", None, key="k")
     log.call(0, "get", "map", None, "x", key="k")
 
-    assert picture_of(log.history(), SLOTS).writes == [log.events[1].time]
+    assert build_timeline(log.history(), SLOTS).writes == [log.events[1].time]
 
 
 def page(**changes: object) -> str:
     return render(good().history(), slots=SLOTS, members=["a", "b", "c"], verdict={**VERDICT, **changes})
 
 
-def test_the_page_needs_nothing_else_and_its_drawing_is_well_formed() -> None:
+def test_html_page_is_self_contained_and_its_svg_is_well_formed() -> None:
     text = page()
 
     assert not re.search(r"<script|<link|src=|href=|url\(|@import|https?:", text)
@@ -82,7 +82,7 @@ def test_the_page_needs_nothing_else_and_its_drawing_is_well_formed() -> None:
     assert "prefers-color-scheme: dark" in text
 
 
-def test_the_page_says_what_became_of_the_run_and_what_was_not_possible() -> None:
+def test_html_page_shows_the_verdict_and_the_unavailable_faults() -> None:
     assert "Everything held" in page()
     assert "not possible on that machine: clock: there is no C compiler" in page()
     bad = page(ok=False, problems=["waited <60> s in vain"])
@@ -90,5 +90,5 @@ def test_the_page_says_what_became_of_the_run_and_what_was_not_possible() -> Non
     assert "waited &lt;60&gt; s in vain" in bad
 
 
-def test_a_run_without_any_operation_has_a_page_as_well() -> None:
+def test_empty_history_still_renders_a_timeline() -> None:
     assert "<svg" in render(Writer().history(), slots={}, members=["a"], verdict=VERDICT)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from copycat_trials.chaos import servers as tracing
-from copycat_trials.chaos.servers import TracingError, attach, let_go, why_no_strace
+from copycat_trials.chaos.servers import TracingError, attach_strace, detach_strace, strace_unavailable_reason
 
 INJECTION = "fdatasync:error=EIO:when=1"
 
@@ -33,7 +33,7 @@ def waiting() -> Iterator[int]:
         yield process.pid
 
 
-def test_who_may_trace_only_what_it_starts_cannot_break_disks(strace: Path) -> None:
+def test_restricted_ptrace_scope_is_reported_with_a_remedy(strace: Path) -> None:
     write(
         strace,
         'case "$*" in',
@@ -41,7 +41,7 @@ def test_who_may_trace_only_what_it_starts_cannot_break_disks(strace: Path) -> N
         "esac",
     )
 
-    why = why_no_strace()
+    why = strace_unavailable_reason()
 
     assert why is not None
     assert "ptrace(PTRACE_SEIZE, 7): Operation not permitted" in why
@@ -49,15 +49,15 @@ def test_who_may_trace_only_what_it_starts_cannot_break_disks(strace: Path) -> N
     assert "kernel.yama.ptrace_scope=0" in why
 
 
-def test_it_is_attached_when_it_says_so_and_until_it_is_let_go(strace: Path, waiting: int) -> None:
+def test_strace_stays_attached_until_it_is_released(strace: Path, waiting: int) -> None:
     write(strace, 'echo "$*" > "$0.asked"', 'echo "strace: Process 7 attached with 3 threads" >&2', "exec sleep 60")
 
-    tracer = attach(waiting, INJECTION)
+    tracer = attach_strace(waiting, INJECTION)
 
     asked = strace.with_suffix(".asked").read_text()
     assert f"-p {waiting} -e trace=fdatasync -e inject={INJECTION}" in asked
     assert tracer.poll() is None
-    let_go(tracer)
+    detach_strace(tracer)
     assert tracer.poll() is not None
 
 
@@ -69,20 +69,22 @@ def test_it_is_attached_when_it_says_so_and_until_it_is_let_go(strace: Path, wai
         (["exec sleep 60"], "it ended with status -9 and said nothing"),
     ],
 )
-def test_who_did_not_attach_is_quoted(
+def test_failure_to_attach_quotes_the_output_of_strace(
     program: list[str], what: str, strace: Path, waiting: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tracing, "ATTACH_SECONDS_MAX", 0.5)
     write(strace, *program)
 
     with pytest.raises(TracingError) as caught:
-        attach(waiting, INJECTION)
+        attach_strace(waiting, INJECTION)
 
     assert str(caught.value).endswith(what)
 
 
-def test_strace_may_be_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waiting: int) -> None:
+def test_attach_raises_tracing_error_if_strace_is_not_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waiting: int
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
 
     with pytest.raises(TracingError, match="strace is not installed"):
-        attach(waiting, INJECTION)
+        attach_strace(waiting, INJECTION)

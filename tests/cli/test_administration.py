@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import copycat
-from copycat.cli.authority import Authority
-from copycat.cli.command import NO_ANSWER
+from copycat.cli.authority import CertificateAuthority
+from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.cli.main import main
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedSemaphore
@@ -25,7 +25,7 @@ from tests.web.support import ask
 
 Run = Callable[..., Awaitable[tuple[int, str]]]
 
-AUTHORITY = Authority.new(datetime.now(UTC))
+AUTHORITY = CertificateAuthority.new(datetime.now(UTC))
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def serial_of(file: Path) -> str:
 
 
 @pytest.mark.long
-async def test_rights_from_the_first_grant_to_a_revoked_certificate(run: Run, tmp_path: Path) -> None:
+async def test_grant_and_revoke_commands_control_user_rights_and_certificates(run: Run, tmp_path: Path) -> None:
     url, file = f"copycat://{(tmp_path / 'members').read_text()}", tmp_path / "orders.pem"
     serial = serial_of(file)
 
@@ -87,7 +87,7 @@ async def test_rights_from_the_first_grant_to_a_revoked_certificate(run: Run, tm
     assert shown.endswith("of user/orders")
 
 
-async def test_who_shows_no_certificate_is_told_by_every_command(run: Run, tmp_path: Path) -> None:
+async def test_commands_report_that_the_server_requires_a_client_certificate(run: Run, tmp_path: Path) -> None:
     file = str(tmp_path / "file")
     (tmp_path / "lines").write_text('{"copycat":"export","format":1}\n{"end":"export","resources":0,"entries":0}\n')
     for words in (
@@ -101,10 +101,10 @@ async def test_who_shows_no_certificate_is_told_by_every_command(run: Run, tmp_p
     ):
         told = f"copycat {words[0]}: not allowed: this server takes nobody without a certificate: give --tls the file"
         status, said = await run(*words, by="")
-        assert (status, said[: len(told)]) == (NO_ANSWER, told)
+        assert (status, said[: len(told)]) == (EXIT_UNAVAILABLE, told)
 
 
-async def test_programs_read_the_same(run: Run) -> None:
+async def test_grant_and_access_commands_support_json_output(run: Run) -> None:
     assert json.loads((await run("grant", "orders", "administer", "--json"))[1]) == {
         "user": "orders",
         "rights": ["administer"],
@@ -122,7 +122,7 @@ async def test_programs_read_the_same(run: Run) -> None:
     ]
 
 
-async def test_who_revokes_the_last_right_at_etcd_is_told_that_it_stays_closed_and_can_open_it(run: Run) -> None:
+async def test_etcd_stays_closed_after_the_last_revoke_until_open_etcd_is_run(run: Run) -> None:
     line = "clients of etcd need a right at etcd, also while no user has one"
     await run("grant", "patroni", "read,write", "etcd")
     assert (await run("access", "open-etcd"))[1].endswith("user/patroni still has rights at 'etcd': revoke them first")
@@ -134,7 +134,7 @@ async def test_who_revokes_the_last_right_at_etcd_is_told_that_it_stays_closed_a
     assert await run("access", "show") == (0, "permissions: off")
 
 
-async def test_who_may_open_a_shared_directory_administers_it(
+async def test_admin_commands_work_on_a_shared_directory_without_a_certificate(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with copycat.open(tmp_path, shared=True):
@@ -145,9 +145,7 @@ async def test_who_may_open_a_shared_directory_administers_it(
 
 
 @pytest.mark.long
-async def test_a_path_that_a_user_may_not_read_does_not_keep_the_others_from_the_lists(
-    run: Run, tmp_path: Path
-) -> None:
+async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run, tmp_path: Path) -> None:
     url = f"copycat://{(tmp_path / 'members').read_text()}"
     async with copycat.open(url, tls=tmp_path / "admin.pem") as cc:
         for path in ("inbox", "orders/carts", "hidden"):
@@ -180,7 +178,7 @@ async def test_a_path_that_a_user_may_not_read_does_not_keep_the_others_from_the
 
 @pytest.mark.long
 @pytest.mark.parametrize("type_", [DistributedLock, DistributedLeaderElection, DistributedSemaphore, DistributedQueue])
-async def test_what_a_client_holds_is_released_and_the_client_reads_who_did_that(
+async def test_release_ends_the_session_of_the_holder_and_names_the_admin_in_the_error(
     run: Run, tmp_path: Path, type_: Any
 ) -> None:
     url = f"copycat://{(tmp_path / 'members').read_text()}"
@@ -213,7 +211,7 @@ async def test_what_a_client_holds_is_released_and_the_client_reads_who_did_that
         (("user", "revoke", "orders"), "of user/orders is revoked"),
     ],
 )
-async def test_copycat_lock_says_what_an_operator_has_done(
+async def test_lock_command_reports_the_admin_action_that_ended_its_lock(
     run: Run, tmp_path: Path, words: tuple[str, ...], reason: str
 ) -> None:
     file = tmp_path / "orders.pem"
@@ -224,7 +222,7 @@ async def test_copycat_lock_says_what_an_operator_has_done(
     process = start("lock", "jobs/lock", *way, *times, "--", "sh", "-c", "echo begun; sleep 100")
     try:
         assert await asyncio.to_thread(first_line, process) == "begun\n"
-        assert (await run("release", "jobs/lock", by="orders"))[0] == NO_ANSWER, "who may not administer"
+        assert (await run("release", "jobs/lock", by="orders"))[0] == EXIT_UNAVAILABLE, "who may not administer"
         assert (await run(*words, *[serial_of(file)] * (words[0] == "user")))[0] == 0
         _, said = await asyncio.to_thread(process.communicate)
     finally:
@@ -234,7 +232,7 @@ async def test_copycat_lock_says_what_an_operator_has_done(
 
 
 @pytest.mark.long
-async def test_the_log_is_in_order_of_time_and_can_be_narrowed(run: Run) -> None:
+async def test_access_log_is_chronological_and_can_be_filtered_by_user_and_time(run: Run) -> None:
     await run("grant", "ann", "read")
     await run("grant", "orders", "administer", by="orders")
     await run("grant", "bob", "read")
@@ -262,7 +260,7 @@ async def test_the_log_is_in_order_of_time_and_can_be_narrowed(run: Run) -> None
     assert (facts["acts"], len(facts["refusals"])) == ([], 1)
 
 
-async def test_a_team_sees_its_own_quota_in_the_shell_and_the_console(run: Run, tmp_path: Path) -> None:
+async def test_user_sees_only_their_own_quota_in_the_cli_and_the_console(run: Run, tmp_path: Path) -> None:
     await run("grant", "orders", "read", "shop")
     await run("access", "on")
     for path in ("shop", "bank"):
@@ -279,7 +277,7 @@ async def test_a_team_sees_its_own_quota_in_the_shell_and_the_console(run: Run, 
 
 
 @pytest.mark.long
-async def test_no_name_begins_a_line_of_its_own_in_any_answer_or_in_the_log(
+async def test_control_characters_in_names_cannot_forge_output_or_log_lines(
     run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "copycat")
@@ -317,10 +315,10 @@ async def test_no_name_begins_a_line_of_its_own_in_any_answer_or_in_the_log(
     assert [each for each in caplog.messages if not each.isprintable()] == []
 
 
-async def test_who_may_not_administer_is_told_who_may(run: Run) -> None:
+async def test_permission_error_for_an_admin_command_lists_the_allowed_callers(run: Run) -> None:
     status, said = await run("grant", "orders", "write", by="orders")
 
-    assert status == NO_ANSWER
+    assert status == EXIT_UNAVAILABLE
     assert said.startswith("copycat grant: not allowed: user/orders may not do this: members, user admin, and who has")
 
 
@@ -336,7 +334,7 @@ async def test_who_may_not_administer_is_told_who_may(run: Run) -> None:
         (["access", "perhaps"], "invalid choice: 'perhaps'"),
     ],
 )
-def test_wrong_usage_is_exit_status_2(
+def test_usage_error_exits_with_status_2(
     arguments: list[str], says: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("COPYCAT_MEMBERS", raising=False)
@@ -347,7 +345,7 @@ def test_wrong_usage_is_exit_status_2(
 
 
 @pytest.mark.long
-async def test_a_quota_is_set_shown_with_what_is_used_and_removed(run: Run, tmp_path: Path) -> None:
+async def test_quota_command_sets_shows_and_removes_a_quota(run: Run, tmp_path: Path) -> None:
     url = f"copycat://{(tmp_path / 'members').read_text()}"
     assert await run("quota") == (0, "no quotas")
     assert await run("quota", "set", "--path", "shop", "--entries", "2") == (0, "path shop: limited")
@@ -384,7 +382,7 @@ async def test_a_quota_is_set_shown_with_what_is_used_and_removed(run: Run, tmp_
         (["--path", "b"], "to set a limit, write"),
     ],
 )
-def test_a_quota_without_a_team_or_a_number_is_a_wrong_usage(
+def test_quota_command_without_a_target_or_a_limit_is_a_usage_error(
     words: list[str], why: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit, match="2"):

@@ -20,6 +20,6 @@ signal.pause()
 
 @pytest.mark.process
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
-def test_process_1_is_not_deaf(name: str) -> None:
+def test_command_running_as_pid_1_exits_on_a_signal(name: str) -> None:
     done = subprocess.run([sys.executable, "-c", FIRST.replace("{name}", name)], timeout=150, check=False)
     assert done.returncode == 128 + getattr(signal, name)

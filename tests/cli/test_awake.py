@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.server import CROWDED_SECONDS, PAUSE_SECONDS, Wakefulness
+from copycat.cli.server import CONTENDED_YIELD_SECONDS, POLL_COOLDOWN_SECONDS, BusyPoller
 
 PATIENCE_US = 5000
 SOON, LATE = 0.0001, 0.01
@@ -35,7 +35,7 @@ class Member:
     def __init__(self) -> None:
         self.clock = HandClock()
         self.driver: Any = SimpleNamespace(is_running=True)
-        self.wakefulness = Wakefulness(PATIENCE_US, self.clock)
+        self.wakefulness = BusyPoller(PATIENCE_US, self.clock)
         self.wakefulness.began(self.driver)
 
     async def turn(self, after: float) -> None:
@@ -49,10 +49,10 @@ class Member:
         """Whether it goes on looking."""
         for _ in range(10):
             await asyncio.sleep(0)
-        return self.wakefulness.is_looking
+        return self.wakefulness.is_poll_scheduled
 
 
-async def test_it_stays_awake_while_commands_come_one_after_another() -> None:
+async def test_server_busy_polls_while_commands_arrive_in_quick_succession() -> None:
     member = Member()
     await member.turn(after=SOON)
     assert not await member.is_awake()  # nobody knows yet how soon the next will come
@@ -60,7 +60,7 @@ async def test_it_stays_awake_while_commands_come_one_after_another() -> None:
     assert await member.is_awake()
 
 
-async def test_it_sleeps_when_nothing_has_come_for_a_while() -> None:
+async def test_busy_polling_stops_after_an_idle_period() -> None:
     member = Member()
     for _ in range(5):
         await member.turn(after=SOON)
@@ -68,7 +68,7 @@ async def test_it_sleeps_when_nothing_has_come_for_a_while() -> None:
     assert not await member.is_awake()
 
 
-async def test_it_does_not_stay_awake_for_commands_that_come_now_and_then() -> None:
+async def test_server_does_not_busy_poll_for_infrequent_commands() -> None:
     member = Member()
     for _ in range(20):
         await member.turn(after=SOON)
@@ -81,22 +81,22 @@ async def test_it_does_not_stay_awake_for_commands_that_come_now_and_then() -> N
     assert not await member.is_awake()
 
 
-async def test_it_leaves_the_processor_to_others_who_want_it() -> None:
+async def test_busy_polling_backs_off_when_other_processes_need_the_cpu() -> None:
     member = Member()
     for _ in range(8):
         await member.turn(after=SOON)
-    member.clock.step = 1.1 * CROWDED_SECONDS  # so long others take when it gives way
+    member.clock.step = 1.1 * CONTENDED_YIELD_SECONDS  # so long others take when it gives way
     await asyncio.sleep(0)
     member.clock.step = 0.0
     for _ in range(3):
         await member.turn(after=SOON)
         assert not await member.is_awake()
-    await member.turn(after=PAUSE_SECONDS)
+    await member.turn(after=POLL_COOLDOWN_SECONDS)
     await member.turn(after=SOON)
     assert await member.is_awake()
 
 
-async def test_it_ends_with_its_member() -> None:
+async def test_busy_polling_stops_when_the_member_stops() -> None:
     member = Member()
     for _ in range(3):
         await member.turn(after=SOON)
@@ -106,7 +106,7 @@ async def test_it_ends_with_its_member() -> None:
 
 
 @pytest.mark.parametrize("text", ["-1", "soon", "10001"])
-def test_a_time_that_makes_no_sense_is_refused(text: str) -> None:
+def test_invalid_awake_flag_value_is_a_usage_error(text: str) -> None:
     from tests.cli.support import copycat
 
     done = copycat("server", "--id", "a", "--members", "a=127.0.0.1:1", "--memory", "--awake", text)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.cli.command import NO_ANSWER
+from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.cli.main import main
 from tests.cli.support import copycat, finish, first_line, one_member, start
 
@@ -25,7 +25,7 @@ def members(tmp_path: Path) -> Iterator[str]:
         finish(process)
 
 
-def test_a_backup_says_what_it_is_and_can_be_inspected(members: str, tmp_path: Path) -> None:
+def test_backup_reports_its_metadata_and_can_be_inspected(members: str, tmp_path: Path) -> None:
     path = tmp_path / "backup"
 
     done = copycat("backup", members, str(path), "--json")
@@ -37,7 +37,7 @@ def test_a_backup_says_what_it_is_and_can_be_inspected(members: str, tmp_path: P
     assert [(each["index"], each["cluster_id"]) for each in seen["snapshots"]] == [(told["index"], told["cluster_id"])]
 
 
-def test_a_file_that_is_there_is_kept_unless_forced(members: str, tmp_path: Path) -> None:
+def test_backup_overwrites_an_existing_file_only_with_force(members: str, tmp_path: Path) -> None:
     path = tmp_path / "backup"
     path.write_text("mine")
 
@@ -50,23 +50,23 @@ def test_a_file_that_is_there_is_kept_unless_forced(members: str, tmp_path: Path
     assert forced.stdout.startswith(f"{path}: the state of cluster ")
 
 
-def test_nobody_there_is_no_answer(tmp_path: Path) -> None:
+def test_backup_of_an_unreachable_cluster_fails_without_a_traceback(tmp_path: Path) -> None:
     done = copycat("backup", one_member(), str(tmp_path / "backup"), "--timeout", "0.3")
 
-    assert done.returncode == NO_ANSWER
+    assert done.returncode == EXIT_UNAVAILABLE
     assert "connection refused" in done.stderr
     assert "copycat status 127.0.0.1:" in done.stderr
     assert "Traceback" not in done.stderr
 
 
-def test_no_members_is_wrong_usage(capsys: pytest.CaptureFixture[str]) -> None:
+def test_backup_without_members_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(["backup", "FILE"])
     assert ended.value.code == 2
     assert "name the members" in capsys.readouterr().err
 
 
-def test_members_in_the_place_of_the_file_are_no_name_for_it(
+def test_backup_rejects_a_member_list_given_as_the_file_name(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -76,5 +76,5 @@ def test_members_in_the_place_of_the_file_are_no_name_for_it(
         with pytest.raises(SystemExit):
             main(["backup", members])
         assert f"{members} names members: name the file to write, too" in capsys.readouterr().err
-    assert main(["backup", "at-12:30", "--timeout", "0.1"]) == NO_ANSWER  # a file, and nobody answers
+    assert main(["backup", "at-12:30", "--timeout", "0.1"]) == EXIT_UNAVAILABLE  # a file, and nobody answers
     assert list(tmp_path.iterdir()) == []

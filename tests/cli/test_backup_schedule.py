@@ -42,7 +42,7 @@ class Host:
         self.notes: list[BackupNote] = []
         self.is_reachable = True
         self.schedule = BackupSchedule(
-            directory, every_s=6 * HOUR, keep=keep, take=self._take, tell=self._tell, clock=self.wall
+            directory, every_s=6 * HOUR, keep=keep, take_backup=self._take, publish_note=self._tell, clock=self.wall
         )
 
     async def _take(self, path: Path) -> None:
@@ -77,7 +77,7 @@ def nothing() -> None:
     """Only time passes."""
 
 
-def test_one_is_taken_at_once_and_then_whenever_it_is_due(tmp_path: Path) -> None:
+def test_backup_is_taken_at_startup_and_then_at_each_interval(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.run((10, lambda: host.there == [FIRST] or pytest.fail(str(host.there))), (13 * HOUR, nothing))
 
@@ -85,7 +85,7 @@ def test_one_is_taken_at_once_and_then_whenever_it_is_due(tmp_path: Path) -> Non
     assert host.notes[0] == BackupNote(every_s=6 * HOUR, last="2025-12-20 06:00:00+00:00")
 
 
-def test_a_restart_changes_nothing_about_when_the_next_is_due(tmp_path: Path) -> None:
+def test_restart_does_not_change_the_time_of_the_next_backup(tmp_path: Path) -> None:
     (tmp_path / "copycat-20251220T030000Z.backup").touch()
     host = Host(tmp_path)
     host.run((3 * HOUR - 1, lambda: host.notes == [] or pytest.fail("too early")), (60, nothing))
@@ -93,7 +93,7 @@ def test_a_restart_changes_nothing_about_when_the_next_is_due(tmp_path: Path) ->
     assert host.there == ["copycat-20251220T030000Z.backup", "copycat-20251220T090000Z.backup"]
 
 
-def test_the_oldest_go_once_a_new_one_is_whole(tmp_path: Path) -> None:
+def test_oldest_backups_are_deleted_only_after_a_new_backup_completes(tmp_path: Path) -> None:
     for name in ("copycat-20251201T000000Z.backup", "copycat-20251202T000000Z.backup", "mine.backup"):
         (tmp_path / name).touch()
     (tmp_path / "copycat-20251203T000000Z.backup.part").touch()  # of an attempt that was killed
@@ -109,7 +109,7 @@ def test_the_oldest_go_once_a_new_one_is_whole(tmp_path: Path) -> None:
     assert host.there[1].startswith("copycat-20251220T0601")
 
 
-def test_one_that_fails_is_logged_and_tried_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_backup_is_logged_and_retried_with_backoff(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     host = Host(tmp_path)
     host.is_reachable = False
     host.run((600, lambda: setattr(host, "is_reachable", True)), (600, nothing))
@@ -121,7 +121,7 @@ def test_one_that_fails_is_logged_and_tried_again(tmp_path: Path, caplog: pytest
     assert len(host.there) == 1
 
 
-def test_one_that_was_missed_is_logged_and_made_up_for(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_missed_backup_is_logged_and_taken_immediately(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "copycat-20251218T060000Z.backup").touch()
     host = Host(tmp_path)
     host.run((10, nothing))
@@ -130,7 +130,7 @@ def test_one_that_was_missed_is_logged_and_made_up_for(tmp_path: Path, caplog: p
     assert host.there[-1] == FIRST
 
 
-def test_backups_may_be_moved_elsewhere(tmp_path: Path) -> None:
+def test_moving_a_backup_away_does_not_trigger_an_early_backup(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.run((10, lambda: (tmp_path / FIRST).unlink()), (5 * HOUR, nothing))
 
@@ -138,14 +138,14 @@ def test_backups_may_be_moved_elsewhere(tmp_path: Path) -> None:
     assert len(host.notes) == 1
 
 
-def test_a_host_that_slept_takes_one_within_a_minute(tmp_path: Path) -> None:
+def test_overdue_backup_is_taken_within_a_minute_after_the_host_wakes(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.run((HOUR, lambda: setattr(host.wall, "ahead_s", MORNING + 10 * HOUR)), (66, nothing))
 
     assert len(host.there) == 2
 
 
-def test_a_clock_that_was_years_ahead_does_not_keep_backups_away(tmp_path: Path) -> None:
+def test_backup_dated_in_the_future_does_not_block_new_backups(tmp_path: Path) -> None:
     (tmp_path / "copycat-20351220T060000Z.backup").touch()
     host = Host(tmp_path, keep=1)
     host.run((6 * HOUR + 66, nothing))
@@ -154,7 +154,7 @@ def test_a_clock_that_was_years_ahead_does_not_keep_backups_away(tmp_path: Path)
     assert len(host.notes) == 2
 
 
-def test_a_cluster_that_cannot_be_told_gets_its_backups_all_the_same(
+def test_backups_continue_when_reporting_them_to_the_cluster_fails(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = Host(tmp_path)
@@ -162,7 +162,7 @@ def test_a_cluster_that_cannot_be_told_gets_its_backups_all_the_same(
     async def refuse(_note: BackupNote) -> None:
         raise StorageError("refused")
 
-    host.schedule._tell = refuse
+    host.schedule._publish_note = refuse
     with caplog.at_level(logging.WARNING):
         host.run((7 * HOUR, nothing))
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.cli.authority import host_in
+from copycat.cli.authority import read_certificate_host
 from copycat.cli.main import main
 from copycat.io.transport.tls import Credentials
 
@@ -29,7 +29,7 @@ def make(*arguments: str) -> int:
         return int(exit.code or 0)
 
 
-def test_everybody_gets_a_file_that_only_its_owner_may_read(
+def test_each_member_and_user_gets_a_certificate_file_with_mode_600(
     directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert make("--members", "a=10.0.0.1:5001,b", "--users", "orders", "--json") == 0
@@ -48,13 +48,13 @@ def test_everybody_gets_a_file_that_only_its_owner_may_read(
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
 
 
-def test_a_new_ca_is_told_for_others_do_not_trust_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_announces_when_it_creates_a_new_ca(capsys: pytest.CaptureFixture[str]) -> None:
     for arguments, is_new in (MEMBERS, True), (("--members", "d"), False):
         assert make(*arguments) == 0
         assert ("The CA in certificates is new" in capsys.readouterr().out) is is_new
 
 
-def test_the_certificate_of_a_replaced_member_goes_with_the_id_that_its_server_keeps(
+def test_hint_for_a_replacement_certificate_uses_the_original_member_id(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert make(*MEMBERS) == 0
@@ -64,7 +64,7 @@ def test_the_certificate_of_a_replaced_member_goes_with_the_id_that_its_server_k
     assert "copycat server --id 10.0.0.2 --tls 10.0.0.2.pem ..." in told
 
 
-def test_nothing_is_written_over_unless_it_is_to_be_renewed(
+def test_existing_certificate_is_overwritten_only_with_renew(
     directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert make(*MEMBERS) == 0
@@ -82,32 +82,34 @@ def test_nothing_is_written_over_unless_it_is_to_be_renewed(
     assert str(Credentials(directory / "late.pem").contexts.principal) == "user 'late'"
 
 
-def test_a_file_names_the_host_of_its_member_also_when_it_is_renewed(directory: Path) -> None:
+def test_member_certificate_contains_the_host_and_keeps_the_host_on_renewal(directory: Path) -> None:
     assert make("--members", "a=10.0.0.1:5001,b=[::1]:5001,c=c.example:5001,d") == 0
     assert make("--members", "a,b,c=new.example:5001,d", "--renew") == 0
 
-    hosts = {name: host_in(directory / f"{name}.pem") for name in "abcd"}
+    hosts = {name: read_certificate_host(directory / f"{name}.pem") for name in "abcd"}
     assert hosts == {"a": "10.0.0.1", "b": "::1", "c": "new.example", "d": ""}
     assert str(Credentials(directory / "a.pem").contexts.principal) == "member 'a'"
 
 
-def test_a_member_that_replaces_another_keeps_its_host_unless_it_names_one(directory: Path) -> None:
+def test_replacement_certificate_inherits_the_host_unless_a_new_host_is_given(directory: Path) -> None:
     assert make("--members", "a=10.0.0.1:5001,b=10.0.0.2:5001,c") == 0
     assert make("--members", "a.2,b.2=10.0.0.9:5001,c.2,d.2") == 0
 
-    assert [host_in(directory / f"{name}.2.pem") for name in "abcd"] == ["10.0.0.1", "10.0.0.9", "", ""]
+    assert [read_certificate_host(directory / f"{name}.2.pem") for name in "abcd"] == ["10.0.0.1", "10.0.0.9", "", ""]
 
 
-def test_a_host_is_named_as_other_programs_compare_it_and_one_that_cannot_be_leaves_nothing(directory: Path) -> None:
+def test_host_is_idna_encoded_and_an_invalid_host_writes_no_files(directory: Path) -> None:
     assert make("--members", f"a={'ü' * 70}.example:5001") == 1
     assert not directory.exists()
 
     assert make("--members", "a=bücher.example:5001") == 0
-    assert host_in(directory / "a.pem") == "xn--bcher-kva.example"
+    assert read_certificate_host(directory / "a.pem") == "xn--bcher-kva.example"
     assert (directory / "admin.pem").exists()
 
 
-def test_a_damaged_file_is_told_before_any_is_renewed(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_damaged_certificate_is_reported_before_any_certificate_is_renewed(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert make(*MEMBERS) == 0
     (directory / "b.pem").write_text("nothing of a certificate")
     before = {file: file.read_bytes() for file in directory.iterdir()}
@@ -117,14 +119,14 @@ def test_a_damaged_file_is_told_before_any_is_renewed(directory: Path, capsys: p
     assert {file: file.read_bytes() for file in directory.iterdir()} == before
 
 
-def test_a_directory_that_cannot_be_made_is_told(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_failure_to_create_the_directory_is_reported(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory.write_text("a file")
     assert make(*MEMBERS, "--directory", "certificates/new") == 1
     assert "certificates/new cannot be made: Not a directory; name another" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("arguments", [("--users", "orders"), (*MEMBERS, "--renew")], ids=["users alone", "renewal"])
-def test_a_new_ca_is_not_made_by_mistake(
+def test_command_refuses_to_create_a_new_ca_by_accident(
     directory: Path, arguments: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert make(*arguments) == 1
@@ -140,12 +142,14 @@ def test_a_new_ca_is_not_made_by_mistake(
         (("--members", "a,b", "--users", "b"), "b is a member and a user"),
     ],
 )
-def test_names_that_cannot_be(arguments: tuple[str, ...], words: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_member_or_user_name_is_a_usage_error(
+    arguments: tuple[str, ...], words: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert make(*arguments) == 2
     assert words in capsys.readouterr().err
 
 
-def test_a_ca_that_cannot_be_used(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_or_unreadable_ca_is_reported(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert make(*MEMBERS) == 0
     for file, text, words in (
         ("ca.key", "nothing", "certificates has no CA that can be used"),
@@ -159,7 +163,7 @@ def test_a_ca_that_cannot_be_used(directory: Path, capsys: pytest.CaptureFixture
         assert words in capsys.readouterr().err
 
 
-def test_without_the_extra_the_line_that_installs_it_is_told(
+def test_missing_cryptography_package_prints_an_install_hint(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in [name for name in sys.modules if name.startswith("cryptography")]:

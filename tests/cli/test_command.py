@@ -16,13 +16,13 @@ from copycat.cli.command import (
     SettingError,
     TextFormatter,
     add_flags,
-    number_in,
-    one_of,
+    make_choice_parser,
+    make_number_parser,
     positive_duration,
     positive_integer,
     positive_number,
-    resolve,
-    with_flags,
+    replace_arguments_with_flags,
+    resolve_settings,
 )
 from copycat.cli.main import NAMES, load
 from copycat.errors import InvariantError, NoLeaderError
@@ -32,7 +32,7 @@ SETTINGS = (
     Setting(name="election-timeout", help="", parse=positive_integer, default=500),
     Setting(name="insecure", help="", is_switch=True, default=False),
     Setting(name="resources", help="", is_list=True, default=()),
-    Setting(name="log-level", help="", parse=one_of("info", "debug"), default="info"),
+    Setting(name="log-level", help="", parse=make_choice_parser("info", "debug"), default="info"),
 )
 
 
@@ -42,7 +42,7 @@ def resolved(
     parser = ArgumentParser()
     add_flags(parser, settings)
     options = parser.parse_args(flags)
-    resolve(settings, options, command="server", prefix="COPYCAT_", environment=environment or {})
+    resolve_settings(settings, options, command="server", prefix="COPYCAT_", environment=environment or {})
     return options
 
 
@@ -55,7 +55,7 @@ def config(tmp_path: Path) -> Path:
     return file
 
 
-def test_a_flag_wins_over_the_environment_that_over_the_file_that_over_the_default(config: Path) -> None:
+def test_settings_precedence_is_flag_then_environment_then_file_then_default(config: Path) -> None:
     file = ("--config", str(config))
     environment = {"COPYCAT_ELECTION_TIMEOUT": "400"}
 
@@ -65,11 +65,11 @@ def test_a_flag_wins_over_the_environment_that_over_the_file_that_over_the_defau
     assert resolved().election_timeout == 500
 
 
-def test_the_file_may_be_named_in_the_environment(config: Path) -> None:
+def test_config_file_path_can_come_from_the_environment(config: Path) -> None:
     assert resolved(environment={"COPYCAT_CONFIG": str(config)}).election_timeout == 300
 
 
-def test_switches_are_true_when_given_and_read_yes_and_no_elsewhere(config: Path) -> None:
+def test_boolean_settings_are_parsed_from_flags_environment_and_file(config: Path) -> None:
     assert resolved("--insecure").insecure is True
     assert resolved(environment={"COPYCAT_INSECURE": "yes"}).insecure is True
     assert resolved("--config", str(config), environment={"COPYCAT_INSECURE": "0"}).insecure is False
@@ -95,11 +95,11 @@ def test_switches_are_true_when_given_and_read_yes_and_no_elsewhere(config: Path
         ),
     ],
 )
-def test_arguments_that_a_message_names_are_flags_at_the_prompt(to_programs: str, at_the_prompt: str) -> None:
-    assert with_flags(to_programs, SETTINGS) == at_the_prompt
+def test_parameter_names_in_messages_are_rewritten_as_flags(to_programs: str, at_the_prompt: str) -> None:
+    assert replace_arguments_with_flags(to_programs, SETTINGS) == at_the_prompt
 
 
-def test_a_list_in_the_file_is_the_same_as_its_parts_with_commas(tmp_path: Path) -> None:
+def test_toml_list_is_equivalent_to_a_comma_separated_string(tmp_path: Path) -> None:
     file, settings = tmp_path / "copycat.toml", (Setting(name="members", help=""),)
     file.write_text('[server]\nmembers = ["a=h:1", "b=h:2"]\n')
     assert resolved("--config", str(file), settings=settings).members == "a=h:1,b=h:2"
@@ -109,7 +109,7 @@ def test_a_list_in_the_file_is_the_same_as_its_parts_with_commas(tmp_path: Path)
         resolved("--config", str(file), settings=settings)
 
 
-def test_lists_are_repeated_flags_or_parted_by_commas(config: Path) -> None:
+def test_list_setting_accepts_repeated_flags_and_comma_separated_values(config: Path) -> None:
     assert resolved("--resources", "x:X,y:Y", "--resources", "z:Z").resources == ["x:X", "y:Y", "z:Z"]
     assert resolved(environment={"COPYCAT_RESOURCES": "x:X,y:Y"}).resources == ["x:X", "y:Y"]
     assert resolved("--config", str(config)).resources == ["acme:A", "acme:B"]
@@ -125,7 +125,7 @@ def test_lists_are_repeated_flags_or_parted_by_commas(config: Path) -> None:
         (["--config", "nowhere.toml"], {}, "nowhere.toml cannot be read: No such file"),
     ],
 )
-def test_a_value_that_cannot_be_read_is_told_with_its_source(
+def test_invalid_value_is_reported_with_its_source(
     flags: list[str], environment: dict[str, str], expected: str
 ) -> None:
     with pytest.raises(SettingError) as caught:
@@ -143,7 +143,7 @@ def test_a_value_that_cannot_be_read_is_told_with_its_source(
         ("[server\n", "is not TOML"),
     ],
 )
-def test_a_file_that_is_wrong_is_told(tmp_path: Path, text: str, expected: str) -> None:
+def test_invalid_config_file_is_reported_with_its_path(tmp_path: Path, text: str, expected: str) -> None:
     file = tmp_path / "copycat.toml"
     file.write_text(text)
 
@@ -169,7 +169,7 @@ WINDOWS = '[server]\r\nresources = ["ä:A"]\r\nelection-timeout = 300\r\n\r'
     ],
     ids=["no mark", "utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"],
 )
-def test_a_file_is_read_as_windows_saves_it(tmp_path: Path, data: bytes) -> None:
+def test_config_file_saved_on_windows_is_read_correctly(tmp_path: Path, data: bytes) -> None:
     file = tmp_path / "copycat.toml"
     file.write_bytes(data)
 
@@ -185,7 +185,9 @@ def test_a_file_is_read_as_windows_saves_it(tmp_path: Path, data: bytes) -> None
         (WINDOWS.encode("utf-16")[:-1], "has a UTF-16 byte order mark, but other content: save it as UTF-8"),
     ],
 )
-def test_a_file_in_another_encoding_is_refused_with_its_name(tmp_path: Path, data: bytes, expected: str) -> None:
+def test_config_file_in_an_unsupported_encoding_is_rejected_with_its_path(
+    tmp_path: Path, data: bytes, expected: str
+) -> None:
     file = tmp_path / "copycat.toml"
     file.write_bytes(data)
 
@@ -197,7 +199,7 @@ def test_a_file_in_another_encoding_is_refused_with_its_name(tmp_path: Path, dat
 
 
 @pytest.mark.parametrize("end", ["\r", "\n", "\r\n"])
-def test_what_windows_leaves_around_values_is_no_part_of_them(config: Path, end: str) -> None:
+def test_carriage_returns_and_byte_order_marks_are_stripped_from_values(config: Path, end: str) -> None:
     environment = {
         "\ufeffCOPYCAT_CONFIG": f"{config}{end}",  # the first line of a file with a byte order mark
         "COPYCAT_INSECURE": f"no{end}",
@@ -211,7 +213,7 @@ def test_what_windows_leaves_around_values_is_no_part_of_them(config: Path, end:
     assert resolved(environment=environment).election_timeout == 300
 
 
-def test_a_directory_that_was_made_with_a_line_end_in_its_name_is_still_found(tmp_path: Path) -> None:
+def test_trailing_carriage_return_is_kept_if_that_directory_exists(tmp_path: Path) -> None:
     settings = (Setting(name="data", help=""),)
     given = f"{tmp_path}/data\r"
 
@@ -220,7 +222,9 @@ def test_a_directory_that_was_made_with_a_line_end_in_its_name_is_still_found(tm
     assert resolved(environment={"COPYCAT_DATA": given}, settings=settings).data == given
 
 
-def test_a_setting_above_all_tables_is_ignored_and_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_setting_outside_a_toml_table_is_ignored_with_a_warning(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "copycat.toml"
     file.write_text("election-timeout = 300\n[server]\ninsecure = true\n")
     options = resolved("--config", str(file))
@@ -228,7 +232,7 @@ def test_a_setting_above_all_tables_is_ignored_and_told(tmp_path: Path, capsys: 
     assert "election-timeout is ignored there: write [server] above it" in capsys.readouterr().err
 
 
-def test_a_required_setting_says_where_it_may_be_given() -> None:
+def test_error_for_a_missing_required_setting_lists_its_possible_sources() -> None:
     settings = (Setting(name="id", help="", is_required=True),)
 
     with pytest.raises(SettingError, match=r"--id, or COPYCAT_ID in the environment, or id under \[server\]"):
@@ -238,7 +242,7 @@ def test_a_required_setting_says_where_it_may_be_given() -> None:
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "x", ""])
-def test_numbers_are_above_zero_and_finite(text: str) -> None:
+def test_positive_number_parsers_reject_non_positive_and_non_finite_values(text: str) -> None:
     with pytest.raises(ValueError, match="above 0"):
         positive_number(text)
     with pytest.raises(ValueError, match="above 0"):
@@ -256,8 +260,8 @@ def test_numbers_are_above_zero_and_finite(text: str) -> None:
         ("revisions", {"12": 12}),
     ],
 )
-def test_a_number_is_in_its_range_and_in_its_unit_unless_it_names_another(unit: str, read: dict[str, float]) -> None:
-    number = number_in(Range(0, 4096, unit))
+def test_number_parser_converts_units_and_enforces_its_range(unit: str, read: dict[str, float]) -> None:
+    number = make_number_parser(Range(0, 4096, unit))
     assert {text: number(text) for text in read} == read
 
     for text in ("-1", "4097", "1.5", "64M", "", "²", "nan", "-1s", "1TiB", "1d", "s", "1" * 400 + "s"):
@@ -265,7 +269,7 @@ def test_a_number_is_in_its_range_and_in_its_unit_unless_it_names_another(unit: 
             number(text)
 
 
-def test_every_setting_of_a_time_or_a_size_takes_a_unit() -> None:
+def test_every_duration_or_size_setting_accepts_a_unit_suffix() -> None:
     examples = {"SECONDS": "2m", "S": "2m", "TIME": "2m", "MS": "2s", "US": "2ms", "MIB": "2GiB"}
     meant = {"2m": 120, "2s": 2000, "2ms": 2000, "2GiB": 2048}
     settings = [each for name in NAMES for each in load(name).settings if each.metavar in examples]
@@ -277,21 +281,21 @@ def test_every_setting_of_a_time_or_a_size_takes_a_unit() -> None:
 
 
 @pytest.mark.parametrize("command", ["backup", "import", "repair"])
-def test_a_switch_that_destroys_is_told_when_it_comes_from_the_environment(
+def test_destructive_flag_set_in_the_environment_prints_a_warning(
     command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    daring = [each for each in load(command).settings if each.is_daring]
+    daring = [each for each in load(command).settings if each.is_destructive]
     assert daring
     for setting in daring:
         variable = setting.variable("COPYCAT_")
         resolved(f"--{setting.name}", environment={variable: "yes"}, settings=(setting,))
         resolved(environment={variable: "no"}, settings=(setting,))
         assert capsys.readouterr().err == ""
-        assert getattr(resolved(environment={variable: "yes"}, settings=(setting,)), setting.attribute)
+        assert getattr(resolved(environment={variable: "yes"}, settings=(setting,)), setting.attribute_name)
         assert f"{variable} in the environment means --{setting.name}" in capsys.readouterr().err
 
 
-def test_a_timeout_is_in_seconds_or_names_its_unit() -> None:
+def test_duration_defaults_to_seconds_and_accepts_a_unit_suffix() -> None:
     assert [*map(positive_duration, ("0.5", "1e3", "90s", "5m"))] == [0.5, 1000, 90, 300]
     for text, words in (
         ("0", "not a number above 0"),
@@ -321,7 +325,7 @@ def record(error: Exception | None = None, **extra: Any) -> logging.LogRecord:
     return made
 
 
-def test_a_line_has_its_facts_in_extra() -> None:
+def test_json_log_line_puts_structured_fields_under_extra() -> None:
     line = JsonFormatter("a").format(record(event="no_leader", member="c", missing=["b", "c"], path=object))
     assert "\n" not in line
     assert json.loads(line) == {
@@ -334,12 +338,12 @@ def test_a_line_has_its_facts_in_extra() -> None:
     }
 
 
-def test_the_own_member_is_named_once_and_most_lines_are_no_event() -> None:
+def test_json_log_line_omits_the_local_member_from_extra_and_defaults_event_to_null() -> None:
     line = json.loads(JsonFormatter("a").format(record(member="a")))
     assert (line["member"], line["event"], line["extra"]) == ("a", None, {"logger": "copycat.test"})
 
 
-def test_a_line_names_flags_and_not_the_arguments_of_programs() -> None:
+def test_log_formatters_rewrite_parameter_names_as_flags() -> None:
     settings, said = (Setting(name="memory-limit", help=""),), record()
     said.msg = "%s takes too much: give it more (memory_limit)"
 
@@ -347,7 +351,7 @@ def test_a_line_names_flags_and_not_the_arguments_of_programs() -> None:
     assert json.loads(JsonFormatter("a", settings).format(said))["message"].endswith("(--memory-limit)")
 
 
-def test_the_trace_of_a_bug_is_kept_and_no_other() -> None:
+def test_log_formatters_include_a_traceback_only_for_internal_errors() -> None:
     told, bug = record(NoLeaderError("start b")), record(InvariantError("a truth does not hold"))
     assert "traceback" not in json.loads(JsonFormatter("a").format(told))["extra"]
     assert "InvariantError: a truth" in json.loads(JsonFormatter("a").format(bug))["extra"]["traceback"]

@@ -26,7 +26,7 @@ echo "${{COMPREPLY[*]}}"
         ("bench-", ""),
     ],
 )
-def test_bash_completes_commands_their_flags_and_what_they_do(
+def test_bash_completes_commands_flags_and_subcommands(
     typed: str, completed: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["completion", "bash"]) == 0
@@ -37,7 +37,7 @@ def test_bash_completes_commands_their_flags_and_what_they_do(
     assert (done.stdout.strip(), done.stderr) == (completed, "")
 
 
-def test_other_shells_are_told_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+def test_zsh_and_fish_scripts_include_command_flags(capsys: pytest.CaptureFixture[str]) -> None:
     for shell, told in {"zsh": "*:get) words=", "fish": "__fish_seen_subcommand_from get' -a '"}.items():
         assert main(["completion", shell]) == 0
         (line,) = [each for each in capsys.readouterr().out.splitlines() if told in each]

@@ -18,7 +18,7 @@ def read(url: str, path: str, **headers: str) -> str:
         return str(response.read().decode())
 
 
-def test_the_page_shows_a_cluster_and_why_it_has_no_leader_before() -> None:
+def test_console_serves_its_page_before_and_after_the_cluster_has_a_leader() -> None:
     member = one_member()
     console = start("console", "--members", member, "--port", "0", "--json")
     server = None
@@ -44,7 +44,7 @@ def test_the_page_shows_a_cluster_and_why_it_has_no_leader_before() -> None:
 
 
 @pytest.mark.parametrize("wrong", [["--port", "-1"], ["--port", "70000"], []])
-def test_it_needs_members_and_a_port_that_there_is(wrong: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_console_requires_members_and_a_valid_port(wrong: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("COPYCAT_MEMBERS", raising=False)
     with pytest.raises(SystemExit, match="2"):
         main(["console", *wrong])

@@ -12,7 +12,9 @@ pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
 @pytest.mark.long
-def test_nothing_is_lost_and_nothing_stays_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_loses_no_writes_and_leaves_no_files_or_servers_behind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     done = copycat("demo", "--json", "--seconds", "0.5")
 
@@ -28,7 +30,9 @@ def test_nothing_is_lost_and_nothing_stays_behind(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.long
-def test_one_altered_value_is_found_and_the_data_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_detects_a_sabotaged_value_and_keeps_its_data_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     done = copycat("demo", "--seconds", "0.5", "--sabotage")
 
@@ -42,7 +46,7 @@ def test_one_altered_value_is_found_and_the_data_are_kept(tmp_path: Path, monkey
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL]
 )
-def test_its_servers_end_with_it(number: signal.Signals, tmp_path: Path) -> None:
+def test_demo_servers_exit_when_the_demo_is_interrupted_or_killed(number: signal.Signals, tmp_path: Path) -> None:
     process = start("demo", "--seconds", "30", TMPDIR=str(tmp_path))
     try:
         wait_until(lambda: len(servers_in(tmp_path)) == 3)

@@ -12,19 +12,19 @@ from pathlib import Path
 import pytest
 from cryptography.x509 import load_pem_x509_certificate
 
+from copycat.builtin_resources import make_server
 from copycat.cli import etcd
-from copycat.cli.command import SettingError, add_flags, resolve
-from copycat.cli.etcd import EtcdPort
+from copycat.cli.command import SettingError, add_flags, resolve_settings
+from copycat.cli.etcd import MemberEtcdGateway
 from copycat.cli.server import SETTINGS, SharedService
 from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError
 from copycat.handle import Copycat
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import ALONE
+from copycat.opening import STANDALONE_MEMBER
 from copycat.raft.client.client import RaftClient
 from copycat.raft.protocol.rights import Right
-from copycat.replica import OWN_DOOR
-from copycat.shipped import make_server
+from copycat.replica import IN_PROCESS_MEMBER
 from copycat.testing.processes import free_ports
 from tests.certificates import Certificates
 from tests.cli.support import complaints, finish, first_line, one_member, start
@@ -40,13 +40,13 @@ def options(*flags: str, environment: Mapping[str, str] | None = None) -> Namesp
     parser = ArgumentParser()
     add_flags(parser, SETTINGS)
     given = parser.parse_args(["--id", "a", "--members", "a=10.0.0.1:5001", "--memory", *flags])
-    resolve(SETTINGS, given, command="server", prefix="COPYCAT_", environment=environment or {})
+    resolve_settings(SETTINGS, given, command="server", prefix="COPYCAT_", environment=environment or {})
     given.until_eof = False
     return given
 
 
 @pytest.mark.process
-def test_a_server_answers_clients_of_etcd_until_it_is_stopped(tmp_path: Path) -> None:
+def test_server_serves_etcd_clients_until_sigterm(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     server = start(
         "server", "--id", "a", "--members", one_member(), "--data", str(tmp_path), "--etcd", f"127.0.0.1:{port}"
@@ -67,7 +67,7 @@ def test_a_server_answers_clients_of_etcd_until_it_is_stopped(tmp_path: Path) ->
 
 
 @pytest.mark.process
-def test_with_tls_only_clients_with_a_certificate_are_let_in(tmp_path: Path) -> None:
+def test_etcd_port_with_tls_requires_a_client_certificate(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     (port,) = free_ports(1)
     server = start(
@@ -95,15 +95,15 @@ def test_with_tls_only_clients_with_a_certificate_are_let_in(tmp_path: Path) -> 
         finish(server)
 
 
-async def test_a_member_goes_on_without_its_gateway_until_that_can_begin(
+async def test_member_keeps_running_while_its_etcd_gateway_cannot_start(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(etcd, "PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(etcd, "START_RETRY_SECONDS", 0.01)
     (port,) = free_ports(1)
-    gateway = EtcdPort(options("--etcd", f"127.0.0.1:{port}"))
-    server = make_server(ALONE, [ALONE], transport=LocalTransport(), doors=gateway.doors)
-    registry = gateway.doors[0][0].registry
-    cc = Copycat(RaftClient([OWN_DOOR], transport=LocalTransport(registry), discover=False))
+    gateway = MemberEtcdGateway(options("--etcd", f"127.0.0.1:{port}"))
+    server = make_server(STANDALONE_MEMBER, [STANDALONE_MEMBER], transport=LocalTransport(), doors=gateway.endpoints)
+    registry = gateway.endpoints[0][0].registry
+    cc = Copycat(RaftClient([IN_PROCESS_MEMBER], transport=LocalTransport(registry), discover=False))
 
     async def status() -> int:
         return (await asyncio.to_thread(post, port, "kv/put", key=text("a")))[0]
@@ -112,7 +112,7 @@ async def test_a_member_goes_on_without_its_gateway_until_that_can_begin(
     try:
         async with cc:
             await cc.create("etcd", DistributedMap[str, int])
-            await gateway.open(server.judge)
+            await gateway.open(server.authorizer)
             assert await status() == 503
             assert "clients of etcd are refused until this is solved: path 'etcd' holds" in caplog.text
             await cc.delete("etcd")
@@ -125,14 +125,16 @@ async def test_a_member_goes_on_without_its_gateway_until_that_can_begin(
 
 
 @pytest.mark.long
-async def test_the_judge_of_the_member_decides_here_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.etcd.service.CHECK_SECONDS", 0.05)
+async def test_etcd_gateway_enforces_the_access_rules_of_the_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.etcd.service.RECHECK_INTERVAL_SECONDS", 0.05)
     certificates = Certificates(tmp_path)
     (port,) = free_ports(1)
     shown = str(certificates.member("a", host="127.0.0.1"))
-    gateway = EtcdPort(options("--etcd", f"127.0.0.1:{port}", "--etcd-tls", shown))
-    server = make_server(ALONE, [ALONE], transport=LocalTransport(), doors=gateway.doors)
-    admin = RaftClient([OWN_DOOR], transport=LocalTransport(gateway.doors[0][0].registry), discover=False)
+    gateway = MemberEtcdGateway(options("--etcd", f"127.0.0.1:{port}", "--etcd-tls", shown))
+    server = make_server(STANDALONE_MEMBER, [STANDALONE_MEMBER], transport=LocalTransport(), doors=gateway.endpoints)
+    admin = RaftClient([IN_PROCESS_MEMBER], transport=LocalTransport(gateway.endpoints[0][0].registry), discover=False)
     users = {name: certificates.context(certificates.user(name)) for name in ("patroni", "reader", "thief")}
 
     def ask(user: str, method: str, /, **message: object) -> int:
@@ -156,7 +158,7 @@ async def test_the_judge_of_the_member_decides_here_too(tmp_path: Path, monkeypa
     await server.open()
     try:
         async with Copycat(admin) as cc:
-            await gateway.open(server.judge)
+            await gateway.open(server.authorizer)
             access = cc.access
             await access.set_mode("on")
             assert [await statuses(user) for user in users] == [[200, 200]] * 3, "no right was ever granted here"
@@ -197,14 +199,14 @@ async def test_the_judge_of_the_member_decides_here_too(tmp_path: Path, monkeypa
         (["--etcd", "0.0.0.0:2379", "--insecure", "--etcd-url", "http://etcd-a:80/"], "http://etcd-a:80"),
     ],
 )
-def test_others_are_told_where_this_member_is_reached(flags: list[str], url: str) -> None:
-    assert EtcdPort(options(*flags)).urls == [url]
+def test_advertised_etcd_url_is_derived_from_the_flags(flags: list[str], url: str) -> None:
+    assert MemberEtcdGateway(options(*flags)).urls == [url]
 
 
-def test_beyond_this_host_it_shows_the_certificate_of_the_member(tmp_path: Path) -> None:
+def test_etcd_port_uses_the_member_certificate_on_non_loopback_addresses(tmp_path: Path) -> None:
     tls = "--tls", str(Certificates(tmp_path).member("a"))
-    assert EtcdPort(options("--etcd", "10.0.0.1:2379", *tls)).urls == ["https://10.0.0.1:2379"]
-    assert EtcdPort(options("--etcd", "127.0.0.1:2379", *tls)).urls == ["http://127.0.0.1:2379"]
+    assert MemberEtcdGateway(options("--etcd", "10.0.0.1:2379", *tls)).urls == ["https://10.0.0.1:2379"]
+    assert MemberEtcdGateway(options("--etcd", "127.0.0.1:2379", *tls)).urls == ["http://127.0.0.1:2379"]
 
 
 @pytest.mark.parametrize(
@@ -216,18 +218,18 @@ def test_beyond_this_host_it_shows_the_certificate_of_the_member(tmp_path: Path)
         (["--etcd", "127.0.0.1:2379", "--etcd-tls", __file__], f"{__file__} does not say whom to trust"),
     ],
 )
-def test_settings_of_no_use_are_refused_with_what_to_do(flags: list[str], why: str) -> None:
+def test_invalid_etcd_settings_are_rejected_with_advice(flags: list[str], why: str) -> None:
     with pytest.raises(ConfigurationError) as refused:
-        EtcdPort(options(*flags))
+        MemberEtcdGateway(options(*flags))
     assert str(refused.value).startswith(why)
 
 
 @pytest.mark.parametrize("url", ["etcd-a:2379", "ftp://etcd-a", "http://etcd-a/v3"])
-def test_a_url_is_one_that_clients_can_use(url: str) -> None:
+def test_invalid_etcd_url_is_rejected(url: str) -> None:
     with pytest.raises(SettingError, match="is not a URL such as"):
         options("--etcd-url", url)
 
 
-def test_a_shared_directory_has_no_gateway() -> None:
+def test_etcd_flag_is_rejected_with_a_shared_directory() -> None:
     with pytest.raises(SettingError, match="--etcd is for a member with a directory of its own"):
         SharedService(options("--shared", "--etcd", "127.0.0.1:2379"))

@@ -11,12 +11,12 @@ import pytest
 from cryptography.x509 import load_pem_x509_certificate
 
 from copycat.access import Right
-from copycat.cli.etcd import EtcdPort
+from copycat.cli.etcd import MemberEtcdGateway
 from copycat.etcd.messages import PutRequest
 from copycat.etcd.store import EtcdStore
 from copycat.raft.core.config import NEVER
-from copycat.raft.server.incoming import Judge
-from copycat.raft.server.rules import RETRY_SECONDS, RulesCheck
+from copycat.raft.server.incoming import Authorizer
+from copycat.raft.server.rules import RETRY_SECONDS, AccessRulesTracker
 from copycat.testing.processes import free_ports
 from tests.certificates import Certificates
 from tests.cli.test_etcd import options
@@ -66,7 +66,7 @@ class Port:
             file = certificates.user("eve")
             self.tls = certificates.context(file)
             self.serial = f"{load_pem_x509_certificate(file.read_bytes()).serial_number:x}"
-        self.gateway = EtcdPort(options(*flags))
+        self.gateway = MemberEtcdGateway(options(*flags))
 
     async def stream(self, call: str, **message: Any) -> Stream:
         reader, writer = await asyncio.open_connection("127.0.0.1", self._number, ssl=self.tls)
@@ -92,10 +92,10 @@ async def serving(folder: Path | None = None) -> AsyncIterator[Port]:
     cluster = ClusterOfUsers()
     port = Port(cluster, folder)
     try:
-        await asyncio.gather(cluster.start("a", "b"), cluster.start("c", doors=port.gateway.doors))
+        await asyncio.gather(cluster.start("a", "b"), cluster.start("c", doors=port.gateway.endpoints))
         while await cluster.elected() == "c":
             await cluster.server("c").transfer_leadership()
-        await port.gateway.open(cluster.server("c").judge)
+        await port.gateway.open(cluster.server("c").authorizer)
         yield port
     finally:
         cluster.network.heal()
@@ -103,12 +103,12 @@ async def serving(folder: Path | None = None) -> AsyncIterator[Port]:
         await cluster.close()
 
 
-async def test_without_certificates_a_full_member_serves_until_it_misses_a_rule() -> None:
+async def test_member_with_a_full_disk_serves_until_it_misses_an_access_rule_change() -> None:
     async with serving() as port:
         server = port.cluster.server("c")
         await fill_disk(server)
         admin = await port.cluster.user("admin", to="a")
-        await wait_until(lambda: not server.judge.is_current)
+        await wait_until(lambda: not server.authorizer.is_current)
         assert await port.statuses() == {200}
 
         await admin.access.grant("patroni", "etcd", Right.READ)
@@ -119,7 +119,7 @@ async def test_without_certificates_a_full_member_serves_until_it_misses_a_rule(
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", [None, "watch", "on"])
-async def test_a_revocation_applies_at_a_follower_that_has_not_heard_of_it_yet(
+async def test_certificate_revocation_is_enforced_by_a_lagging_follower(
     mode: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(tmp_path) as port:
@@ -129,13 +129,15 @@ async def test_a_revocation_applies_at_a_follower_that_has_not_heard_of_it_yet(
             await port.cluster.level()
         assert await port.statuses() == {200}
         stop_applying(port.cluster.server("c"))
-        monkeypatch.setattr(RulesCheck, "look", lambda _: True)  # as in the moment before the next heartbeat
+        monkeypatch.setattr(
+            AccessRulesTracker, "check_current", lambda _: True
+        )  # as in the moment before the next heartbeat
 
         await admin.access.revoke_certificate("eve", port.serial)
         assert await port.status("kv/range", key=text("k")) in (403, 503)
 
 
-async def test_streams_that_began_without_permissions_are_judged_once_these_are_on() -> None:
+async def test_open_streams_are_denied_once_permissions_are_enabled() -> None:
     async with serving() as port:
         admin = await port.cluster.user("admin", to="a")
         store = await admin.get("etcd", EtcdStore)
@@ -157,10 +159,10 @@ async def test_streams_that_began_without_permissions_are_judged_once_these_are_
             assert (await observer.next())["error"]["http_code"] == 403
 
 
-async def test_a_write_whose_body_arrives_after_the_revocation_is_refused(
+async def test_write_is_refused_if_its_body_arrives_after_certificate_revocation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("copycat.etcd.service.PROMPT_SECONDS", 0)
+    monkeypatch.setattr("copycat.etcd.service.ADMISSION_VALID_SECONDS", 0)
     async with serving(tmp_path) as port:
         admin = await port.cluster.user("admin", to="a")
         await admin.access.set_mode("on")  # the port stays open to all
@@ -174,10 +176,10 @@ async def test_a_write_whose_body_arrives_after_the_revocation_is_refused(
 
 
 @pytest.mark.long
-async def test_a_watch_outlasts_an_outage_and_ends_at_a_member_that_misses_a_rule(
+async def test_watch_survives_an_outage_but_ends_when_the_member_misses_a_revocation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("copycat.etcd.service.CHECK_SECONDS", 0.05)
+    monkeypatch.setattr("copycat.etcd.service.RECHECK_INTERVAL_SECONDS", 0.05)
     async with serving(tmp_path) as port:
         cluster = port.cluster
         admin = await cluster.user("admin", to="a")
@@ -185,7 +187,7 @@ async def test_a_watch_outlasts_an_outage_and_ends_at_a_member_that_misses_a_rul
         with closing(await port.stream("watch", create_request={"key": text("k")})) as watch:
             assert (await watch.next())["result"]["created"]
             cluster.network.separate(["c"], ["a", "b"])
-            await wait_until(lambda: not cluster.server("c").judge.has_leader)
+            await wait_until(lambda: not cluster.server("c").authorizer.has_leader)
             assert await port.statuses() == {503}
             assert await port.status("cluster/member/list") == 200
             await store.put(PutRequest(b"k", b"during"))
@@ -198,7 +200,7 @@ async def test_a_watch_outlasts_an_outage_and_ends_at_a_member_that_misses_a_rul
             assert (await watch.next())["error"]["http_code"] in (403, 503)
 
 
-async def test_a_request_that_came_while_the_leader_was_silent_waits_for_the_election(
+async def test_request_waits_for_an_election_when_the_leader_is_unreachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("copycat.cli.etcd.LEADER_SECONDS", 0.01)
@@ -207,36 +209,38 @@ async def test_a_request_that_came_while_the_leader_was_silent_waits_for_the_ele
         server = cluster.server("c")
         assert server.driver is not None
         leader = await cluster.elected()
-        server.driver.raft.excused_until = NEVER  # so that c follows its silent leader until the request has come
+        server.driver.raft.stall_grace_until_ms = (
+            NEVER  # so that c follows its silent leader until the request has come
+        )
         cluster.network.separate(["c"], ["a", "b"])
-        await wait_until(lambda: not server.judge.is_current)
+        await wait_until(lambda: not server.authorizer.is_current)
         writing = asyncio.create_task(port.status("kv/put", key=text("k")))
-        await wait_until(lambda: server.driver is not None and server.driver.requests.rules._answers)
+        await wait_until(lambda: server.driver is not None and server.driver.requests.rules._pending_responses)
 
         cluster.network.break_links("c", leader)
-        await wait_until(lambda: not server.judge.has_leader)
+        await wait_until(lambda: not server.authorizer.has_leader)
         await asyncio.sleep(2 * RETRY_SECONDS)
         cluster.network.heal()
         assert await writing == 200
 
 
-async def test_the_members_are_listed_while_the_leader_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_list_is_served_while_the_leader_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving() as port:
         for module in ("cli.etcd", "etcd.session"):
             monkeypatch.setattr(f"copycat.{module}.LEADER_SECONDS", 0.1)
         server = port.cluster.server("c")
         port.cluster.network.separate(["c"], ["a", "b"])
-        await wait_until(lambda: not server.judge.has_leader)
-        monkeypatch.setattr(Judge, "has_leader", True)  # as until the election timeout
+        await wait_until(lambda: not server.authorizer.has_leader)
+        monkeypatch.setattr(Authorizer, "has_leader", True)  # as until the election timeout
         assert await port.status("cluster/member/list") == 200
 
 
-async def test_the_first_request_of_a_certificate_does_not_end_the_session_that_another_is_about_to_use(
+async def test_first_request_of_a_new_user_does_not_close_the_session_of_another_user(
     tmp_path: Path,
 ) -> None:
     async with serving(tmp_path) as port:
         with closing(await port.stream("kv/put")) as first:
-            await wait_until(lambda: port.gateway._callers)
+            await wait_until(lambda: port.gateway._clients_by_principal)
             eve = port.tls
             port.tls = port.certificates.context(port.certificates.user("ann"))
             assert await port.statuses() == {200}

@@ -50,7 +50,7 @@ async def fill(members: str) -> None:
 
 
 @pytest.mark.long
-def test_an_export_goes_into_another_cluster_and_comes_out_the_same(
+def test_export_and_import_round_trip_between_clusters(
     clusters: list[str], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     one, other = clusters
@@ -73,7 +73,7 @@ def test_an_export_goes_into_another_cluster_and_comes_out_the_same(
     assert sorted(os.listdir(tmp_path)) == ["first.jsonl", "second.jsonl"]
 
 
-def test_lines_go_through_pipes(clusters: list[str]) -> None:
+def test_export_and_import_work_through_pipes(clusters: list[str]) -> None:
     out = forked.run([*COPYCAT, "export", clusters[0]], capture_output=True, timeout=150, check=True)
     assert out.stderr.startswith(b"exported: the state at index ")
 
@@ -87,7 +87,7 @@ def test_lines_go_through_pipes(clusters: list[str]) -> None:
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
-def test_a_disk_without_room_for_the_lines_is_told(clusters: list[str]) -> None:
+def test_export_reports_a_full_disk_on_stdout(clusters: list[str]) -> None:
     with open("/dev/full", "wb") as full:
         done = forked.run([*COPYCAT, "export", clusters[0]], stdout=full, stderr=subprocess.PIPE, check=False)
     assert done.returncode == 1
@@ -96,7 +96,7 @@ def test_a_disk_without_room_for_the_lines_is_told(clusters: list[str]) -> None:
     )
 
 
-def test_a_backup_is_exported_without_servers(
+def test_backup_file_is_exported_without_contacting_a_server(
     clusters: list[str], tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COPYCAT_MEMBERS", clusters[0])  # for other commands
@@ -112,7 +112,9 @@ def test_a_backup_is_exported_without_servers(
     assert sorted(os.listdir(tmp_path)) == ["backup", "file"]
 
 
-def test_a_resource_that_is_not_there_is_named(clusters: list[str], capfd: pytest.CaptureFixture[str]) -> None:
+def test_export_of_an_unknown_resource_lists_the_existing_resources(
+    clusters: list[str], capfd: pytest.CaptureFixture[str]
+) -> None:
     assert main(["export", clusters[0], "--names", "user"]) == 1
 
     out, err = capfd.readouterr()
@@ -121,7 +123,7 @@ def test_a_resource_that_is_not_there_is_named(clusters: list[str], capfd: pytes
 
 
 @pytest.mark.long
-def test_the_commands_of_the_page_do_what_it_says(clusters: list[str], tmp_path: Path) -> None:
+def test_commands_in_the_export_how_to_guide_work(clusters: list[str], tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs" / "how-to" / "export-and-import.md").read_text(encoding="utf-8")
     commands = [line.removeprefix("$ ") for line in page.splitlines() if line.startswith("$ copycat ")]
     assert [command.split()[1] for command in commands] == ["export", "import"]
@@ -136,7 +138,7 @@ def test_the_commands_of_the_page_do_what_it_says(clusters: list[str], tmp_path:
     assert lines_of(tmp_path / "there.jsonl") == lines_of(tmp_path / "users.jsonl")
 
 
-async def test_a_replica_of_ones_own_is_exported_from_python(tmp_path: Path) -> None:
+async def test_export_state_exports_an_embedded_replica(tmp_path: Path) -> None:
     async with copycat.open(tmp_path / "data") as cc:
         await (await cc.create("users", DistributedMap)).put("ann", 41)
 
@@ -155,7 +157,7 @@ async def test_a_replica_of_ones_own_is_exported_from_python(tmp_path: Path) -> 
         (["import", "FILE", "127.0.0.1:1", "--merge", "--replace"], "either --merge or --replace"),
     ],
 )
-def test_wrong_usage_is_exit_status_2(arguments: list[str], why: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_error_exits_with_status_2(arguments: list[str], why: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(arguments)
     assert ended.value.code == 2

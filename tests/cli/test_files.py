@@ -81,7 +81,7 @@ def through_pipe(place: Path, work: Callable[[str], Any]) -> tuple[Any, bytes]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", WRITING)
-def test_what_is_written_goes_where_the_name_leads(command: str, folder: Path) -> None:
+def test_output_path_may_be_stdout_a_pipe_or_a_symlink(command: str, folder: Path) -> None:
     line, begins = WRITING[command], BEGINNINGS[command]
     force = [] if command == "simulate" else ["--force"]
 
@@ -110,7 +110,7 @@ def test_what_is_written_goes_where_the_name_leads(command: str, folder: Path) -
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", READING)
-def test_what_is_read_comes_from_where_the_name_leads(command: str, folder: Path) -> None:
+def test_input_may_come_from_a_file_or_stdin(command: str, folder: Path) -> None:
     name = WANTED.get(command, "script" if command == "simulate" else "text")
     data = (folder / name).read_bytes()
 
@@ -124,20 +124,20 @@ def test_what_is_read_comes_from_where_the_name_leads(command: str, folder: Path
     assert b"nothing" in missing.stderr
 
 
-def test_a_pipe_that_no_process_reads_fails_a_command_and_stays(
+def test_writing_to_a_fifo_without_a_reader_fails_and_keeps_the_fifo(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(files, "READER_SECONDS", 0.1)
+    monkeypatch.setattr(files, "PIPE_READER_TIMEOUT_SECONDS", 0.1)
     os.mkfifo(tmp_path / "pipe")
     with (
         pytest.raises(copycat.errors.StorageError, match="no process reads it"),
-        files.writable(str(tmp_path / "pipe")) as path,
+        files.output_path(str(tmp_path / "pipe")) as path,
     ):
         Path(path).write_text("state")
     assert stat.S_ISFIFO((tmp_path / "pipe").stat().st_mode)
 
 
-def test_settings_come_from_stdin_too(folder: Path) -> None:
+def test_config_can_be_read_from_stdin(folder: Path) -> None:
     table = b'[get]\nmembers = "data"\n'
     found = run(folder, "get", "--config", "-", "users", "ann", "--json", input=table)
     assert (found.returncode, json.loads(found.stdout)["value"]) == (0, 1)

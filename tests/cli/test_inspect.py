@@ -14,7 +14,7 @@ import copycat
 from copycat import ConsistencyLevel, PersistenceMode
 from copycat.access import Right
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
-from copycat.cli.inspect import describe
+from copycat.cli.inspect import format_inspection
 from copycat.cli.main import main
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, DistributedTopic
@@ -24,8 +24,8 @@ from copycat.handle import Copycat
 from copycat.io.storage import Storage
 from copycat.io.storage.metadata import Levels
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import ALONE
-from copycat.raft.protocol.levels import NEWEST
+from copycat.opening import STANDALONE_MEMBER
+from copycat.raft.protocol.levels import NEWEST_LEVEL
 from copycat.raft.protocol.state_machine import Commit, Executor, StateMachine
 from copycat.raft.server.server import RaftServer
 from copycat.replica import CopycatReplica
@@ -77,7 +77,7 @@ async def fill(cc: Copycat) -> None:
     await (await cc.create("mail", DistributedQueue[str])).put("letter")
     gpus = await cc.create("gpus", DistributedSemaphore)
     store = await cc.create("etcd", EtcdStore)
-    await store.keep(50)
+    await store.set_history_length(50)
     await store.grant_lease(5, 60)
     await store.put(PutRequest(b"leader", b"\xff", lease=5))
     await gpus.claim("hold", None, lambda grant: grant, terms=(3, 4))
@@ -85,7 +85,9 @@ async def fill(cc: Copycat) -> None:
 
 async def filled(directory: Path, *, snapshot: bool = True) -> int:
     """Fill a directory; gives the index of the snapshot, 0 for none."""
-    replica = CopycatReplica(ALONE, [ALONE], storage=Storage(directory), transport=LocalTransport())
+    replica = CopycatReplica(
+        STANDALONE_MEMBER, [STANDALONE_MEMBER], storage=Storage(directory), transport=LocalTransport()
+    )
     async with replica as cc:
         await fill(cc)
         index = await replica.take_snapshot() if snapshot else 0
@@ -95,18 +97,20 @@ async def filled(directory: Path, *, snapshot: bool = True) -> int:
         return index
 
 
-async def test_a_directory_says_who_it_is_and_what_it_holds(tmp_path: Path, shown: Shown) -> None:
+async def test_inspect_reports_member_id_snapshots_and_segments_without_modifying_files(
+    tmp_path: Path, shown: Shown
+) -> None:
     index = await filled(tmp_path)
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
 
     seen = shown(tmp_path)
 
     assert before == {path.name: path.read_bytes() for path in tmp_path.iterdir()}
-    assert seen["metadata"]["member_id"] == ALONE.id
+    assert seen["metadata"]["member_id"] == STANDALONE_MEMBER.id
     assert seen["configuration"] == {
         "index": 1,
         "cluster_id": seen["metadata"]["cluster_id"],
-        "members": [str(ALONE)],
+        "members": [str(STANDALONE_MEMBER)],
     }
     assert (seen["first_index"], seen["in_use_by"], seen["damages"], seen["faulty_from"]) == (1, None, [], None)
     assert [(each["index"], each["is_sound"]) for each in seen["snapshots"]] == [(index, True)]
@@ -116,13 +120,13 @@ async def test_a_directory_says_who_it_is_and_what_it_holds(tmp_path: Path, show
     assert after["first_index"] == before_snapshot["last_index"] + 1
 
 
-async def test_a_person_reads_the_same(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_inspect_prints_human_readable_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     await filled(tmp_path)
 
     assert main(["inspect", str(tmp_path)]) == 0
 
     out = capsys.readouterr().out
-    assert f"member {ALONE.id}, cluster " in out
+    assert f"member {STANDALONE_MEMBER.id}, cluster " in out
     assert "all checksums are right" in out
     assert main(["inspect", str(tmp_path), "--at", "end"]) == 0
     assert "'users'    copycat.map" in capsys.readouterr().out
@@ -137,12 +141,10 @@ async def test_member_that_has_not_voted_is_shown_with_a_vote_for_nobody(tmp_pat
     inspection = shown(tmp_path)
     inspection["metadata"]["vote"] = None
 
-    assert ", vote for nobody, " in describe(inspection)
+    assert ", vote for nobody, " in format_inspection(inspection)
 
 
-async def test_a_member_that_halted_for_its_state_says_so_and_shows_what_it_put_aside(
-    tmp_path: Path, shown: Shown
-) -> None:
+async def test_inspect_reports_a_diverged_member_and_its_quarantined_snapshot(tmp_path: Path, shown: Shown) -> None:
     index = await filled(tmp_path)
     (snapshot,) = tmp_path.glob("*.snapshot")
     aside = snapshot.with_name(snapshot.name + ".diverged")
@@ -160,7 +162,7 @@ async def test_a_member_that_halted_for_its_state_says_so_and_shows_what_it_put_
     assert shown(aside, "--at", "end", "--resource", "limit")["state"]["value"] == 7
 
 
-async def test_a_directory_in_use_is_looked_at_all_the_same(tmp_path: Path, shown: Shown) -> None:
+async def test_inspect_works_on_a_directory_in_use(tmp_path: Path, shown: Shown) -> None:
     async with copycat.open(tmp_path) as cc:
         await fill(cc)
         seen = shown(tmp_path)
@@ -170,7 +172,7 @@ async def test_a_directory_in_use_is_looked_at_all_the_same(tmp_path: Path, show
         assert await cc.exists("users")
 
 
-async def test_the_state_is_shown_at_any_index_the_log_has(tmp_path: Path, shown: Shown) -> None:
+async def test_inspect_shows_the_state_at_any_log_index(tmp_path: Path, shown: Shown) -> None:
     await filled(tmp_path)
 
     end = shown(tmp_path, "--at", "end")
@@ -207,7 +209,7 @@ async def test_the_state_is_shown_at_any_index_the_log_has(tmp_path: Path, shown
     assert [each["key"] for each in early["entries"]] == ["ann"]
 
 
-async def test_sessions_and_what_they_hold_are_shown(tmp_path: Path, shown: Shown) -> None:
+async def test_inspect_shows_sessions_and_their_locks_and_subscriptions(tmp_path: Path, shown: Shown) -> None:
     index = await filled(tmp_path)
 
     at = shown(tmp_path, "--at", index)
@@ -221,17 +223,17 @@ async def test_sessions_and_what_they_hold_are_shown(tmp_path: Path, shown: Show
     assert audience
 
 
-async def test_a_snapshot_file_is_inspected_by_itself(tmp_path: Path, shown: Shown) -> None:
+async def test_inspect_accepts_a_single_snapshot_file(tmp_path: Path, shown: Shown) -> None:
     index = await filled(tmp_path)
     (path,) = tmp_path.glob("*.snapshot")
 
     seen = shown(path)
     assert [(each["index"], each["is_sound"]) for each in seen["snapshots"]] == [(index, True)]
-    assert seen["configuration"]["members"] == [str(ALONE)]
+    assert seen["configuration"]["members"] == [str(STANDALONE_MEMBER)]
     assert shown(path, "--at", index, "--resource", "limit")["state"]["value"] == 7
 
 
-async def test_records_are_listed_in_words(tmp_path: Path, shown: Shown) -> None:
+async def test_inspect_describes_log_records_in_readable_text(tmp_path: Path, shown: Shown) -> None:
     await filled(tmp_path)
     async with copycat.open(tmp_path, session_timeout=0.3) as cc:
         await cc.access.grant("ann", "users", Right.READ)
@@ -242,7 +244,7 @@ async def test_records_are_listed_in_words(tmp_path: Path, shown: Shown) -> None
     assert records[0]["items"] == []
     items = [item for record in records for item in record["items"]]
     assert any(item.startswith("types: copycat.") for item in items)
-    assert f"levels from here on: copycat {NEWEST}" in items
+    assert f"levels from here on: copycat {NEWEST_LEVEL}" in items
     assert any("registers, timeout" in item for item in items)
     assert any("unregisters" in item for item in items)
     assert any("commands of session" in item for item in items)
@@ -255,11 +257,11 @@ async def test_records_are_listed_in_words(tmp_path: Path, shown: Shown) -> None
     assert some[-1]["last_index"] >= 3
 
 
-async def test_the_levels_that_are_in_force_are_shown(
+async def test_inspect_shows_the_active_feature_levels(
     tmp_path: Path, shown: Shown, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await filled(tmp_path)
-    assert shown(tmp_path)["metadata"]["levels"]["copycat"] == NEWEST
+    assert shown(tmp_path)["metadata"]["levels"]["copycat"] == NEWEST_LEVEL
     keeper = Storage(tmp_path).open_metadata()
     metadata = keeper.load()
     assert metadata is not None
@@ -270,7 +272,7 @@ async def test_the_levels_that_are_in_force_are_shown(
     assert "levels: acme.bank 3, copycat 2" in capsys.readouterr().out
 
 
-async def test_damage_is_named_with_its_place_and_gives_exit_status_1(
+async def test_inspect_reports_corruption_with_file_and_offset_and_exits_with_1(
     tmp_path: Path, shown: Shown, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await filled(tmp_path, snapshot=False)
@@ -296,7 +298,7 @@ async def test_damage_is_named_with_its_place_and_gives_exit_status_1(
         (["--at", "end", "--resource", "none"], 1, "there are: 'users', 'tags'"),
     ],
 )
-async def test_what_is_not_there_is_refused_saying_what_is(
+async def test_inspect_rejects_an_unknown_index_or_resource_with_a_hint(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], status: int, words: str
 ) -> None:
     await filled(tmp_path)
@@ -316,7 +318,7 @@ async def test_what_is_not_there_is_refused_saying_what_is(
         (["--at", "end", "--machine", "a:B", "--resources", "c:D"], "either --resources or --machine"),
     ],
 )
-async def test_wrong_usage_is_exit_status_2(
+async def test_usage_error_exits_with_status_2(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], words: str
 ) -> None:
     await filled(tmp_path)
@@ -326,7 +328,7 @@ async def test_wrong_usage_is_exit_status_2(
     assert words in capsys.readouterr().err
 
 
-async def test_a_file_that_says_nothing_alone_is_not_called_damaged(
+async def test_inspect_of_a_non_snapshot_file_points_to_its_data_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await filled(tmp_path)
@@ -337,17 +339,19 @@ async def test_a_file_that_says_nothing_alone_is_not_called_damaged(
         assert f"{file} belongs to a data directory: inspect {tmp_path} instead" in capsys.readouterr().err
 
 
-def test_a_place_without_data_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_inspect_rejects_an_empty_or_missing_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["inspect", str(tmp_path)]) == 1
     assert "holds no data of a member" in capsys.readouterr().err
     assert main(["inspect", str(tmp_path / "none")]) == 1
     assert "neither a data directory nor a file" in capsys.readouterr().err
 
 
-async def test_the_machine_of_servers_without_resources_is_named(
+async def test_machine_flag_selects_the_class_of_a_custom_state_machine(
     tmp_path: Path, shown: Shown, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    server = RaftServer(ALONE, [ALONE], Tally, storage=Storage(tmp_path), transport=LocalTransport())
+    server = RaftServer(
+        STANDALONE_MEMBER, [STANDALONE_MEMBER], Tally, storage=Storage(tmp_path), transport=LocalTransport()
+    )
     async with server:
         index = await server.take_snapshot()
 

@@ -12,7 +12,7 @@ import pytest
 from copycat import open as open_copycat
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedReadWriteLock
 from copycat.handle import Copycat
-from copycat.io.storage.storage import holder_of
+from copycat.io.storage.storage import find_lock_holder
 from copycat.testing.processes import free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
@@ -40,7 +40,7 @@ async def ended(process: "Popen[str]") -> tuple[int, str]:
     return process.returncode, complaints(error)
 
 
-async def test_a_program_runs_with_the_token_while_the_lock_is_held(cc: Copycat, tmp_path: Path) -> None:
+async def test_program_runs_under_the_lock_and_receives_the_fencing_token(cc: Copycat, tmp_path: Path) -> None:
     lock = await cc.create("invoices", DistributedLock)
     program = (
         "invoices",
@@ -68,7 +68,9 @@ async def test_a_program_runs_with_the_token_while_the_lock_is_held(cc: Copycat,
 
 
 @pytest.mark.parametrize("is_held_first", [False, True])
-async def test_the_command_holds_the_directory_when_no_program_does(tmp_path: Path, is_held_first: bool) -> None:
+async def test_lock_command_serves_the_shared_directory_when_no_other_process_does(
+    tmp_path: Path, is_held_first: bool
+) -> None:
     """As in a crontab, while the web workers are down; or when they end before the job."""
     data, go_on = tmp_path / "data", tmp_path / "go-on"
     data.mkdir()
@@ -80,7 +82,7 @@ async def test_the_command_holds_the_directory_when_no_program_does(tmp_path: Pa
     try:
         assert await asyncio.to_thread(first_line, process) == "begun\n"
         await worker.close()
-        while f"pid {process.pid} " not in (holder_of(f"{data}/lock") or ""):  # noqa: ASYNC110  # of others
+        while f"pid {process.pid} " not in (find_lock_holder(f"{data}/lock") or ""):  # noqa: ASYNC110  # of others
             await asyncio.sleep(0.02)
         async with open_copycat(data, shared=True) as cc:
             assert await (await cc.get("invoices", DistributedLock)).is_locked()
@@ -90,7 +92,7 @@ async def test_the_command_holds_the_directory_when_no_program_does(tmp_path: Pa
         finish(process)
 
 
-async def test_a_program_is_ended_when_the_lock_is_lost(cc: Copycat, tmp_path: Path) -> None:
+async def test_program_is_terminated_when_the_lock_is_lost(cc: Copycat, tmp_path: Path) -> None:
     process = start("lock", "invoices", "--members", str(tmp_path), "--", "sh", "-c", "echo begun; sleep 100")
     try:
         assert await asyncio.to_thread(first_line, process) == "begun\n"
@@ -107,7 +109,7 @@ async def test_a_program_is_ended_when_the_lock_is_lost(cc: Copycat, tmp_path: P
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut off", "killed"])
-async def test_a_program_has_ended_before_another_host_has_the_lock(tmp_path: Path, fault: str) -> None:
+async def test_program_is_terminated_before_another_host_acquires_the_lock(tmp_path: Path, fault: str) -> None:
     """Also one that does not listen, and what it started."""
     port, far = free_ports(2)
     link = Link("far", far, Address("127.0.0.1", port), random=random.Random(0))
@@ -151,7 +153,7 @@ async def written(path: Path, word: str, count: int = 1) -> None:
 
 
 @pytest.mark.long
-async def test_who_is_told_to_stop_waiting_leaves_the_line(cc: Copycat, tmp_path: Path) -> None:
+async def test_sigterm_removes_a_waiting_lock_command_from_the_wait_queue(cc: Copycat, tmp_path: Path) -> None:
     lock = await cc.create("invoices", DistributedLock)
     async with lock.hold():
         alone = (await cc.status())["sessions"]
@@ -168,7 +170,7 @@ async def test_who_is_told_to_stop_waiting_leaves_the_line(cc: Copycat, tmp_path
 
 
 @pytest.mark.long
-async def test_what_is_at_the_path_can_be_held_if_anything_can(cc: Copycat, tmp_path: Path) -> None:
+async def test_lock_command_supports_elections_read_write_locks_and_semaphores(cc: Copycat, tmp_path: Path) -> None:
     election = await cc.create("scheduler", DistributedLeaderElection)
     rules = await cc.create("rules", DistributedReadWriteLock)
 
@@ -184,7 +186,7 @@ async def test_what_is_at_the_path_can_be_held_if_anything_can(cc: Copycat, tmp_
 
 
 @pytest.mark.long
-async def test_what_cannot_be_run_has_the_exit_status_of_a_shell(cc: Copycat, tmp_path: Path) -> None:
+async def test_unrunnable_program_gives_the_shell_exit_status_126_or_127(cc: Copycat, tmp_path: Path) -> None:
     assert (await run(tmp_path, "invoices", "--", "no-such-program"))[0] == 127
     assert (await run(tmp_path, "invoices", "--", str(tmp_path)))[0] == 126
     assert (await run(tmp_path, "invoices"))[0] == 2

@@ -73,7 +73,7 @@ def terminal(members: str) -> Iterator[Terminal]:
         opened.process.communicate()
 
 
-def test_the_program_reads_what_is_typed_and_is_interrupted(terminal: Terminal) -> None:
+def test_locked_program_reads_terminal_input_and_receives_ctrl_c(terminal: Terminal) -> None:
     terminal.type("lock -- sh -c 'echo beg''un; read name; echo hello-$name; read more'; echo status=$?\n")
     terminal.read_until("begun")
     terminal.type("ann\n")
@@ -83,7 +83,7 @@ def test_the_program_reads_what_is_typed_and_is_interrupted(terminal: Terminal) 
 
 
 @pytest.mark.parametrize("first", ["", "read first; "], ids=["by the lock", "by the program"])
-def test_it_is_suspended_and_goes_on(terminal: Terminal, tmp_path: Path, first: str) -> None:
+def test_locked_program_can_be_suspended_and_resumed_with_fg(terminal: Terminal, tmp_path: Path, first: str) -> None:
     """The lock has the terminal until the program reads something."""
     go = tmp_path / "go"
     waiting = f"echo wait''ing; until [ -e {go} ]; do :; done"
@@ -100,7 +100,7 @@ def test_it_is_suspended_and_goes_on(terminal: Terminal, tmp_path: Path, first: 
     terminal.read_until("hello-ann")
 
 
-def test_who_is_suspended_for_too_long_does_not_go_on(terminal: Terminal, tmp_path: Path) -> None:
+def test_program_suspended_past_the_session_timeout_does_not_resume(terminal: Terminal, tmp_path: Path) -> None:
     # No shell: one that is starting `sleep` cannot be stopped before it has, and `sleep` may be stopped first.
     go = tmp_path / "go"
     waiting = f"while not os.path.exists('{go}'): pass"
@@ -114,7 +114,7 @@ def test_who_is_suspended_for_too_long_does_not_go_on(terminal: Terminal, tmp_pa
     assert "going on" not in terminal.read_until("another may have")
 
 
-def test_one_in_the_background_waits_for_the_terminal(terminal: Terminal) -> None:
+def test_background_program_stops_on_terminal_read_until_fg(terminal: Terminal) -> None:
     terminal.type("lock -- sh -c 'echo beg''un; read name; echo hello-$name' &\n")
     terminal.read_until("begun")
     terminal.type("until jobs | grep -i stopped; do sleep 0.1; done\n")

@@ -32,9 +32,7 @@ LISTED = [name for name in NAMES if load(name).summary]
 
 
 @pytest.mark.parametrize("name", LISTED)
-def test_the_help_of_a_command_has_an_example_and_says_what_exit_statuses_mean(
-    name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_command_help_has_an_example_and_explains_exit_statuses(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(name, "--help") == 0
 
     help = capsys.readouterr().out
@@ -45,7 +43,7 @@ def test_the_help_of_a_command_has_an_example_and_says_what_exit_statuses_mean(
     assert "until-eof" not in help
 
 
-def test_the_help_lists_the_commands_for_people(capsys: pytest.CaptureFixture[str]) -> None:
+def test_top_level_help_lists_only_public_commands(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--help") == 0
 
     help = capsys.readouterr().out
@@ -53,7 +51,7 @@ def test_the_help_lists_the_commands_for_people(capsys: pytest.CaptureFixture[st
     assert "bench-client" not in help
 
 
-def test_a_command_is_run_without_what_only_others_need() -> None:
+def test_server_command_does_not_import_testing_or_chaos_modules() -> None:
     program = (
         "import sys, copycat.cli.main as main; main.make_parsers([main.load('server')]); print(*sorted(sys.modules))"
     )
@@ -63,12 +61,12 @@ def test_a_command_is_run_without_what_only_others_need() -> None:
 
 
 @pytest.mark.parametrize("asked", ["--version", "version"])
-def test_the_version_is_the_packages(asked: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_output_matches_the_package_version(asked: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(asked) == 0
     assert capsys.readouterr().out == f"copycat {copycat.__version__}\n"
 
 
-def test_without_a_command_the_help_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_is_shown_when_no_command_is_given(capsys: pytest.CaptureFixture[str]) -> None:
     run("--help")
     help = capsys.readouterr().out
 
@@ -79,7 +77,7 @@ def test_without_a_command_the_help_is_shown(capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.parametrize("name", [name for name in LISTED if name not in ("demo", "bench", "simulate", "chaos")])
-def test_a_command_that_is_given_nothing_shows_an_example_and_what_is_missing(
+def test_command_without_arguments_shows_an_example_and_the_missing_argument(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(name) == 2
@@ -131,7 +129,7 @@ def test_a_command_that_is_given_nothing_shows_an_example_and_what_is_missing(
         (["bench", "--rounds", "0"], "--rounds: '0' is not an integer above 0"),
     ],
 )
-def test_wrong_usage_is_told_with_exit_status_2(
+def test_usage_error_prints_usage_and_exits_with_status_2(
     arguments: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(*arguments) == 2
@@ -161,7 +159,7 @@ def test_wrong_usage_is_told_with_exit_status_2(
         ),
     ],
 )
-def test_what_cannot_work_is_told_with_exit_status_1(
+def test_runtime_error_exits_with_status_1_and_no_traceback(
     arguments: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(*arguments) == 1
@@ -173,7 +171,7 @@ def test_what_cannot_work_is_told_with_exit_status_1(
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
-def test_output_that_finds_no_room_is_told(
+def test_full_disk_on_stdout_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "some.backup").write_bytes(b"")
@@ -186,7 +184,7 @@ def test_output_that_finds_no_room_is_told(
     )
 
 
-def test_output_in_an_encoding_that_lacks_a_character_is_told(
+def test_output_encoding_error_suggests_setting_pythonioencoding(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "Größe.backup").write_bytes(b"")
@@ -197,7 +195,7 @@ def test_output_in_an_encoding_that_lacks_a_character_is_told(
 
 
 @pytest.mark.process
-def test_python_dash_m_copycat_is_the_command() -> None:
+def test_python_dash_m_copycat_runs_the_cli() -> None:
     done = run_copycat("--version")
 
     assert (done.returncode, done.stdout) == (0, f"copycat {copycat.__version__}\n")
@@ -214,7 +212,7 @@ def test_python_dash_m_copycat_is_the_command() -> None:
         ),
     ],
 )
-def test_what_the_library_refuses_is_told_with_the_flag_that_is_at_fault(
+def test_library_configuration_error_names_the_responsible_flag(
     arguments: tuple[str, ...], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(*arguments) == 1

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.cli.command import NO_ANSWER
+from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.raft.inquiry import summary
 from tests.cli.support import copycat
 from tests.process.support import running
@@ -14,7 +14,7 @@ from tests.process.support import running
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
-async def test_a_transfer_is_done_when_the_member_leads_and_names_why_it_does_not(tmp_path: Path) -> None:
+async def test_transfer_command_moves_leadership_or_explains_the_failure(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = (await cluster.wait_for_leader())["leader"]
         successor, other = (name for name in cluster.members if name != leader)
@@ -25,12 +25,12 @@ async def test_a_transfer_is_done_when_the_member_leads_and_names_why_it_does_no
 
         status, told = await transfer(successor, "--json")
         assert (status, json.loads(told)["leader"]) == (0, successor)
-        assert summary(await cluster.answers())["leader"] == successor
+        assert summary(await cluster.query_statuses())["leader"] == successor
         assert await transfer(successor) == (0, f"{successor} leads")
 
         cluster.kill([other])
         status, told = await transfer(other, "--timeout", "2")
-        assert status == NO_ANSWER
+        assert status == EXIT_UNAVAILABLE
         assert f"transfer {other}: not done within 2 s: {successor} still leads: {other} does not answer" in told
 
         status, told = await transfer()

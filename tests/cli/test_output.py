@@ -45,7 +45,7 @@ def full_pipe() -> Iterator[Pipe]:
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-def test_the_oldest_lines_are_dropped_and_counted(
+def test_background_writer_drops_and_counts_the_oldest_lines_when_full(
     full_pipe: Pipe, is_blocking: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(output, "BUFFER_BYTES", 100)
@@ -70,7 +70,7 @@ def test_the_oldest_lines_are_dropped_and_counted(
     assert notices > 0
 
 
-def test_no_way_of_writing_blocks_and_the_process_exits(full_pipe: Pipe) -> None:
+def test_process_logs_prints_and_exits_even_if_its_output_pipe_is_full(full_pipe: Pipe) -> None:
     program = """
 output.EXIT_SECONDS = 0.01
 logging.getLogger("uvicorn.error").warning("a")
@@ -90,13 +90,16 @@ sys.exit(7)
     [
         ("logging.critical('the end')", 0, "the end"),
         (
-            "from copycat.raft.server import disk; disk.TELLING_S = 60; disk.end_process(OSError(5, 'the end'))",
+            "from copycat.raft.server import disk; disk.FINAL_LOG_TIMEOUT_SECONDS = 60; disk.end_process(OSError(5, "
+            "'the end'))",
             EXIT_STATUS,
             "the disk failed, so this process ends now: [Errno 5] the end",
         ),
     ],
 )
-def test_the_last_lines_arrive_and_the_notice_is_json_too(end: str, status: int, last: str) -> None:
+def test_slow_reader_receives_the_last_lines_and_a_json_notice_of_dropped_lines(
+    end: str, status: int, last: str
+) -> None:
     program = f"""
 output.EXIT_SECONDS = 60
 output.BUFFER_BYTES = 2000
@@ -114,7 +117,7 @@ for number in range(1000):
     assert re.fullmatch(r"dropped \d+ lines of stderr, .*", notices[0]["message"])
 
 
-def test_a_server_answers_and_stops_although_its_output_is_not_read(full_pipe: Pipe, tmp_path: Path) -> None:
+def test_server_responds_and_stops_even_if_its_output_is_not_read(full_pipe: Pipe, tmp_path: Path) -> None:
     _, writing = full_pipe
     members = one_member()
     arguments = ["server", "--id", "a", "--members", members, "--data", str(tmp_path / "a"), "--log-level", "info"]
@@ -132,7 +135,7 @@ def test_a_server_answers_and_stops_although_its_output_is_not_read(full_pipe: P
         finish(server)
 
 
-def test_a_lock_ends_although_it_cannot_say_why(full_pipe: Pipe, tmp_path: Path) -> None:
+def test_lock_command_exits_even_if_its_stderr_pipe_is_full(full_pipe: Pipe, tmp_path: Path) -> None:
     _, writing = full_pipe
     (tmp_path / "data").mkdir()
     arguments = ["lock", "job", "--members", str(tmp_path / "data"), "--", str(tmp_path / "missing")]

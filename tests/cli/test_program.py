@@ -12,18 +12,18 @@ from subprocess import PIPE, Popen
 
 import pytest
 
-from copycat.cli.lock import Program
+from copycat.cli.lock import ChildProgram
 from tests.cli.support import wait_until
 
 
 @contextmanager
-def running(script: str, patience: float = 30) -> Iterator[Program]:
+def running(script: str, patience: float = 30) -> Iterator[ChildProgram]:
     """A shell that runs `script`."""
-    program = Program(["sh", "-c", script], dict(os.environ), patience)
+    program = ChildProgram(["sh", "-c", script], dict(os.environ), patience)
     try:
         yield program
     finally:
-        program.send(signal.SIGKILL)
+        program.send_signal(signal.SIGKILL)
         program.close()
 
 
@@ -45,50 +45,50 @@ async def pids_in(path: Path, count: int) -> list[int]:
 
 
 @pytest.mark.parametrize(("script", "status"), [("exit 0", 0), ("exit 3", 3), ("kill -9 $$", 137)])
-async def test_its_exit_status_is_that_of_a_shell(script: str, status: int) -> None:
+async def test_program_exit_status_follows_shell_conventions(script: str, status: int) -> None:
     with running(script) as program:
         assert await program.wait() == status
         assert not program.is_running
 
 
-async def test_a_signal_reaches_all_that_it_started(tmp_path: Path) -> None:
+async def test_signal_reaches_the_child_processes_of_the_program(tmp_path: Path) -> None:
     noted = tmp_path / "pids"
     with running(f"sleep 100 & echo $$ $! > {noted}; wait") as program:
         pids = await pids_in(noted, 2)
-        program.send(signal.SIGTERM)
+        program.send_signal(signal.SIGTERM)
         assert await program.wait() == 143
     wait_until(lambda: not any(map(is_there, pids)))
 
 
-async def test_when_it_has_to_end_what_it_started_is_given_time(tmp_path: Path) -> None:
+async def test_terminating_a_program_gives_its_children_time_to_clean_up(tmp_path: Path) -> None:
     noted, cleaned = tmp_path / "pids", tmp_path / "cleaned"
     careful = f'trap "sleep 0.2; touch {cleaned}; exit" TERM; echo $$ >> {noted}; while :; do sleep 0.05; done'
     with running(f"sh -c '{careful}' & trap exit TERM; echo $$ >> {noted}; wait") as program:
         await pids_in(noted, 2)
-        await program.end()
+        await program.terminate()
         assert cleaned.exists()
 
 
-async def test_who_does_not_listen_is_killed_with_all_that_it_started(tmp_path: Path) -> None:
+async def test_program_that_ignores_sigterm_is_killed_with_its_children(tmp_path: Path) -> None:
     noted = tmp_path / "pids"
     with running(f"trap '' TERM; sleep 100 & echo $$ $! > {noted}; wait; sleep 100", patience=0.1) as program:
         pids = await pids_in(noted, 2)
-        await program.end()
+        await program.terminate()
         assert await program.wait() == 137
     wait_until(lambda: not any(map(is_there, pids)))
 
 
-async def test_one_that_is_stopped_ends_too() -> None:
+async def test_stopped_program_can_still_be_terminated() -> None:
     with running("kill -STOP $$; sleep 100") as program:
-        await program.end()
+        await program.terminate()
         assert await program.wait() == 143
 
 
-async def test_whoever_ends_it_sees_to_that_also_when_cancelled(tmp_path: Path) -> None:
+async def test_program_is_terminated_even_if_the_terminating_task_is_cancelled(tmp_path: Path) -> None:
     noted = tmp_path / "pids"
     with running(f"trap '' TERM; echo $$ > {noted}; while :; do sleep 0.05; done", patience=0.2) as program:
         (pid,) = await pids_in(noted, 1)
-        ending = asyncio.create_task(program.end())
+        ending = asyncio.create_task(program.terminate())
         for _ in range(3):
             await asyncio.sleep(0)
             ending.cancel()
@@ -110,7 +110,7 @@ asyncio.run(main())
 """
 
 
-async def test_it_ends_when_whoever_runs_it_is_killed(tmp_path: Path) -> None:
+async def test_program_and_its_children_exit_when_the_parent_process_is_killed(tmp_path: Path) -> None:
     noted = tmp_path / "pids"
     script = f"trap '' TERM; sleep 100 & echo $$ $! > {noted}; wait; sleep 100"
     with Popen([sys.executable, "-c", HOLDER, script], stdout=PIPE) as process:
@@ -139,7 +139,7 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="asks Linux whether a process is stopped")
-def test_it_is_suspended_in_the_moment_when_it_is_given_the_terminal() -> None:
+def test_suspend_signal_during_the_terminal_handover_stops_the_process() -> None:
     pid, terminal = pty.fork()
     if pid == 0:
         os.execv(sys.executable, [sys.executable, "-c", SUSPENDED])

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.server import choose, next_id, resume
+from copycat.cli.server import choose_member_id, next_id, resume_renewed_id
 from copycat.errors import ConfigurationError
 from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.storage import Storage
@@ -53,10 +53,10 @@ AWAY: dict[str, Any] = {"unreachable": "127.0.0.1:5003: connection refused"}
         (None, {"a": status("a", "b", "c", term=2), "c": status("a", "c", removed=("b",))}, ("b.2", True)),
     ],
 )
-def test_the_id_follows_from_the_directory_and_from_what_the_others_say(
+def test_member_id_is_chosen_from_the_data_directory_and_peer_responses(
     before: str | None, answers: dict[str, dict[str, Any]], expected: tuple[str, bool]
 ) -> None:
-    assert choose("b", before, answers) == expected
+    assert choose_member_id("b", before, answers) == expected
 
 
 def started(directory: Path, name: str, **more: Any) -> Namespace:
@@ -66,27 +66,29 @@ def started(directory: Path, name: str, **more: Any) -> Namespace:
     keeper.save(Metadata(0, "", "b", b"?" * 16, cluster_id=b"c1"))
     keeper.save(Metadata(3, "", "b.2", b"?" * 16, **{"cluster_id": b"c1", **more}))
     options = Namespace(id=name, members=f"a=h1:1,{name}=h2:1", data=str(directory))
-    resume(options)
+    resume_renewed_id(options)
     return options
 
 
-def test_a_member_that_was_renewed_once_starts_as_ever(tmp_path: Path) -> None:
+def test_renewed_member_restarts_under_its_renewed_id(tmp_path: Path) -> None:
     options = started(tmp_path, "b")
     assert (options.id, parse_members(options.members)) == ("b.2", parse_members("a=h1:1,b.2=h2:1"))
 
 
 @pytest.mark.parametrize(("name", "more"), [("c", {}), ("b.2", {}), ("b", {"cluster_id": b""})])
-def test_no_other_directory_changes_who_a_server_is(name: str, more: dict[str, Any], tmp_path: Path) -> None:
+def test_member_id_is_unchanged_if_the_directory_is_not_from_its_renewal(
+    name: str, more: dict[str, Any], tmp_path: Path
+) -> None:
     options = started(tmp_path, name, **more)
     assert (options.id, options.members) == (name, f"a=h1:1,{name}=h2:1")
 
 
-def test_the_next_id_is_above_all_that_were_taken() -> None:
+def test_next_id_has_a_higher_suffix_than_all_used_ids() -> None:
     assert next_id("b", ["b"]) == "b.2"
     assert next_id("b", ["b.9", "b", "b.10", "c.11", "b.x"]) == "b.11"
 
 
-def test_a_removed_member_whose_certificate_is_refused_is_told_to_get_another() -> None:
+def test_removed_member_with_a_refused_certificate_is_advised_to_get_a_new_certificate() -> None:
     refused = {"unreachable": "127.0.0.1:5001: not allowed: member/b has left the cluster"}
     with pytest.raises(ConfigurationError, match=r"make one for the id that comes next, such as b\.2"):
-        choose("b", None, {"a": refused, "c": AWAY})
+        choose_member_id("b", None, {"a": refused, "c": AWAY})

@@ -8,7 +8,7 @@ import pytest
 from copycat import Storage
 from copycat.cli.main import main
 from copycat.collections import DistributedMap
-from copycat.raft.server.disk import HALTED_STATUS
+from copycat.raft.server.disk import HALTED_EXIT_STATUS
 from copycat.replica import CopycatReplica
 from tests.cli.support import copycat, one_member
 
@@ -31,14 +31,14 @@ def rot(directory: Path) -> None:
     path.write_bytes(content)
 
 
-async def test_a_server_that_refuses_names_the_command_and_it_saves_what_comes_before(
+async def test_repair_saves_the_entries_before_the_corruption_as_a_restorable_backup(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     members = one_member()
     await filled(tmp_path / "a", members)
     rot(tmp_path / "a")
     refused = copycat("server", "--id", "a", "--members", members, "--data", str(tmp_path / "a"))
-    assert refused.returncode == HALTED_STATUS
+    assert refused.returncode == HALTED_EXIT_STATUS
     assert "save what comes before it with `copycat repair`" in refused.stderr
     before = {path.name: path.read_bytes() for path in (tmp_path / "a").iterdir()}
 
@@ -63,7 +63,7 @@ async def test_a_server_that_refuses_names_the_command_and_it_saves_what_comes_b
         assert await numbers.put(100, 1) is None
 
 
-async def test_a_whole_directory_of_a_single_member_loses_nothing(
+async def test_repair_of_an_intact_single_member_directory_loses_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await filled(tmp_path / "a", one_member())
@@ -75,7 +75,9 @@ async def test_a_whole_directory_of_a_single_member_loses_nothing(
     assert "is there already" in capsys.readouterr().err
 
 
-async def test_a_member_that_runs_is_left_alone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_repair_refuses_a_directory_that_is_in_use_or_missing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     members = one_member()
     await filled(tmp_path / "a", members, 1)
     async with CopycatReplica("a", members, storage=Storage(tmp_path / "a")):

@@ -90,7 +90,7 @@ OTHER_WORDS = ('ValueError("no")', 'ValueError("not now")')
         ([OTHER_STATE], 1, "every command answers as before, but the state differs: 'accounts' of resource 'bank'"),
     ],
 )
-def test_the_first_difference_is_named(
+def test_replay_reports_the_first_difference_between_two_releases(
     first: Path, use: Any, capsys: pytest.CaptureFixture[str], changes: Any, status: int, said: str
 ) -> None:
     use(release(first.parent / "second", *changes))
@@ -107,7 +107,7 @@ def test_the_first_difference_is_named(
         (("cents: int", "cents: str"), 1, "bank.deposit('ann', 5) raises DecodeError: Bank.deposit: cents is not as"),
     ],
 )
-def test_without_the_earlier_release_it_finds_what_the_classes_do_not_take(
+def test_replay_without_the_old_release_detects_incompatible_commands(
     first: Path, use: Any, capsys: pytest.CaptureFixture[str], change: tuple[str, str], status: int, said: str
 ) -> None:
     use(release(first.parent / "second", change))
@@ -117,7 +117,7 @@ def test_without_the_earlier_release_it_finds_what_the_classes_do_not_take(
     assert said in printed.out + printed.err
 
 
-def test_what_is_found_is_told_to_scripts(first: Path, use: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_replay_supports_json_output(first: Path, use: Any, capsys: pytest.CaptureFixture[str]) -> None:
     use(first)
 
     assert main(["replay", "../data", "--resources", f"{MODULE}:Bank", "--json"]) == 0
@@ -129,7 +129,7 @@ def test_what_is_found_is_told_to_scripts(first: Path, use: Any, capsys: pytest.
     ("arguments", "said"),
     [([], "--resources is needed"), (["--resources", f"{MODULE}:Bank", "--old", "nowhere"], "there is no such folder")],
 )
-def test_what_is_missing_is_said(
+def test_replay_with_missing_arguments_is_a_usage_error(
     first: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], said: str
 ) -> None:
     with pytest.raises(SystemExit, match="2"):
@@ -137,7 +137,9 @@ def test_what_is_missing_is_said(
     assert said in capsys.readouterr().err
 
 
-def test_records_are_shown_with_what_was_called(first: Path, use: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_inspect_records_shows_method_calls_and_their_results(
+    first: Path, use: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
     use(first)
 
     assert main(["inspect", "../data", "--records", "--resources", f"{MODULE}:Bank"]) == 0

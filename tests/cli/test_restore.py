@@ -13,14 +13,14 @@ import copycat
 from copycat import open_all
 from copycat.access import Right
 from copycat.cli.main import main
-from copycat.cli.server import warn_of_permissions
+from copycat.cli.server import warn_if_permissions_lack_tls
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock
 from copycat.errors import UnknownResourceError
 from copycat.io.storage import Storage
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import ALONE
+from copycat.opening import STANDALONE_MEMBER
 from copycat.raft.protocol.operations import PersistenceMode
 from copycat.replica import CopycatReplica
 from copycat.resource.resource import Resource
@@ -38,7 +38,7 @@ def three() -> str:
 async def backed_up(path: Path, *, resource: type[Resource] | None = None) -> dict[str, int]:
     """A backup of a replica that holds a lock and leads; gives its tokens as they were some time after."""
     resources = [] if resource is None else [resource]
-    replica = CopycatReplica(ALONE, [ALONE], resources=resources, transport=LocalTransport())
+    replica = CopycatReplica(STANDALONE_MEMBER, [STANDALONE_MEMBER], resources=resources, transport=LocalTransport())
     async with replica as cc:
         users = await cc.create("users", Users)
         await users.put("ann", 41)
@@ -61,7 +61,7 @@ def replicas_of(directory: Path, members: str) -> list[CopycatReplica]:
 
 
 @pytest.mark.long
-async def test_locks_are_free_ephemeral_entries_gone_and_tokens_above_all_that_were(
+async def test_restore_frees_locks_drops_ephemeral_entries_and_raises_fencing_tokens(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = await backed_up(tmp_path / "backup")
@@ -96,7 +96,7 @@ async def lost_nothing_by_a_restart(directory: Path, members: str) -> bool:
         return await (await cc.get("users", Users)).get("ann") == 41
 
 
-async def test_each_member_is_restored_on_its_host(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_members_can_be_restored_one_at_a_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     await backed_up(tmp_path / "backup")
     members = three()
     for name in "abc":
@@ -108,7 +108,7 @@ async def test_each_member_is_restored_on_its_host(tmp_path: Path, capsys: pytes
     assert "all checksums are right" in capsys.readouterr().out
 
 
-async def test_a_member_that_once_joined_is_restored_with_the_settings_that_it_has(tmp_path: Path) -> None:
+async def test_restored_member_starts_even_with_the_join_option_set(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     members = three()
     for name in "abc":
@@ -121,7 +121,7 @@ async def test_a_member_that_once_joined_is_restored_with_the_settings_that_it_h
             assert await (await replicas[2].get("users", Users)).get("ann") == 41
 
 
-async def test_permissions_are_restored_unless_told_otherwise(
+async def test_permissions_are_restored_unless_disabled_by_flag(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with copycat.open(tmp_path / "old") as cc:
@@ -140,12 +140,14 @@ async def test_permissions_are_restored_unless_told_otherwise(
         assert ("--tls a.pem" in out, "restore every member with --without-permissions" in err) == (not is_open,) * 2
         replica = CopycatReplica("a", members, storage=Storage(data))
         async with replica, CopycatClient(members) as client:
-            warn_of_permissions(replica.server)
+            warn_if_permissions_lack_tls(replica.server)
             assert ("permissions are on, and without --tls" in caplog.text) is not is_open
             assert await client.paths() == (["users"] if is_open else [])
 
 
-async def test_resources_of_ones_own_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_restoring_custom_resources_requires_the_resources_flag(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     await backed_up(tmp_path / "backup", resource=Counter)
     members = three()
     arguments = ["restore", str(tmp_path / "backup"), "--id", "a", "--members", members, "--data", str(tmp_path / "a")]
@@ -156,7 +158,7 @@ async def test_resources_of_ones_own_are_named(tmp_path: Path, capsys: pytest.Ca
     assert main([*arguments, "--resources", "tests.resource.machines:Counter"]) == 0
 
 
-async def test_what_is_refused_writes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_refused_restore_writes_no_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     backup = tmp_path / "backup"
     await backed_up(backup)
     (tmp_path / "b").mkdir()
@@ -180,7 +182,7 @@ async def test_what_is_refused_writes_nothing(tmp_path: Path, capsys: pytest.Cap
         (["--id", "z"], "--id z is not one of the members: a, b, c"),
     ],
 )
-def test_wrong_usage_is_exit_status_2(
+def test_usage_error_exits_with_status_2(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], words: str
 ) -> None:
     with pytest.raises(SystemExit) as ended:
@@ -189,7 +191,7 @@ def test_wrong_usage_is_exit_status_2(
     assert words in capsys.readouterr().err
 
 
-async def test_a_resource_that_was_created_after_the_backup_is_not_there(tmp_path: Path) -> None:
+async def test_resource_created_after_the_backup_is_absent_after_restore(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     members = one_member()
     arguments = ["--id", "a", "--members", members, "--data", str(tmp_path / "a")]
@@ -200,7 +202,7 @@ async def test_a_resource_that_was_created_after_the_backup_is_not_there(tmp_pat
         assert await (await cc.get("users", Users)).get("late") is None
 
 
-async def test_a_restore_that_was_interrupted_anywhere_is_repeated(
+async def test_interrupted_restore_can_be_rerun_until_the_cluster_has_formed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Whatever files are there: until a cluster was formed with them, nothing is lost."""
@@ -220,7 +222,9 @@ async def test_a_restore_that_was_interrupted_anywhere_is_repeated(
     assert "is not empty" in capsys.readouterr().err
 
 
-async def test_what_another_backup_was_restored_to_is_kept(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_restore_does_not_overwrite_a_directory_restored_from_another_backup(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     await backed_up(tmp_path / "monday")
     await backed_up(tmp_path / "tuesday", resource=Counter)
     arguments = ["--members", three(), "--data", str(tmp_path / "a"), "--id", "a"]
@@ -231,7 +235,7 @@ async def test_what_another_backup_was_restored_to_is_kept(tmp_path: Path, capsy
     assert "is not empty" in capsys.readouterr().err
 
 
-async def test_a_check_says_what_is_in_a_backup_and_leaves_nothing(
+async def test_restore_check_summarizes_the_backup_and_leaves_no_files(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, elsewhere = tmp_path / "backup", tmp_path / "elsewhere"
@@ -249,7 +253,7 @@ async def test_a_check_says_what_is_in_a_backup_and_leaves_nothing(
     assert list(elsewhere.iterdir()) == []
 
 
-async def test_a_check_needs_the_classes_that_the_servers_have(
+async def test_restore_check_requires_the_custom_resource_classes(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "backup"

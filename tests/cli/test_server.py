@@ -16,11 +16,11 @@ import pytest
 
 from copycat import blocking
 from copycat.access import Right
-from copycat.cli.command import NO_ANSWER, add_flags, resolve
-from copycat.cli.server import RANGES, SETTINGS, option, server_of
+from copycat.cli.command import EXIT_UNAVAILABLE, add_flags, resolve_settings
+from copycat.cli.server import OPTION_RANGES, SETTINGS, create_server, setting_from_option
 from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.storage import Storage
-from copycat.raft.server.disk import HALTED_STATUS
+from copycat.raft.server.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import free_ports
 from copycat.util.options import Range
 from tests import forked
@@ -50,7 +50,7 @@ def server(tmp_path: Path, member: str) -> Iterator["subprocess.Popen[str]"]:
 
 
 @pytest.mark.long
-def test_a_server_answers_status(server: "subprocess.Popen[str]", member: str) -> None:
+def test_server_responds_to_the_status_command(server: "subprocess.Popen[str]", member: str) -> None:
     done = copycat("status", member.removeprefix("a="), "--json")
 
     cluster = json.loads(done.stdout)
@@ -61,14 +61,18 @@ def test_a_server_answers_status(server: "subprocess.Popen[str]", member: str) -
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_closes_it_with_exit_status_0(server: "subprocess.Popen[str]", number: signal.Signals) -> None:
+def test_server_exits_with_status_0_on_a_shutdown_signal(
+    server: "subprocess.Popen[str]", number: signal.Signals
+) -> None:
     server.send_signal(number)
     _, errors = server.communicate()
 
     assert (server.returncode, complaints(errors)) == (0, "")
 
 
-def test_a_second_process_on_its_directory_is_told_who_has_it(server: "subprocess.Popen[str]", tmp_path: Path) -> None:
+def test_second_server_on_a_directory_reports_the_pid_of_the_first(
+    server: "subprocess.Popen[str]", tmp_path: Path
+) -> None:
     done = copycat("server", "--id", "a", "--members", one_member(), "--data", str(tmp_path / "a"))
 
     assert done.returncode == 1
@@ -76,7 +80,7 @@ def test_a_second_process_on_its_directory_is_told_who_has_it(server: "subproces
     assert "Traceback" not in done.stderr
 
 
-def test_a_directory_of_another_member_is_refused(tmp_path: Path, member: str) -> None:
+def test_server_refuses_the_data_directory_of_another_member(tmp_path: Path, member: str) -> None:
     first = start("server", "--id", "a", "--members", member, "--data", str(tmp_path))
     try:
         assert first_line(first)
@@ -85,11 +89,11 @@ def test_a_directory_of_another_member_is_refused(tmp_path: Path, member: str) -
 
     done = copycat("server", "--id", "b", "--members", member.replace("a=", "b="), "--data", str(tmp_path))
 
-    assert done.returncode == HALTED_STATUS
+    assert done.returncode == HALTED_EXIT_STATUS
     assert "belongs to member 'a', not to 'b'" in done.stderr
 
 
-def test_a_port_in_use_is_told(tmp_path: Path, member: str) -> None:
+def test_server_reports_a_port_in_use(tmp_path: Path, member: str) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", int(member.rpartition(":")[2])))
         other.listen()
@@ -100,7 +104,7 @@ def test_a_port_in_use_is_told(tmp_path: Path, member: str) -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_listening_beyond_this_host_has_to_be_meant(tmp_path: Path, member: str) -> None:
+def test_listening_beyond_loopback_requires_tls_or_the_insecure_flag(tmp_path: Path, member: str) -> None:
     data = tmp_path / "data"
     address = f"127.1:{member.rpartition(':')[2]}"  # counts as a name, so that this cannot reach beyond if it fails
     done = copycat("server", "--id", "a", "--members", member, "--data", str(data), "--listen", address)
@@ -112,7 +116,7 @@ def test_listening_beyond_this_host_has_to_be_meant(tmp_path: Path, member: str)
     assert not data.exists() or not list(data.iterdir())  # it can still become another member's
 
 
-def test_the_line_is_a_status_for_programs(member: str) -> None:
+def test_json_flag_prints_the_startup_status_as_json(member: str) -> None:
     process = start("server", "--id", "a", "--members", member, "--memory", "--json")
     try:
         status = json.loads(first_line(process))
@@ -122,7 +126,7 @@ def test_the_line_is_a_status_for_programs(member: str) -> None:
     assert (status["id"], status["role"], status["leader"]) == ("a", "leader", "a")
 
 
-def test_settings_may_come_from_the_environment_and_a_file(tmp_path: Path, member: str) -> None:
+def test_server_reads_settings_from_the_environment_and_a_config_file(tmp_path: Path, member: str) -> None:
     (tmp_path / "copycat.toml").write_text(f'[server]\nid = "a"\nmembers = "{member}"\nmemory = false\n')
     process = start("server", "--config", str(tmp_path / "copycat.toml"), COPYCAT_DATA=str(tmp_path / "data"))
     try:
@@ -132,7 +136,7 @@ def test_settings_may_come_from_the_environment_and_a_file(tmp_path: Path, membe
         finish(process)
 
 
-def test_without_a_majority_it_waits_and_says_why_until_it_is_stopped(tmp_path: Path) -> None:
+def test_server_without_a_quorum_waits_and_logs_the_reason(tmp_path: Path) -> None:
     first, second = one_member(), one_member("b")
     process = start("server", "--id", "a", "--members", f"{first},{second}", "--data", str(tmp_path))
     try:
@@ -150,7 +154,7 @@ def test_without_a_majority_it_waits_and_says_why_until_it_is_stopped(tmp_path: 
         finish(process)
 
 
-def test_a_server_bound_to_its_parent_ends_with_it(tmp_path: Path, member: str) -> None:
+def test_server_with_until_eof_exits_when_its_stdin_closes(tmp_path: Path, member: str) -> None:
     process = forked.Popen(
         [*COPYCAT, "server", "--until-eof", "--id", "a", "--members", member, "--data", str(tmp_path)],
         stdin=subprocess.PIPE,
@@ -184,21 +188,21 @@ class Oven:
     def __init__(self, *, warm_up_ms: int = 500, is_clean: bool = False) -> None: ...
 
 
-def test_the_flag_of_an_option_has_its_default_its_range_and_the_first_sentence_about_it(
+def test_flag_takes_its_default_range_and_help_from_the_option_class(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setitem(RANGES, "warm_up_ms", Range(100, 2000, "ms"))
-    warm_up = option(Oven, "warm_up_ms")
+    monkeypatch.setitem(OPTION_RANGES, "warm_up_ms", Range(100, 2000, "ms"))
+    warm_up = setting_from_option(Oven, "warm_up_ms")
     assert (warm_up.name, warm_up.default, warm_up.metavar, warm_up.parse("2s")) == ("warm-up", 500, "MS", 2000)
     with pytest.raises(ValueError, match="'99' is not a whole number of ms from 100 to 2000"):
         warm_up.parse("99")
     assert warm_up.help == "time until it is hot, or until the --door-opens (default: 500 ms); longer: more bread"
 
-    usual = option(Oven, "warm_up_ms", usual="a minute")
+    usual = setting_from_option(Oven, "warm_up_ms", default_text="a minute")
     assert usual.default is None
     assert usual.help.endswith("(default: a minute); longer: more bread")
 
-    clean = option(Oven, "is_clean")
+    clean = setting_from_option(Oven, "is_clean")
     assert (clean.is_switch, clean.default, clean.help) == (True, False, "whether it was cleaned, as --door-opens")
 
 
@@ -206,7 +210,7 @@ def options_of(*flags: str) -> Namespace:
     parser = ArgumentParser()
     add_flags(parser, SETTINGS)
     options = parser.parse_args(flags)
-    resolve(SETTINGS, options, command="server", prefix="COPYCAT_", environment={})
+    resolve_settings(SETTINGS, options, command="server", prefix="COPYCAT_", environment={})
     return options
 
 
@@ -218,24 +222,22 @@ def options_of(*flags: str) -> Namespace:
         (("--free-space-min", "5", "--check-interval", "60"), (5 << 20, 60_000)),
     ],
 )
-def test_how_much_room_is_kept_and_how_often_states_are_compared_may_be_set(
+def test_minimum_free_space_and_state_check_interval_are_configurable(
     flags: tuple[str, ...], expected: tuple[int, int], member: str, tmp_path: Path
 ) -> None:
-    server = server_of(options_of("--id", "a", "--members", member, "--data", str(tmp_path), *flags))
+    server = create_server(options_of("--id", "a", "--members", member, "--data", str(tmp_path), *flags))
 
-    assert (server.storage.free_space_min, server._check_ms) == expected
+    assert (server.storage.free_space_min, server._state_check_interval_ms) == expected
 
 
-def test_a_member_that_is_to_have_no_vote_without_joining_is_told(
-    member: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_no_vote_flag_without_join_logs_a_warning(member: str, caplog: pytest.LogCaptureFixture) -> None:
     for flags, lines in ((("--no-vote",), 1), (("--no-vote", "--join"), 0)):
         caplog.clear()
-        server_of(options_of("--id", "a", "--members", f"{member},{one_member('b')}", "--memory", *flags))
+        create_server(options_of("--id", "a", "--members", f"{member},{one_member('b')}", "--memory", *flags))
         assert [line.startswith("--no-vote changes nothing") for line in caplog.messages] == [True] * lines
 
 
-def test_health_and_metrics_are_answered_where_http_says(tmp_path: Path, member: str) -> None:
+def test_health_and_metrics_are_served_at_the_http_address(tmp_path: Path, member: str) -> None:
     address = one_member().removeprefix("a=")
     process = start(
         *("server", "--id", "a", "--members", member, "--data", str(tmp_path / "a"), "--http", address),
@@ -263,7 +265,7 @@ def test_health_and_metrics_are_answered_where_http_says(tmp_path: Path, member:
 
 
 @pytest.mark.long
-def test_metrics_over_tls_are_for_those_who_have_the_right(tmp_path: Path, member: str) -> None:
+def test_metrics_over_tls_require_the_metrics_permission(tmp_path: Path, member: str) -> None:
     certificates, (port, plain) = Certificates(tmp_path), free_ports(2)
     files = {name: certificates.user(name) for name in ("admin", "boss", "prometheus", "orders", "stolen")}
     process = start(
@@ -310,7 +312,7 @@ def test_metrics_over_tls_are_for_those_who_have_the_right(tmp_path: Path, membe
     assert process.returncode == 0
 
 
-def test_each_line_is_an_object_also_the_last_words_of_a_server_that_cannot_start(tmp_path: Path, member: str) -> None:
+def test_startup_failure_is_logged_as_json_with_the_json_log_format(tmp_path: Path, member: str) -> None:
     wrong = (
         (("--data", str(tmp_path / "a"), "--http-actions"), 2, "--http-actions requires --http"),
         (("--data", str(tmp_path / "a"), "--metrics", "127.0.0.1:0"), 2, "--metrics requires --tls"),
@@ -323,9 +325,7 @@ def test_each_line_is_an_object_also_the_last_words_of_a_server_that_cannot_star
         assert reason in last["message"]
 
 
-def test_in_a_container_a_member_that_must_not_go_on_stays_for_a_while_and_says_why(
-    tmp_path: Path, member: str
-) -> None:
+def test_stay_flag_keeps_a_halted_server_alive_to_report_its_error(tmp_path: Path, member: str) -> None:
     keeper = Storage(tmp_path).open_metadata()
     keeper.load()
     keeper.save(Metadata(0, "", "other", b"?" * 16))
@@ -338,7 +338,7 @@ def test_in_a_container_a_member_that_must_not_go_on_stays_for_a_while_and_says_
         assert _answer(http, "livez") == (200, "live: a restart would not help\n")
         assert "unreachable: " + why.removeprefix("not ready: ").strip() in copycat("status", member[2:]).stdout
         process.send_signal(signal.SIGTERM)
-        assert process.wait(150) == HALTED_STATUS
+        assert process.wait(150) == HALTED_EXIT_STATUS
     finally:
         finish(process)
 
@@ -355,11 +355,11 @@ def _answer(http: str, path: str) -> tuple[int, str]:
         return 0, ""
 
 
-def test_acts_of_administration_are_logged_by_default(member: str) -> None:
+def test_admin_commands_are_audit_logged_by_default(member: str) -> None:
     process = start("server", "--id", "a", "--members", member, "--memory")
     try:
         first_line(process)
-        assert copycat("grant", "eve", "administer", "--members", member).returncode == NO_ANSWER  # without TLS
+        assert copycat("grant", "eve", "administer", "--members", member).returncode == EXIT_UNAVAILABLE  # without TLS
     finally:
         process.send_signal(signal.SIGTERM)
         _, log = process.communicate()

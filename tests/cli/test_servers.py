@@ -8,7 +8,7 @@ import pytest
 
 from copycat import open as open_copycat
 from copycat import open_all
-from copycat.cli.command import NO_ANSWER, WRONG_USAGE
+from copycat.cli.command import EXIT_UNAVAILABLE, EXIT_WRONG_USAGE
 from copycat.cli.main import main
 from copycat.collections import DistributedMap
 from copycat.testing.processes import free_ports
@@ -19,7 +19,9 @@ async def run(*arguments: str | Path) -> int:
     return await asyncio.to_thread(main, [str(each) for each in arguments])
 
 
-async def test_whoever_holds_a_shared_directory_is_asked(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_commands_connect_to_the_process_serving_a_shared_directory(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     data, backup, lines = tmp_path / "data", tmp_path / "new.backup", tmp_path / "new.jsonl"
     async with open_copycat(data, shared=True) as cc:
         users = await cc.create("users", DistributedMap[str, int])
@@ -35,7 +37,9 @@ async def test_whoever_holds_a_shared_directory_is_asked(tmp_path: Path, capfd: 
     assert await run("inspect", backup) == 0
 
 
-async def test_a_directory_that_nobody_has_open_is_opened(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_commands_open_a_shared_directory_that_is_not_in_use(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     data, backup = tmp_path / "data", tmp_path / "new.backup"
     async with open_copycat(data, shared=True) as cc:
         await (await cc.create("users", DistributedMap[str, int])).put("ann", 41)
@@ -46,15 +50,17 @@ async def test_a_directory_that_nobody_has_open_is_opened(tmp_path: Path, capfd:
     assert capfd.readouterr().out.endswith("ann\t41\nbob\t42\n")
 
 
-async def test_a_directory_of_something_else_stays_as_it_is(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_directory_without_copycat_data_is_rejected_and_left_unchanged(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "mine").touch()
-    with pytest.raises(SystemExit, match=f"{WRONG_USAGE}"):
+    with pytest.raises(SystemExit, match=f"{EXIT_WRONG_USAGE}"):
         await run("resources", "--members", tmp_path)
     assert f"{tmp_path} is not a Copycat data directory: name the directory that your" in capfd.readouterr().err
     assert [each.name for each in tmp_path.iterdir()] == ["mine"]
 
 
-async def test_the_other_members_are_reached_at_their_addresses(
+async def test_commands_given_a_shared_directory_reach_the_other_members_by_address(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))
@@ -64,16 +70,18 @@ async def test_the_other_members_are_reached_at_their_addresses(
         answers = json.loads(capfd.readouterr().out)["members"]
         assert sorted(answer["id"] for answer in answers.values()) == ["a", "b", "c"]
         assert await run("backup", tmp_path / "a", tmp_path / "new.backup") == 0  # of the leader, whoever that is
-    assert await run("get", "users", "--members", tmp_path / "a") == NO_ANSWER
+    assert await run("get", "users", "--members", tmp_path / "a") == EXIT_UNAVAILABLE
     assert f"no process of this host has {tmp_path / 'a'} open, and a command can" in capfd.readouterr().err
 
 
-async def test_a_directory_that_cannot_be_asked_says_why(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_status_explains_why_a_directory_cannot_be_queried(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     async with open_copycat(tmp_path):
-        assert await run("status", tmp_path) == NO_ANSWER
+        assert await run("status", tmp_path) == EXIT_UNAVAILABLE
         assert "which does not share it: name its address instead" in capfd.readouterr().err
-    assert await run("status", tmp_path) == NO_ANSWER
+    assert await run("status", tmp_path) == EXIT_UNAVAILABLE
     assert f"no process has {tmp_path} open; to see what is in it: copycat inspect {tmp_path}" in capfd.readouterr().err
-    with pytest.raises(SystemExit, match=f"{WRONG_USAGE}"):
+    with pytest.raises(SystemExit, match=f"{EXIT_WRONG_USAGE}"):
         await run("status", tmp_path / "missing")
     assert "and there is no such directory" in capfd.readouterr().err

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.cli.service import keep_watchdog_quiet, notify
+from copycat.cli.service import notify_systemd, ping_watchdog_periodically
 from copycat.testing.processes import free_ports
 from tests.cli.support import finish, start
 
@@ -22,24 +22,24 @@ def listen(path: str) -> socket.socket:
     return listener
 
 
-def test_a_word_goes_to_the_socket_that_is_named_and_nowhere_without_one(
+def test_notify_sends_to_the_systemd_socket_and_tolerates_its_absence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with listen(str(tmp_path / "notify")) as listener:
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-        notify("READY=1")
+        notify_systemd("READY=1")
         assert listener.recv(100) == b"READY=1"
-    notify("READY=1")  # nobody listens any more
+    notify_systemd("READY=1")  # nobody listens any more
     monkeypatch.delenv("NOTIFY_SOCKET")
-    notify("READY=1")
+    notify_systemd("READY=1")
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux, which has sockets without a file")
-def test_a_socket_without_a_file_is_named_with_an_at_sign(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notify_supports_abstract_socket_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     name = f"copycat-test-{os.getpid()}"
     with listen("\0" + name) as listener:
         monkeypatch.setenv("NOTIFY_SOCKET", "@" + name)
-        notify("STOPPING=1")
+        notify_systemd("STOPPING=1")
         assert listener.recv(100) == b"STOPPING=1"
 
 
@@ -47,7 +47,7 @@ def test_a_socket_without_a_file_is_named_with_an_at_sign(monkeypatch: pytest.Mo
     ("variables", "is_wanted"),
     [({"WATCHDOG_USEC": "2000000"}, True), ({"WATCHDOG_USEC": "2000000", "WATCHDOG_PID": "1"}, False), ({}, False)],
 )
-def test_a_watchdog_hears_of_this_process_if_it_asks_for_it(
+def test_watchdog_pings_are_sent_only_when_systemd_requests_them_for_this_process(
     variables: dict[str, str], is_wanted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("WATCHDOG_USEC", "WATCHDOG_PID"):
@@ -57,7 +57,7 @@ def test_a_watchdog_hears_of_this_process_if_it_asks_for_it(
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
     with listen(str(tmp_path / "notify")) as listener:
         loop = asyncio.new_event_loop()
-        keep_watchdog_quiet(loop)
+        ping_watchdog_periodically(loop)
         loop.close()
         listener.setblocking(False)
         heard = []
@@ -69,7 +69,7 @@ def test_a_watchdog_hears_of_this_process_if_it_asks_for_it(
 
 
 @pytest.mark.process
-def test_a_server_is_ready_when_it_listens_and_not_only_when_there_is_a_leader(tmp_path: Path) -> None:
+def test_server_notifies_ready_when_it_listens_even_without_a_leader(tmp_path: Path) -> None:
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))
     with listen(str(tmp_path / "notify")) as listener:
         environment = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "200000"}

@@ -15,7 +15,7 @@ from tests.resource.machines import Counter
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
-def test_programs_go_on_without_it_and_it_holds_again_when_it_is_back(tmp_path: Path) -> None:
+def test_programs_survive_a_killed_shared_server_and_a_new_server_takes_over(tmp_path: Path) -> None:
     flags = ("server", "--shared", "--data", str(tmp_path))
     first = start(*flags)
 
@@ -42,7 +42,7 @@ def test_programs_go_on_without_it_and_it_holds_again_when_it_is_back(tmp_path: 
         finish(first)
 
 
-def test_programs_with_classes_that_it_has_leave_it_there(tmp_path: Path) -> None:
+def test_server_keeps_serving_the_directory_if_it_has_the_resource_classes_of_the_program(tmp_path: Path) -> None:
     process = start("server", "--shared", "--data", str(tmp_path), "--resources", "tests.resource.machines:Counter")
 
     async def program() -> None:
@@ -56,7 +56,7 @@ def test_programs_with_classes_that_it_has_leave_it_there(tmp_path: Path) -> Non
         finish(process)
 
 
-def test_it_may_be_a_member_of_a_cluster(tmp_path: Path) -> None:
+def test_shared_server_can_be_a_cluster_member(tmp_path: Path) -> None:
     process = start("server", "--shared", "--data", str(tmp_path), "--id", "a", "--members", one_member(), "--json")
     try:
         assert '"leader": "a"' in first_line(process)
@@ -64,7 +64,7 @@ def test_it_may_be_a_member_of_a_cluster(tmp_path: Path) -> None:
         finish(process)
 
 
-def test_it_shows_the_directory_to_a_browser(tmp_path: Path) -> None:
+def test_shared_server_serves_health_checks_and_the_console_over_http(tmp_path: Path) -> None:
     address = one_member().removeprefix("a=")
     process = start("server", "--shared", "--data", str(tmp_path), "--http", address)
 
@@ -87,7 +87,7 @@ def test_it_shows_the_directory_to_a_browser(tmp_path: Path) -> None:
         (("--data", "x", "--id", "a"), "--id and --members must be given together"),
     ],
 )
-def test_what_cannot_be_shared_is_wrong_usage(flags: tuple[str, ...], problem: str) -> None:
+def test_flags_incompatible_with_shared_are_a_usage_error(flags: tuple[str, ...], problem: str) -> None:
     done = copycat("server", "--shared", *flags)
 
     assert done.returncode == 2

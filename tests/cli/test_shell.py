@@ -15,15 +15,15 @@ import pytest
 
 from copycat import coordination
 from copycat import open as open_copycat
+from copycat.adapters.base import format_inline
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.cli.main import main
-from copycat.cli.shell import how_old
+from copycat.cli.shell import describe_staleness
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, DistributedTopic
 from copycat.etcd.store import EtcdStore
 from copycat.handle import Copycat
 from copycat.io.serializer import Serializer
-from copycat.kinds.kind import in_line
 from copycat.raft.protocol.status import StaleAnswer
 from copycat.resource import StateMachine, command
 from copycat.util.process import process_name
@@ -76,7 +76,7 @@ def run(cc: Copycat, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> Run:
     return call
 
 
-async def test_what_people_put_programs_read(cc: Copycat, run: Run) -> None:
+async def test_values_put_from_the_cli_are_readable_from_python(cc: Copycat, run: Run) -> None:
     assert await run("put", "users", "ann", "41") == (0, "ann: 41\n", "")
     assert await run("put", "users", "ann", '{"age": 42}') == (0, 'ann: {"age": 42}, before 41\n', "")
     assert await run("put", "users", "bob", "fourty one") == (0, "bob: fourty one\n", "")
@@ -92,7 +92,7 @@ async def test_what_people_put_programs_read(cc: Copycat, run: Run) -> None:
     }
 
 
-async def test_what_programs_put_people_read(cc: Copycat, run: Run) -> None:
+async def test_values_put_from_python_are_readable_from_the_cli(cc: Copycat, run: Run) -> None:
     users = await cc.create("users", DistributedMap)
     for key, value in {"ann": 41, "bob": "two\nlines", "al": User("al")}.items():
         await users.put(key, value)
@@ -108,7 +108,7 @@ async def test_what_programs_put_people_read(cc: Copycat, run: Run) -> None:
     assert (await run("get", "users", "--prefix", "an"))[1] == "ann\t41\n"
 
 
-async def test_a_value_of_a_type_that_is_not_known_here_is_put_back_as_it_was(cc: Copycat, run: Run) -> None:
+async def test_value_of_an_unregistered_type_round_trips_through_get_and_put(cc: Copycat, run: Run) -> None:
     users = await cc.create("users", DistributedMap)
     await users.put("ann", User("ann"))
     _, shown, _ = await run("get", "users", "ann")
@@ -117,7 +117,7 @@ async def test_a_value_of_a_type_that_is_not_known_here_is_put_back_as_it_was(cc
     assert await users.get("bob") == User("ann")
 
 
-async def test_keys_are_of_the_type_of_those_that_are_there(cc: Copycat, run: Run) -> None:
+async def test_key_argument_is_converted_to_the_type_of_the_existing_keys(cc: Copycat, run: Run) -> None:
     by_text = await cc.create("by text", DistributedMap[str, int])
     by_number = await cc.create("by number", DistributedMap[int, int])
     await by_text.put("7", 1)
@@ -130,7 +130,7 @@ async def test_keys_are_of_the_type_of_those_that_are_there(cc: Copycat, run: Ru
     assert [await each.contains_key(key) for each, key in ((by_text, "8"), (by_number, 8))] == [True, True]
 
 
-async def test_other_resources_answer_in_their_own_way(cc: Copycat, run: Run) -> None:
+async def test_get_put_and_remove_work_on_sets_values_counters_and_queues(cc: Copycat, run: Run) -> None:
     await (await cc.create("tags", DistributedSet[str])).add("eu")
     await (await cc.create("limit", DistributedAtomicValue[int])).set(5)
     await (await cc.create("visits", DistributedCounter)).add(3)
@@ -151,7 +151,7 @@ async def test_other_resources_answer_in_their_own_way(cc: Copycat, run: Run) ->
     assert await (await cc.get("mail", DistributedQueue[str])).size() == 2
 
 
-async def test_reading_and_deleting_create_nothing(cc: Copycat, run: Run) -> None:
+async def test_commands_on_a_missing_resource_fail_without_creating_the_resource(cc: Copycat, run: Run) -> None:
     for arguments in (("get", "users"), ("get", "users", "ann"), ("remove", "users", "ann"), ("put", "limit", "5")):
         status, out, error = await run(*arguments)
         assert (status, out) == (1, "")
@@ -161,7 +161,7 @@ async def test_reading_and_deleting_create_nothing(cc: Copycat, run: Run) -> Non
 
 
 @pytest.mark.long
-async def test_what_cannot_be_done_says_what_can(cc: Copycat, run: Run) -> None:
+async def test_unsupported_operation_suggests_the_correct_command(cc: Copycat, run: Run) -> None:
     await cc.create("users", DistributedMap)
     await cc.create("limit", DistributedAtomicValue)
     await cc.create("invoices", DistributedLock)
@@ -190,7 +190,7 @@ async def test_what_cannot_be_done_says_what_can(cc: Copycat, run: Run) -> None:
         assert told in error
 
 
-async def test_a_write_may_rest_on_a_lock(cc: Copycat, run: Run) -> None:
+async def test_guarded_write_applies_only_while_the_lock_is_held(cc: Copycat, run: Run) -> None:
     lock = await cc.create("invoices", DistributedLock)
     async with lock.hold() as held:
         guard = ("--guard", f"invoices:{held.token}")
@@ -205,20 +205,24 @@ async def test_a_write_may_rest_on_a_lock(cc: Copycat, run: Run) -> None:
     assert "which cannot be held" in (await run("put", "users", "ann", "1", "--guard", "users:1"))[2]
 
 
-async def test_a_large_value_comes_from_stdin(cc: Copycat, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_put_reads_the_value_from_stdin(cc: Copycat, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO('["from", "a", "file"]\n'))
 
     assert (await run("put", "users", "ann", "-"))[0] == 0
     assert await (await cc.get("users", DistributedMap)).get("ann") == ["from", "a", "file"]
 
 
-def test_a_line_shows_what_its_output_lacks_as_json(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_text_that_stdout_cannot_encode_is_printed_as_escaped_json(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "latin-1"))
-    assert [in_line("Größe"), in_line("✓"), in_line({"✓": 1})] == ["Größe", r'"\u2713"', r'{"\u2713": 1}']
+    assert [format_inline("Größe"), format_inline("✓"), format_inline({"✓": 1})] == [
+        "Größe",
+        r'"\u2713"',
+        r'{"\u2713": 1}',
+    ]
 
 
 @pytest.mark.parametrize("arguments", [("put", "users", "ann", "-"), ("import", "-", "127.0.0.1:1")])
-def test_a_closed_stdin_is_told(
+def test_closed_stdin_is_reported(
     arguments: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "stdin", None)
@@ -227,7 +231,7 @@ def test_a_closed_stdin_is_told(
     assert "stdin" in capsys.readouterr().err.splitlines()[-1]
 
 
-async def test_all_that_there_is_can_be_listed(cc: Copycat, run: Run) -> None:
+async def test_resources_command_lists_paths_types_and_sizes(cc: Copycat, run: Run) -> None:
     assert (await run("resources"))[1] == "there are none yet\n"
     assert (await run("locks"))[1] == "there are none\n"
     await (await cc.create("users", DistributedMap)).put("ann", 41)
@@ -245,7 +249,7 @@ async def test_all_that_there_is_can_be_listed(cc: Copycat, run: Run) -> None:
     assert json.loads(out) == {"path": "users", "type": "map", "size": 1}
 
 
-async def test_the_items_of_a_queue_can_be_listed(cc: Copycat, run: Run) -> None:
+async def test_queue_command_lists_taken_waiting_and_dead_lettered_items(cc: Copycat, run: Run) -> None:
     mail = await cc.create("mail", DistributedQueue[str])
     assert await run("queue", "mail") == (0, "taken: 0\n\nwaiting: 0\n\nset aside: 0\n", "")
     for letter, delay in (("to\nnobody", 0), ("to ann", 0), ("to bob", 0), ("to carol", 3600), ("to dave", 7200)):
@@ -282,7 +286,7 @@ async def test_the_items_of_a_queue_can_be_listed(cc: Copycat, run: Run) -> None
     assert await run("queue", "users") == (1, "", "copycat queue: 'users' is a map, not a queue: copycat get users\n")
 
 
-async def test_release_ends_no_session_unless_it_is_clear_which(cc: Copycat, run: Run) -> None:
+async def test_release_refuses_unless_it_identifies_exactly_one_holder(cc: Copycat, run: Run) -> None:
     gpus = await cc.create("gpus", DistributedSemaphore)
     await cc.create("users", DistributedMap)
 
@@ -301,7 +305,7 @@ async def test_release_ends_no_session_unless_it_is_clear_which(cc: Copycat, run
         assert not first.lost
 
 
-async def test_who_holds_and_who_waits_can_be_listed(cc: Copycat, run: Run) -> None:
+async def test_locks_command_lists_holders_and_waiters(cc: Copycat, run: Run) -> None:
     lock = await cc.create("invoices", DistributedLock)
     gpus = await cc.create("gpus", DistributedSemaphore)
     await cc.create("idle", DistributedLock)
@@ -357,7 +361,7 @@ async def test_watching_a_topic_prints_each_message(
     assert capfd.readouterr().out == "hello\n"
 
 
-async def test_what_one_member_has_is_shown_with_its_age_on_stderr(cc: Copycat, run: Run) -> None:
+async def test_stale_read_prints_its_age_on_stderr(cc: Copycat, run: Run) -> None:
     users = await cc.create("users", DistributedMap)
     await users.put("ann", 41)
 
@@ -375,7 +379,7 @@ async def test_what_one_member_has_is_shown_with_its_age_on_stderr(cc: Copycat, 
 
 
 @pytest.mark.long
-async def test_one_member_shows_each_type_as_the_cluster_does(cc: Copycat, run: Run) -> None:
+async def test_stale_read_output_matches_a_normal_read_for_every_resource_type(cc: Copycat, run: Run) -> None:
     for name, module in SHIPPED.items():
         await cc.create(name, getattr(import_module(module), name))
     for words in (("resources",), ("locks",), *(("get", name) for name in SHIPPED)):
@@ -383,9 +387,9 @@ async def test_one_member_shows_each_type_as_the_cluster_does(cc: Copycat, run: 
         assert (await run(*words, "--stale"))[:2] == (status, out), words
 
 
-def test_the_age_of_a_state_is_told_in_words() -> None:
+def test_age_of_a_stale_read_is_formatted_in_readable_units() -> None:
     def told(age_ms: int | None, index: int = 7) -> str:
-        return how_old(StaleAnswer(index=index, written_ms=1_766_332_992_000, age_ms=age_ms, results=None))
+        return describe_staleness(StaleAnswer(index=index, written_ms=1_766_332_992_000, age_ms=age_ms, results=None))
 
     assert told(38_500) == "changes of the last 39 s may be missing"
     assert told(600_000) == "changes of the last 10 min may be missing"

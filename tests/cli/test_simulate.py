@@ -14,11 +14,17 @@ from pathlib import Path
 import pytest
 
 from copycat.cli.main import main
-from copycat.cli.simulate import FEW, describe, failure, shortcomings, summary
+from copycat.cli.simulate import (
+    COVERAGE_SEEDS_MIN,
+    find_coverage_gaps,
+    format_failure,
+    format_report,
+    summarize_reports,
+)
 from copycat.testing.simulator.marks import MARKS
 from copycat_trials.faults import FAULTS
 from copycat_trials.nemesis import Action
-from copycat_trials.seeds.run import SECONDS, Report, Settings, run_seed
+from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, Report, Settings, run_seed
 from copycat_trials.seeds.script import Script, parse
 from copycat_trials.workload.ledger import LedgerMachine
 from tests.cli.support import copycat, finish, start, wait_until
@@ -40,17 +46,17 @@ def ample(seed: int, **changes: float) -> Report:
 
 
 @pytest.mark.long
-def test_a_seed_that_failed_says_how_to_run_it_again(report: Report) -> None:
+def test_failed_seed_report_includes_the_commands_to_rerun_and_shrink(report: Report) -> None:
     bad = replace(report, problems=["25: a token is gone"])
 
-    assert failure(bad, SECONDS).splitlines() == [
+    assert format_failure(bad, FAULT_PHASE_SECONDS).splitlines() == [
         "seed 1 failed; run it again: copycat simulate --seed 1",
         "  25: a token is gone",
         "  make it small: copycat simulate --seed 1 --shrink",
     ]
-    assert "--seconds 5" in failure(bad, 5)
-    assert "seed 1: failed" in describe(bad)
-    assert summary([report, bad], 2, 1.0)["failed"] == [1]
+    assert "--seconds 5" in format_failure(bad, 5)
+    assert "seed 1: failed" in format_report(bad)
+    assert summarize_reports([report, bad], 2, 1.0)["failed"] == [1]
 
 
 @pytest.mark.long
@@ -63,45 +69,47 @@ def test_a_seed_that_failed_says_how_to_run_it_again(report: Report) -> None:
         ({"elections": 1}, "another leader in only 0"),
     ],
 )
-def test_what_hardly_happened_is_said(changes: dict[str, float], what: str) -> None:
-    assert shortcomings([ample(seed) for seed in range(FEW)], SECONDS) == []
+def test_coverage_report_flags_events_that_occurred_too_rarely(changes: dict[str, float], what: str) -> None:
+    assert find_coverage_gaps([ample(seed) for seed in range(COVERAGE_SEEDS_MIN)], FAULT_PHASE_SECONDS) == []
 
-    (found,) = shortcomings([ample(seed, **changes) for seed in range(FEW)], SECONDS)
+    (found,) = find_coverage_gaps([ample(seed, **changes) for seed in range(COVERAGE_SEEDS_MIN)], FAULT_PHASE_SECONDS)
 
     assert what in found
 
 
-def test_a_fault_that_never_happened_is_named() -> None:
-    reports = [ample(seed) for seed in range(FEW)]
+def test_coverage_report_flags_a_fault_that_never_occurred() -> None:
+    reports = [ample(seed) for seed in range(COVERAGE_SEEDS_MIN)]
     for report in reports:
         report.actions = [action for action in report.actions if action.fault != "wipe"]
 
-    assert shortcomings(reports, SECONDS) == ["the fault 'wipe' in 0 seeds"]
+    assert find_coverage_gaps(reports, FAULT_PHASE_SECONDS) == ["the fault 'wipe' in 0 seeds"]
 
 
-def test_a_mark_that_was_never_reached_is_named() -> None:
-    reports = [ample(seed) for seed in range(FEW)]
+def test_coverage_report_flags_a_mark_that_was_never_reached() -> None:
+    reports = [ample(seed) for seed in range(COVERAGE_SEEDS_MIN)]
     for report in reports:
         del report.marks["a hole was refilled"]
 
-    assert shortcomings(reports, SECONDS) == ["never: a hole was refilled"]
+    assert find_coverage_gaps(reports, FAULT_PHASE_SECONDS) == ["never: a hole was refilled"]
 
 
-def test_a_history_that_was_not_decided_is_no_pass() -> None:
-    reports = [ample(seed) for seed in range(FEW)]
+def test_undecided_history_is_reported_as_a_shortcoming() -> None:
+    reports = [ample(seed) for seed in range(COVERAGE_SEEDS_MIN)]
     reports[7].checked["unknown verdicts"] += 1
 
-    assert shortcomings(reports, SECONDS) == ["1 histories that the checker did not decide in time"]
+    assert find_coverage_gaps(reports, FAULT_PHASE_SECONDS) == ["1 histories that the checker did not decide in time"]
 
 
-def test_of_a_few_seeds_nothing_is_asked(report: Report) -> None:
-    assert shortcomings([report], 2) == []
+def test_coverage_is_not_required_for_a_small_number_of_seeds(report: Report) -> None:
+    assert find_coverage_gaps([report], 2) == []
 
 
-def test_it_says_how_far_it_is_as_it_goes(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulate_prints_progress_to_stderr(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     bad = replace(ample(1), problems=["25: a token is gone"])
     monkeypatch.setattr("copycat.cli.simulate.run_all", lambda *_: iter([ample(0), bad, ample(2)]))
-    monkeypatch.setattr("copycat.cli.simulate.PROGRESS_SECONDS", -1)  # between two lines
+    monkeypatch.setattr("copycat.cli.simulate.PROGRESS_INTERVAL_SECONDS", -1)  # between two lines
 
     assert main(["simulate", "--seeds", "3"]) == 1
     assert capsys.readouterr().err.splitlines() == ["1 of 3 seeds, 0 failed", "2 of 3 seeds, 1 failed"]
@@ -109,7 +117,7 @@ def test_it_says_how_far_it_is_as_it_goes(monkeypatch: pytest.MonkeyPatch, capsy
 
 @pytest.mark.long
 @pytest.mark.slow
-def test_a_run_says_the_same_of_a_seed_as_another(report: Report) -> None:
+def test_parallel_run_reproduces_the_trace_of_a_seed(report: Report) -> None:
     done = copycat("simulate", "--seed", "1", "--seeds", "2", "--seconds", "2", "--jobs", "2", "--json")
 
     assert done.returncode == 0, done.stderr
@@ -121,7 +129,7 @@ def test_a_run_says_the_same_of_a_seed_as_another(report: Report) -> None:
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_ctrl_c_ends_it_with_all_its_processes() -> None:
+def test_ctrl_c_stops_simulate_and_all_its_workers() -> None:
     process = start("simulate", "--seeds", "100", "--jobs", "2")
 
     def workers() -> int:
@@ -155,7 +163,7 @@ def _keep_logging() -> Iterator[None]:
 
 
 @pytest.mark.long
-def test_a_script_is_run_and_told_like_a_seed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulate_runs_a_script_file_and_reports_its_trace(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "script.txt"
     file.write_text(TEXT)
 
@@ -165,7 +173,7 @@ def test_a_script_is_run_and_told_like_a_seed(tmp_path: Path, capsys: pytest.Cap
 
 
 @pytest.mark.long
-def test_with_a_seed_a_script_has_other_luck(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_seed_flag_overrides_the_seed_of_a_script(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "script.txt"
     file.write_text(TEXT)
 
@@ -177,7 +185,7 @@ def test_with_a_seed_a_script_has_other_luck(tmp_path: Path, capsys: pytest.Capt
 
 
 @pytest.mark.long
-def test_what_a_seed_draws_is_written_to_a_file(tmp_path: Path) -> None:
+def test_write_flag_saves_the_faults_of_a_seed_as_a_script(tmp_path: Path) -> None:
     file = tmp_path / "script.txt"
 
     assert main(["simulate", "--seed", "1", "--seconds", "2", "--write", str(file)]) == 0
@@ -188,7 +196,7 @@ def test_what_a_seed_draws_is_written_to_a_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_seed_that_fails_is_made_small_and_written_to_a_file(
+def test_shrink_flag_minimizes_a_failing_seed_and_writes_the_script(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append = LedgerMachine._append
@@ -210,7 +218,7 @@ def test_a_seed_that_fails_is_made_small_and_written_to_a_file(
 
 
 @pytest.mark.long
-def test_a_seed_that_does_not_fail_has_nothing_to_make_small(capsys: pytest.CaptureFixture[str]) -> None:
+def test_shrink_flag_does_nothing_for_a_passing_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seed", "1", "--seconds", "2", "--shrink"]) == 0
     assert " of 200: " not in capsys.readouterr().out
 
@@ -227,7 +235,7 @@ def test_a_seed_that_does_not_fail_has_nothing_to_make_small(capsys: pytest.Capt
         (["--shrink", "--tries", "0"], "'0' is not an integer above 0"),
     ],
 )
-def test_a_mistake_is_told(
+def test_invalid_arguments_or_script_are_a_usage_error(
     arguments: list[str],
     message: str,
     tmp_path: Path,

@@ -7,11 +7,18 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.command import NO_ANSWER
+from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.cli.main import main
-from copycat.cli.status import certificates_of, describe, levels_of, problems_of, wait_until_ready, why_not_ready
+from copycat.cli.status import (
+    certificate_lines,
+    explain_not_ready,
+    feature_level_lines,
+    format_cluster_status,
+    problem_lines,
+    wait_until_ready,
+)
 from copycat.raft import inquiry
-from copycat.raft.inquiry import ask_all, summary
+from copycat.raft.inquiry import fetch_cluster_status, summary
 from copycat.raft.protocol.members import Member, parse_members
 from copycat.testing.loop import VirtualLoop
 from tests.cli.support import one_member
@@ -33,27 +40,27 @@ def answer(id: str, *, term: int, leader: str | None, role: str = "follower", wh
     }
 
 
-def test_the_leader_is_who_the_highest_term_says() -> None:
+def test_summary_takes_the_leader_from_the_highest_term() -> None:
     stale = answer("a", term=3, leader="a", role="leader")
     cluster = summary({"a": stale, "b": answer("b", term=4, leader=None), "c": answer("c", term=4, leader="b")})
 
     assert (cluster["leader"], cluster["term"], cluster["why_no_leader"]) == ("b", 4, None)
 
 
-def test_a_leader_of_an_old_term_does_not_count() -> None:
+def test_summary_ignores_a_leader_from_an_old_term() -> None:
     stale = answer("a", term=3, leader="a", role="leader")
     cluster = summary({"a": stale, "b": answer("b", term=4, leader=None, role="candidate", why="an election is on")})
 
     assert (cluster["leader"], cluster["why_no_leader"]) == (None, "an election is on")
 
 
-def test_members_of_one_mind_say_once_why_there_is_no_leader() -> None:
+def test_identical_reasons_for_having_no_leader_are_reported_once() -> None:
     members = {name: answer(name, term=1, leader=None, why="2 of 3 are needed") for name in "ab"}
 
     assert summary(members)["why_no_leader"] == "2 of 3 are needed"
 
 
-def test_nobody_there_is_told_with_each_reason() -> None:
+def test_summary_lists_each_reason_when_no_member_is_reachable() -> None:
     cluster = summary({"a": {"unreachable": "connection refused"}, "b": {"unreachable": "name not found"}})
 
     assert cluster["leader"] is None
@@ -61,14 +68,14 @@ def test_nobody_there_is_told_with_each_reason() -> None:
     assert cluster["why_no_leader"] == "no member answered: a: connection refused; b: name not found"
 
 
-def test_what_a_person_should_look_at_stands_below_the_table() -> None:
+def test_member_problems_are_printed_below_the_table() -> None:
     low = answer("b", term=2, leader="a") | {"space_problem": "member b has 0.5 MiB left", "snapshot_problem": None}
     cluster = summary({"a": answer("a", term=2, leader="a", role="leader"), "b": low})
 
-    assert describe(cluster).splitlines()[-2:] == ["a leads term 2", "b: member b has 0.5 MiB left"]
+    assert format_cluster_status(cluster).splitlines()[-2:] == ["a leads term 2", "b: member b has 0.5 MiB left"]
 
 
-def test_a_problem_that_several_members_report_is_one_line_with_what_to_do() -> None:
+def test_problem_reported_by_several_members_is_printed_once_with_advice() -> None:
     missing = {"name": "no_backup", "text": "no backup: the disk is full", "todo": "See whether there is room."}
     slow = {"name": "slow_disk", "text": "slow disk: a flush takes 240 ms", "todo": "See what else uses it."}
     alone = {"name": "no_leader", "text": "no majority", "todo": "Start the others."}
@@ -78,19 +85,19 @@ def test_a_problem_that_several_members_report_is_one_line_with_what_to_do() -> 
         "c": {"unreachable": "connection refused"},
     }
 
-    assert problems_of(members) == [
+    assert problem_lines(members) == [
         "a, b: no backup: the disk is full. See whether there is room.",
         "b: slow disk: a flush takes 240 ms. See what else uses it.",
     ]
 
 
-def test_what_several_members_say_of_one_problem_is_one_line_with_one_advice() -> None:
+def test_differing_reports_of_the_same_problem_are_merged_into_one_line() -> None:
     members = {
         name: {"problems": [{"name": "low_memory", "text": f"low memory: {name} takes {size}", "todo": "Give more."}]}
         for name, size in (("a", 91), ("b", 92))
     }
 
-    assert problems_of(members) == ["a, b: low memory: a takes 91; b takes 92. Give more."]
+    assert problem_lines(members) == ["a, b: low memory: a takes 91; b takes 92. Give more."]
 
 
 @pytest.mark.parametrize(
@@ -100,23 +107,23 @@ def test_what_several_members_say_of_one_problem_is_one_line_with_one_advice() -
         ("memory_problem", "low_memory", "takes only what removes something: it has reached its memory limit"),
     ],
 )
-def test_the_line_about_a_leader_says_when_it_refuses_writes(field: str, refuses_for: str, said: str) -> None:
+def test_status_shows_when_the_leader_refuses_writes(field: str, refuses_for: str, said: str) -> None:
     leader, low = answer("a", term=2, leader="a", role="leader"), {field: "as it says"}
     refusing = summary({"a": leader | low, "b": answer("b", term=2, leader="a")})
     assert refusing["refuses_for"] == refuses_for
-    assert f"a leads term 2, and {said}" in describe(refusing).splitlines()
+    assert f"a leads term 2, and {said}" in format_cluster_status(refusing).splitlines()
 
     following = summary({"a": leader, "b": answer("b", term=2, leader="a") | low})
     assert following["refuses_for"] is None
-    assert "a leads term 2" in describe(following).splitlines()
+    assert "a leads term 2" in format_cluster_status(following).splitlines()
 
 
-def test_the_table_shows_members_that_answered_and_those_that_did_not() -> None:
+def test_table_shows_reachable_and_unreachable_members() -> None:
     leader = answer("a", term=2, leader="a", role="leader") | {"release": "0.3.0"}
     earlier = answer("b", term=2, leader="a")  # does not say which it is
     members = {"a": leader, "b": earlier, "c": {"unreachable": "connection refused"}}
 
-    assert describe(summary(members)).splitlines() == [
+    assert format_cluster_status(summary(members)).splitlines() == [
         "id   release   role       term   commit   applied   snapshot   checked   sessions",
         "a    0.3.0     leader        2     1234      1230        900       800          8",
         "b              follower      2     1234      1230        900       800          8",
@@ -125,14 +132,14 @@ def test_the_table_shows_members_that_answered_and_those_that_did_not() -> None:
     ]
 
 
-def test_the_lines_on_levels_say_who_holds_them_back() -> None:
+def test_status_names_the_members_that_hold_back_a_feature_level() -> None:
     new = {"levels": {"copycat": 1}, "levels_known": {"copycat": 2, "acme.bank": 3}, "level_max": 0}
     members = {
         "a": answer("a", term=2, leader="a", role="leader") | new,
         "b": answer("b", term=2, leader="a"),
         "c": answer("c", term=2, leader="a") | new | {"level_max": 1},
     }
-    assert levels_of(members) == [
+    assert feature_level_lines(members) == [
         "level 1 of acme.bank, and 3 is possible: b knows 1; c was started with level-max 1",
         "level 1 of copycat, and 2 is possible: b knows 1; c was started with level-max 1",
     ]
@@ -140,40 +147,40 @@ def test_the_lines_on_levels_say_who_holds_them_back() -> None:
     for each in members.values():
         each |= new | {"levels": {"copycat": 2, "acme.bank": 1}}
     members["b"] = {"unreachable": "connection refused"}
-    assert levels_of(members) == ["level 1 of acme.bank, and 3 is possible: b does not answer"]
+    assert feature_level_lines(members) == ["level 1 of acme.bank, and 3 is possible: b does not answer"]
 
 
-def test_levels_are_told_only_while_one_could_rise() -> None:
+def test_feature_levels_are_shown_only_while_an_upgrade_is_possible() -> None:
     newest = {"levels": {"copycat": 2}, "levels_known": {"copycat": 2}}
     leader = answer("a", term=2, leader="a", role="leader")
-    assert describe(summary({"a": leader | newest})).endswith("\na leads term 2")
+    assert format_cluster_status(summary({"a": leader | newest})).endswith("\na leads term 2")
 
     older = newest | {"levels": {}}
-    assert "level 1 of copycat, and 2 is possible" in describe(summary({"a": leader | older}))
+    assert "level 1 of copycat, and 2 is possible" in format_cluster_status(summary({"a": leader | older}))
 
     forming = answer("a", term=0, leader=None, why="a new cluster forms when all have met") | older
-    assert describe(summary({"a": forming})).endswith("\nno leader: a new cluster forms when all have met")
+    assert format_cluster_status(summary({"a": forming})).endswith("\nno leader: a new cluster forms when all have met")
 
 
-def test_certificates_and_connections_without_them_are_told_where_there_are_any() -> None:
+def test_status_shows_certificate_expiry_and_connections_without_tls() -> None:
     members = {name: answer(name, term=2, leader="a") for name in "abc"}
-    assert certificates_of(members) == []  # as from releases that know of none
+    assert certificate_lines(members) == []  # as from releases that know of none
 
     for each in members.values():
         each |= {"certificate_until": "2028-12-18", "certificate_problem": None, "connections_unnamed": 0}
     members["b"] = {"unreachable": "connection refused"}
-    assert certificates_of(members) == ["certificates are good until 2028-12-18"]
+    assert certificate_lines(members) == ["certificates are good until 2028-12-18"]
 
     soon = {"certificate_until": "2027-01-02", "certificate_problem": "the certificate of member c ends on 2027-01-02"}
     members["c"] |= {"connections_unnamed": 2, **soon}
-    assert certificates_of(members) == [
+    assert certificate_lines(members) == [
         "certificates are good until 2027-01-02 (c), 2028-12-18 (a)",
         "connections without TLS: a 0, c 2",
     ]
-    assert describe(summary(members)).endswith("\nc: the certificate of member c ends on 2027-01-02")
+    assert format_cluster_status(summary(members)).endswith("\nc: the certificate of member c ends on 2027-01-02")
 
 
-async def test_members_that_others_know_of_are_asked_too_and_go_by_their_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_queries_discovered_members_and_keys_them_by_id(monkeypatch: pytest.MonkeyPatch) -> None:
     known = {"a": "h1:1", "b": "h2:1", "c": "h3:1"}
     there = {"h1:1": "a", "h3:1": "c"}
 
@@ -183,15 +190,15 @@ async def test_members_that_others_know_of_are_asked_too_and_go_by_their_ids(mon
         missing = {"unreachable": {"b": "connection refused"}}
         return {**answer(there[member.address], term=1, leader="a"), "members": known, **missing}
 
-    monkeypatch.setattr(inquiry, "ask", ask)
-    answers = await ask_all(parse_members("h1:1,h2:1"), timeout=1.0)
+    monkeypatch.setattr(inquiry, "fetch_member_status", ask)
+    answers = await fetch_cluster_status(parse_members("h1:1,h2:1"), timeout=1.0)
 
     assert list(answers) == ["a", "b", "c"]
     assert answers["b"] == {"unreachable": "connection refused"}
     assert answers["c"]["id"] == "c"
 
 
-async def test_members_of_another_cluster_are_told_apart_though_they_have_the_same_ids(
+async def test_member_of_another_cluster_with_the_same_id_is_reported_as_foreign(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     one, other = {"a": "h1:1", "b": "h2:1", "c": "h3:1"}, {"a": "h4:1", "b": "h5:1"}
@@ -202,23 +209,23 @@ async def test_members_of_another_cluster_are_told_apart_though_they_have_the_sa
         facts = {"members": cluster, "cluster_id": "1111" * 8 if cluster is one else "2222" * 8}
         return answer(name, term=1 if cluster is one else 9, leader="a") | facts
 
-    monkeypatch.setattr(inquiry, "ask", ask)
-    answers = await ask_all(parse_members("x=h4:1,h1:1,h2:1"), timeout=1.0)
+    monkeypatch.setattr(inquiry, "fetch_member_status", ask)
+    answers = await fetch_cluster_status(parse_members("x=h4:1,h1:1,h2:1"), timeout=1.0)
 
     assert list(answers) == ["a", "b", "c", "x"]
     assert summary(answers)["term"] == 1
     assert answers["x"] == {"unreachable": "h4:1: is member a of another cluster, 22222222"}
 
 
-async def test_a_silent_member_that_was_removed_is_told_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unreachable_member_that_was_removed_is_reported_as_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def ask(member: Member, timeout: float, *_way: None) -> dict[str, Any]:
         if member.id != "a":
             return {"unreachable": "connection refused"}
         known = {"members": {"a": "h1:1", "b": "h2:1"}, "unreachable": {"b": "connection refused"}, "removed": ["c"]}
         return {**answer("a", term=1, leader="a"), **known}
 
-    monkeypatch.setattr(inquiry, "ask", ask)
-    answers = await ask_all(parse_members("a=h1:1,b=h2:1,c=h3:1"), timeout=1.0)
+    monkeypatch.setattr(inquiry, "fetch_member_status", ask)
+    answers = await fetch_cluster_status(parse_members("a=h1:1,b=h2:1,c=h3:1"), timeout=1.0)
 
     assert answers["b"] == {"unreachable": "connection refused"}
     assert answers["c"] == {
@@ -226,7 +233,7 @@ async def test_a_silent_member_that_was_removed_is_told_as_such(monkeypatch: pyt
     }
 
 
-async def test_a_member_whose_address_leads_nowhere_from_here_is_not_called_unreachable(
+async def test_member_reachable_by_peers_but_not_from_this_host_is_reported_as_such(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As through a published port, where members know one another by names of their own network."""
@@ -237,15 +244,15 @@ async def test_a_member_whose_address_leads_nowhere_from_here_is_not_called_unre
         missing = {"unreachable": {"c": "connection refused"}}
         return {**answer("a", term=1, leader="a"), "members": {"a": "a:1", "b": "b:1", "c": "c:1"}, **missing}
 
-    monkeypatch.setattr(inquiry, "ask", ask)
-    answers = await ask_all(parse_members("127.0.0.1:1"), timeout=1.0)
+    monkeypatch.setattr(inquiry, "fetch_member_status", ask)
+    answers = await fetch_cluster_status(parse_members("127.0.0.1:1"), timeout=1.0)
 
-    _, _, b, c, _ = describe(summary(answers)).splitlines()
+    _, _, b, c, _ = format_cluster_status(summary(answers)).splitlines()
     assert b.split(maxsplit=1) == ["b", "a reaches it, and this host does not: b:1: name not found"]
     assert c.split(maxsplit=1) == ["c", "unreachable: c:1: name not found"]
 
 
-async def test_a_suspended_follower_is_not_said_to_be_reached_by_another(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_suspended_follower_is_not_reported_as_reachable_by_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its connections stay open, and only the leader sends it something."""
     places = "a=h1:1,b=h2:1,c=h3:1"
 
@@ -256,13 +263,13 @@ async def test_a_suspended_follower_is_not_said_to_be_reached_by_another(monkeyp
         known = {"members": {"a": "h1:1", "b": "h2:1", "c": "h3:1"}, "unreachable": missing}
         return {**answer(member.id, term=1, leader="a"), **known}
 
-    monkeypatch.setattr(inquiry, "ask", ask)
-    answers = await ask_all(parse_members(places), timeout=1.0)
+    monkeypatch.setattr(inquiry, "fetch_member_status", ask)
+    answers = await fetch_cluster_status(parse_members(places), timeout=1.0)
 
     assert answers["c"] == {"unreachable": "no answer within 1 s"}
 
 
-async def test_members_that_are_at_other_addresses_for_one_another_are_counted_once(
+async def test_member_with_different_internal_and_external_addresses_is_listed_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As behind proxies, or with addresses of a network of their own."""
@@ -274,16 +281,16 @@ async def test_members_that_are_at_other_addresses_for_one_another_are_counted_o
             return {"unreachable": "no answer within 1 s"}
         return {**answer(there[member.address], term=1, leader="a"), "members": inside}
 
-    monkeypatch.setattr(inquiry, "ask", ask)
-    answers = await ask_all(parse_members("a=h1:1,b=h2:1,c=h3:1"), timeout=1.0)
+    monkeypatch.setattr(inquiry, "fetch_member_status", ask)
+    answers = await fetch_cluster_status(parse_members("a=h1:1,b=h2:1,c=h3:1"), timeout=1.0)
 
     assert {name: found["id"] for name, found in answers.items()} == {"a": "a", "b": "b", "c": "c"}
 
 
-def test_status_of_nobody_is_no_answer(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_fails_when_no_member_is_reachable(capsys: pytest.CaptureFixture[str]) -> None:
     address = one_member().removeprefix("a=")
 
-    assert main(["status", f"a={address}", "--json"]) == NO_ANSWER
+    assert main(["status", f"a={address}", "--json"]) == EXIT_UNAVAILABLE
 
     cluster = json.loads(capsys.readouterr().out)
     assert cluster["leader"] is None
@@ -291,17 +298,17 @@ def test_status_of_nobody_is_no_answer(capsys: pytest.CaptureFixture[str]) -> No
     assert cluster["why_no_leader"].startswith("no member answered")
 
 
-def test_who_may_not_administer_sees_who_leads() -> None:
+def test_non_admin_user_sees_the_leader() -> None:
     roles = {"a": "leader", "b": "follower"}
     told = {name: {"id": name, "role": role, "term": 3, "leader": "a"} for name, role in roles.items()}
 
-    lines = describe(summary(told)).splitlines()
+    lines = format_cluster_status(summary(told)).splitlines()
 
     assert [line.split() for line in lines[1:3]] == [["a", "leader", "3"], ["b", "follower", "3"]]
     assert lines[3:] == ["a leads term 3"]
 
 
-def test_who_may_not_administer_is_not_told_why_there_is_no_leader() -> None:
+def test_non_admin_user_does_not_see_why_there_is_no_leader() -> None:
     cluster = summary({"a": {"id": "a", "role": "candidate", "term": 3, "leader": None}})
 
     assert cluster["why_no_leader"] == "only users who may administer the cluster see it"
@@ -310,12 +317,12 @@ def test_who_may_not_administer_is_not_told_why_there_is_no_leader() -> None:
 # -- waiting -----------------------------------------------------------------------------------------------------------
 
 
-def test_every_member_must_be_ready_whatever_its_release() -> None:
+def test_readiness_check_covers_every_member_regardless_of_its_release() -> None:
     leader, new = answer("a", term=2, leader="a", role="leader"), answer("b", term=2, leader="a")
     ready = new | {"why_not_ready": None}
 
     def why(*others: dict[str, Any]) -> str | None:
-        return why_not_ready(summary({"a": leader} | dict(zip("bc", others, strict=False))), 1230)
+        return explain_not_ready(summary({"a": leader} | dict(zip("bc", others, strict=False))), 1230)
 
     assert why(ready, new) is None
     assert why(ready, {name: new[name] for name in ("id", "role", "term", "leader")}) is None  # told to everybody
@@ -326,20 +333,20 @@ def test_every_member_must_be_ready_whatever_its_release() -> None:
     there = {"unreachable": "b:1: name not found", "reached_by": ["a"]}
     assert why(there) == "b cannot be asked from here, so name its address, too: b:1: name not found"
     elected = summary({"a": leader | {"leader": None}, "b": ready})
-    assert why_not_ready(elected, 1230) == "a was elected, and a majority has not stored its first entry yet"
+    assert explain_not_ready(elected, 1230) == "a was elected, and a majority has not stored its first entry yet"
     missing = leader | {"unreachable": {"b": "connection refused"}}  # where it was a moment ago
-    assert why_not_ready(summary({"a": missing, "b": ready}), 1230) == (
+    assert explain_not_ready(summary({"a": missing, "b": ready}), 1230) == (
         "a, which leads, does not reach b yet: connection refused"
     )
     spare = {"name": "no_spare", "text": "no spare: not reached b"}
     for more, said in (({"seems_over": False}, "a, which leads, says: no spare: not reached b"), ({}, None)):
-        assert why_not_ready(summary({"a": leader | {"problems": [spare | more]}, "b": ready}), 1230) == said
-    assert why_not_ready(summary({"b": answer("b", term=2, leader=None, why="2 of 3 are needed")}), 0) == (
+        assert explain_not_ready(summary({"a": leader | {"problems": [spare | more]}, "b": ready}), 1230) == said
+    assert explain_not_ready(summary({"b": answer("b", term=2, leader=None, why="2 of 3 are needed")}), 0) == (
         "there is no leader: 2 of 3 are needed"
     )
 
 
-def test_it_waits_until_a_restarted_member_has_what_was_committed_before() -> None:
+def test_wait_until_ready_waits_for_a_restarted_member_to_catch_up() -> None:
     leader = answer("a", term=2, leader="a", role="leader") | {"applied_index": 1234}
     later = [{"unreachable": "connection refused"}, answer("b", term=0, leader=None, role="forming")]
     later += [answer("b", term=2, leader="a") | {"applied_index": index} for index in (0, 1233, 1234)]
@@ -361,12 +368,12 @@ def test_it_waits_until_a_restarted_member_has_what_was_committed_before() -> No
     assert wait(0.5)[1] == "b lacks some of what is committed"
 
 
-def test_waiting_takes_next_to_no_processor_time(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_wait_uses_almost_no_cpu_time(capsys: pytest.CaptureFixture[str]) -> None:
     server = one_member()
 
     def used(seconds: str) -> float:
         before = time.process_time()
-        assert main(["status", server, "--wait", seconds]) == NO_ANSWER
+        assert main(["status", server, "--wait", seconds]) == EXIT_UNAVAILABLE
         return time.process_time() - before
 
     used("0")  # what comes first loads modules

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.cli.command import NO_ANSWER
+from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.cli.main import main
 from tests.cli.support import one_member
 
@@ -29,7 +29,7 @@ ADVICE = re.compile(r"(Check the addresses, or r|R)un: copycat status .*")
         "bench --members {server}",
     ],
 )
-def test_an_address_is_named_once_with_the_reason(
+def test_error_names_the_unreachable_address_and_the_reason_exactly_once(
     command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "old.jsonl").write_text("{}\n", encoding="utf-8")
@@ -37,7 +37,7 @@ def test_an_address_is_named_once_with_the_reason(
     given = command.format(server=server, directory=tmp_path).split()
     patience = [] if given[0] == "bench" else ["--timeout", "0.3"]
 
-    assert main([*given, *patience]) == NO_ANSWER
+    assert main([*given, *patience]) == EXIT_UNAVAILABLE
 
     said = capsys.readouterr()
     told = ADVICE.sub("", said.out + said.err)

@@ -7,18 +7,18 @@ import pytest
 
 import copycat
 from copycat.cli.writers import (
-    CHAIN,
-    Counting,
-    Pace,
-    Publishing,
-    Row,
-    TakingTurns,
-    Tally,
+    CHAIN_KEY,
+    AckTracker,
+    CounterJob,
+    LockJob,
+    ResultRow,
+    TopicJob,
     Writer,
-    compare,
-    key_of,
+    WriteRate,
+    compare_counts,
     open_jobs,
     read_back,
+    unique_key,
 )
 from copycat.client import CopycatClient
 from copycat.errors import ApplicationError, CommandTimeoutError, NoLeaderError
@@ -78,9 +78,9 @@ def make_writer(map: FakeMap) -> Writer:
     return Writer("demo-1", cast(CopycatClient, FakeClient(map)), cast(Any, map))
 
 
-async def play(map: FakeMap, rounds: int = 4) -> tuple[Writer, Tally]:
-    writer, tally = make_writer(map), Tally()
-    await writer.run(cast(Pace, Rounds(rounds)), tally)
+async def play(map: FakeMap, rounds: int = 4) -> tuple[Writer, AckTracker]:
+    writer, tally = make_writer(map), AckTracker()
+    await writer.run(cast(WriteRate, Rounds(rounds)), tally)
     return writer, tally
 
 
@@ -89,7 +89,7 @@ async def rows(writer: Writer) -> list[tuple[int, int, int, int]]:
     return [(row.acknowledged, row.found, row.lost, row.duplicated) for row in found]
 
 
-async def test_what_is_there_is_found() -> None:
+async def test_intact_writes_are_counted_as_found() -> None:
     writer, tally = await play(FakeMap())
 
     assert await rows(writer) == [(12, 12, 0, 0), (4, 4, 0, 0)]
@@ -97,23 +97,23 @@ async def test_what_is_there_is_found() -> None:
     assert writer.unacknowledged == 0
 
 
-async def test_a_key_that_is_gone_is_lost() -> None:
+async def test_missing_key_is_counted_as_lost() -> None:
     map = FakeMap()
     writer, _ = await play(map)
-    del map.values[key_of(5)]
+    del map.values[unique_key(5)]
 
     assert (await rows(writer))[0] == (12, 11, 1, 0)
 
 
-async def test_a_value_that_was_altered_is_lost() -> None:
+async def test_altered_value_is_counted_as_lost() -> None:
     map = FakeMap()
     writer, _ = await play(map)
-    map.values[key_of(5)] = "altered"
+    map.values[unique_key(5)] = "altered"
 
     assert (await rows(writer))[0] == (12, 11, 1, 0)
 
 
-async def test_a_put_that_took_effect_twice_is_duplicated() -> None:
+async def test_put_applied_twice_is_counted_as_duplicated() -> None:
     map = FakeMap()
     map.doubled.add(make_writer(map).value_of(4))
     writer, _ = await play(map)
@@ -121,7 +121,7 @@ async def test_a_put_that_took_effect_twice_is_duplicated() -> None:
     assert (await rows(writer))[0] == (12, 12, 0, 1)
 
 
-async def test_a_link_that_took_effect_twice_is_duplicated() -> None:
+async def test_chained_write_applied_twice_is_counted_as_duplicated() -> None:
     map = FakeMap()
     map.doubled.add("2")
     writer, _ = await play(map)
@@ -129,7 +129,7 @@ async def test_a_link_that_took_effect_twice_is_duplicated() -> None:
     assert (await rows(writer))[1] == (4, 4, 0, 1)
 
 
-async def test_a_link_that_was_acknowledged_and_is_gone_is_lost() -> None:
+async def test_dropped_chained_write_is_counted_as_lost() -> None:
     map = FakeMap()
     map.dropped.add("2")
     writer, _ = await play(map)
@@ -137,23 +137,23 @@ async def test_a_link_that_was_acknowledged_and_is_gone_is_lost() -> None:
     assert (await rows(writer))[1] == (4, 3, 1, 0)
 
 
-async def test_the_end_of_the_chain_that_is_gone_is_lost() -> None:
+async def test_truncated_write_chain_is_counted_as_lost() -> None:
     map = FakeMap()
     writer, _ = await play(map)
-    map.values[CHAIN] = "1"
+    map.values[CHAIN_KEY] = "1"
 
     assert (await rows(writer))[1] == (4, 1, 3, 0)
 
 
-async def test_a_link_from_nowhere_is_duplicated() -> None:
+async def test_chain_value_that_was_never_written_is_counted_as_duplicated() -> None:
     map = FakeMap()
     writer, _ = await play(map)
-    map.values[CHAIN] = "9"
+    map.values[CHAIN_KEY] = "9"
 
     assert (await rows(writer))[1][3] == 1
 
 
-async def test_an_unknown_outcome_is_neither_acknowledged_nor_lost() -> None:
+async def test_write_with_unknown_outcome_is_neither_acknowledged_nor_lost() -> None:
     map = FakeMap()
     map.failing = {"2": CommandTimeoutError("late"), make_writer(map).value_of(4): CommandTimeoutError("late")}
     writer, _ = await play(map)
@@ -162,19 +162,19 @@ async def test_an_unknown_outcome_is_neither_acknowledged_nor_lost() -> None:
     assert writer.unacknowledged == 2
 
 
-async def test_a_link_that_certainly_failed_is_written_again() -> None:
+async def test_chained_write_is_retried_after_a_definite_failure() -> None:
     map = FakeMap()
     map.failing = {"2": NoLeaderError("none")}
     writer = make_writer(map)
-    await writer.run(cast(Pace, Rounds(2)), Tally())
+    await writer.run(cast(WriteRate, Rounds(2)), AckTracker())
     map.failing.clear()
-    await writer.run(cast(Pace, Rounds(2)), Tally())
+    await writer.run(cast(WriteRate, Rounds(2)), AckTracker())
 
     assert writer.chain_acknowledged == [1, 2, 3]
     assert (await rows(writer))[1] == (3, 3, 0, 0)
 
 
-async def test_what_a_put_can_never_do_ends_the_writer() -> None:
+async def test_application_error_stops_the_writer() -> None:
     map = FakeMap()
     map.failing = {"2": ApplicationError("a bug")}
 
@@ -182,8 +182,8 @@ async def test_what_a_put_can_never_do_ends_the_writer() -> None:
         await play(map)
 
 
-def test_the_longest_gap_is_between_acknowledgements() -> None:
-    tally = Tally()
+def test_tally_tracks_the_longest_gap_between_acknowledgements() -> None:
+    tally = AckTracker()
     for count, now in ((5, 10.0), (5, 10.25), (5, 12.0), (5, 12.5)):
         tally.add(count, now)
 
@@ -196,18 +196,18 @@ def test_the_longest_gap_is_between_acknowledgements() -> None:
 # The demo's jobs besides maps: what they count, and that they would see what must not be.
 
 
-def test_a_count_is_lost_below_what_was_acknowledged_and_doubled_above_what_may_be() -> None:
-    assert compare(5, 0, 5) == Row(5, 5, 0, 0)
-    assert compare(5, 2, 7) == Row(5, 5, 0, 0)
-    assert compare(5, 2, 8) == Row(5, 5, 0, 1)
-    assert compare(5, 2, 3) == Row(5, 3, 2, 0)
+def test_compare_counts_a_shortfall_as_lost_and_an_excess_as_duplicated() -> None:
+    assert compare_counts(5, 0, 5) == ResultRow(5, 5, 0, 0)
+    assert compare_counts(5, 2, 7) == ResultRow(5, 5, 0, 0)
+    assert compare_counts(5, 2, 8) == ResultRow(5, 5, 0, 1)
+    assert compare_counts(5, 2, 3) == ResultRow(5, 3, 2, 0)
 
 
-async def test_the_jobs_of_several_clients_lose_and_double_nothing() -> None:
+async def test_concurrent_demo_jobs_lose_and_duplicate_nothing() -> None:
     async with copycat.open() as cc:
         clients = cast(list[CopycatClient], [cc] * 3)
         jobs = await open_jobs(clients)
-        pace = Pace(batch=1)
+        pace = WriteRate(batch=1)
         async with asyncio.TaskGroup() as tasks:
             for job in jobs:
                 tasks.create_task(job.run(pace))
@@ -216,7 +216,7 @@ async def test_the_jobs_of_several_clients_lose_and_double_nothing() -> None:
         for job in jobs:
             row = await job.read_back(clients[0])
             assert row.acknowledged > 0
-            assert row == Row(row.acknowledged, row.acknowledged, 0, 0), job.name
+            assert row == ResultRow(row.acknowledged, row.acknowledged, 0, 0), job.name
 
 
 class Found:
@@ -240,29 +240,29 @@ class Named:
     path = "somewhere"
 
 
-async def test_a_counter_that_went_back_has_lost() -> None:
-    counting = Counting([cast(Any, Named())], acknowledged=7)
-    assert await counting.read_back(reader(6)) == Row(7, 6, 1, 0)
-    assert await counting.read_back(reader(None)) == Row(7, 0, 7, 0)
+async def test_counter_below_the_acknowledged_count_is_reported_as_lost() -> None:
+    counting = CounterJob([cast(Any, Named())], acknowledged=7)
+    assert await counting.read_back(reader(6)) == ResultRow(7, 6, 1, 0)
+    assert await counting.read_back(reader(None)) == ResultRow(7, 0, 7, 0)
 
 
-async def test_turns_of_two_at_once_are_lost_and_tokens_that_fall_are_doubled() -> None:
-    turns = TakingTurns([cast(Any, (None, Named()))], acknowledged=3, out_of_order=1)
-    assert await turns.read_back(reader([90, 2])) == Row(3, 2, 1, 1)
+async def test_overlapping_lock_holders_count_as_lost_and_decreasing_tokens_as_duplicated() -> None:
+    turns = LockJob([cast(Any, (None, Named()))], acknowledged=3, out_of_order=1)
+    assert await turns.read_back(reader([90, 2])) == ResultRow(3, 2, 1, 1)
 
 
-async def test_messages_are_heard_by_all_once_and_in_one_order() -> None:
+async def test_topic_job_counts_missing_duplicated_and_reordered_messages() -> None:
     first, second, third = (9, 1), (9, 2), (12, 1)
     said = [first, second, third]
 
-    async def judged(*heard: list[tuple[int, int]], unsure: tuple[tuple[int, int], ...] = ()) -> Row:
-        publishing = Publishing([], acknowledged=list(said), unsure=set(unsure), heard=list(heard))
-        publishing.patience = 0.0
+    async def judged(*heard: list[tuple[int, int]], unsure: tuple[tuple[int, int], ...] = ()) -> ResultRow:
+        publishing = TopicJob([], acknowledged=list(said), indeterminate=set(unsure), received=list(heard))
+        publishing.delivery_timeout = 0.0
         return await publishing.read_back(reader(None))
 
-    assert await judged(said, said) == Row(3, 3, 0, 0)
-    assert await judged(said, [first, second]) == Row(3, 2, 2, 0)  # one is missing, and the lists differ
-    assert await judged([*said, third], [*said, third]) == Row(3, 3, 0, 2)
-    assert await judged([*said, (12, 2)], [*said, (12, 2)]) == Row(3, 3, 0, 2)  # nobody said that
-    assert await judged([*said, (12, 2)], [*said, (12, 2)], unsure=((12, 2),)) == Row(3, 3, 0, 0)
-    assert await judged([second, first, third], said) == Row(3, 3, 1, 0)
+    assert await judged(said, said) == ResultRow(3, 3, 0, 0)
+    assert await judged(said, [first, second]) == ResultRow(3, 2, 2, 0)  # one is missing, and the lists differ
+    assert await judged([*said, third], [*said, third]) == ResultRow(3, 3, 0, 2)
+    assert await judged([*said, (12, 2)], [*said, (12, 2)]) == ResultRow(3, 3, 0, 2)  # nobody said that
+    assert await judged([*said, (12, 2)], [*said, (12, 2)], unsure=((12, 2),)) == ResultRow(3, 3, 0, 0)
+    assert await judged([second, first, third], said) == ResultRow(3, 3, 1, 0)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from copycat.collections import CacheFigures, DistributedCache, MapMirror
-from copycat.collections.cache import ENTRY_BYTES, IN_PARTS, LIMIT_BYTES, LIMIT_BYTES_MAX
+from copycat.collections.cache import DEFAULT_LIMIT_BYTES, ENTRY_OVERHEAD_BYTES, LIMIT_BYTES_MAX, REFERENCE_PREFIX
 from copycat.errors import (
     ApplicationError,
     ClosedError,
@@ -24,7 +24,7 @@ from copycat.testing.state_dump import dump
 from tests.coordination.support import turns
 from tests.resource.harness import Replicas, connect, expiring
 
-COST = ENTRY_BYTES + 3  # of a key of one letter and a small number
+COST = ENTRY_OVERHEAD_BYTES + 3  # of a key of one letter and a small number
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def replicas() -> Replicas:
 async def pages(replicas: Replicas) -> DistributedCache[str, int]:
     """With room for three."""
     pages = await (await connect(replicas)).create("pages", DistributedCache[str, int])
-    assert await pages.figures() == CacheFigures(0, 0, LIMIT_BYTES, 0)
+    assert await pages.figures() == CacheFigures(0, 0, DEFAULT_LIMIT_BYTES, 0)
     await pages.set_limit(3 * COST)
     return pages
 
@@ -46,11 +46,11 @@ async def there(pages: DistributedCache[str, int]) -> str:
 
 
 PARTS = f"parts-{'0' * 32}-b-2"
-REFERENCE = IN_PARTS + PARTS.encode()
+REFERENCE = REFERENCE_PREFIX + PARTS.encode()
 
 
 @pytest.mark.parametrize("end", ["put", "replace", "remove", "expiry", "eviction"])
-async def test_the_parts_of_a_large_value_are_removed_with_their_reference(replicas: Replicas, end: str) -> None:
+async def test_chunks_of_large_value_are_removed_with_their_reference_entry(replicas: Replicas, end: str) -> None:
     values = await (await connect(replicas)).create("values", DistributedCache[str, bytes])
     await values.put("large", REFERENCE, ttl=1)
     for key in (f"{PARTS}/0", f"{PARTS}/1", "other"):
@@ -72,7 +72,7 @@ async def test_the_parts_of_a_large_value_are_removed_with_their_reference(repli
     assert not await values.replace("missing", b"x")
 
 
-async def test_parts_stay_while_a_member_runs_version_4() -> None:
+async def test_chunks_of_removed_value_are_kept_at_feature_level_4() -> None:
     replicas = Replicas(DistributedCache, levels={"copycat.cache": 4})
     values = await (await connect(replicas)).create("values", DistributedCache[str, bytes])
     await values.put(f"{PARTS}/0", b"x")
@@ -85,7 +85,7 @@ async def test_parts_stay_while_a_member_runs_version_4() -> None:
     assert await values.keys() == [f"{PARTS}/0"]
 
 
-async def test_what_was_written_or_touched_longest_ago_makes_room(pages: DistributedCache[str, int]) -> None:
+async def test_full_cache_evicts_least_recently_written_or_touched_entry(pages: DistributedCache[str, int]) -> None:
     for number, key in enumerate("abc"):
         assert await pages.put(key, number)
     assert await pages.touch("a")
@@ -101,7 +101,7 @@ async def test_what_was_written_or_touched_longest_ago_makes_room(pages: Distrib
     assert (await there(pages), await pages.size()) == ("e", 1)
 
 
-async def test_what_is_larger_than_the_limit_leaves_all_others_and_nothing_of_its_own(replicas: Replicas) -> None:
+async def test_oversized_put_removes_its_key_and_evicts_no_other_entry(replicas: Replicas) -> None:
     pages = await (await connect(replicas)).create("pages", DistributedCache[str, str])
     await pages.set_limit(1000)
     await pages.put("a", "old", ttl=60)
@@ -112,7 +112,7 @@ async def test_what_is_larger_than_the_limit_leaves_all_others_and_nothing_of_it
     assert expiring(replicas.replicas[0]) == 0
 
 
-async def test_a_cache_tells_its_keys_and_how_long_they_live(replicas: Replicas) -> None:
+async def test_cache_lists_keys_and_reports_remaining_ttl(replicas: Replicas) -> None:
     pages = await (await connect(replicas)).create("pages", DistributedCache[str, int])
     await pages.put("ab", 1, ttl=60)
     await pages.put("ac", 2)
@@ -125,9 +125,7 @@ async def test_a_cache_tells_its_keys_and_how_long_they_live(replicas: Replicas)
     assert [key async for key in pages.keys(None)] == ["ab", "ac"]
 
 
-async def test_an_entry_goes_after_its_time_unless_it_is_renewed(
-    pages: DistributedCache[str, int], replicas: Replicas
-) -> None:
+async def test_entry_expires_unless_touch_renews_its_ttl(pages: DistributedCache[str, int], replicas: Replicas) -> None:
     await pages.put("a", 1, ttl=10)
     await pages.put("b", 2, ttl=10)
     replicas.advance(9)
@@ -140,7 +138,9 @@ async def test_an_entry_goes_after_its_time_unless_it_is_renewed(
     assert not await pages.touch("a", ttl=10)
 
 
-async def test_an_entry_is_written_where_there_is_none(pages: DistributedCache[str, int], replicas: Replicas) -> None:
+async def test_put_if_absent_writes_only_if_key_is_missing_or_expired(
+    pages: DistributedCache[str, int], replicas: Replicas
+) -> None:
     assert await pages.put_if_absent("a", 1, ttl=10)
     assert not await pages.put_if_absent("a", 2)
     assert await pages.get("a") == 1
@@ -149,7 +149,7 @@ async def test_an_entry_is_written_where_there_is_none(pages: DistributedCache[s
     assert await pages.get("a") == 3
 
 
-async def test_numbers_are_added_to_and_keep_their_time_to_live(
+async def test_add_increments_integer_entry_and_keeps_its_ttl(
     pages: DistributedCache[str, int], replicas: Replicas
 ) -> None:
     assert [await pages.add("a", number, ttl=10) for number in (1, 300, -2)] == [1, 301, 299]
@@ -167,7 +167,9 @@ async def test_numbers_are_added_to_and_keep_their_time_to_live(
         await texts.add("b")
 
 
-async def test_only_an_entry_that_is_there_is_added_to(pages: DistributedCache[str, int], replicas: Replicas) -> None:
+async def test_add_if_present_does_not_create_missing_entry(
+    pages: DistributedCache[str, int], replicas: Replicas
+) -> None:
     assert await pages.add_if_present("a") is None
     assert await pages.size() == 0
     await pages.put("a", 1, ttl=10)
@@ -176,7 +178,7 @@ async def test_only_an_entry_that_is_there_is_added_to(pages: DistributedCache[s
     assert await pages.add_if_present("a") is None
 
 
-async def test_what_was_added_to_is_used(pages: DistributedCache[str, int]) -> None:
+async def test_add_marks_entry_as_recently_used(pages: DistributedCache[str, int]) -> None:
     for key in "abc":
         await pages.add(key)
     await pages.add("a")
@@ -184,7 +186,7 @@ async def test_what_was_added_to_is_used(pages: DistributedCache[str, int]) -> N
     assert await there(pages) == "acd"
 
 
-async def test_what_is_removed_is_gone_and_frees_its_room(
+async def test_remove_and_clear_free_capacity_and_cancel_expiry(
     pages: DistributedCache[str, int], replicas: Replicas
 ) -> None:
     await pages.put("a", 1, ttl=10)
@@ -196,12 +198,12 @@ async def test_what_is_removed_is_gone_and_frees_its_room(
 
 
 @pytest.mark.parametrize("limit", [0, -1, 1.5, float("nan"), True, "1 MiB", None, LIMIT_BYTES_MAX + 1])
-async def test_a_limit_that_makes_no_sense_is_refused_at_once(pages: DistributedCache[str, int], limit: Any) -> None:
+async def test_set_limit_rejects_invalid_limit(pages: DistributedCache[str, int], limit: Any) -> None:
     with pytest.raises(ConfigurationError, match="limited to a positive number of bytes"):
         pages.set_limit(limit)
 
 
-async def test_other_types_and_closed_handles_are_refused(
+async def test_cache_rejects_wrong_types_invalid_ttl_and_closed_handle(
     pages: DistributedCache[str, int], replicas: Replicas
 ) -> None:
     with pytest.raises(SerializationError):
@@ -217,7 +219,7 @@ async def test_other_types_and_closed_handles_are_refused(
         pages.get("a")
 
 
-async def test_a_live_copy_follows_all_that_happens_to_entries(
+async def test_cache_mirror_reflects_every_kind_of_change(
     pages: DistributedCache[str, int], replicas: Replicas
 ) -> None:
     others = await (await connect(replicas)).create("pages", DistributedCache[str, int])
@@ -260,7 +262,7 @@ class Model:
 
     def __init__(self) -> None:
         self.entries: OrderedDict[str, bytes] = OrderedDict()
-        self.limit = LIMIT_BYTES
+        self.limit = DEFAULT_LIMIT_BYTES
 
     def put(self, key: str, value: bytes) -> None:
         self.entries.pop(key, None)
@@ -289,12 +291,12 @@ class Model:
 
     @staticmethod
     def cost(key: str, value: bytes) -> int:
-        return ENTRY_BYTES + 2 + 2 + (len(value) > 255) + len(value)
+        return ENTRY_OVERHEAD_BYTES + 2 + 2 + (len(value) > 255) + len(value)
 
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(STEPS, max_size=25))
-def test_it_is_the_ordered_dict_it_seems_to_be_also_on_members_that_join(plan: list[tuple[Any, ...]]) -> None:
+def test_cache_matches_ordered_dict_model_including_on_joining_members(plan: list[tuple[Any, ...]]) -> None:
     async def run() -> None:
         replicas, model = Replicas(DistributedCache), Model()
         pages = await (await connect(replicas)).create("pages", DistributedCache[str, bytes])

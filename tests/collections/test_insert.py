@@ -24,7 +24,7 @@ async def jobs(request: pytest.FixtureRequest, replicas: Replicas) -> list[Any]:
     return await handles(replicas, request.param, 3)
 
 
-async def test_the_first_of_several_is_told_so_and_its_value_stays(jobs: list[Any]) -> None:
+async def test_only_first_concurrent_insert_succeeds(jobs: list[Any]) -> None:
     assert await asyncio.gather(*(each.insert("job", number) for number, each in enumerate(jobs))) == [
         True,
         False,
@@ -34,11 +34,11 @@ async def test_the_first_of_several_is_told_so_and_its_value_stays(jobs: list[An
 
 
 @pytest.mark.parametrize("value", [0, False, "", []])
-async def test_it_is_there_whatever_it_is(jobs: list[Any], value: object) -> None:
+async def test_second_insert_returns_false_for_any_stored_value(jobs: list[Any], value: object) -> None:
     assert (await jobs[0].insert("job", value), await jobs[1].insert("job", value)) == (True, False)
 
 
-async def test_after_its_time_or_once_removed_there_is_a_first_one_again(jobs: list[Any], replicas: Replicas) -> None:
+async def test_insert_succeeds_again_after_expiry_or_removal(jobs: list[Any], replicas: Replicas) -> None:
     assert await jobs[0].insert("job", 1, ttl=10)
     assert not await jobs[1].insert("job", 2, ttl=100)
     replicas.advance(10)
@@ -47,7 +47,7 @@ async def test_after_its_time_or_once_removed_there_is_a_first_one_again(jobs: l
     assert await jobs[2].insert("job", 3)
 
 
-async def test_with_a_guard_that_is_lost_nothing_is_written(jobs: list[Any], replicas: Replicas) -> None:
+async def test_insert_with_lost_guard_writes_nothing(jobs: list[Any], replicas: Replicas) -> None:
     lock = await (await connect(replicas)).create("lock", DistributedLock)
     guard = lock.guard(await lock.lock())
     assert await jobs[0].insert("job", 1, guard=guard)
@@ -59,7 +59,7 @@ async def test_with_a_guard_that_is_lost_nothing_is_written(jobs: list[Any], rep
     assert await jobs[0].get("other") is None
 
 
-async def test_what_a_map_keeps_for_a_session_goes_with_it(replicas: Replicas) -> None:
+async def test_ephemeral_insert_is_removed_when_session_ends(replicas: Replicas) -> None:
     ours, theirs = await handles(replicas, DistributedMap, 2)
     assert await ours.insert("job", 1, mode=PersistenceMode.EPHEMERAL)
     replicas.end(ours.session.session)  # type: ignore[attr-defined]  # of a LocalClient
@@ -67,7 +67,7 @@ async def test_what_a_map_keeps_for_a_session_goes_with_it(replicas: Replicas) -
 
 
 @pytest.mark.parametrize("value", [0, False, "", [], 1])
-async def test_discard_tells_whether_there_was_a_value_whatever_it_was(replicas: Replicas, value: object) -> None:
+async def test_discard_returns_whether_key_existed_for_any_stored_value(replicas: Replicas, value: object) -> None:
     (stock,) = await handles(replicas, DistributedMap, 1)
     await stock.put("apples", value)
 

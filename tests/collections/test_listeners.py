@@ -120,12 +120,12 @@ class Ear:
 
 def subscriptions_by_topic(handle: Any) -> Any:
     """Return the subscriptions that a map creates on demand. Other handles have none."""
-    return getattr(handle, "_topics", {})
+    return getattr(handle, "_subscriptions_by_topic", {})
 
 
 def assert_nobody_listens(replicas: Replicas, *programs: Any) -> None:
     audience = machine(replicas)._audience
-    assert (audience.by_topic, audience._topics) == ({}, {})
+    assert (audience.by_topic, audience._topics_by_session) == ({}, {})
     for handle in programs:
         assert (handle._subscriptions, subscriptions_by_topic(handle)) == ({}, {})
 
@@ -133,7 +133,7 @@ def assert_nobody_listens(replicas: Replicas, *programs: Any) -> None:
 # -- hearing -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_listener_hears_each_event_from_now_on_once_and_in_order(programs: list[Any], kind: Kind) -> None:
+async def test_listener_receives_each_later_event_once_and_in_order(programs: list[Any], kind: Kind) -> None:
     ear = Ear(kind)
     await kind.cause(programs[1], 0)
     await kind.listen(programs[0], ear)
@@ -144,7 +144,7 @@ async def test_a_listener_hears_each_event_from_now_on_once_and_in_order(program
     assert ear.heard == [1, 2, 3]
 
 
-async def test_every_program_hears_the_same(programs: list[Any], kind: Kind) -> None:
+async def test_listeners_on_different_clients_receive_same_events(programs: list[Any], kind: Kind) -> None:
     ears = [Ear(kind) for _ in programs]
     for handle, ear in zip(programs, ears, strict=True):
         await kind.listen(handle, ear)
@@ -155,7 +155,7 @@ async def test_every_program_hears_the_same(programs: list[Any], kind: Kind) -> 
     assert [ear.heard for ear in ears] == [[0, 1, 2, 3, 4]] * 2
 
 
-async def test_the_first_listener_registers_and_the_last_to_be_closed_deregisters(
+async def test_first_listener_registers_and_closing_last_listener_deregisters(
     programs: list[Any], replicas: Replicas, kind: Kind
 ) -> None:
     handle, ears = programs[0], [Ear(kind) for _ in range(3)]
@@ -179,7 +179,7 @@ async def test_the_first_listener_registers_and_the_last_to_be_closed_deregister
     assert ears[1].heard == [7]
 
 
-async def test_whoever_listens_anew_hears_anew(programs: list[Any], replicas: Replicas, kind: Kind) -> None:
+async def test_re_added_listener_receives_only_new_events(programs: list[Any], replicas: Replicas, kind: Kind) -> None:
     ear = Ear(kind)
     (await kind.listen(programs[0], ear)).close()
     await kind.cause(programs[1], 1)
@@ -191,7 +191,7 @@ async def test_whoever_listens_anew_hears_anew(programs: list[Any], replicas: Re
     assert_nobody_listens(replicas, *programs)
 
 
-async def test_two_handles_of_one_program_are_two_listeners(replicas: Replicas, kind: Kind) -> None:
+async def test_two_handles_of_one_client_have_independent_listeners(replicas: Replicas, kind: Kind) -> None:
     cc = await connect(replicas)
     first, second = [await cc.create(PATH, kind.resource) for _ in range(2)]
     ears = Ear(kind), Ear(kind)
@@ -207,7 +207,7 @@ async def test_two_handles_of_one_program_are_two_listeners(replicas: Replicas, 
 # -- what listeners may do ---------------------------------------------------------------------------------------------
 
 
-async def test_a_listener_that_raises_keeps_nobody_from_hearing(
+async def test_listener_exception_does_not_affect_other_listeners(
     programs: list[Any], kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:
     def broken(event: Any) -> None:
@@ -272,7 +272,7 @@ async def test_a_listener_may_close_its_handle(programs: list[Any], replicas: Re
     assert_nobody_listens(replicas, *programs)
 
 
-async def test_what_cannot_be_called_is_refused_at_the_call(
+async def test_non_callable_listener_is_rejected_before_sending(
     programs: list[Any], replicas: Replicas, kind: Kind
 ) -> None:
     before = len(client(programs[0]).calls)
@@ -287,7 +287,7 @@ async def test_what_cannot_be_called_is_refused_at_the_call(
 # -- the end of sessions, handles and resources ------------------------------------------------------------------------
 
 
-async def test_a_lost_session_is_a_gap_and_the_next_one_listens_again(
+async def test_session_loss_calls_on_gap_and_listener_resumes(
     programs: list[Any], replicas: Replicas, kind: Kind
 ) -> None:
     ear = Ear(kind)
@@ -301,9 +301,7 @@ async def test_a_lost_session_is_a_gap_and_the_next_one_listens_again(
     assert listening(replicas) == [client(programs[0]).session]
 
 
-async def test_whoever_begins_to_listen_while_the_session_is_lost_hears_all_the_same(
-    programs: list[Any], kind: Kind
-) -> None:
+async def test_listener_added_during_session_loss_receives_events(programs: list[Any], kind: Kind) -> None:
     ear = Ear(kind)
     adding = kind.listen(programs[0], ear)
     client(programs[0]).expire()
@@ -314,7 +312,7 @@ async def test_whoever_begins_to_listen_while_the_session_is_lost_hears_all_the_
     assert ear.heard == [1]
 
 
-async def test_a_gap_nobody_asked_to_hear_of_is_logged(
+async def test_gap_is_logged_if_listener_has_no_on_gap_callback(
     programs: list[Any], kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:
     await kind.listen(programs[0], print)
@@ -324,7 +322,7 @@ async def test_a_gap_nobody_asked_to_hear_of_is_logged(
     assert "may have missed events" in caplog.text
 
 
-async def test_a_session_that_proves_alive_is_no_gap(programs: list[Any], kind: Kind) -> None:
+async def test_on_gap_is_not_called_if_session_survives_disconnection(programs: list[Any], kind: Kind) -> None:
     ear = Ear(kind)
     await kind.listen(programs[0], ear, on_gap=ear.gap)
     client(programs[0]).lose()
@@ -336,7 +334,7 @@ async def test_a_session_that_proves_alive_is_no_gap(programs: list[Any], kind: 
 
 
 @pytest.mark.parametrize("expired", [True, False])
-async def test_servers_forget_the_listeners_of_a_session_that_ended(
+async def test_server_removes_listeners_when_their_session_ends(
     programs: list[Any], replicas: Replicas, kind: Kind, expired: bool
 ) -> None:
     await kind.listen(programs[0], print)
@@ -346,7 +344,7 @@ async def test_servers_forget_the_listeners_of_a_session_that_ended(
     await kind.cause(programs[1], 1)
 
 
-async def test_closing_a_handle_closes_its_listeners_and_ends_their_tasks(
+async def test_closing_handle_closes_listeners_and_cancels_their_tasks(
     programs: list[Any], replicas: Replicas, kind: Kind
 ) -> None:
     ended: list[bool] = []
@@ -371,7 +369,7 @@ async def test_closing_a_handle_closes_its_listeners_and_ends_their_tasks(
         kind.listen(programs[0], print)
 
 
-async def test_what_a_closed_listener_still_does_ends_with_its_handle(
+async def test_running_callback_of_closed_listener_is_cancelled_when_handle_closes(
     programs: list[Any], replicas: Replicas, kind: Kind
 ) -> None:
     ended: list[bool] = []
@@ -393,7 +391,9 @@ async def test_what_a_closed_listener_still_does_ends_with_its_handle(
     assert ended == [True]
 
 
-async def test_a_twin_listens_as_its_first(programs: list[Any], replicas: Replicas, kind: Kind) -> None:
+async def test_listener_added_via_with_timeout_belongs_to_original_handle(
+    programs: list[Any], replicas: Replicas, kind: Kind
+) -> None:
     twin, ear = programs[0].with_timeout(3), Ear(kind)
     first, second = await kind.listen(twin, ear), await kind.listen(programs[0], ear)
     await kind.cause(programs[1], 1)
@@ -409,7 +409,7 @@ async def test_a_twin_listens_as_its_first(programs: list[Any], replicas: Replic
     assert_nobody_listens(replicas, *programs)
 
 
-async def test_a_listener_of_what_was_deleted_is_closed_and_that_is_logged(
+async def test_deleting_resource_closes_listener_and_logs_the_deletion(
     programs: list[Any], replicas: Replicas, kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = await kind.listen(programs[0], print)
@@ -423,16 +423,16 @@ async def test_a_listener_of_what_was_deleted_is_closed_and_that_is_logged(
     assert programs[0]._subscriptions == {}
 
 
-async def test_a_listener_that_nobody_waits_for_is_closed(programs: list[Any], replicas: Replicas, kind: Kind) -> None:
+async def test_cancelling_listener_registration_removes_the_listener(
+    programs: list[Any], replicas: Replicas, kind: Kind
+) -> None:
     kind.listen(programs[0], print).cancel()
     await turns()
 
     assert_nobody_listens(replicas, *programs)
 
 
-async def test_replicas_that_start_anew_know_the_same_listeners(
-    programs: list[Any], replicas: Replicas, kind: Kind
-) -> None:
+async def test_log_replay_restores_listener_registrations(programs: list[Any], replicas: Replicas, kind: Kind) -> None:
     (await kind.listen(programs[1], print)).close()
     await kind.listen(programs[0], print)
     await kind.listen(programs[1], print)

@@ -48,7 +48,7 @@ async def users(cc: Copycat) -> DistributedMap[Any, Any]:
 # -- what every map does -----------------------------------------------------------------------------------------------
 
 
-async def test_put_answers_the_previous_value(users: DistributedMap[Any, Any]) -> None:
+async def test_put_returns_previous_value(users: DistributedMap[Any, Any]) -> None:
     assert await users.put("ann", 41) is None
     assert await users.put("ann", 42) == 41
     assert await users.get("ann") == 42
@@ -58,7 +58,7 @@ async def test_get_of_an_absent_key_is_none(users: DistributedMap[Any, Any]) -> 
     assert await users.get("nobody") is None
 
 
-async def test_get_or_default_answers_a_default_that_need_not_be_encodable(users: DistributedMap[Any, Any]) -> None:
+async def test_get_or_default_accepts_unserializable_default(users: DistributedMap[Any, Any]) -> None:
     default = object()
 
     assert await users.get_or_default("nobody", default) is default
@@ -66,13 +66,13 @@ async def test_get_or_default_answers_a_default_that_need_not_be_encodable(users
     assert await users.get_or_default("ann", default) == 41
 
 
-async def test_put_if_absent_sets_once(users: DistributedMap[Any, Any]) -> None:
+async def test_put_if_absent_does_not_overwrite_existing_value(users: DistributedMap[Any, Any]) -> None:
     assert await users.put_if_absent("ann", 41) is None
     assert await users.put_if_absent("ann", 42) == 41
     assert await users.get("ann") == 41
 
 
-async def test_remove_answers_what_was_removed(users: DistributedMap[Any, Any]) -> None:
+async def test_remove_returns_removed_value(users: DistributedMap[Any, Any]) -> None:
     await users.put("ann", 41)
 
     assert await users.remove("ann") == 41
@@ -80,7 +80,7 @@ async def test_remove_answers_what_was_removed(users: DistributedMap[Any, Any]) 
     assert not await users.contains_key("ann")
 
 
-async def test_remove_of_a_value_removes_only_that_value(users: DistributedMap[Any, Any]) -> None:
+async def test_conditional_remove_requires_matching_value(users: DistributedMap[Any, Any]) -> None:
     await users.put("ann", 41)
 
     assert await users.remove("ann", 42) is False
@@ -97,7 +97,7 @@ async def test_replace_leaves_an_absent_key_absent(users: DistributedMap[Any, An
     assert await users.get("ann") == 42
 
 
-async def test_replace_of_a_value_compares_and_sets(users: DistributedMap[Any, Any]) -> None:
+async def test_conditional_replace_requires_matching_value(users: DistributedMap[Any, Any]) -> None:
     assert await users.replace("ann", 41, 42) is False
     await users.put("ann", 41)
     assert await users.replace("ann", 40, 42) is False
@@ -105,7 +105,7 @@ async def test_replace_of_a_value_compares_and_sets(users: DistributedMap[Any, A
     assert await users.get("ann") == 42
 
 
-async def test_values_compare_by_type_too(users: DistributedMap[Any, Any]) -> None:
+async def test_value_comparison_distinguishes_equal_values_of_different_types(users: DistributedMap[Any, Any]) -> None:
     await users.put("one", 1)
 
     assert await users.remove("one", True) is False
@@ -131,21 +131,21 @@ async def test_clear_removes_every_key_and_their_timers(users: DistributedMap[An
     assert await users.get("a") == 2
 
 
-async def test_keys_are_strict_about_their_type(users: DistributedMap[Any, Any]) -> None:
+async def test_equal_keys_of_different_types_are_distinct(users: DistributedMap[Any, Any]) -> None:
     for value, key in enumerate([1, True, "1", b"1", (1,), ("1",)]):
         await users.put(key, value)
 
     assert [await users.get(key) for key in (1, True, "1", b"1", (1,), ("1",))] == [0, 1, 2, 3, 4, 5]
 
 
-async def test_two_processes_share_a_path(replicas: Replicas, users: DistributedMap[Any, Any]) -> None:
+async def test_clients_with_same_path_share_one_map(replicas: Replicas, users: DistributedMap[Any, Any]) -> None:
     other = await (await connect(replicas)).create("users", DistributedMap)
     await users.put("ann", {"age": 41})
 
     assert await other.get("ann") == {"age": 41}
 
 
-async def test_operations_take_effect_in_the_order_of_calls(users: DistributedMap[Any, Any]) -> None:
+async def test_operations_are_applied_in_call_order(users: DistributedMap[Any, Any]) -> None:
     calls = [users.put("k", n) for n in range(1, 50)]
 
     assert await asyncio.gather(*calls) == [None, *range(1, 49)]
@@ -154,9 +154,7 @@ async def test_operations_take_effect_in_the_order_of_calls(users: DistributedMa
 # -- entries that go by themselves -------------------------------------------------------------------------------------
 
 
-async def test_an_entry_goes_after_its_time_and_never_before(
-    users: DistributedMap[Any, Any], replicas: Replicas
-) -> None:
+async def test_entry_expires_exactly_at_its_ttl(users: DistributedMap[Any, Any], replicas: Replicas) -> None:
     await users.put("ann", 41, ttl=30)
 
     replicas.advance(29.999)
@@ -165,9 +163,7 @@ async def test_an_entry_goes_after_its_time_and_never_before(
     assert (await users.get("ann"), await users.size()) == (None, 0)
 
 
-async def test_a_key_written_again_does_not_go_with_the_old_time(
-    users: DistributedMap[Any, Any], replicas: Replicas
-) -> None:
+async def test_rewriting_a_key_discards_its_old_ttl(users: DistributedMap[Any, Any], replicas: Replicas) -> None:
     await users.put("ann", 41, ttl=30)
     await users.put("ann", 42)
     await users.put("bob", 1, ttl=30)
@@ -182,7 +178,7 @@ async def test_a_key_written_again_does_not_go_with_the_old_time(
     assert [await users.get(key) for key in ("ann", "bob", "cid")] == [42, None, 2]
 
 
-async def test_a_timer_that_could_not_be_cancelled_spares_later_values(
+async def test_stale_expiry_timer_does_not_remove_newer_value(
     users: DistributedMap[Any, Any], replicas: Replicas
 ) -> None:
     await users.put("ann", 41, ttl=30)
@@ -195,7 +191,7 @@ async def test_a_timer_that_could_not_be_cancelled_spares_later_values(
     assert await users.get("ann") == 42
 
 
-async def test_put_if_absent_over_an_expired_key_sets_its_own_time(
+async def test_put_if_absent_on_expired_key_applies_new_ttl(
     users: DistributedMap[Any, Any], replicas: Replicas
 ) -> None:
     await users.put("ann", 41, ttl=30)
@@ -206,7 +202,7 @@ async def test_put_if_absent_over_an_expired_key_sets_its_own_time(
     assert await users.get("ann") is None
 
 
-async def test_put_if_absent_of_a_present_key_changes_neither_value_nor_time(
+async def test_put_if_absent_on_existing_key_keeps_value_and_ttl(
     users: DistributedMap[Any, Any], replicas: Replicas
 ) -> None:
     await users.put("ann", 41)
@@ -228,7 +224,7 @@ async def test_overwriting_a_key_often_does_not_pile_up_timers(
 
 
 @pytest.mark.parametrize("expired", [True, False])
-async def test_ephemeral_entries_go_when_their_session_ends(replicas: Replicas, expired: bool) -> None:
+async def test_ephemeral_entries_are_removed_when_their_session_ends(replicas: Replicas, expired: bool) -> None:
     first, second = await connect(replicas), await connect(replicas)
     mine, theirs = await first.create("m", DistributedMap), await second.create("m", DistributedMap)
     await mine.put("ephemeral", 1, mode=EPHEMERAL)
@@ -244,7 +240,7 @@ async def test_ephemeral_entries_go_when_their_session_ends(replicas: Replicas, 
     assert expiring(replicas.replicas[0]) == 0
 
 
-async def test_whoever_writes_last_owns_an_ephemeral_key(replicas: Replicas) -> None:
+async def test_ephemeral_key_belongs_to_session_of_last_writer(replicas: Replicas) -> None:
     first, second = await connect(replicas), await connect(replicas)
     mine, theirs = await first.create("m", DistributedMap), await second.create("m", DistributedMap)
     await mine.put("taken over", 1, mode=EPHEMERAL)
@@ -259,18 +255,20 @@ async def test_whoever_writes_last_owns_an_ephemeral_key(replicas: Replicas) -> 
     assert (await third.get("taken over"), await third.get("made to stay")) == (None, 2)
 
 
-async def test_no_record_is_kept_of_plain_entries(users: DistributedMap[Any, Any], replicas: Replicas) -> None:
+async def test_persistent_entry_without_ttl_has_no_lifetime_record(
+    users: DistributedMap[Any, Any], replicas: Replicas
+) -> None:
     await users.put("ann", 1, ttl=5, mode=EPHEMERAL)
     await users.put("ann", 2)
 
     machine = replicas.replicas[1].machine(3)
-    assert (machine._lifetimes.by_key, machine._lifetimes._owned, len(machine)) == ({}, {}, 1)
+    assert (machine._lifetimes.by_key, machine._lifetimes._keys_by_session, len(machine)) == ({}, {}, 1)
 
 
 # -- types -------------------------------------------------------------------------------------------------------------
 
 
-async def test_values_come_back_as_the_type_the_map_was_created_with(cc: Copycat) -> None:
+async def test_values_are_decoded_as_the_handles_type_argument(cc: Copycat) -> None:
     users = await cc.create("users", DistributedMap[str, User])
     await users.put("ann", User(41))
 
@@ -279,7 +277,7 @@ async def test_values_come_back_as_the_type_the_map_was_created_with(cc: Copycat
     assert await (await cc.create("users", DistributedMap)).get("ann") == {"age": 42}
 
 
-async def test_a_value_of_another_type_names_path_key_and_type(cc: Copycat) -> None:
+async def test_decode_error_names_path_key_and_expected_type(cc: Copycat) -> None:
     await (await cc.create("users", DistributedMap)).put("ann", "text")
     users = await cc.create("users", DistributedMap[str, User])
 
@@ -289,7 +287,7 @@ async def test_a_value_of_another_type_names_path_key_and_type(cc: Copycat) -> N
     assert "applied" not in str(caught.value)
 
 
-async def test_a_command_whose_reply_does_not_decode_says_that_it_was_applied(cc: Copycat) -> None:
+async def test_decode_error_in_put_result_reports_command_as_applied(cc: Copycat) -> None:
     await (await cc.create("users", DistributedMap)).put("ann", "text")
     users = await cc.create("users", DistributedMap[str, User])
 
@@ -347,7 +345,7 @@ Wrong = Callable[[DistributedMap[Any, Any]], Awaitable[Any]]
         (lambda m: m.get("k", consistency="strong"), ConfigurationError, "'strong' is no ConsistencyLevel"),
     ],
 )
-async def test_a_mistake_raises_at_the_call_and_sends_nothing(
+async def test_invalid_argument_raises_before_anything_is_sent(
     users: DistributedMap[Any, Any], cc: Copycat, wrong: Wrong, error: type[Exception], message: str
 ) -> None:
     client = local_client(cc)
@@ -358,7 +356,7 @@ async def test_a_mistake_raises_at_the_call_and_sends_nothing(
     assert len(client.calls) == before
 
 
-async def test_a_closed_handle_refuses_and_names_itself(users: DistributedMap[Any, Any]) -> None:
+async def test_closed_handle_raises_closed_error_naming_the_map(users: DistributedMap[Any, Any]) -> None:
     await users.close()
     await users.close()
 
@@ -379,7 +377,7 @@ async def test_a_closed_handle_refuses_and_names_itself(users: DistributedMap[An
     "arguments",
     [("k", b"v", 0, 0), (b"k", "v", 0, 0), (b"k", b"v", float("nan"), 0), (b"k", b"v", "1", 0), (b"k", b"v", 0, 2), ()],
 )
-async def test_a_client_of_another_make_cannot_put_what_is_no_entry(
+async def test_server_rejects_put_with_malformed_arguments(
     users: DistributedMap[Any, Any], replicas: Replicas, arguments: tuple[Any, ...]
 ) -> None:
     with pytest.raises(ApplicationError) as caught:
@@ -392,7 +390,7 @@ async def test_a_client_of_another_make_cannot_put_what_is_no_entry(
 # -- levels and deadlines ----------------------------------------------------------------------------------------------
 
 
-async def test_levels_and_deadlines_are_the_calls_then_the_handles_then_the_defaults(replicas: Replicas) -> None:
+async def test_consistency_and_timeout_precedence_is_call_then_handle_then_client(replicas: Replicas) -> None:
     cc = await connect(replicas, timeout=9)
     client = local_client(cc)
     assert isinstance(client, LocalClient)

@@ -64,7 +64,7 @@ async def log(maps: list[DistributedMap[Any, Any]]) -> Log:
 # -- what is told ------------------------------------------------------------------------------------------------------
 
 
-async def test_every_write_is_told_with_the_old_value_and_the_new(
+async def test_listener_receives_old_and_new_value_of_every_write(
     maps: list[DistributedMap[Any, Any]], log: Log
 ) -> None:
     users = maps[1]
@@ -93,14 +93,14 @@ async def test_every_write_is_told_with_the_old_value_and_the_new(
     ]
 
 
-async def test_a_write_of_the_same_value_is_an_update(maps: list[DistributedMap[Any, Any]], log: Log) -> None:
+async def test_writing_same_value_emits_update_event(maps: list[DistributedMap[Any, Any]], log: Log) -> None:
     await maps[1].put("ann", 41)
     await maps[1].put("ann", 41)
 
     assert await log.news() == [("add", "ann", None, 41), ("update", "ann", 41, 41)]
 
 
-async def test_what_writes_nothing_is_not_told(maps: list[DistributedMap[Any, Any]], log: Log) -> None:
+async def test_no_op_operations_emit_no_events(maps: list[DistributedMap[Any, Any]], log: Log) -> None:
     users = maps[1]
     await users.put("ann", 41)
     await log.news()
@@ -116,7 +116,7 @@ async def test_what_writes_nothing_is_not_told(maps: list[DistributedMap[Any, An
     assert await log.news() == []
 
 
-async def test_a_change_has_the_version_at_which_it_happened(
+async def test_change_event_version_is_the_log_index_of_the_change(
     maps: list[DistributedMap[Any, Any]], log: Log, replicas: Replicas
 ) -> None:
     await maps[1].put("ann", 41)
@@ -129,7 +129,7 @@ async def test_a_change_has_the_version_at_which_it_happened(
     assert log.changes == [MapChange("ann", None, 41, entry.version), MapChange("ann", 41, None, removed_at)]
 
 
-async def test_clearing_removes_every_key_in_the_order_they_came(
+async def test_clear_emits_remove_events_in_insertion_order(
     maps: list[DistributedMap[Any, Any]], log: Log, replicas: Replicas
 ) -> None:
     for key in ("b", "a", "c"):
@@ -144,7 +144,7 @@ async def test_clearing_removes_every_key_in_the_order_they_came(
     assert await log.news() == []
 
 
-async def test_an_entry_that_goes_after_its_time_is_removed_at_that_index(
+async def test_expiry_emits_remove_event_with_log_index_of_expiry(
     maps: list[DistributedMap[Any, Any]], log: Log, replicas: Replicas
 ) -> None:
     await maps[1].put("ann", 41, ttl=5)
@@ -164,7 +164,7 @@ async def test_an_entry_that_goes_after_its_time_is_removed_at_that_index(
 
 
 @pytest.mark.parametrize("expired", [True, False])
-async def test_what_goes_with_its_session_is_removed_at_that_index(
+async def test_session_end_emits_remove_events_for_ephemeral_entries(
     maps: list[DistributedMap[Any, Any]], log: Log, replicas: Replicas, expired: bool
 ) -> None:
     await maps[1].put("b", 1, mode=EPHEMERAL)
@@ -179,7 +179,7 @@ async def test_what_goes_with_its_session_is_removed_at_that_index(
     assert await log.news() == []
 
 
-async def test_a_listener_s_own_end_tells_it_nothing_of_its_own_ephemeral_entries(
+async def test_closing_client_gets_no_events_for_its_own_ephemeral_entries(
     maps: list[DistributedMap[Any, Any]], log: Log, replicas: Replicas
 ) -> None:
     other = Log()
@@ -196,7 +196,7 @@ async def test_a_listener_s_own_end_tells_it_nothing_of_its_own_ephemeral_entrie
 # -- to whom -----------------------------------------------------------------------------------------------------------
 
 
-async def test_whoever_listens_to_a_key_hears_of_no_other(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_key_listener_receives_events_only_for_its_key(maps: list[DistributedMap[Any, Any]]) -> None:
     log = Log()
     await log.listen(maps[0], key=1)
     for key in (1, True, "1", (1,)):
@@ -207,7 +207,7 @@ async def test_whoever_listens_to_a_key_hears_of_no_other(maps: list[Distributed
     assert await log.news() == [("add", 1, None, "a"), ("update", 1, "a", "b"), ("remove", 1, "b", None)]
 
 
-async def test_a_handle_that_listens_to_a_key_is_sent_nothing_of_others(
+async def test_server_sends_key_listener_no_events_for_other_keys(
     maps: list[DistributedMap[Any, Any]], replicas: Replicas
 ) -> None:
     await maps[0].on_add(print, key="ann")
@@ -219,7 +219,9 @@ async def test_a_handle_that_listens_to_a_key_is_sent_nothing_of_others(
     assert session.events is None or session.events.count == 0
 
 
-async def test_a_kind_nobody_listens_to_is_not_sent(maps: list[DistributedMap[Any, Any]], replicas: Replicas) -> None:
+async def test_server_does_not_send_unsubscribed_event_types(
+    maps: list[DistributedMap[Any, Any]], replicas: Replicas
+) -> None:
     await maps[0].on_remove(print)
     await maps[1].put("ann", 41)
     await maps[1].put("ann", 42)
@@ -229,7 +231,7 @@ async def test_a_kind_nobody_listens_to_is_not_sent(maps: list[DistributedMap[An
     assert session.events is None or session.events.count == 0
 
 
-async def test_listeners_to_all_keys_and_to_one_hear_it_once_each(
+async def test_key_listener_and_whole_map_listener_each_receive_event_once(
     maps: list[DistributedMap[Any, Any]], log: Log
 ) -> None:
     of_key = Log()
@@ -242,18 +244,16 @@ async def test_listeners_to_all_keys_and_to_one_hear_it_once_each(
     assert await of_key.news() == [("add", "ann", None, 41), ("remove", "ann", 41, None)]
 
 
-async def test_listening_to_many_keys_in_turn_leaves_nothing_behind(
-    maps: list[DistributedMap[Any, Any]], replicas: Replicas
-) -> None:
+async def test_closed_key_listeners_leak_no_state(maps: list[DistributedMap[Any, Any]], replicas: Replicas) -> None:
     for number in range(100):
         (await maps[0].on_update(print, key=number)).close()
 
-    assert (maps[0]._topics, maps[0]._subscriptions) == ({}, {})
+    assert (maps[0]._subscriptions_by_topic, maps[0]._subscriptions) == ({}, {})
     audience = machine(replicas)._audience
-    assert (audience.by_topic, audience._topics) == ({}, {})
+    assert (audience.by_topic, audience._topics_by_session) == ({}, {})
 
 
-async def test_a_writer_hears_its_own_writing_before_the_answer(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_writer_receives_its_own_event_before_put_returns(maps: list[DistributedMap[Any, Any]]) -> None:
     log = Log()
     await log.listen(maps[0])
     await maps[0].put("ann", 41)
@@ -264,9 +264,7 @@ async def test_a_writer_hears_its_own_writing_before_the_answer(maps: list[Distr
 # -- what it is shown as -----------------------------------------------------------------------------------------------
 
 
-async def test_keys_and_values_come_as_what_the_handle_says_and_others_are_logged(
-    replicas: Replicas, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_undecodable_events_are_logged_and_skipped(replicas: Replicas, caplog: pytest.LogCaptureFixture) -> None:
     cc: Copycat = await connect(replicas)
     typed = await cc.create(PATH, DistributedMap[str, User])
     anything = await cc.create(PATH, DistributedMap)
@@ -283,7 +281,7 @@ async def test_keys_and_values_come_as_what_the_handle_says_and_others_are_logge
 
 
 @pytest.mark.parametrize("arguments", [(4, None), (0, None), ("1", None), (1, "k"), (1, 7), (1,), ()])
-async def test_a_client_of_another_make_cannot_listen_to_what_there_is_not(
+async def test_server_rejects_listen_with_malformed_arguments(
     maps: list[DistributedMap[Any, Any]], replicas: Replicas, arguments: tuple[Any, ...]
 ) -> None:
     with pytest.raises(ApplicationError) as caught:
@@ -292,7 +290,9 @@ async def test_a_client_of_another_make_cannot_listen_to_what_there_is_not(
     assert machine(replicas)._audience.by_topic == {}
 
 
-async def test_who_does_not_listen_may_say_so(maps: list[DistributedMap[Any, Any]], replicas: Replicas) -> None:
+async def test_unlisten_without_matching_registration_is_a_no_op(
+    maps: list[DistributedMap[Any, Any]], replicas: Replicas
+) -> None:
     await maps[0].on_add(print)
     await maps[0].command(UNLISTEN, 2, None)
     await maps[1].command(UNLISTEN, 1, None)

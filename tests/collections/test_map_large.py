@@ -15,7 +15,7 @@ VALUE = bytes(1_000_000)
 
 
 @pytest.mark.long
-async def test_many_large_values_are_read_at_once_and_a_server_sends_no_more_than_its_client_reads() -> None:
+async def test_concurrent_gets_of_many_large_values_all_succeed() -> None:
     async with open_copycat() as cc:
         values = await cc.create("values", DistributedMap[int, bytes])
         await asyncio.gather(*(values.put(key, VALUE) for key in range(60)))
@@ -25,7 +25,7 @@ async def test_many_large_values_are_read_at_once_and_a_server_sends_no_more_tha
         assert Counter(value == VALUE for value in read) == {True: 60}
 
 
-async def test_previous_values_come_in_several_answers_too() -> None:
+async def test_concurrent_removes_return_all_large_previous_values() -> None:
     async with open_copycat() as cc:
         values = await cc.create("values", DistributedMap[int, bytes])
         await asyncio.gather(*(values.put(key, VALUE) for key in range(20)))

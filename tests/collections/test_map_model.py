@@ -195,7 +195,9 @@ class World:
 
 @settings(max_examples=80, deadline=None)
 @given(st.lists(steps, max_size=30))
-def test_a_map_is_the_dict_it_seems_to_be(plan: list[tuple[str, int, tuple[Any, ...], dict[str, Any]]]) -> None:
+def test_map_matches_dict_model_under_random_operations(
+    plan: list[tuple[str, int, tuple[Any, ...], dict[str, Any]]],
+) -> None:
     """Random steps by two sessions, against a dict that knows times and owners; then the log once more."""
 
     async def run() -> None:

@@ -23,7 +23,7 @@ async def hits(replicas: Replicas) -> DistributedMap[str, int]:
     return await (await connect(replicas)).create("hits", DistributedMap[str, int])
 
 
-async def test_additions_count_from_nothing_and_a_time_begins_once(
+async def test_add_starts_from_zero_and_does_not_extend_existing_ttl(
     hits: DistributedMap[str, int], replicas: Replicas
 ) -> None:
     assert [await hits.add("ann", ttl=60) for _ in range(3)] == [1, 2, 3]
@@ -38,7 +38,7 @@ async def test_additions_count_from_nothing_and_a_time_begins_once(
     assert dump(replicas.replicas[0].manager) == dump(replicas.replicas[1].manager) == dump(replicas.replay().manager)
 
 
-async def test_who_watches_sees_the_numbers_and_each_addition_is_a_version(hits: DistributedMap[str, int]) -> None:
+async def test_add_creates_new_version_and_notifies_listeners_and_watches(hits: DistributedMap[str, int]) -> None:
     heard: list[MapChange[str, int]] = []
     await hits.on_add(heard.append)
     await hits.on_update(heard.append)
@@ -54,7 +54,7 @@ async def test_who_watches_sees_the_numbers_and_each_addition_is_a_version(hits:
 
 
 @pytest.mark.parametrize("value", [b"", "text", True, 1.5, 1 << 64, [1], "a long text"])
-async def test_nothing_is_added_to_what_is_no_number_or_would_have_more_than_64_bits(
+async def test_add_fails_on_non_integer_value_or_64_bit_overflow(
     hits: DistributedMap[str, Any], replicas: Replicas, value: Any
 ) -> None:
     others = await (await connect(replicas)).get("hits", DistributedMap)
@@ -70,18 +70,18 @@ async def test_nothing_is_added_to_what_is_no_number_or_would_have_more_than_64_
 
 
 @pytest.mark.parametrize("number", [1.0, "1", None, True, 1 << 63])
-async def test_what_is_no_number_is_refused_at_once(hits: DistributedMap[str, int], number: Any) -> None:
+async def test_add_rejects_non_integer_argument_before_sending(hits: DistributedMap[str, int], number: Any) -> None:
     with pytest.raises(ConfigurationError, match="takes an int of 64 bits"):
         hits.add("ann", number)
 
 
-async def test_a_map_of_texts_takes_no_numbers(replicas: Replicas) -> None:
+async def test_add_is_rejected_on_map_with_str_values(replicas: Replicas) -> None:
     names = await (await connect(replicas)).create("names", DistributedMap[str, str])
     with pytest.raises(SerializationError):
         names.add("ann")
 
 
-async def test_a_touch_changes_how_long_an_entry_stays_and_nothing_else(
+async def test_touch_changes_lifetime_without_changing_value_or_version(
     hits: DistributedMap[str, int], replicas: Replicas
 ) -> None:
     await hits.put("ann", 1, ttl=10)
@@ -101,7 +101,7 @@ async def test_a_touch_changes_how_long_an_entry_stays_and_nothing_else(
     assert len(replicas.replicas[0].machine(hits._target)) == 0
 
 
-async def test_several_keys_are_read_at_one_moment(hits: DistributedMap[Any, int]) -> None:
+async def test_get_many_returns_present_keys_and_rejects_invalid_key_lists(hits: DistributedMap[Any, int]) -> None:
     await hits.put("ann", 1)
     await hits.put("bob", 2)
 
@@ -113,7 +113,7 @@ async def test_several_keys_are_read_at_one_moment(hits: DistributedMap[Any, int
         hits.get_many([1, True])
 
 
-async def test_members_of_an_earlier_release_have_none_of_it() -> None:
+async def test_add_touch_and_get_many_are_unsupported_on_older_release() -> None:
     hits = await (await connect(Replicas(DistributedMap, levels={}))).create("hits", DistributedMap[str, int])
     for call in (hits.add("ann"), hits.touch("ann", ttl=1), hits.get_many(["ann"])):
         with pytest.raises(NotYetSupportedError):

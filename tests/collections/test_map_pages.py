@@ -60,7 +60,9 @@ async def listed(iterator: Any) -> list[Any]:
 # -- order and prefix --------------------------------------------------------------------------------------------------
 
 
-async def test_an_empty_map_has_no_pages(users: DistributedMap[Any, Any], cc: Copycat) -> None:
+async def test_iterating_empty_map_yields_nothing_with_a_single_query(
+    users: DistributedMap[Any, Any], cc: Copycat
+) -> None:
     before = len(calls(cc))
     for each in (users.keys, users.values, users.items):
         assert await listed(each()) == []
@@ -68,7 +70,7 @@ async def test_an_empty_map_has_no_pages(users: DistributedMap[Any, Any], cc: Co
 
 
 @pytest.mark.usefixtures("small")
-async def test_keys_values_and_items_come_in_the_order_of_their_canonical_bytes(
+async def test_keys_values_and_items_are_ordered_by_encoded_key(
     users: DistributedMap[Any, Any],
 ) -> None:
     for number, key in enumerate(KEYS):
@@ -84,7 +86,7 @@ async def test_keys_values_and_items_come_in_the_order_of_their_canonical_bytes(
 
 
 @pytest.mark.usefixtures("small")
-async def test_a_tuple_is_found_by_its_first_members(users: DistributedMap[Any, Any]) -> None:
+async def test_tuple_prefix_matches_leading_elements_of_tuple_keys(users: DistributedMap[Any, Any]) -> None:
     keys = [("ann", 1), ("ann", 2), ("ann", 2, 3), ("anna", 1), (b"ann", 1), ("ann",), (), "ann"]
     for key in keys:
         await users.put(key, 1)
@@ -95,7 +97,7 @@ async def test_a_tuple_is_found_by_its_first_members(users: DistributedMap[Any, 
 
 
 @pytest.mark.parametrize("prefix", ["", "a", "ab", "abcd", "ä", "z", "zzz", b"", b"a", b"\xff", None])
-async def test_a_prefix_is_of_the_text_or_the_bytes_of_a_key(
+async def test_str_or_bytes_prefix_matches_only_keys_of_same_type(
     users: DistributedMap[Any, Any], prefix: str | bytes | None
 ) -> None:
     for key in KEYS:
@@ -117,7 +119,7 @@ async def test_a_prefix_is_of_the_text_or_the_bytes_of_a_key(
 
 
 @pytest.mark.parametrize(("count", "queries"), [(1, 1), (999, 1), (1000, 2), (1001, 2), (2500, 3)])
-async def test_a_page_has_a_thousand_keys(
+async def test_page_holds_at_most_1000_keys(
     users: DistributedMap[Any, Any], cc: Copycat, count: int, queries: int
 ) -> None:
     for number in range(count):
@@ -128,7 +130,7 @@ async def test_a_page_has_a_thousand_keys(
     assert len(calls(cc)) == before + queries
 
 
-async def test_a_page_of_large_values_ends_early(users: DistributedMap[Any, Any], cc: Copycat) -> None:
+async def test_page_size_is_limited_by_bytes_for_large_values(users: DistributedMap[Any, Any], cc: Copycat) -> None:
     large = "x" * 100_000
     for number in range(7):
         await users.put(number, large)
@@ -140,7 +142,7 @@ async def test_a_page_of_large_values_ends_early(users: DistributedMap[Any, Any]
     assert len(calls(cc)) == before + 4
 
 
-async def test_a_value_larger_than_a_page_comes_alone(users: DistributedMap[Any, Any]) -> None:
+async def test_value_larger_than_page_limit_is_still_returned(users: DistributedMap[Any, Any]) -> None:
     await users.put("a", "x" * 1_000_000)
     await users.put("b", "y" * 1_000_000)
 
@@ -148,9 +150,7 @@ async def test_a_value_larger_than_a_page_comes_alone(users: DistributedMap[Any,
 
 
 @pytest.mark.usefixtures("small")
-async def test_nothing_is_asked_for_before_the_first_step_and_nothing_behind_the_last(
-    users: DistributedMap[Any, Any], cc: Copycat
-) -> None:
+async def test_iterator_fetches_pages_lazily(users: DistributedMap[Any, Any], cc: Copycat) -> None:
     for number in range(7):
         await users.put(number, 0)
     before = len(calls(cc))
@@ -164,7 +164,7 @@ async def test_nothing_is_asked_for_before_the_first_step_and_nothing_behind_the
 
 
 @pytest.mark.usefixtures("small")
-async def test_what_is_there_all_the_time_comes_once_whatever_comes_and_goes(
+async def test_iteration_yields_each_stable_key_once_despite_concurrent_writes(
     users: DistributedMap[Any, Any],
 ) -> None:
     for number in range(0, 100, 2):
@@ -183,7 +183,7 @@ async def test_what_is_there_all_the_time_comes_once_whatever_comes_and_goes(
 
 
 @pytest.mark.usefixtures("small")
-async def test_every_page_shows_values_as_they_are_when_it_is_asked_for(users: DistributedMap[Any, Any]) -> None:
+async def test_each_page_reflects_values_at_fetch_time(users: DistributedMap[Any, Any]) -> None:
     for number in range(6):
         await users.put(number, "old")
     seen: list[Any] = []
@@ -196,7 +196,7 @@ async def test_every_page_shows_values_as_they_are_when_it_is_asked_for(users: D
     assert seen == [(0, "old"), (1, "old"), (2, "old"), (3, "new"), (4, "new"), (5, "new")]
 
 
-async def test_pages_have_the_level_and_the_deadline_of_their_call(
+async def test_page_queries_use_consistency_and_timeout_of_the_call(
     users: DistributedMap[Any, Any], cc: Copycat
 ) -> None:
     lease = ConsistencyLevel.LINEARIZABLE_LEASE
@@ -212,7 +212,7 @@ async def test_pages_have_the_level_and_the_deadline_of_their_call(
 
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize(("end", "error"), [("close", ClosedError), ("delete", UnknownResourceError)])
-async def test_an_iteration_of_a_handle_that_is_gone_raises_at_the_next_page(
+async def test_iteration_raises_at_next_page_after_close_or_delete(
     users: DistributedMap[Any, Any], end: str, error: type[Exception]
 ) -> None:
     for number in range(7):
@@ -230,7 +230,7 @@ async def test_an_iteration_of_a_handle_that_is_gone_raises_at_the_next_page(
     assert seen == [0, 1, 2]
 
 
-async def test_a_key_or_a_value_of_another_type_is_named_and_raised(cc: Copycat) -> None:
+async def test_iteration_raises_decode_error_for_wrongly_typed_key_or_value(cc: Copycat) -> None:
     anything = await cc.create("users", DistributedMap)
     await anything.put("ann", 41)
     typed = await cc.create("users", DistributedMap[int, str])
@@ -247,7 +247,7 @@ async def test_a_key_or_a_value_of_another_type_is_named_and_raised(cc: Copycat)
         await listed((await cc.create("users", DistributedMap[str, bytes])).items("ann"))
 
 
-async def test_a_value_of_a_type_that_is_not_registered_here_says_so(replicas: Replicas, cc: Copycat) -> None:
+async def test_get_of_unregistered_type_raises_decode_error_with_hint(replicas: Replicas, cc: Copycat) -> None:
     other = await connect(replicas, serializer=Serializer().register(Colour, id=2000))
     await (await other.create("users", DistributedMap)).put("ann", Colour.RED)
 
@@ -260,7 +260,7 @@ async def test_a_value_of_a_type_that_is_not_registered_here_says_so(replicas: R
     ("arguments", "kind"),
     [(("", b"", 1), "TypeError"), ((b"", None, 1), "TypeError"), ((b"", b"", 4), "ValueError"), ((), "TypeError")],
 )
-async def test_a_client_of_another_make_cannot_ask_for_what_is_no_page(
+async def test_server_rejects_page_query_with_malformed_arguments(
     users: DistributedMap[Any, Any], arguments: tuple[Any, ...], kind: str
 ) -> None:
     await users.put("ann", 41)
@@ -272,7 +272,7 @@ async def test_a_client_of_another_make_cannot_ask_for_what_is_no_page(
 # -- the order of the keys ---------------------------------------------------------------------------------------------
 
 
-def test_the_order_is_no_part_of_the_state() -> None:
+def test_sorted_key_index_is_not_part_of_replicated_state() -> None:
     """Only the server that is asked knows it, so replicas and replays must count as equal with and without."""
     bank = StateMachineHarness(MapMachine)
     for key in ("b", "a", "c"):
@@ -282,23 +282,23 @@ def test_the_order_is_no_part_of_the_state() -> None:
     bank.check_replay()
 
 
-def test_the_order_forgets_what_went() -> None:
+def test_key_order_index_drops_removed_keys() -> None:
     keys: dict[bytes, Any] = {}
     keys_in_order = KeyOrder(keys)
     for number in range(100):
         keys[b"%02d" % number] = None
-        keys_in_order.added += 1
-    assert len(list(keys_in_order.after(b"", b""))) == 100
+        keys_in_order.added_count += 1
+    assert len(list(keys_in_order.keys_after(b"", b""))) == 100
     for number in range(97):
         del keys[b"%02d" % number]
 
-    assert list(keys_in_order.after(b"", b"")) == [b"97", b"98", b"99"]
-    assert keys_in_order._plain._runs == [[b"97", b"98", b"99"]]
+    assert list(keys_in_order.keys_after(b"", b"")) == [b"97", b"98", b"99"]
+    assert keys_in_order._in_byte_order._runs == [[b"97", b"98", b"99"]]
 
 
 @pytest.mark.parametrize("kind", [DistributedMap, DistributedSet])
 @pytest.mark.parametrize("way", ["clear", "remove", "delete"])
-async def test_nothing_of_the_keys_stays_in_memory_once_all_have_gone(kind: type[Any], way: str) -> None:
+async def test_key_order_index_is_freed_when_all_keys_are_removed(kind: type[Any], way: str) -> None:
     replicas = Replicas(kind, count=1)
     cc = await connect(replicas)
     users = await cc.create("users", kind)
@@ -318,15 +318,15 @@ async def test_nothing_of_the_keys_stays_in_memory_once_all_have_gone(kind: type
     if way == "delete":
         assert not vars(held)
     else:
-        kept = held._order
-        assert (kept._plain._runs, kept._plain._key_of, kept._ranked) == ([], {}, None)
+        kept = held._key_order
+        assert (kept._in_byte_order._runs, kept._in_byte_order._key_by_rank, kept._in_natural_order) == ([], {}, None)
 
 
 @pytest.mark.usefixtures("small")
-async def test_all_come_also_while_they_are_put_in_order(
+async def test_iteration_is_complete_while_keys_are_sorted_incrementally(
     users: DistributedMap[Any, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(order, "RUN_KEYS", 2)
+    monkeypatch.setattr(order, "SORT_BATCH_KEYS", 2)
     for number in (4, 1, 3, 5, 2, 0):
         await users.put(str(number), number)
 
@@ -334,9 +334,9 @@ async def test_all_come_also_while_they_are_put_in_order(
     assert await listed(users.items(reverse=True)) == [(str(number), number) for number in range(5, -1, -1)]
 
 
-def test_very_many_keys_are_put_in_order_a_part_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_order_sorts_many_keys_incrementally_during_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """While they are, some come and some go."""
-    monkeypatch.setattr(order, "RUN_KEYS", 100)
+    monkeypatch.setattr(order, "SORT_BATCH_KEYS", 100)
     chooser = Random(3)
     keys: dict[bytes, Any] = {}
     in_order = KeyOrder(keys)
@@ -348,32 +348,32 @@ def test_very_many_keys_are_put_in_order_a_part_at_a_time(monkeypatch: pytest.Mo
                 del keys[key]
             elif key not in keys:
                 keys[key] = None
-                in_order.added += 1
+                in_order.added_count += 1
 
     change(4_000)
     asked = 0
     for _ in range(20):
-        while (found := in_order.after(b"", b"")) is None:
+        while (found := in_order.keys_after(b"", b"")) is None:
             asked += 1
             change(50)
         assert [key for key in found if key in keys] == sorted(keys)
         backwards = None
         while backwards is None:
-            backwards = in_order.between(b"", b"", b"", b"", is_reversed=True)
+            backwards = in_order.keys_between(b"", b"", b"", b"", is_reversed=True)
         assert [key for key in backwards if key in keys] == sorted(keys, reverse=True)
         change(chooser.choice([1, 10, 500]))
     assert asked > 10
 
 
-def test_a_key_that_goes_and_comes_is_in_the_order_once() -> None:
+def test_removed_and_re_added_key_appears_once_in_key_order() -> None:
     keys: dict[bytes, Any] = dict.fromkeys([b"a", b"b", b"c"])
     keys_in_order = KeyOrder(keys)
-    keys_in_order.added = 3
-    assert list(keys_in_order.after(b"", b"")) == [b"a", b"b", b"c"]
+    keys_in_order.added_count = 3
+    assert list(keys_in_order.keys_after(b"", b"")) == [b"a", b"b", b"c"]
     del keys[b"b"]
     keys[b"b"] = None
-    keys_in_order.added += 1
+    keys_in_order.added_count += 1
 
-    assert list(keys_in_order.after(b"", b"")) == [b"a", b"b", b"c"]
-    assert list(keys_in_order.after(b"a", b"")) == [b"b", b"c"]
-    assert list(keys_in_order.after(b"b", b"")) == [b"c"]
+    assert list(keys_in_order.keys_after(b"", b"")) == [b"a", b"b", b"c"]
+    assert list(keys_in_order.keys_after(b"a", b"")) == [b"b", b"c"]
+    assert list(keys_in_order.keys_after(b"b", b"")) == [b"c"]

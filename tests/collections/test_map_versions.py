@@ -39,7 +39,7 @@ async def entry_of(users: DistributedMap[Any, Any], key: Any) -> Entry[Any]:
     return entry
 
 
-async def test_an_entry_is_a_value_with_the_index_of_its_writing(
+async def test_entry_version_is_the_log_index_of_the_last_write(
     users: DistributedMap[Any, Any], replicas: Replicas
 ) -> None:
     assert await users.entry("ann") is None
@@ -49,7 +49,7 @@ async def test_an_entry_is_a_value_with_the_index_of_its_writing(
     assert await users.entry("ann") == Entry(41, replicas.index)
 
 
-async def test_what_writes_nothing_leaves_the_version(users: DistributedMap[Any, Any]) -> None:
+async def test_no_op_writes_leave_version_unchanged(users: DistributedMap[Any, Any]) -> None:
     await users.put("ann", 41)
     before = await users.entry("ann")
     await users.put_if_absent("ann", 42)
@@ -60,7 +60,7 @@ async def test_what_writes_nothing_leaves_the_version(users: DistributedMap[Any,
     assert await users.entry("ann") == before
 
 
-async def test_replace_of_a_version_wants_that_very_one(users: DistributedMap[Any, Any]) -> None:
+async def test_replace_by_version_requires_current_version(users: DistributedMap[Any, Any]) -> None:
     await users.put("ann", 41)
     old = await entry_of(users, "ann")
     await users.put("ann", 42)
@@ -74,9 +74,7 @@ async def test_replace_of_a_version_wants_that_very_one(users: DistributedMap[An
     assert await users.size() == 1
 
 
-async def test_replace_of_a_version_replaces_time_to_live_and_mode_too(
-    users: DistributedMap[Any, Any], replicas: Replicas
-) -> None:
+async def test_replace_by_version_applies_new_ttl(users: DistributedMap[Any, Any], replicas: Replicas) -> None:
     await users.put("ann", 41, ttl=1)
     assert await users.replace("ann", 42, version=(await entry_of(users, "ann")).version, ttl=10)
     replicas.advance(9)
@@ -85,7 +83,7 @@ async def test_replace_of_a_version_replaces_time_to_live_and_mode_too(
     assert await users.get("ann") is None
 
 
-async def test_remove_of_a_version_wants_that_very_one(users: DistributedMap[Any, Any]) -> None:
+async def test_remove_by_version_requires_current_version(users: DistributedMap[Any, Any]) -> None:
     await users.put("ann", 41)
     old = await entry_of(users, "ann")
     await users.put("ann", 41)
@@ -96,7 +94,7 @@ async def test_remove_of_a_version_wants_that_very_one(users: DistributedMap[Any
     assert await users.is_empty()
 
 
-async def test_a_key_removed_and_put_again_has_another_version(users: DistributedMap[Any, Any]) -> None:
+async def test_removed_and_re_added_key_gets_new_version(users: DistributedMap[Any, Any]) -> None:
     await users.put("ann", 41)
     old = await entry_of(users, "ann")
     await users.remove("ann")
@@ -108,20 +106,20 @@ async def test_a_key_removed_and_put_again_has_another_version(users: Distribute
 # -- update ------------------------------------------------------------------------------------------------------------
 
 
-async def test_update_makes_the_value_of_what_it_is(users: DistributedMap[Any, Any]) -> None:
+async def test_update_applies_function_to_current_value(users: DistributedMap[Any, Any]) -> None:
     assert await users.update("ann", lambda age: 41 if age is None else age + 1) == 41
     assert await users.update("ann", lambda age: 41 if age is None else age + 1) == 42
     assert await users.get("ann") == 42
 
 
-async def test_an_update_to_none_removes(users: DistributedMap[Any, Any]) -> None:
+async def test_update_removes_key_if_function_returns_none(users: DistributedMap[Any, Any]) -> None:
     assert await users.update("ann", lambda age: None) is None
     await users.put("ann", 41)
     assert await users.update("ann", lambda age: None) is None
     assert await users.is_empty()
 
 
-async def test_updates_that_meet_all_count(replicas: Replicas, users: DistributedMap[Any, Any]) -> None:
+async def test_concurrent_updates_are_all_applied(replicas: Replicas, users: DistributedMap[Any, Any]) -> None:
     others = [await (await connect(replicas)).create("users", DistributedMap) for _ in range(3)]
 
     async def count(handle: DistributedMap[Any, Any]) -> None:
@@ -143,7 +141,7 @@ async def test_updates_that_meet_all_count(replicas: Replicas, users: Distribute
         (None, 5, None, [None], 5),  # there was nothing to write when it was read
     ],
 )
-async def test_an_update_begins_anew_when_the_key_was_written_meanwhile(
+async def test_update_retries_after_conflicting_write(
     users: DistributedMap[Any, Any],
     before: int | None,
     meanwhile: int | None,
@@ -166,7 +164,7 @@ async def test_an_update_begins_anew_when_the_key_was_written_meanwhile(
     assert await users.get("n") == at_last
 
 
-async def test_an_update_that_always_comes_too_late_ends_when_its_time_is_up(cc: Copycat) -> None:
+async def test_update_raises_conflict_error_if_conflicts_last_until_timeout(cc: Copycat) -> None:
     users = await cc.create("busy", DistributedMap[str, int])
     at_once = users.with_timeout(1e-9)
 
@@ -180,7 +178,7 @@ async def test_an_update_that_always_comes_too_late_ends_when_its_time_is_up(cc:
     assert await users.get("ann") == 0
 
 
-async def test_an_update_takes_a_time_to_live_and_a_mode(
+async def test_update_applies_ttl_and_persistence_mode(
     users: DistributedMap[Any, Any], cc: Copycat, replicas: Replicas
 ) -> None:
     await users.update("timed", lambda _: 1, ttl=5)
@@ -193,7 +191,7 @@ async def test_an_update_takes_a_time_to_live_and_a_mode(
     assert await other.is_empty()
 
 
-async def test_what_an_update_s_function_raises_is_raised_and_nothing_is_written(
+async def test_update_propagates_exception_from_function_and_writes_nothing(
     users: DistributedMap[Any, Any],
 ) -> None:
     await users.put("ann", 41)
@@ -202,7 +200,7 @@ async def test_what_an_update_s_function_raises_is_raised_and_nothing_is_written
     assert await users.get("ann") == 41
 
 
-async def test_an_update_reads_linearizably_whatever_the_handle_says(cc: Copycat) -> None:
+async def test_update_reads_linearizably_regardless_of_handle_consistency(cc: Copycat) -> None:
     client = local_client(cc)
     lax = await cc.create("m", DistributedMap, consistency=ConsistencyLevel.SERIALIZABLE)
     await lax.update("k", lambda _: 1, timeout=7)
@@ -222,7 +220,7 @@ async def test_an_update_reads_linearizably_whatever_the_handle_says(cc: Copycat
         (("k", lambda _: 1), {"mode": 1}, ConfigurationError, "mode must be"),
     ],
 )
-async def test_a_mistake_in_an_update_is_found_before_anything_is_asked(
+async def test_update_rejects_invalid_arguments_before_sending(
     users: DistributedMap[Any, Any],
     cc: Copycat,
     arguments: tuple[Any, ...],

@@ -45,7 +45,9 @@ async def local(maps: list[DistributedMap[Any, Any]]) -> AsyncIterator[MapMirror
         yield local
 
 
-async def test_it_is_read_like_a_dict(maps: list[DistributedMap[Any, Any]], local: MapMirror[Any, Any]) -> None:
+async def test_map_mirror_supports_dict_read_operations(
+    maps: list[DistributedMap[Any, Any]], local: MapMirror[Any, Any]
+) -> None:
     assert (local["a"], local.get("c"), "b" in local, "c" in local, len(local)) == (1, None, True, False, 2)
     assert (local, list(local), list(local.values())) == ({"a": 1, "b": 2}, ["a", "b"], [1, 2])
     with pytest.raises(KeyError, match="c"):
@@ -58,7 +60,7 @@ async def test_it_is_read_like_a_dict(maps: list[DistributedMap[Any, Any]], loca
     assert dict(local.items()) == {"b": 3}
 
 
-async def test_keys_are_as_strict_about_their_type_as_those_of_the_map(
+async def test_mirror_distinguishes_equal_keys_of_different_types(
     maps: list[DistributedMap[Any, Any]], local: MapMirror[Any, Any]
 ) -> None:
     await asyncio.gather(maps[1].put(1, "int"), maps[1].put(True, "bool"))
@@ -67,7 +69,7 @@ async def test_keys_are_as_strict_about_their_type_as_those_of_the_map(
     assert ("int" in local.values(), (True, "bool") in local.items()) == (True, True)
 
 
-async def test_an_iteration_shows_one_moment_while_the_map_changes(
+async def test_mirror_iteration_is_unaffected_by_concurrent_changes(
     maps: list[DistributedMap[Any, Any]], local: MapMirror[Any, Any]
 ) -> None:
     for iteration in (local, local.items(), local.values()):
@@ -84,7 +86,7 @@ async def test_an_iteration_shows_one_moment_while_the_map_changes(
         await turns()
 
 
-async def test_changes_are_told_when_they_are_in_the_copy(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_on_change_is_called_after_mirror_is_updated(maps: list[DistributedMap[Any, Any]]) -> None:
     told: list[Any] = []
     versions: list[Any] = []
 
@@ -103,7 +105,7 @@ async def test_changes_are_told_when_they_are_in_the_copy(maps: list[Distributed
     assert all(of_changes == of_copy for of_changes, of_copy in versions)
 
 
-async def test_a_copy_that_has_reached_a_moment_has_all_that_was_written_before(
+async def test_reached_waits_until_mirror_includes_earlier_writes(
     maps: list[DistributedMap[Any, Any]], local: MapMirror[Any, Any]
 ) -> None:
     for number in range(5):
@@ -123,7 +125,7 @@ async def test_a_copy_that_has_reached_a_moment_has_all_that_was_written_before(
                 await local.reached(version)
 
 
-async def test_a_condition_is_asked_at_every_version(
+async def test_wait_for_evaluates_condition_at_every_version(
     maps: list[DistributedMap[Any, Any]], local: MapMirror[Any, Any]
 ) -> None:
     await local.wait_for(lambda here: here["a"] == 1)
@@ -147,10 +149,10 @@ async def test_a_condition_is_asked_at_every_version(
         await local.wait_for(condition)
 
 
-async def test_after_a_gap_it_heals_itself_and_tells_the_differences(
+async def test_mirror_resyncs_after_gap_and_reports_differences(
     maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "COUNT_MAX", 3)
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 3)
     await asyncio.gather(*(maps[1].put(key, 1) for key in ("same", "other", "gone")))
     told: list[Any] = []
     async with maps[0].mirror(on_change=told.append) as local:
@@ -166,11 +168,11 @@ async def test_after_a_gap_it_heals_itself_and_tells_the_differences(
 
 
 @pytest.mark.parametrize("kept", [8, 10_000])
-async def test_it_is_the_map_at_every_version(
+async def test_mirror_equals_map_at_every_version(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch, kept: int
 ) -> None:
     """Pages are read while others write, sessions are lost, and changes are gone before they were asked for."""
-    monkeypatch.setattr(history, "COUNT_MAX", kept)
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", kept)
     monkeypatch.setattr("copycat.collections.watching.PAGE_KEYS_MAX", 7)
     chooser = random.Random(kept)
     state: dict[int, int] = {}
@@ -210,7 +212,7 @@ async def test_it_is_the_map_at_every_version(
         assert view == truth[max(index for index in truth if index <= version)], version
 
 
-async def test_reading_raises_why_there_is_nothing_more_to_see(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_reading_inactive_mirror_raises_error_that_gives_the_cause(maps: list[DistributedMap[Any, Any]]) -> None:
     mirror = maps[0].mirror()
     with pytest.raises(ClosedError, match="in the body of its `async with`"):
         len(mirror)
@@ -232,7 +234,7 @@ async def test_reading_raises_why_there_is_nothing_more_to_see(maps: list[Distri
         await mirror.__aenter__()
 
 
-async def test_nothing_is_left_of_a_mirror_that_could_not_begin_or_was_left(
+async def test_cancelled_or_exited_mirror_leaks_no_registration(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]]
 ) -> None:
     await maps[1].put("a", 1)
@@ -248,7 +250,7 @@ async def test_nothing_is_left_of_a_mirror_that_could_not_begin_or_was_left(
     assert len(maps[0]._callbacks) == 0
 
 
-async def test_an_entry_that_cannot_be_read_is_left_out_and_asking_for_it_says_so(
+async def test_mirror_omits_undecodable_entry_and_raises_on_lookup(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await maps[1].put("before", "no int")
@@ -266,7 +268,7 @@ async def test_an_entry_that_cannot_be_read_is_left_out_and_asking_for_it_says_s
         await local.reached()
         assert (dict(local), local.get("before")) == ({"a": 1, "b": 2}, None)
 
-        monkeypatch.setattr(history, "COUNT_MAX", 1)
+        monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 1)
         await asyncio.gather(maps[1].remove("c"), maps[1].put("d", 4), maps[1].put("e", "five"))
         await local.reached()
         assert (dict(local), local.get("c")) == ({"a": 1, "b": 2, "d": 4}, None)
@@ -274,13 +276,13 @@ async def test_an_entry_that_cannot_be_read_is_left_out_and_asking_for_it_says_s
             local.get("e")
 
 
-async def test_a_copy_returns_with_the_right_to_read(
+async def test_mirror_resumes_when_read_permission_is_restored(
     maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> asyncio.Future[Any]:
         raise PermissionDeniedError("ann has no right to read 'flags'")
 
-    monkeypatch.setattr(watch, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(watch, "IDLE_POLL_SECONDS", 0)
     told: list[Any] = []
     await maps[1].put("a", 1)
     async with maps[0].mirror(on_change=told.extend) as local:
@@ -292,20 +294,20 @@ async def test_a_copy_returns_with_the_right_to_read(
             await asyncio.sleep(0)
             with pytest.raises(PermissionDeniedError):
                 local["a"]
-        await wait_until(lambda: local._why_over is None)
+        await wait_until(lambda: local._unavailable_error is None)
         assert dict(local) == {"a": 2}
         assert [(each.old, each.new) for each in told] == [(1, 2)]
         await maps[1].put("a", 3)
         await local.wait_for(lambda now: now["a"] == 3)
 
 
-async def test_a_copy_that_may_no_longer_be_read_says_so_although_no_news_come(
+async def test_idle_mirror_raises_after_read_permission_is_revoked(
     maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> asyncio.Future[Any]:
         raise PermissionDeniedError("ann has no right to read 'flags'")
 
-    monkeypatch.setattr(watch, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(watch, "IDLE_POLL_SECONDS", 0)
     async with maps[0].mirror() as local:
         monkeypatch.setattr(maps[0], "_submit_query", refuse)
         with pytest.raises(PermissionDeniedError, match="ann has no right to read"):
@@ -314,7 +316,7 @@ async def test_a_copy_that_may_no_longer_be_read_says_so_although_no_news_come(
             len(local)
 
 
-async def test_a_wait_ends_when_the_handle_says(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_wait_for_uses_timeout_of_handle(maps: list[DistributedMap[Any, Any]]) -> None:
     async with maps[0].with_timeout(0.01).mirror() as local:
         with pytest.raises(QueryTimeoutError, match=r"within 0\.01 s") as caught:
             await local.wait_for(len)
@@ -324,7 +326,7 @@ async def test_a_wait_ends_when_the_handle_says(maps: list[DistributedMap[Any, A
 # -- sets --------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_copy_of_a_set_is_read_like_a_set() -> None:
+async def test_set_mirror_supports_set_read_operations() -> None:
     reader, writer = await handles(Replicas(DistributedSet, count=2), DistributedSet, 2)
     await asyncio.gather(*map(writer.add, ("ann", "amy", "bob")))
     told: list[Any] = []
@@ -347,9 +349,9 @@ async def test_a_copy_of_a_set_is_read_like_a_set() -> None:
 
 
 @pytest.mark.parametrize("kept", [4, 10_000])
-async def test_a_copy_of_a_set_is_the_set_at_every_version(monkeypatch: pytest.MonkeyPatch, kept: int) -> None:
+async def test_set_mirror_equals_set_at_every_version(monkeypatch: pytest.MonkeyPatch, kept: int) -> None:
     """As with a map: pages are read while others write, sessions are lost, and changes are gone too soon."""
-    monkeypatch.setattr(history, "COUNT_MAX", kept)
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", kept)
     monkeypatch.setattr("copycat.collections.watching.PAGE_KEYS_MAX", 7)
     replicas = Replicas(DistributedSet, count=2)
     reader, writer = await handles(replicas, DistributedSet[int], 2)
@@ -389,7 +391,7 @@ async def test_a_copy_of_a_set_is_the_set_at_every_version(monkeypatch: pytest.M
         assert view == truth[max(index for index in truth if index <= version)], version
 
 
-async def test_a_copy_of_a_set_leaves_out_other_types_and_ends_with_the_set() -> None:
+async def test_set_mirror_omits_wrongly_typed_members_and_raises_after_deletion() -> None:
     replicas = Replicas(DistributedSet)
     (writer,), (strict,) = await handles(replicas, DistributedSet, 1), await handles(replicas, DistributedSet[int], 1)
     await asyncio.gather(writer.add(1), writer.add("one"))

@@ -10,7 +10,7 @@ from copycat.collections import watching as pages
 from copycat.collections.map_machine import KEYS, PUT, RANGE, REMOVE, MapMachine
 from copycat.collections.set import SetMachine
 from copycat.errors import ApplicationError, ConfigurationError, NotYetSupportedError, SerializationError
-from copycat.io.keys import rank
+from copycat.io.keys import key_sort_order
 from copycat.io.serializer import decode_key, encode_key, encode_value
 from copycat.testing import StateMachineHarness
 from tests.resource.harness import Replicas, connect
@@ -28,7 +28,9 @@ async def stock() -> DistributedMap[Any, Any]:
     return await cc.create("stock", DistributedMap)
 
 
-async def test_numbers_come_by_size(stock: DistributedMap[Any, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_integer_key_ranges_are_in_numeric_order(
+    stock: DistributedMap[Any, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(pages, "PAGE_KEYS_MAX", 3)
     for number in sorted(NUMBERS, key=str):
         await stock.put(number, str(number))
@@ -42,7 +44,7 @@ async def test_numbers_come_by_size(stock: DistributedMap[Any, Any], monkeypatch
     assert await listed(stock.items(start=5, stop=5)) == await listed(stock.items(start=5, stop=4)) == []
 
 
-async def test_everything_that_is_listed_can_be_ordered_and_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_listings_support_ordered_option_and_await(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "PAGE_KEYS_MAX", 3)
     cc = await connect(Replicas(DistributedMap, DistributedSet))
     stock, numbers = await cc.create("stock", DistributedMap), await cc.create("numbers", DistributedSet)
@@ -58,13 +60,13 @@ async def test_everything_that_is_listed_can_be_ordered_and_awaited(monkeypatch:
     assert await stock.items(ordered=True) == list(zip(NUMBERS, NUMBERS, strict=True))
 
 
-async def test_pages_without_a_range_keep_their_order(stock: DistributedMap[Any, Any]) -> None:
+async def test_listing_without_range_keeps_encoded_key_order(stock: DistributedMap[Any, Any]) -> None:
     for number in NUMBERS:
         await stock.put(number, 0)
     assert await listed(stock.keys()) == sorted(NUMBERS, key=encode_key) != list(NUMBERS)
 
 
-async def test_tuples_come_by_member_and_a_range_may_be_within_a_prefix(stock: DistributedMap[Any, Any]) -> None:
+async def test_tuple_keys_sort_elementwise_and_range_combines_with_prefix(stock: DistributedMap[Any, Any]) -> None:
     days = [("ann", 2, 9), ("ann", 10), ("ann", 300), ("anna", 1), ("b",)]
     for day in reversed(days):
         await stock.put(day, 0)
@@ -76,14 +78,14 @@ async def test_tuples_come_by_member_and_a_range_may_be_within_a_prefix(stock: D
     assert await listed(stock.keys(("ann",), stop=("ann", 10))) == days[:1]
 
 
-async def test_one_type_comes_after_the_other(stock: DistributedMap[Any, Any]) -> None:
+async def test_keys_of_mixed_types_are_grouped_by_type(stock: DistributedMap[Any, Any]) -> None:
     keys: list[Any] = [(1,), b"b", False, True, 2, 10, "10", "2", "a"]
     for key in reversed(keys):
         await stock.put(key, 0)
     assert await listed(stock.keys(reverse=False)) == keys
 
 
-async def test_members_of_a_set_come_likewise() -> None:
+async def test_set_members_support_ranges_and_reverse_order() -> None:
     cc = await connect(Replicas(DistributedSet, count=2))
     seen = await cc.create("seen", DistributedSet[int])
     for number in NUMBERS:
@@ -94,7 +96,7 @@ async def test_members_of_a_set_come_likewise() -> None:
 
 
 @pytest.mark.parametrize("is_reversed", [False, True])
-async def test_what_is_there_all_the_time_comes_once_whatever_comes_and_goes(
+async def test_range_yields_each_stable_key_once_despite_concurrent_writes(
     stock: DistributedMap[Any, Any], monkeypatch: pytest.MonkeyPatch, is_reversed: bool
 ) -> None:
     monkeypatch.setattr(pages, "PAGE_KEYS_MAX", 3)
@@ -113,7 +115,7 @@ async def test_what_is_there_all_the_time_comes_once_whatever_comes_and_goes(
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
-def test_a_range_is_what_sorting_and_cutting_gives(seed: int) -> None:
+def test_range_query_matches_sorted_and_filtered_keys(seed: int) -> None:
     """Asked between the changes, for each question brings the order up to date."""
     chooser = Random(seed)
     machine = StateMachineHarness(MapMachine)
@@ -137,20 +139,20 @@ def test_a_range_is_what_sorting_and_cutting_gives(seed: int) -> None:
 # -- what it costs, and who has it -------------------------------------------------------------------------------------
 
 
-def test_a_map_that_nobody_asks_keeps_no_second_order() -> None:
+def test_range_index_is_built_only_on_first_range_query() -> None:
     """And the one that is asked has it beside its state: replicas differ in it, and replays count as equal."""
     machine = StateMachineHarness(MapMachine)
     for number in range(100):
         machine.apply(PUT, encode_key(number), encode_value(1), 0, 0)
     machine.query(37, b"", b"", KEYS)
-    order = machine.machine._order
-    assert order._ranked is None
+    order = machine.machine._key_order
+    assert order._in_natural_order is None
     machine.query(RANGE, b"", b"", b"", b"", False, KEYS)
-    assert order._ranked is not None
+    assert order._in_natural_order is not None
     machine.check_replay()
 
 
-def test_the_order_forgets_what_went() -> None:
+def test_range_index_drops_removed_keys() -> None:
     machine = StateMachineHarness(MapMachine)
     for number in range(100):
         machine.apply(PUT, encode_key(number), encode_value(1), 0, 0)
@@ -159,13 +161,13 @@ def test_the_order_forgets_what_went() -> None:
         machine.apply(REMOVE, encode_key(number))
     machine.query(RANGE, b"", b"", b"", b"", False, KEYS)
 
-    ranked = machine.machine._order._ranked
-    left = [rank(encode_key(number)) for number in (97, 98, 99)]
-    assert (ranked._runs, sorted(ranked._key_of)) == ([left], left)
+    ranked = machine.machine._key_order._in_natural_order
+    left = [key_sort_order(encode_key(number)) for number in (97, 98, 99)]
+    assert (ranked._runs, sorted(ranked._key_by_rank)) == ([left], left)
 
 
 @pytest.mark.parametrize(("kind", "machine"), [(DistributedMap, MapMachine), (DistributedSet, SetMachine)])
-async def test_an_earlier_release_has_pages_and_no_ranges(kind: Any, machine: Any) -> None:
+async def test_older_release_supports_pages_but_not_ranges(kind: Any, machine: Any) -> None:
     cc = await connect(Replicas(kind, levels={machine.type_name: 1}))
     old = await cc.create("old", kind)
     ask = old.keys if kind is DistributedMap else old.members
@@ -174,7 +176,7 @@ async def test_an_earlier_release_has_pages_and_no_ranges(kind: Any, machine: An
         await listed(ask(reverse=True))
 
 
-async def test_a_bound_is_what_a_key_can_be_or_its_first_members() -> None:
+async def test_range_bound_must_be_a_valid_key_or_tuple_prefix() -> None:
     cc = await connect(Replicas(DistributedSet))
     scores = await cc.create("scores", DistributedSet[tuple[int, str]])
     for score in ((70, "bob"), (900, "cid"), (1200, "ann")):
@@ -185,7 +187,7 @@ async def test_a_bound_is_what_a_key_can_be_or_its_first_members() -> None:
         scores.members(start=100)  # type: ignore[arg-type]  # as programs without types may
 
 
-async def test_mistakes_are_found_at_the_call(stock: DistributedMap[Any, Any]) -> None:
+async def test_invalid_range_arguments_are_rejected(stock: DistributedMap[Any, Any]) -> None:
     with pytest.raises(SerializationError, match="cannot be a key"):
         stock.keys(start=1.5)
     with pytest.raises(ConfigurationError, match="reverse is True or False, not 1"):

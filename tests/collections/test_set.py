@@ -59,13 +59,13 @@ def timers(replicas: Replicas) -> int:
 # -- what every set does -----------------------------------------------------------------------------------------------
 
 
-async def test_a_value_is_added_once(users: DistributedSet[Any]) -> None:
+async def test_add_returns_false_for_existing_member(users: DistributedSet[Any]) -> None:
     assert await users.add("ann") is True
     assert await users.add("ann") is False
     assert (await users.contains("ann"), await users.contains("bob"), await users.size()) == (True, False, 1)
 
 
-async def test_a_value_is_removed_once(users: DistributedSet[Any]) -> None:
+async def test_remove_returns_false_for_missing_member(users: DistributedSet[Any]) -> None:
     assert await users.remove("ann") is False
     await users.add("ann")
     assert await users.remove("ann") is True
@@ -86,33 +86,33 @@ async def test_clear_removes_every_member_and_their_timers(users: DistributedSet
     await users.clear()
 
     assert (await users.is_empty(), timers(replicas)) == (True, 0)
-    assert machine(replicas)._lifetimes._owned == {}
+    assert machine(replicas)._lifetimes._keys_by_session == {}
     await users.add("a")
     replicas.advance(10)
     assert await users.contains("a")
 
 
-async def test_members_whose_hashes_are_equal_are_two(users: DistributedSet[Any]) -> None:
+async def test_members_with_equal_hashes_are_distinct(users: DistributedSet[Any]) -> None:
     assert hash(-1) == hash(-2)
 
     assert (await users.add(-1), await users.add(-2)) == (True, True)
     assert await listed(users) == [-2, -1]
 
 
-async def test_members_are_strict_about_their_type(users: DistributedSet[Any]) -> None:
+async def test_equal_members_of_different_types_are_distinct(users: DistributedSet[Any]) -> None:
     values = [1, True, "1", b"1", (1,), ("1",)]
     assert await asyncio.gather(*map(users.add, values)) == [True] * 6
 
     assert sorted(map(repr, await listed(users))) == sorted(map(repr, values))
 
 
-async def test_two_programs_share_a_path(sets: list[DistributedSet[Any]]) -> None:
+async def test_clients_with_same_path_share_one_set(sets: list[DistributedSet[Any]]) -> None:
     await sets[0].add("ann")
     assert await sets[1].contains("ann")
     assert await sets[1].add("ann") is False
 
 
-async def test_operations_take_effect_in_the_order_of_calls(users: DistributedSet[Any]) -> None:
+async def test_operations_are_applied_in_call_order(users: DistributedSet[Any]) -> None:
     calls = [call(1) for call in (users.add, users.add, users.remove, users.add, users.remove, users.remove)]
 
     assert await asyncio.gather(*calls) == [True, False, True, True, True, False]
@@ -121,7 +121,7 @@ async def test_operations_take_effect_in_the_order_of_calls(users: DistributedSe
 # -- members that go by themselves -------------------------------------------------------------------------------------
 
 
-async def test_a_member_goes_after_its_time_and_never_before(users: DistributedSet[Any], replicas: Replicas) -> None:
+async def test_member_expires_exactly_at_its_ttl(users: DistributedSet[Any], replicas: Replicas) -> None:
     await users.add("ann", ttl=30)
     replicas.advance(29.999)
     assert await users.contains("ann")
@@ -129,7 +129,7 @@ async def test_a_member_goes_after_its_time_and_never_before(users: DistributedS
     assert (await users.contains("ann"), await users.size()) == (False, 0)
 
 
-async def test_adding_a_member_again_without_a_time_or_a_mode_changes_neither(
+async def test_plain_re_add_keeps_ttl_and_persistence_mode_of_member(
     sets: list[DistributedSet[Any]], replicas: Replicas
 ) -> None:
     await sets[0].add("stays")
@@ -143,7 +143,7 @@ async def test_adding_a_member_again_without_a_time_or_a_mode_changes_neither(
     assert await listed(sets[1]) == ["stays"]
 
 
-async def test_a_member_that_is_added_again_in_time_stays_and_nobody_hears_that_it_left(
+async def test_re_adding_member_renews_ttl_without_emitting_events(
     sets: list[DistributedSet[Any]], replicas: Replicas
 ) -> None:
     heard: list[Any] = []
@@ -159,7 +159,7 @@ async def test_a_member_that_is_added_again_in_time_stays_and_nobody_hears_that_
     assert (heard, timers(replicas)) == (["ann", "ann"], 0)
 
 
-async def test_an_ephemeral_member_belongs_to_whoever_added_it_last(
+async def test_ephemeral_member_belongs_to_session_of_last_add(
     sets: list[DistributedSet[Any]], replicas: Replicas
 ) -> None:
     """A process that is started again lists itself before its earlier session has ended."""
@@ -177,7 +177,7 @@ async def test_an_ephemeral_member_belongs_to_whoever_added_it_last(
     assert (len(machine(replicas)), timers(replicas)) == (0, 0)
 
 
-async def test_members_of_an_earlier_version_keep_the_time_and_the_mode_they_had() -> None:
+async def test_re_add_does_not_change_ttl_or_mode_on_older_release() -> None:
     replicas = Replicas(DistributedSet, count=2, levels={})
     sets = await handles(replicas, DistributedSet, 2)
     await sets[0].add("ann", ttl=30)
@@ -189,7 +189,7 @@ async def test_members_of_an_earlier_version_keep_the_time_and_the_mode_they_had
     assert await listed(sets[0]) == ["bob"]
 
 
-async def test_a_member_that_went_is_added_with_a_time_of_its_own(
+async def test_expired_or_removed_member_is_re_added_with_fresh_ttl(
     users: DistributedSet[Any], replicas: Replicas
 ) -> None:
     await users.add("expired", ttl=30)
@@ -206,7 +206,7 @@ async def test_a_member_that_went_is_added_with_a_time_of_its_own(
 
 
 @pytest.mark.parametrize("expired", [True, False])
-async def test_ephemeral_members_go_when_the_session_that_added_them_ends(
+async def test_ephemeral_members_are_removed_when_their_session_ends(
     sets: list[DistributedSet[Any]], replicas: Replicas, expired: bool
 ) -> None:
     await sets[0].add("mine", mode=EPHEMERAL)
@@ -217,22 +217,24 @@ async def test_ephemeral_members_go_when_the_session_that_added_them_ends(
 
     assert await listed(sets[1]) == ["stays", "theirs"]
     assert timers(replicas) == 0
-    assert list(machine(replicas)._lifetimes._owned) == [client(sets[1]).session]
+    assert list(machine(replicas)._lifetimes._keys_by_session) == [client(sets[1]).session]
 
 
-async def test_nothing_is_left_of_members_that_are_gone(users: DistributedSet[Any], replicas: Replicas) -> None:
+async def test_removed_members_leak_no_timers_or_lifetime_records(
+    users: DistributedSet[Any], replicas: Replicas
+) -> None:
     for number in range(10):
         await users.add(number, ttl=5, mode=EPHEMERAL)
         await users.remove(number)
 
     lifetimes = machine(replicas)._lifetimes
-    assert (lifetimes.by_key, lifetimes._owned, timers(replicas)) == ({}, {}, 0)
+    assert (lifetimes.by_key, lifetimes._keys_by_session, timers(replicas)) == ({}, {}, 0)
 
 
 # -- iteration ---------------------------------------------------------------------------------------------------------
 
 
-async def test_members_come_in_the_order_of_their_canonical_bytes_page_by_page(
+async def test_members_are_paged_in_encoded_key_order(
     users: DistributedSet[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pages, "PAGE_KEYS_MAX", 3)
@@ -248,7 +250,7 @@ async def test_members_come_in_the_order_of_their_canonical_bytes_page_by_page(
     assert await listed(users, "") == ["a", "ab", "aé", "b", "é"]
 
 
-async def test_members_that_are_there_all_the_time_come_once(
+async def test_iteration_yields_each_stable_member_once_despite_concurrent_writes(
     users: DistributedSet[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pages, "PAGE_KEYS_MAX", 2)
@@ -265,7 +267,7 @@ async def test_members_that_are_there_all_the_time_come_once(
     assert set(range(0, 20, 2)) <= set(seen)
 
 
-async def test_members_come_back_as_the_type_the_set_was_created_with(replicas: Replicas) -> None:
+async def test_members_are_decoded_as_the_handles_type_argument(replicas: Replicas) -> None:
     cc: Copycat = await connect(replicas)
     cc.serializer.register(Colour, id=1)
     colours = await cc.create(PATH, DistributedSet[Colour])
@@ -279,7 +281,7 @@ async def test_members_come_back_as_the_type_the_set_was_created_with(replicas: 
 # -- events ------------------------------------------------------------------------------------------------------------
 
 
-async def test_listeners_hear_of_every_member_that_comes_and_goes(
+async def test_listeners_receive_every_addition_and_removal(
     sets: list[DistributedSet[Any]], replicas: Replicas
 ) -> None:
     heard: list[tuple[str, Any]] = []
@@ -315,7 +317,7 @@ async def test_listeners_hear_of_every_member_that_comes_and_goes(
     assert await news() == [("add", "mine"), ("remove", "mine")]
 
 
-async def test_members_of_another_type_are_logged_and_passed_over(
+async def test_listener_logs_and_skips_wrongly_typed_members(
     replicas: Replicas, caplog: pytest.LogCaptureFixture
 ) -> None:
     cc = await connect(replicas)
@@ -351,7 +353,7 @@ async def test_members_of_another_type_are_logged_and_passed_over(
         (lambda s: s.size(consistency="strong"), ConfigurationError, "'strong' is no ConsistencyLevel"),
     ],
 )
-async def test_a_mistake_raises_at_the_call_and_sends_nothing(
+async def test_invalid_argument_raises_before_anything_is_sent(
     users: DistributedSet[Any], wrong: Callable[[Any], Any], error: type[Exception], message: str
 ) -> None:
     before = len(client(users).calls)
@@ -361,7 +363,7 @@ async def test_a_mistake_raises_at_the_call_and_sends_nothing(
     assert len(client(users).calls) == before
 
 
-async def test_a_closed_handle_refuses_everything(users: DistributedSet[Any]) -> None:
+async def test_closed_handle_raises_closed_error_for_every_operation(users: DistributedSet[Any]) -> None:
     await users.close()
 
     for wrong in (
@@ -392,7 +394,7 @@ async def test_a_closed_handle_refuses_everything(users: DistributedSet[Any]) ->
         (LISTEN, ([],)),
     ],
 )
-async def test_a_client_of_another_make_cannot_do_what_makes_no_sense(
+async def test_server_rejects_malformed_commands_without_changing_state(
     users: DistributedSet[Any], replicas: Replicas, operation: int, arguments: tuple[Any, ...]
 ) -> None:
     with pytest.raises(ApplicationError) as caught:
@@ -402,7 +404,7 @@ async def test_a_client_of_another_make_cannot_do_what_makes_no_sense(
     assert (len(state), state._audience.by_topic, timers(replicas)) == (0, {}, 0)
 
 
-async def test_levels_and_deadlines_are_the_calls_then_the_handles(users: DistributedSet[Any]) -> None:
+async def test_per_call_consistency_and_timeout_override_handle_defaults(users: DistributedSet[Any]) -> None:
     session: LocalClient = client(users)
     lax = users.with_consistency(ConsistencyLevel.SERIALIZABLE).with_timeout(9)
 
@@ -420,7 +422,7 @@ async def test_levels_and_deadlines_are_the_calls_then_the_handles(users: Distri
     assert (session.calls[-1]["consistency"], session.calls[-1]["timeout"]) == (ConsistencyLevel.SERIALIZABLE, 2)
 
 
-def test_a_set_does_the_same_when_its_log_is_applied_once_more() -> None:
+def test_set_log_replay_is_deterministic() -> None:
     members = StateMachineHarness(SetMachine)
     session = members.session()
     members.apply(LISTEN, 1, session=session)

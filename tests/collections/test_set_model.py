@@ -97,7 +97,7 @@ class World:
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, SetMachine.latest_version), st.lists(steps, max_size=30))
-def test_a_set_is_the_set_it_seems_to_be(version: int, plan: list[tuple[Any, ...]]) -> None:
+def test_set_matches_reference_model_under_random_operations(version: int, plan: list[tuple[Any, ...]]) -> None:
     async def run() -> None:
         world, model = World(version), Model(version)
         await world.open()

@@ -12,7 +12,7 @@ from copycat.errors import DecodeError, Outcome
 from copycat.opening import open as open_copycat
 
 
-async def test_what_goes_after_its_time_is_told_to_listeners() -> None:
+async def test_listeners_are_notified_of_ttl_expiry() -> None:
     gone: asyncio.Queue[Any] = asyncio.Queue()
     async with open_copycat() as cc:
         users = await cc.create("users", DistributedMap[str, int])
@@ -32,7 +32,7 @@ async def test_what_goes_after_its_time_is_told_to_listeners() -> None:
         assert (await users.is_empty(), await online.is_empty(), await price.get()) == (True, True, None)
 
 
-async def test_a_value_that_is_there_and_cannot_be_read_is_not_said_to_be_replaced() -> None:
+async def test_put_if_absent_reports_not_applied_if_existing_value_is_undecodable() -> None:
     async with open_copycat() as cc:
         await (await cc.create("users", DistributedMap)).put("ann", "text")
         users = await cc.create("users", DistributedMap[str, int])
@@ -49,7 +49,7 @@ async def test_a_value_that_is_there_and_cannot_be_read_is_not_said_to_be_replac
         assert await users.put_if_absent("ann", 42) == 41
 
 
-async def test_many_keys_come_page_by_page() -> None:
+async def test_iteration_over_many_keys_spans_several_pages() -> None:
     async with open_copycat() as cc:
         users = await cc.create("users", DistributedMap[str, int])
         await asyncio.gather(*(users.put(f"user {number:04}", number) for number in range(2500)))
@@ -59,7 +59,7 @@ async def test_many_keys_come_page_by_page() -> None:
 
 
 @pytest.mark.long
-async def test_many_updates_that_find_large_values_go_on_with_these() -> None:
+async def test_concurrent_updates_retry_with_large_conflicting_values() -> None:
     """The values that are there have no room in one answer."""
     async with open_copycat() as cc:
         texts = await cc.create("texts", DistributedMap[int, bytes])

@@ -71,9 +71,7 @@ async def begin(watch: Watch) -> Seen:
     return seen
 
 
-async def test_every_way_in_which_an_entry_changes_is_seen(
-    replicas: Replicas, maps: list[DistributedMap[Any, Any]]
-) -> None:
+async def test_watch_reports_every_kind_of_change(replicas: Replicas, maps: list[DistributedMap[Any, Any]]) -> None:
     await maps[1].put("before", 0)
     seen = await begin(maps[0].watch())
 
@@ -96,7 +94,7 @@ async def test_every_way_in_which_an_entry_changes_is_seen(
     assert seen.versions == sorted(set(seen.versions))
 
 
-async def test_who_begins_to_watch_and_then_reads_misses_nothing(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_watch_started_before_reading_misses_no_change(maps: list[DistributedMap[Any, Any]]) -> None:
     await maps[1].put("a", 1)
     async with maps[0].watch() as changes:
         assert changes.version is not None
@@ -112,7 +110,7 @@ async def test_who_begins_to_watch_and_then_reads_misses_nothing(maps: list[Dist
     assert [step async for step in changes] == []  # it is over with the body
 
 
-async def test_a_set_is_watched_as_a_map_is() -> None:
+async def test_set_watch_reports_additions_and_removals() -> None:
     replicas = Replicas(DistributedSet, count=2)
     mine, others = await handles(replicas, DistributedSet, 2)
     await others.add("a")
@@ -146,7 +144,7 @@ async def test_a_set_is_watched_as_a_map_is() -> None:
     assert dump(first.manager) == dump(second.manager) == dump(replicas.replay().manager)
 
 
-async def test_only_keys_that_begin_so_are_seen(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_watch_with_prefix_reports_only_matching_keys(maps: list[DistributedMap[Any, Any]]) -> None:
     apples, app, data = [await begin(maps[0].watch(prefix)) for prefix in ("apple", "app", b"app")]
 
     for key in ("apple pie", "app", "ap", "banana", b"apple", 1):
@@ -157,7 +155,7 @@ async def test_only_keys_that_begin_so_are_seen(maps: list[DistributedMap[Any, A
     assert await data.news() == [[(b"apple", None, 0)]]
 
 
-async def test_nothing_is_missed_or_seen_twice_when_the_session_is_lost(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_watch_delivers_each_change_once_across_session_loss(maps: list[DistributedMap[Any, Any]]) -> None:
     seen = Seen(maps[0].watch())
     await turns(1)  # it begins to listen
     client(maps[0]).expire()
@@ -172,9 +170,7 @@ async def test_nothing_is_missed_or_seen_twice_when_the_session_is_lost(maps: li
     assert await seen.news() == [[(key, old, new)] for key in range(6) for old, new in ((None, 0), (0, 1))]
 
 
-async def test_a_step_that_is_cancelled_misses_nothing(
-    maps: list[DistributedMap[Any, Any]], replicas: Replicas
-) -> None:
+async def test_cancelling_anext_loses_no_changes(maps: list[DistributedMap[Any, Any]], replicas: Replicas) -> None:
     """As by `asyncio.wait_for(anext(watch), 1)`."""
     watch = maps[0].watch()
     seen: list[Any] = []
@@ -196,7 +192,7 @@ async def test_a_step_that_is_cancelled_misses_nothing(
     assert listening(replicas) == []
 
 
-async def test_who_asks_again_after_a_step_that_failed_is_told_what_comes_next(
+async def test_watch_continues_after_anext_raises_a_timeout(
     maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch, replicas: Replicas
 ) -> None:
     """As when there is no leader for a while. The end of the loop would say that there is nothing more."""
@@ -230,7 +226,7 @@ async def test_who_asks_again_after_a_step_that_failed_is_told_what_comes_next(
         await anext(watch)
 
 
-async def test_a_program_goes_on_where_it_was_before_it_started_again(
+async def test_new_client_resumes_watch_from_saved_version(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]]
 ) -> None:
     seen = await begin(maps[0].watch("a"))
@@ -250,11 +246,11 @@ async def test_a_program_goes_on_where_it_was_before_it_started_again(
     assert await seen.news() == [[("a", 1, 2)], [("a", 2, 3)]]
 
 
-async def test_a_quiet_watch_keeps_its_place_while_other_keys_change(
+async def test_idle_watch_advances_its_version_while_other_keys_change(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "COUNT_MAX", 3)
-    monkeypatch.setattr(watch, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 3)
+    monkeypatch.setattr(watch, "IDLE_POLL_SECONDS", 0)
     quiet = maps[0].watch("quiet/")
     assert quiet.version is None
     seen = await begin(quiet)
@@ -270,7 +266,7 @@ async def test_a_quiet_watch_keeps_its_place_while_other_keys_change(
     assert await seen.news() == [[("quiet/a", None, 1)]]
 
 
-async def test_changes_count_as_seen_once_more_is_asked_for(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_watch_version_advances_only_when_next_batch_is_requested(maps: list[DistributedMap[Any, Any]]) -> None:
     seen = await begin(maps[0].watch())
     await asyncio.gather(*(maps[1].put(number, 0) for number in range(3)))
     await seen.news()
@@ -287,7 +283,7 @@ async def test_changes_count_as_seen_once_more_is_asked_for(maps: list[Distribut
     assert changes.version == third
 
 
-async def test_a_change_that_cannot_be_read_is_left_out_and_holds_up_no_other(
+async def test_watch_logs_and_skips_undecodable_change(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]], caplog: pytest.LogCaptureFixture
 ) -> None:
     numbers = await (await connect(replicas)).get(PATH, DistributedMap[str, int])
@@ -304,7 +300,7 @@ async def test_a_change_that_cannot_be_read_is_left_out_and_holds_up_no_other(
     assert "left out: DistributedMap 'the one': key 'b' is no int" in caplog.text
 
 
-async def test_of_what_changed_together_the_rest_is_seen(
+async def test_watch_delivers_decodable_changes_of_partly_undecodable_transaction(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]]
 ) -> None:
     cc = await connect(replicas)
@@ -321,10 +317,10 @@ async def test_of_what_changed_together_the_rest_is_seen(
     assert [(change.key, change.new) for change in await step] == [("a", 1), ("c", 3)]
 
 
-async def test_changes_that_are_gone_are_not_passed_over(
+async def test_watch_raises_gap_error_if_history_was_truncated(
     maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "COUNT_MAX", 3)
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 3)
     seen = await begin(maps[0].watch())
     writes = [maps[1].put(number, 0) for number in range(4)]
     with pytest.raises(WatchGapError, match="read everything again"):
@@ -339,10 +335,10 @@ async def test_changes_that_are_gone_are_not_passed_over(
     assert await seen.news() == [[(1, None, 0)], [(2, None, 0)], [(3, None, 0)]]
 
 
-async def test_what_happens_at_one_index_is_kept_or_gone_as_a_whole(
+async def test_history_is_truncated_by_whole_log_index(
     maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "COUNT_MAX", 3)
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 3)
     await asyncio.gather(*(maps[1].put(number, 0) for number in range(4)))
     seen = await begin(maps[0].watch())
 
@@ -352,10 +348,10 @@ async def test_what_happens_at_one_index_is_kept_or_gone_as_a_whole(
         await seen.task
 
 
-async def test_much_that_is_new_comes_in_several_answers(
+async def test_large_backlog_of_changes_is_fetched_in_several_pages(
     maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "PAGE_COUNT", 3)
+    monkeypatch.setattr(history, "PAGE_CHANGES_MAX", 3)
     seen = await begin(maps[0].watch())
     asked = len(client(maps[0]).calls)
 
@@ -366,7 +362,7 @@ async def test_much_that_is_new_comes_in_several_answers(
     assert len(client(maps[0]).calls) >= asked + 3
 
 
-async def test_what_is_wrong_is_said_at_the_call(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_watch_rejects_invalid_arguments_and_closed_handle(maps: list[DistributedMap[Any, Any]]) -> None:
     for after in (-1, True, "1", 1.0):
         with pytest.raises(ConfigurationError, match="after is the version of a change"):
             maps[0].watch(after=after)  # type: ignore[arg-type]  # wrong on purpose
@@ -377,7 +373,7 @@ async def test_what_is_wrong_is_said_at_the_call(maps: list[DistributedMap[Any, 
         maps[0].watch()
 
 
-async def test_a_watch_ends_with_the_map_or_the_handle(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_watch_raises_when_handle_is_closed_or_map_is_deleted(maps: list[DistributedMap[Any, Any]]) -> None:
     closed, deleted = await begin(maps[0].watch()), await begin(maps[1].watch())
     await maps[0].close()
     with pytest.raises(ClosedError):
@@ -387,7 +383,7 @@ async def test_a_watch_ends_with_the_map_or_the_handle(maps: list[DistributedMap
         await deleted.task
 
 
-async def test_history_is_kept_while_somebody_watches_and_a_day_longer(
+async def test_change_history_is_retained_for_a_day_after_last_watch(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]]
 ) -> None:
     await maps[1].put("a", 1)
@@ -411,7 +407,7 @@ async def test_history_is_kept_while_somebody_watches_and_a_day_longer(
     assert dump(replicas.replicas[0]) == dump(replicas.replay())
 
 
-async def test_what_was_seen_before_a_backup_was_restored_is_no_place_to_go_on(
+async def test_watch_cannot_resume_from_version_before_backup_restore(
     maps: list[DistributedMap[Any, Any]], replicas: Replicas
 ) -> None:
     seen = await begin(maps[0].watch())
@@ -425,7 +421,7 @@ async def test_what_was_seen_before_a_backup_was_restored_is_no_place_to_go_on(
     assert pages == [None, None, [1_000_005, False]]
 
 
-async def test_a_map_of_the_first_version_is_not_watched_and_its_state_is_as_it_was() -> None:
+async def test_map_at_version_1_refuses_watch_and_keeps_no_history() -> None:
     replicas = Replicas(DistributedMap, levels={})
     maps = await handles(replicas, DistributedMap, 2)
 
@@ -437,7 +433,7 @@ async def test_a_map_of_the_first_version_is_not_watched_and_its_state_is_as_it_
     assert {name for name, _ in machine(replicas).snapshot()} == {"entries"}
 
 
-async def test_a_map_that_nobody_watches_keeps_its_quick_way(
+async def test_batched_put_fast_path_is_used_only_while_map_is_unwatched(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]]
 ) -> None:
     puts = [[0, 0, map_machine.PUT, b"ia", b"1", 0, 0]]
@@ -453,7 +449,7 @@ async def test_a_map_that_nobody_watches_keeps_its_quick_way(
 
 
 @pytest.mark.parametrize("is_in_contact", [True, False])
-async def test_a_loop_in_another_task_ends_when_its_watch_is_left(
+async def test_exiting_watch_context_ends_iteration_in_another_task(
     is_in_contact: bool, maps: list[DistributedMap[Any, Any]]
 ) -> None:
     ann, bob = maps
@@ -482,7 +478,7 @@ async def test_a_loop_in_another_task_ends_when_its_watch_is_left(
     assert [changes async for changes in changes] == []
 
 
-async def test_a_watch_is_for_one_loop(maps: list[DistributedMap[Any, Any]]) -> None:
+async def test_watch_rejects_concurrent_iteration_by_two_tasks(maps: list[DistributedMap[Any, Any]]) -> None:
     async with maps[0].watch() as changes:
         seen = Seen(changes)
         await turns()

@@ -5,7 +5,16 @@ from typing import Any, ClassVar
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, precondition, rule
 
-from copycat.coordination.claim_queue import CLAIM, GRANTED, LINE, REFUSED, RELEASE, TIMED_OUT, WAITING, WITHDRAW
+from copycat.coordination.wait_queue import (
+    ACQUIRE,
+    GRANTED,
+    LIST_REQUESTS,
+    REFUSED,
+    RELEASE,
+    TIMED_OUT,
+    WAITING,
+    WITHDRAW,
+)
 from copycat.resource import StateMachine
 from copycat.testing import StateMachineHarness
 
@@ -68,7 +77,7 @@ class ClaimModel(RuleBasedStateMachine):
         key, terms = (session, instance, self.requests), self.terms(permits, more)
         self.asks[self.requests] = (permits, permits + more) if terms else (1, 1)
         is_free = not self.waiting and self.fits(key)
-        answer = self.machine.apply(CLAIM, self.requests, wait, *terms, session=session, instance=instance)
+        answer = self.machine.apply(ACQUIRE, self.requests, wait, *terms, session=session, instance=instance)
         if is_free:
             self.grant(key, self.token_of(answer))
         elif wait == 0:
@@ -141,10 +150,10 @@ class ClaimModel(RuleBasedStateMachine):
 
     @invariant()
     def it_is_the_same(self) -> None:
-        line = self.machine.machine._line.values()
+        line = self.machine.machine._wait_queue.values()
         assert self.holders() == list(self.held)
-        assert [(each.session, each.instance, each.request) for each in line] == self.waiting
-        holding, waiting, *shown = self.machine.query(LINE, 100)
+        assert [(each.session, each.instance, each.request_id) for each in line] == self.waiting
+        holding, waiting, *shown = self.machine.query(LIST_REQUESTS, 100)
         assert (holding, waiting) == (len(self.held), len(self.waiting))
         assert [[(session_id, instance) for session_id, instance, *_ in claims] for claims in shown] == [
             [(session.id, instance) for session, instance, _ in claims] for claims in (self.held, self.waiting)

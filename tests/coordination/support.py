@@ -43,12 +43,12 @@ def machine(replicas: Replicas) -> Any:
 
 def listening(replicas: Replicas) -> list[int]:
     """The sessions that listen, in order."""
-    return list(machine(replicas)._audience._topics)
+    return list(machine(replicas)._audience._topics_by_session)
 
 
 def waiting(replicas: Replicas) -> list[int]:
     """The sessions in line, in order; the holder's is not in it."""
-    return [claim.session.id for claim in machine(replicas)._line.values()]
+    return [claim.session.id for claim in machine(replicas)._wait_queue.values()]
 
 
 def holder(replicas: Replicas) -> int | None:
@@ -62,7 +62,7 @@ def assert_nothing_is_left(replicas: Replicas, *claimants: Any) -> None:
     assert (holder(replicas), waiting(replicas)) == (None, [])
     assert len(replicas.replicas[0].context.timers) == 0
     for claimant in claimants:
-        assert (claimant._claims, claimant._grants) == ({}, {})
+        assert (claimant._pending_requests, claimant._grants) == ({}, {})
 
 
 def call_first(future: Any, first: Callable[[Any], object]) -> None:

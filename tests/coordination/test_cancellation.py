@@ -28,8 +28,8 @@ from copycat.coordination import (
     Term,
     hold_all,
 )
-from copycat.coordination.claim_queue import ClaimMachine
-from copycat.coordination.claims import Claimant
+from copycat.coordination.claims import LockRequester
+from copycat.coordination.wait_queue import ExclusiveLockMachine
 from copycat.errors import IndeterminateError, SessionError
 from tests.coordination.support import PATH, TURNS, client, machine, turns
 from tests.coordination.walk import Walk
@@ -350,7 +350,7 @@ async def is_taken(other: Any) -> bool:
 def assert_nothing_is_left_behind(replicas: Replicas, handle: Any) -> None:
     """No client holds, waits or listens, as a snapshot of the state would say, and the handle remembers nothing."""
     state, is_watched = list(machine(replicas).snapshot()), False
-    if isinstance(machine(replicas), ClaimMachine):
+    if isinstance(machine(replicas), ExclusiveLockMachine):
         assert state[1:] == [None]  # no holder, and no line
     elif isinstance(handle, DistributedTopic):
         assert state == []
@@ -360,17 +360,17 @@ def assert_nothing_is_left_behind(replicas: Replicas, handle: Any) -> None:
         assert not (isinstance(handle, DistributedGroup) and "entries" in parts)
         is_watched = "history" in parts and not isinstance(handle, DistributedQueue)  # which is kept for a day
     assert len(timers(replicas)) == is_watched
-    if isinstance(handle, Claimant):
-        assert (handle._claims, handle._grants) == ({}, {})
+    if isinstance(handle, LockRequester):
+        assert (handle._pending_requests, handle._grants) == ({}, {})
     members = handle._members if isinstance(handle, DistributedGroup) else handle
     assert (members._subscriptions, len(handle._callbacks)) == ({}, 0)
     if isinstance(handle, DistributedLeaderElection):
-        assert (len(handle._candidacy._listeners), handle._candidacy._claim) == (0, None)
+        assert (len(handle._candidacy._listeners), handle._candidacy._request) == (0, None)
 
 
 def timers(replicas: Replicas) -> list[str]:
     """What timers call, but for those that forget what went with a lost session."""
-    running, _ = replicas.replicas[0].context.timers.view()
+    running, _ = replicas.replicas[0].context.timers.capture_pending()
     return [timer.method for timer in running if timer.method != "_forget"]
 
 
@@ -382,7 +382,7 @@ async def awaited(walk: Walk) -> Any:
 @pytest.mark.parametrize("is_busy", [False, True], ids=["free", "busy"])
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("kind", "program"), PROGRAMS, ids=lambda each: getattr(each, "__name__", ""))
-async def test_whoever_is_cancelled_at_an_await_leaves_nothing_behind(
+async def test_cancellation_at_any_await_leaks_no_claims_or_listeners(
     kind: Any, program: Program, way: str, is_busy: bool
 ) -> None:
     places = 0
@@ -437,7 +437,7 @@ async def keeps_listening(topic: DistributedTopic[str]) -> None:
     ],
     ids=lambda each: each.__name__,
 )
-async def test_a_handle_whose_closing_is_cancelled_is_closed_all_the_same(kind: Any, work: Program, way: str) -> None:
+async def test_handle_is_closed_even_if_close_is_cancelled(kind: Any, work: Program, way: str) -> None:
     place, is_reached = 0, True
     while is_reached:
         replicas = Replicas(kind)

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import settings
 from hypothesis.stateful import invariant
 
-from copycat.coordination.claim_queue import CLAIM, LINE, REFUSED, RELEASE, WAITING
 from copycat.coordination.semaphore import IN_USE, LIMIT_MAX, SemaphoreMachine
+from copycat.coordination.wait_queue import ACQUIRE, LIST_REQUESTS, REFUSED, RELEASE, WAITING
 from copycat.errors import ApplicationError
 from copycat.testing import StateMachineHarness
 from tests.coordination.claim_model import ClaimModel, Key
@@ -26,11 +26,13 @@ class PoolModel(ClaimModel):
         return int(token)
 
     def holders(self) -> list[Key]:
-        return [(each.session, each.instance, each.request) for each in self.machine.machine._held.values()]
+        return [
+            (each.session, each.instance, each.request_id) for each in self.machine.machine._grants_by_token.values()
+        ]
 
     @invariant()
     def so_many_are_held(self) -> None:
-        assert list(self.machine.machine._held) == list(self.held.values())
+        assert list(self.machine.machine._grants_by_token) == list(self.held.values())
         assert self.machine.query(IN_USE) == self.in_use()
 
 
@@ -43,13 +45,13 @@ def pool() -> StateMachineHarness:
     return StateMachineHarness(SemaphoreMachine)
 
 
-def test_whoever_asks_for_little_does_not_pass_whoever_asks_for_much(pool: StateMachineHarness) -> None:
+def test_small_request_does_not_overtake_earlier_large_request(pool: StateMachineHarness) -> None:
     session = pool.session()
-    (first,) = pool.apply(CLAIM, 1, -1, 3, 4, session=session)
+    (first,) = pool.apply(ACQUIRE, 1, -1, 3, 4, session=session)
 
-    assert pool.apply(CLAIM, 2, 1000, 2, 4, session=session) == WAITING
-    assert pool.apply(CLAIM, 3, -1, 1, 4, session=session) == WAITING
-    assert pool.apply(CLAIM, 4, 0, 1, 4, session=session) == REFUSED
+    assert pool.apply(ACQUIRE, 2, 1000, 2, 4, session=session) == WAITING
+    assert pool.apply(ACQUIRE, 3, -1, 1, 4, session=session) == WAITING
+    assert pool.apply(ACQUIRE, 4, 0, 1, 4, session=session) == REFUSED
 
     pool.advance(1)
     assert [event.arguments[0] for event in pool.events(session)] == [2, 3]  # one went, so the other was served
@@ -57,14 +59,14 @@ def test_whoever_asks_for_little_does_not_pass_whoever_asks_for_much(pool: State
     assert pool.query(IN_USE) == 1
 
 
-def test_whoever_asks_twice_by_one_number_is_refused(pool: StateMachineHarness) -> None:
+def test_duplicate_request_id_is_refused(pool: StateMachineHarness) -> None:
     session = pool.session()
-    pool.apply(CLAIM, 1, -1, 1, 1, session=session)
-    pool.apply(CLAIM, 2, -1, 1, 1, session=session)
+    pool.apply(ACQUIRE, 1, -1, 1, 1, session=session)
+    pool.apply(ACQUIRE, 2, -1, 1, 1, session=session)
 
     for request in (1, 2):
         with pytest.raises(ApplicationError, match=f"a claim with the number {request} already"):
-            pool.apply(CLAIM, request, -1, 1, 1, session=session)
+            pool.apply(ACQUIRE, request, -1, 1, 1, session=session)
 
 
 @pytest.mark.parametrize(
@@ -74,18 +76,18 @@ def test_whoever_asks_twice_by_one_number_is_refused(pool: StateMachineHarness) 
         *((1, -1, 0, 1), (1, -1, 2, 1), (1, -1, -1, 1), (1, -1, 1, LIMIT_MAX + 1), (1, -1), (1, -1, 1, 1, 1)),
     ],
 )
-def test_what_makes_no_sense_is_refused_and_changes_nothing(pool: StateMachineHarness, arguments: Any) -> None:
+def test_malformed_claim_is_refused_and_changes_nothing(pool: StateMachineHarness, arguments: Any) -> None:
     with pytest.raises(ApplicationError):
-        pool.apply(CLAIM, *arguments)
+        pool.apply(ACQUIRE, *arguments)
     assert pool.query(IN_USE) == 0
 
 
-def test_all_who_hold_are_told_by_their_tokens_and_who_waits(pool: StateMachineHarness) -> None:
+def test_status_query_lists_holders_with_tokens_and_waiters(pool: StateMachineHarness) -> None:
     first, second, third = [pool.session() for _ in range(3)]
-    (one,) = pool.apply(CLAIM, 1, -1, 1, 2, session=first)
+    (one,) = pool.apply(ACQUIRE, 1, -1, 1, 2, session=first)
     pool.advance(2)
-    (two,) = pool.apply(CLAIM, 1, -1, 1, 2, session=second)
-    pool.apply(CLAIM, 1, -1, 1, 2, session=third)
+    (two,) = pool.apply(ACQUIRE, 1, -1, 1, 2, session=second)
+    pool.apply(ACQUIRE, 1, -1, 1, 2, session=third)
 
     held = [[first.id, 0, 2_000, one], [second.id, 0, 0, two]]
-    assert pool.query(LINE, 100) == [2, 1, held, [[third.id, 0, 0, 0]]]
+    assert pool.query(LIST_REQUESTS, 100) == [2, 1, held, [[third.id, 0, 0, 0]]]

@@ -133,7 +133,7 @@ WAYS = [
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["a", "b"], ids=["replica", "client"])
 @pytest.mark.parametrize(("begin", "end"), WAYS)
-def test_nobody_is_let_in_before_who_worked_has_left(begin: Any, end: Any, name: str) -> None:
+def test_next_holder_starts_only_after_closing_holder_has_exited(begin: Any, end: Any, name: str) -> None:
     async def scenario(machine: SharedMachine) -> None:
         room = Room()
         handles = {}
@@ -151,7 +151,7 @@ def test_nobody_is_let_in_before_who_worked_has_left(begin: Any, end: Any, name:
 
 
 @pytest.mark.parametrize("name", ["a", "b"], ids=["replica", "client"])
-def test_who_does_not_leave_is_named_and_keeps_others_out_for_as_long_as_a_session_lasts(
+def test_holder_that_ignores_close_is_logged_and_keeps_lock_until_session_expiry(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(machine: SharedMachine) -> None:
@@ -171,7 +171,7 @@ def test_who_does_not_leave_is_named_and_keeps_others_out_for_as_long_as_a_sessi
 
 
 @pytest.mark.parametrize("begin", WAYS_TO_HOLD[:4])
-def test_who_closes_what_it_stands_on_does_not_wait_for_itself(begin: Any) -> None:
+def test_holder_that_closes_its_own_client_does_not_deadlock(begin: Any) -> None:
     async def scenario(machine: SharedMachine) -> None:
         took: list[float] = []
         cc = await machine.client("a")
@@ -193,7 +193,7 @@ def test_who_closes_what_it_stands_on_does_not_wait_for_itself(begin: Any) -> No
     simulate_machine(scenario)
 
 
-def test_what_is_in_line_when_the_client_closes_is_withdrawn_and_nothing_more_is_claimed() -> None:
+def test_closing_client_withdraws_pending_lock_requests_and_refuses_new_ones() -> None:
     async def scenario(machine: SharedMachine) -> None:
         locks = {each: await (await machine.client(each)).create("lock", DistributedLock) for each in "abc"}
         await machine.run_on("a", as_task(locks["a"].lock()))

@@ -9,13 +9,13 @@ from typing import Any, TypeVar
 
 import pytest
 
+from copycat.builtin_resources import make_server
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedTopic, Term
 from copycat.errors import LockLostError, NotHeldError, ThreadError
 from copycat.handle import Copycat
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import ClientState, Recovery
 from copycat.resource import Resource
-from copycat.shipped import make_server
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster
 
@@ -71,7 +71,7 @@ async def hold_next(lock: DistributedLock, diary: list[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.long
-async def test_a_holder_that_is_cut_off_has_let_go_before_the_next_is_let_in() -> None:
+async def test_partitioned_holder_stops_before_next_holder_is_granted_lock() -> None:
     """Fifty of fifty: ten at a time."""
     async with Cluster(3, make=make_server) as cluster:
         await cluster.elected()
@@ -95,7 +95,7 @@ async def test_a_holder_that_is_cut_off_has_let_go_before_the_next_is_let_in() -
             assert diaries == [["held", "cancelled", "lost", "granted to the next"]] * PAIRS
 
 
-async def test_a_lock_that_its_holder_counts_as_lost_is_given_back_when_the_session_proves_alive() -> None:
+async def test_lock_considered_lost_is_released_if_session_survives() -> None:
     async with Cluster(3, make=make_server) as cluster:
         holding = await handle(cluster, "holder", "lock", DistributedLock, SESSION_SECONDS)
         following = await handle(cluster, "next", "lock", DistributedLock)
@@ -117,7 +117,7 @@ async def test_a_lock_that_its_holder_counts_as_lost_is_given_back_when_the_sess
             holding.unlock()
 
 
-async def test_a_session_that_is_cut_off_is_in_doubt_before_it_is_lost() -> None:
+async def test_lock_of_partitioned_holder_is_in_doubt_but_not_yet_lost() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "holder", "lock", DistributedLock)
         async with lock.hold() as held:
@@ -135,7 +135,7 @@ async def test_a_session_that_is_cut_off_is_in_doubt_before_it_is_lost() -> None
 # -- leaders that are lost ---------------------------------------------------------------------------------------------
 
 
-async def test_locks_terms_and_places_in_line_outlive_the_leader_of_the_cluster() -> None:
+async def test_locks_elections_and_wait_queues_survive_raft_leader_failover() -> None:
     async with Cluster(3, faulty=True, make=make_server) as cluster:
         leader = await cluster.elected()
         lock = await handle(cluster, "one", "lock", DistributedLock)
@@ -165,7 +165,7 @@ async def test_locks_terms_and_places_in_line_outlive_the_leader_of_the_cluster(
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-async def test_increments_under_a_lock_are_never_lost_while_leaders_and_holders_come_and_go(seed: int) -> None:
+async def test_lock_ensures_mutual_exclusion_under_leader_crashes_and_broken_links(seed: int) -> None:
     """Each holder reads the last number a topic was told, and publishes the next: two at a time would repeat one."""
     async with Cluster(3, faulty=True, make=make_server) as cluster:
         numbers: list[int] = []
@@ -206,7 +206,7 @@ async def test_increments_under_a_lock_are_never_lost_while_leaders_and_holders_
         assert tokens == sorted(set(tokens))
 
 
-async def test_an_election_goes_to_the_next_when_the_leader_s_program_closes() -> None:
+async def test_next_candidate_is_elected_when_leading_client_closes() -> None:
     async with Cluster(3, make=make_server) as cluster:
         first = await handle(cluster, "one", "election", DistributedLeaderElection)
         second = await handle(cluster, "two", "election", DistributedLeaderElection)
@@ -222,7 +222,7 @@ async def test_an_election_goes_to_the_next_when_the_leader_s_program_closes() -
             second.resign(epochs[0])
 
 
-async def test_everything_that_waits_ends_when_the_client_closes() -> None:
+async def test_closing_client_fails_all_pending_waits_with_closed_error() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)
         other = await handle(cluster, "two", "lock", DistributedLock)
@@ -238,7 +238,7 @@ async def test_everything_that_waits_ends_when_the_client_closes() -> None:
 
         await lock.lock()
         tasks = [asyncio.create_task(each) for each in (iterate(), hold(), hold())]
-        await wait_until(lambda: len(other._claims) == 2)
+        await wait_until(lambda: len(other._pending_requests) == 2)
         await client(other).close()
         await client(topic).close()
 
@@ -246,7 +246,7 @@ async def test_everything_that_waits_ends_when_the_client_closes() -> None:
         assert [type(end).__name__ for end in ends] == ["ClosedError"] * 3
 
 
-async def test_a_client_that_closes_with_its_session_ends_everything_that_waits() -> None:
+async def test_session_expiry_with_close_recovery_fails_all_pending_waits() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)
         strict = cluster.new_client("strict", session_timeout=SESSION_SECONDS, recovery=Recovery.CLOSE)
@@ -270,7 +270,7 @@ async def test_a_client_that_closes_with_its_session_ends_everything_that_waits(
         assert strict.state is ClientState.CLOSED
 
 
-async def test_another_thread_is_refused_and_leaves_nothing_behind() -> None:
+async def test_call_from_wrong_thread_raises_thread_error_and_leaks_nothing() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)
         election = await handle(cluster, "one", "election", DistributedLeaderElection)
@@ -290,7 +290,11 @@ async def test_another_thread_is_refused_and_leaves_nothing_behind() -> None:
             with pytest.raises(ThreadError):
                 await asyncio.to_thread(call)
 
-        assert (lock._claims, election._claims, len(topic._messages)) == ({}, {}, 0)
+        assert (lock._pending_requests, election._pending_requests, len(topic._all_messages_subscription)) == (
+            {},
+            {},
+            0,
+        )
         assert len(election._candidacy._listeners) == 0
         await lock.unlock(token)
         assert not await lock.is_locked()

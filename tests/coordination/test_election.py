@@ -48,9 +48,7 @@ def election(elections: list[DistributedLeaderElection]) -> DistributedLeaderEle
 # -- run ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_run_returns_what_the_function_returns_and_resigns(
-    election: DistributedLeaderElection, replicas: Replicas
-) -> None:
+async def test_run_returns_function_result_and_resigns(election: DistributedLeaderElection, replicas: Replicas) -> None:
     async def lead(term: Term) -> int:
         assert await election.is_leader(term.epoch)
         return term.epoch
@@ -59,7 +57,7 @@ async def test_run_returns_what_the_function_returns_and_resigns(
     assert_nothing_is_left(replicas, election)
 
 
-async def test_run_raises_what_the_function_raises_and_resigns(
+async def test_run_propagates_function_exception_and_resigns(
     election: DistributedLeaderElection, replicas: Replicas
 ) -> None:
     async def lead(term: Term) -> None:
@@ -70,7 +68,7 @@ async def test_run_raises_what_the_function_raises_and_resigns(
     assert_nothing_is_left(replicas, election)
 
 
-async def test_one_leads_at_a_time_in_the_order_of_standing(elections: list[DistributedLeaderElection]) -> None:
+async def test_candidates_lead_one_at_a_time_in_fifo_order(elections: list[DistributedLeaderElection]) -> None:
     led: list[int] = []
     tasks = []
     for number, election in enumerate(elections):
@@ -91,7 +89,7 @@ async def test_one_leads_at_a_time_in_the_order_of_standing(elections: list[Dist
     await stopped(tasks[2])
 
 
-async def test_cancelling_run_while_standing_leaves_the_line(
+async def test_cancelling_run_withdraws_waiting_candidate(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
     first, second = await running(elections[0]), await running(elections[1])
@@ -103,7 +101,7 @@ async def test_cancelling_run_while_standing_leaves_the_line(
 
 
 @pytest.mark.parametrize("loss", ["lose", "expire"])
-async def test_a_loss_cancels_the_function_and_run_stands_again(
+async def test_run_cancels_function_and_campaigns_again_after_leadership_loss(
     election: DistributedLeaderElection, replicas: Replicas, loss: str
 ) -> None:
     epochs: list[int] = []
@@ -131,7 +129,7 @@ async def test_a_loss_cancels_the_function_and_run_stands_again(
 
 
 @pytest.mark.parametrize("how", ["swallows", "notices", "checks"])
-async def test_a_function_that_returns_because_of_the_loss_is_run_again(
+async def test_run_calls_function_again_if_it_returned_after_leadership_loss(
     election: DistributedLeaderElection, how: str
 ) -> None:
     terms: list[Term] = []
@@ -161,7 +159,7 @@ async def test_a_function_that_returns_because_of_the_loss_is_run_again(
 
 @pytest.mark.parametrize("call", [DistributedLeaderElection.run, DistributedLeaderElection.keep])
 @pytest.mark.parametrize("how", ["its own error", "a call of its own", "calls of its tasks"])
-async def test_whatever_the_function_raises_because_of_the_loss_it_is_run_again(
+async def test_run_calls_function_again_if_it_raised_after_leadership_loss(
     election: DistributedLeaderElection, call: Any, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     epochs: list[int] = []
@@ -195,7 +193,9 @@ async def test_whatever_the_function_raises_because_of_the_loss_it_is_run_again(
     await stopped(task)
 
 
-async def test_a_loss_before_the_function_begins_stands_again(election: DistributedLeaderElection) -> None:
+async def test_run_campaigns_again_if_leadership_is_lost_before_function_starts(
+    election: DistributedLeaderElection,
+) -> None:
     began: list[int] = []
 
     async def lead(term: Term) -> int:
@@ -204,7 +204,7 @@ async def test_a_loss_before_the_function_begins_stands_again(election: Distribu
 
     task = asyncio.ensure_future(election.run(lead))
     await asyncio.sleep(0)
-    (claim,) = election._claims.values()
+    (claim,) = election._pending_requests.values()
 
     def lose(_: object) -> None:
         client(election).lose()
@@ -216,7 +216,7 @@ async def test_a_loss_before_the_function_begins_stands_again(election: Distribu
     assert len(began) == 1
 
 
-async def test_a_session_that_ends_while_standing_is_followed_by_standing_again(
+async def test_waiting_candidate_campaigns_again_after_session_expiry(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
     leading = await running(elections[0])
@@ -232,7 +232,7 @@ async def test_a_session_that_ends_while_standing_is_followed_by_standing_again(
 @pytest.mark.parametrize(
     "error", [LeadershipLostError("of another election"), SessionExpiredError("of another client")]
 )
-async def test_errors_of_other_elections_and_clients_are_the_function_s(
+async def test_run_propagates_errors_from_other_elections_and_clients(
     election: DistributedLeaderElection, error: Exception
 ) -> None:
     async def lead(term: Term) -> None:
@@ -242,7 +242,7 @@ async def test_errors_of_other_elections_and_clients_are_the_function_s(
         await election.run(lead)
 
 
-async def test_run_ends_when_the_handle_the_client_or_the_election_is_gone(
+async def test_run_raises_when_handle_or_client_closes_or_election_is_deleted(
     elections: list[DistributedLeaderElection],
 ) -> None:
     tasks = [await running(election) for election in elections]
@@ -260,7 +260,7 @@ async def test_run_ends_when_the_handle_the_client_or_the_election_is_gone(
 # -- lead --------------------------------------------------------------------------------------------------------------
 
 
-async def test_lead_is_a_scope_that_waits_so_long(elections: list[DistributedLeaderElection]) -> None:
+async def test_lead_context_holds_leadership_and_honours_timeout(elections: list[DistributedLeaderElection]) -> None:
     async with elections[0].lead() as term:
         assert await elections[1].epoch() == term.epoch
         with pytest.raises(LockTimeoutError):
@@ -269,7 +269,7 @@ async def test_lead_is_a_scope_that_waits_so_long(elections: list[DistributedLea
     assert await elections[1].epoch() == 0
 
 
-async def test_is_leader_is_of_this_session_and_that_epoch(elections: list[DistributedLeaderElection]) -> None:
+async def test_is_leader_requires_matching_session_and_epoch(elections: list[DistributedLeaderElection]) -> None:
     async with elections[0].lead() as term:
         asked = [(elections[0], term.epoch), (elections[0], term.epoch + 1), (elections[1], term.epoch)]
         assert [await election.is_leader(epoch) for election, epoch in asked] == [True, False, False]
@@ -279,7 +279,7 @@ async def test_is_leader_is_of_this_session_and_that_epoch(elections: list[Distr
 # -- resigning ---------------------------------------------------------------------------------------------------------
 
 
-async def test_resigning_cancels_the_body_of_others_and_run_goes_to_the_end_of_the_line(
+async def test_resign_from_another_task_cancels_function_and_requeues_candidate(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
     terms: list[Term] = []
@@ -302,7 +302,9 @@ async def test_resigning_cancels_the_body_of_others_and_run_goes_to_the_end_of_t
     await stopped(task)
 
 
-async def test_resigning_cancels_the_body_of_lead(election: DistributedLeaderElection, replicas: Replicas) -> None:
+async def test_resign_from_another_task_cancels_lead_block(
+    election: DistributedLeaderElection, replicas: Replicas
+) -> None:
     async def lead() -> None:
         async with election.lead() as term:
             await for_ever(term)
@@ -316,9 +318,7 @@ async def test_resigning_cancels_the_body_of_lead(election: DistributedLeaderEle
     assert_nothing_is_left(replicas, election)
 
 
-async def test_a_function_that_resigns_goes_on_and_returns(
-    election: DistributedLeaderElection, replicas: Replicas
-) -> None:
+async def test_function_that_resigns_is_not_cancelled(election: DistributedLeaderElection, replicas: Replicas) -> None:
     async def lead(term: Term) -> str:
         assert await election.resign(term.epoch) is True
         assert term.lost
@@ -329,7 +329,7 @@ async def test_a_function_that_resigns_goes_on_and_returns(
     assert_nothing_is_left(replicas, election)
 
 
-async def test_whoever_does_not_lead_cannot_resign(elections: list[DistributedLeaderElection]) -> None:
+async def test_resign_by_non_leader_raises_not_held_error(elections: list[DistributedLeaderElection]) -> None:
     with pytest.raises(NotHeldError, match="does not lead"):
         elections[0].resign()
     async with elections[0].lead() as term:
@@ -339,7 +339,7 @@ async def test_whoever_does_not_lead_cannot_resign(elections: list[DistributedLe
             elections[1].resign(term.epoch)
 
 
-async def test_a_wait_that_cannot_be_is_refused(election: DistributedLeaderElection) -> None:
+async def test_lead_rejects_negative_timeout(election: DistributedLeaderElection) -> None:
     with pytest.raises(ConfigurationError):
         async with election.lead(timeout=-1):
             pass
@@ -352,7 +352,7 @@ async def return_epoch(term: Term) -> int:
 # -- for ever ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_job_that_fails_is_left_to_others_and_begun_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_keep_restarts_failed_job_with_exponential_backoff(caplog: pytest.LogCaptureFixture) -> None:
     """After a second, then after twice as long, up to a minute; one that ends well rests a second."""
 
     async def main() -> None:
@@ -379,7 +379,7 @@ def test_a_job_that_fails_is_left_to_others_and_begun_again(caplog: pytest.LogCa
     assert "the mail server is away" in caplog.text
 
 
-async def test_another_does_the_job_while_one_rests(elections: list[DistributedLeaderElection]) -> None:
+async def test_next_candidate_leads_while_failed_leader_backs_off(elections: list[DistributedLeaderElection]) -> None:
     leading: list[int] = []
 
     def job(number: int) -> Callable[[Term], Awaitable[None]]:
@@ -400,7 +400,7 @@ async def test_another_does_the_job_while_one_rests(elections: list[DistributedL
 
 @pytest.mark.parametrize("fails", [True, False])
 @pytest.mark.parametrize("closes", ["handle", "client"])
-async def test_keeping_ends_when_the_handle_or_the_client_is_closed(
+async def test_keep_returns_quietly_when_handle_or_client_closes(
     election: DistributedLeaderElection, caplog: pytest.LogCaptureFixture, closes: str, fails: bool
 ) -> None:
     """At once, also while it rests; it is no failure."""
@@ -422,7 +422,7 @@ async def test_keeping_ends_when_the_handle_or_the_client_is_closed(
 
 
 @pytest.mark.parametrize("raises", [True, False])
-async def test_keeping_ends_when_it_is_cancelled_whatever_the_function_makes_of_that(
+async def test_keep_propagates_cancellation_even_if_function_swallows_it(
     election: DistributedLeaderElection, raises: bool
 ) -> None:
     async def lead(term: Term) -> None:
@@ -440,7 +440,7 @@ async def test_keeping_ends_when_it_is_cancelled_whatever_the_function_makes_of_
     assert not await election.epoch()
 
 
-async def test_keeping_ends_when_the_election_is_deleted(election: DistributedLeaderElection) -> None:
+async def test_keep_raises_when_election_is_deleted(election: DistributedLeaderElection) -> None:
     keeping = asyncio.ensure_future(election.keep(for_ever))
     await turns()
     await election.delete()
@@ -451,7 +451,7 @@ async def test_keeping_ends_when_the_election_is_deleted(election: DistributedLe
 # -- what cannot be a job ----------------------------------------------------------------------------------------------
 
 
-async def test_a_job_that_would_block_the_loop_is_told_so(election: DistributedLeaderElection) -> None:
+async def test_election_rejects_blocking_or_non_async_function(election: DistributedLeaderElection) -> None:
     def job(term: Term) -> Any:
         assert not term.wait(0)
         while not term.wait(1):

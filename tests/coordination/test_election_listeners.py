@@ -57,7 +57,7 @@ class Ear:
         return [word for word, _ in self.heard]
 
 
-async def test_a_listener_stands_and_hears_when_it_is_elected(
+async def test_on_election_campaigns_and_calls_listener_when_elected(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
     ears = [Ear() for _ in elections]
@@ -78,7 +78,7 @@ async def test_a_listener_stands_and_hears_when_it_is_elected(
     assert_nothing_is_left(replicas, *elections)
 
 
-async def test_the_listeners_of_a_handle_are_one_candidate(
+async def test_listeners_of_one_handle_share_a_single_candidacy(
     election: DistributedLeaderElection, replicas: Replicas
 ) -> None:
     first, second = Ear(), Ear()
@@ -95,7 +95,7 @@ async def test_the_listeners_of_a_handle_are_one_candidate(
     assert_nothing_is_left(replicas, election)
 
 
-async def test_a_listener_added_while_this_leads_hears_of_it(election: DistributedLeaderElection) -> None:
+async def test_listener_added_while_leading_is_notified_of_current_term(election: DistributedLeaderElection) -> None:
     first, second = Ear(), Ear()
     await election.on_election(first.elected)
     await turns()
@@ -106,7 +106,7 @@ async def test_a_listener_added_while_this_leads_hears_of_it(election: Distribut
 
 
 @pytest.mark.parametrize("loss", ["lose", "expire"])
-async def test_listeners_hear_of_the_loss_and_stand_again(
+async def test_listener_is_notified_of_loss_and_campaigns_again(
     election: DistributedLeaderElection, replicas: Replicas, loss: str
 ) -> None:
     ear = Ear()
@@ -123,7 +123,7 @@ async def test_listeners_hear_of_the_loss_and_stand_again(
     assert_nothing_is_left(replicas, election)
 
 
-async def test_listeners_stand_again_when_the_session_ends_while_they_wait(
+async def test_waiting_listener_campaigns_again_after_session_expiry(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
     ear = Ear()
@@ -138,7 +138,7 @@ async def test_listeners_stand_again_when_the_session_ends_while_they_wait(
     assert ear.words == ["elected"]
 
 
-async def test_listeners_that_begin_to_stand_while_the_session_is_lost_stand_in_the_next(
+async def test_listeners_added_during_session_loss_campaign_in_next_session(
     election: DistributedLeaderElection, replicas: Replicas
 ) -> None:
     ears = Ear(), Ear()
@@ -155,7 +155,7 @@ async def test_listeners_that_begin_to_stand_while_the_session_is_lost_stand_in_
     assert_nothing_is_left(replicas, election)
 
 
-async def test_resigning_tells_the_listeners_which_stand_again(
+async def test_resign_calls_on_lost_and_campaigns_again(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
     ear = Ear()
@@ -171,7 +171,7 @@ async def test_resigning_tells_the_listeners_which_stand_again(
     assert ear.words == ["elected", "lost", "elected"]
 
 
-async def test_a_listener_that_resigns_when_elected_keeps_the_next_from_hearing_of_it(
+async def test_later_listeners_skip_election_event_if_first_listener_resigns(
     elections: list[DistributedLeaderElection],
 ) -> None:
     second = Ear()
@@ -198,7 +198,7 @@ async def test_a_listener_may_close_itself_when_elected(
     assert_nothing_is_left(replicas, *elections)
 
 
-async def test_listeners_changed_while_they_are_told_of_the_loss_leave_one_candidate(
+async def test_replacing_listeners_inside_on_lost_leaves_a_single_candidacy(
     election: DistributedLeaderElection, replicas: Replicas
 ) -> None:
     listeners: list[Any] = []
@@ -214,18 +214,18 @@ async def test_listeners_changed_while_they_are_told_of_the_loss_leave_one_candi
     client(election).resume()
     await turns()
 
-    assert (len(election._claims) + len(election._grants), waiting(replicas)) == (1, [])
+    assert (len(election._pending_requests) + len(election._grants), waiting(replicas)) == (1, [])
     (await added[0]).close()
     await turns()
     assert_nothing_is_left(replicas, election)
 
 
-async def test_a_term_lost_before_its_listeners_are_told_is_not_told(
+async def test_term_lost_before_notification_is_not_reported_to_listeners(
     election: DistributedLeaderElection, replicas: Replicas
 ) -> None:
     ear = Ear()
     adding = election.on_election(ear.elected, on_lost=ear.lost)
-    claim = election._candidacy._claim
+    claim = election._candidacy._request
     assert claim is not None
 
     def lose(_: object) -> None:
@@ -241,7 +241,7 @@ async def test_a_term_lost_before_its_listeners_are_told_is_not_told(
     assert ear.heard == [("elected", await election.epoch())]
 
 
-async def test_a_coroutine_listener_may_await_its_own_election(election: DistributedLeaderElection) -> None:
+async def test_async_listener_can_await_calls_on_its_election(election: DistributedLeaderElection) -> None:
     heard: list[bool] = []
 
     async def elected(epoch: int) -> None:
@@ -259,7 +259,7 @@ async def test_a_coroutine_listener_may_await_its_own_election(election: Distrib
     assert heard == [True, False, True]
 
 
-async def test_a_listener_that_raises_keeps_nobody_from_hearing(
+async def test_listener_exception_does_not_affect_other_listeners(
     election: DistributedLeaderElection, caplog: pytest.LogCaptureFixture
 ) -> None:
     ear = Ear()
@@ -282,7 +282,7 @@ def broken(epoch: int) -> None:
 
 
 @pytest.mark.parametrize("callback", [broken, broken_later])
-def test_a_leader_whose_listener_raises_lets_the_next_lead_and_rests(
+def test_leader_resigns_and_backs_off_when_its_listener_raises(
     callback: Callable[[int], object], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Longer each time, so that one who stands alone does not go round and round."""
@@ -315,7 +315,7 @@ def test_a_leader_whose_listener_raises_lets_the_next_lead_and_rests(
     assert caplog.text.count("RuntimeError: of the listener") == len(begun)
 
 
-async def test_another_listener_ends_the_rest(election: DistributedLeaderElection) -> None:
+async def test_adding_a_listener_ends_backoff_early(election: DistributedLeaderElection) -> None:
     ear = Ear()
     await election.on_election(broken)
     await turns()
@@ -326,7 +326,7 @@ async def test_another_listener_ends_the_rest(election: DistributedLeaderElectio
     assert ear.words == ["elected"]
 
 
-async def test_a_listener_that_raises_when_its_leadership_is_over_ends_no_later_one(
+async def test_listener_exception_from_old_term_does_not_end_new_term(
     election: DistributedLeaderElection,
 ) -> None:
     ear = Ear()
@@ -345,7 +345,9 @@ async def test_a_listener_that_raises_when_its_leadership_is_over_ends_no_later_
     assert ear.words == ["elected", "lost", "elected"]
 
 
-async def test_what_cannot_be_called_is_no_listener(election: DistributedLeaderElection, replicas: Replicas) -> None:
+async def test_on_election_rejects_non_callable_listener(
+    election: DistributedLeaderElection, replicas: Replicas
+) -> None:
     nothing: Any = 1
     for arguments in ({"callback": nothing}, {"callback": print, "on_lost": nothing}):
         with pytest.raises(TypeError, match="must be callable"):
@@ -353,7 +355,7 @@ async def test_what_cannot_be_called_is_no_listener(election: DistributedLeaderE
     assert_nothing_is_left(replicas, election)
 
 
-async def test_standing_that_fails_closes_the_listener(election: DistributedLeaderElection) -> None:
+async def test_listener_is_removed_if_campaign_fails(election: DistributedLeaderElection) -> None:
     await election.delete()
 
     with pytest.raises(UnknownResourceError):
@@ -361,7 +363,7 @@ async def test_standing_that_fails_closes_the_listener(election: DistributedLead
     assert len(election._candidacy._listeners) == 0
 
 
-async def test_closing_the_handle_resigns_and_ends_what_listeners_do(
+async def test_closing_handle_resigns_and_cancels_listener_tasks(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
     ended: list[bool] = []
@@ -386,7 +388,9 @@ async def test_closing_the_handle_resigns_and_ends_what_listeners_do(
         elections[0].resign()
 
 
-async def test_a_listener_of_a_twin_outlives_the_twin(election: DistributedLeaderElection, replicas: Replicas) -> None:
+async def test_listener_survives_closing_the_with_timeout_handle_that_added_it(
+    election: DistributedLeaderElection, replicas: Replicas
+) -> None:
     twin = election.with_timeout(1)
     listener = await twin.on_election(Ear().elected)
     await turns()

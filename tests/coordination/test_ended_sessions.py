@@ -9,7 +9,7 @@ import pytest
 from copycat.client import CopycatClient
 from copycat.coordination import DistributedLock
 from copycat.errors import ClosedError, ConfigurationError, LockLostError, SessionExpiredError
-from copycat.raft.protocol.rights import Act
+from copycat.raft.protocol.rights import AdminCommand
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 
 NAMES = ("billing-1", "billing-2", "billing-3")
@@ -44,12 +44,12 @@ class Desk:
 
 
 async def end_session(administrator: CopycatClient, session_id: int) -> None:
-    await administrator._session.administer(Act.END_SESSION, session_id, timeout=None)
+    await administrator._session.administer(AdminCommand.END_SESSION, session_id, timeout=None)
 
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
-def test_who_is_told_to_end_has_stopped_before_the_next_begins(seed: int) -> None:
+def test_holder_stops_before_next_holder_starts_when_admin_ends_its_session(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> list[str]:
         desk, clients = Desk(), {}
         for name in NAMES:
@@ -77,7 +77,7 @@ def test_who_is_told_to_end_has_stopped_before_the_next_begins(seed: int) -> Non
 
 
 @pytest.mark.simulation
-def test_a_session_that_is_to_end_is_remembered_in_snapshots_and_by_members_that_start() -> None:
+def test_pending_session_termination_survives_snapshot_and_restart() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         desk = Desk()
         clients: dict[str, Any] = {}
@@ -98,7 +98,7 @@ def test_a_session_that_is_to_end_is_remembered_in_snapshots_and_by_members_that
 
 
 @pytest.mark.simulation
-def test_a_session_that_is_over_may_be_ended_again() -> None:
+def test_end_session_accepts_already_closed_session() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         administrator = await cluster.client("administrator")
         client = await cluster.client("billing")

@@ -44,7 +44,7 @@ async def groups(replicas: Replicas) -> list[DistributedGroup[Any]]:
     return await handles(replicas, DistributedGroup, 3)
 
 
-async def test_members_see_one_another_while_their_bodies_run(groups: list[DistributedGroup[Any]]) -> None:
+async def test_members_see_each_other_while_joined(groups: list[DistributedGroup[Any]]) -> None:
     async with groups[0].join("a", {"port": 1}) as team:
         assert (dict(team), team.name) == ({"a": {"port": 1}}, "a")
         async with groups[1].join("b") as other:
@@ -61,13 +61,13 @@ async def test_members_see_one_another_while_their_bodies_run(groups: list[Distr
 
 
 @pytest.mark.parametrize(("kind", "info"), [(str, "10.0.0.1"), (set[int], {1, 2}), (Address, Address(80)), (Any, {3})])
-async def test_members_need_not_say_anything_of_themselves(replicas: Replicas, kind: Any, info: Any) -> None:
+async def test_member_info_is_optional(replicas: Replicas, kind: Any, info: Any) -> None:
     group = await (await connect(replicas)).create(PATH, DistributedGroup[kind])
     async with group.join("a", info), group.join("b") as team:
         assert dict(team) == await group.members() == {"a": info, "b": None}
 
 
-async def test_a_member_joins_again_in_each_new_session(groups: list[DistributedGroup[Any]]) -> None:
+async def test_member_rejoins_after_session_expiry(groups: list[DistributedGroup[Any]]) -> None:
     async with groups[0].join("a", 1), groups[1].join("b", 2) as team:
         for _ in range(3):
             client(groups[0]).expire()
@@ -77,7 +77,7 @@ async def test_a_member_joins_again_in_each_new_session(groups: list[Distributed
     assert await groups[2].members() == {}
 
 
-async def test_a_session_may_end_at_any_moment_of_joining(groups: list[DistributedGroup[Any]]) -> None:
+async def test_join_succeeds_if_session_expires_at_any_step(groups: list[DistributedGroup[Any]]) -> None:
     for moment in range(25):
         joined = asyncio.ensure_future(groups[0].join("a", moment).__aenter__())
         await turns(moment)
@@ -89,7 +89,7 @@ async def test_a_session_may_end_at_any_moment_of_joining(groups: list[Distribut
         assert await groups[1].members() == {}
 
 
-async def test_a_session_may_end_at_any_moment_of_leaving(groups: list[DistributedGroup[Any]]) -> None:
+async def test_member_stays_removed_if_session_expires_while_leaving(groups: list[DistributedGroup[Any]]) -> None:
     """Other entries of a process return with its next session. A member writes its own again, while it is one."""
     for moment in range(15):
         team = await groups[0].join("a", moment).__aenter__()
@@ -101,17 +101,17 @@ async def test_a_session_may_end_at_any_moment_of_leaving(groups: list[Distribut
         assert await groups[1].members() == {}
 
 
-async def test_whoever_sees_the_others_no_longer_is_no_member(groups: list[DistributedGroup[Any]]) -> None:
+async def test_member_leaves_group_when_its_mirror_is_closed(groups: list[DistributedGroup[Any]]) -> None:
     """As one that is closed just before the last step of joining."""
     team = await asyncio.ensure_future(groups[0].join("a").__aenter__())
     assert await groups[1].members() == {"a": None}
-    team._copy.close()
+    team._mirror.close()
     await turns(60)
 
     assert await groups[1].members() == {}
 
 
-async def test_whoever_stops_joining_is_no_member(groups: list[DistributedGroup[Any]]) -> None:
+async def test_cancelled_join_leaves_no_member_behind(groups: list[DistributedGroup[Any]]) -> None:
     for moment in range(25):
         joining = asyncio.ensure_future(groups[0].join("a").__aenter__())
         await turns(moment)
@@ -128,7 +128,7 @@ async def test_whoever_stops_joining_is_no_member(groups: list[DistributedGroup[
 
 
 @pytest.mark.parametrize("is_away", [False, True], ids=["there", "with its session lost"])
-async def test_a_newer_member_of_the_same_name_ends_the_older_body(
+async def test_joining_with_same_name_cancels_previous_member(
     groups: list[DistributedGroup[Any]], is_away: bool
 ) -> None:
     cancelled = asyncio.Event()
@@ -153,7 +153,9 @@ async def test_a_newer_member_of_the_same_name_ends_the_older_body(
         assert dict(team) == await groups[2].members() == {"a": "newer"}
 
 
-async def test_a_body_that_ignores_it_hears_that_it_was_replaced(groups: list[DistributedGroup[Any]]) -> None:
+async def test_replaced_member_that_ignores_cancellation_gets_membership_lost_error(
+    groups: list[DistributedGroup[Any]],
+) -> None:
     async def work() -> None:
         async with groups[0].join("a") as team:
             with suppress(asyncio.CancelledError):
@@ -170,14 +172,14 @@ async def test_a_body_that_ignores_it_hears_that_it_was_replaced(groups: list[Di
             await older
 
 
-async def test_others_may_cancel_the_body(groups: list[DistributedGroup[Any]]) -> None:
+async def test_outer_timeout_cancels_join_block_and_leaves_group(groups: list[DistributedGroup[Any]]) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.001), groups[0].join("a"):
             await asyncio.get_running_loop().create_future()
     assert await groups[1].members() == {}
 
 
-async def test_the_body_ends_with_the_group(groups: list[DistributedGroup[Any]]) -> None:
+async def test_join_block_raises_when_group_is_deleted(groups: list[DistributedGroup[Any]]) -> None:
     async def work() -> None:
         async with groups[0].join("a"):
             await groups[1].delete()
@@ -187,7 +189,7 @@ async def test_the_body_ends_with_the_group(groups: list[DistributedGroup[Any]])
         await work()
 
 
-async def test_a_body_that_leaves_when_the_group_ends_leaves_nothing_to_be_done(
+async def test_deleting_group_while_member_waits_logs_no_errors(
     groups: list[DistributedGroup[Any]], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work() -> None:
@@ -205,7 +207,7 @@ async def test_a_body_that_leaves_when_the_group_ends_leaves_nothing_to_be_done(
 
 
 @pytest.mark.parametrize("what", ["the handle", "the client"])
-async def test_a_member_leaves_once_its_body_has_ended_when_another_closes_what_it_rests_on(
+async def test_member_leaves_only_after_its_block_exits_when_handle_or_client_closes(
     groups: list[DistributedGroup[Any]], what: str
 ) -> None:
     seen: list[dict[str, Any]] = []
@@ -227,7 +229,7 @@ async def test_a_member_leaves_once_its_body_has_ended_when_another_closes_what_
     assert await groups[1].members() == {}
 
 
-async def test_a_body_may_close_what_it_stands_on(groups: list[DistributedGroup[Any]]) -> None:
+async def test_member_can_close_its_handle_or_client_inside_join_block(groups: list[DistributedGroup[Any]]) -> None:
     async with groups[0].join("a") as team:
         await groups[0].close()
         with pytest.raises(ClosedError):
@@ -238,7 +240,9 @@ async def test_a_body_may_close_what_it_stands_on(groups: list[DistributedGroup[
     assert await groups[2].members() == {}
 
 
-async def test_only_what_falls_to_a_member_changes_hands_with_it(groups: list[DistributedGroup[Any]]) -> None:
+async def test_new_member_takes_shards_without_moving_others_between_members(
+    groups: list[DistributedGroup[Any]],
+) -> None:
     def owners(team: Team[Any]) -> dict[str, str | None]:
         return {shard: team.owner(shard) for shard in SHARDS}
 
@@ -258,7 +262,9 @@ OWNERS = {"shard-7": "a", 7: "a", ("eu", 7): "a", "x": "b"}
 """Of a and b, for ever: members of different releases must agree."""
 
 
-async def test_what_is_wrong_is_said_at_the_call(replicas: Replicas, groups: list[DistributedGroup[Any]]) -> None:
+async def test_join_rejects_invalid_arguments_reuse_and_closed_handle(
+    replicas: Replicas, groups: list[DistributedGroup[Any]]
+) -> None:
     typed = await (await connect(replicas)).get(PATH, DistributedGroup[int])
     with pytest.raises(SerializationError, match="the value is not int: Expected `int`, got `str`"):
         typed.join("a", "text")  # type: ignore[arg-type]  # wrong on purpose
@@ -274,7 +280,9 @@ async def test_what_is_wrong_is_said_at_the_call(replicas: Replicas, groups: lis
         typed.join("a", 1)
 
 
-async def test_a_map_of_other_things_is_no_group(replicas: Replicas, groups: list[DistributedGroup[Any]]) -> None:
+async def test_joining_a_map_with_unrelated_values_raises_decode_error(
+    replicas: Replicas, groups: list[DistributedGroup[Any]]
+) -> None:
     await (await connect(replicas)).create("users", DistributedMap)
     users = await (await connect(replicas)).get("users", DistributedMap[str, int])
     await users.put("ann", 41)
@@ -285,14 +293,14 @@ async def test_a_map_of_other_things_is_no_group(replicas: Replicas, groups: lis
     assert await users.size() == 1
 
 
-async def test_nobody_joins_where_members_could_not_be_followed() -> None:
+async def test_join_is_refused_on_older_release_without_watch_support() -> None:
     old = await handles(Replicas(DistributedMap, levels={}), DistributedGroup, 1)
     with pytest.raises(NotYetSupportedError):
         await old[0].join("a").__aenter__()
     assert await old[0].members() == {}
 
 
-def test_who_leaves_while_nobody_answers_is_gone_when_somebody_does() -> None:
+def test_leave_during_partition_completes_after_partition_heals() -> None:
     """However long that takes, if the session lives on."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -314,7 +322,7 @@ def test_who_leaves_while_nobody_answers_is_gone_when_somebody_does() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_the_living_know_one_another_whoever_is_cut_off_or_leads(seed: int) -> None:
+def test_members_converge_after_partitions_and_leader_changes(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         teams: dict[str, Team[str]] = {}
         ends: dict[str, str] = {}
@@ -354,7 +362,7 @@ def test_the_living_know_one_another_whoever_is_cut_off_or_leads(seed: int) -> N
     simulate(scenario, seed=seed, resources=[DistributedGroup])
 
 
-async def test_a_member_that_says_what_this_one_cannot_read_is_left_out(replicas: Replicas) -> None:
+async def test_member_with_undecodable_info_is_omitted_from_team(replicas: Replicas) -> None:
     earlier = await (await connect(replicas)).create(PATH, DistributedGroup[str])
     later = await (await connect(replicas)).create(PATH, DistributedGroup[int])
     async with earlier.join("a", "text"), later.join("b", 2) as team, earlier.join("c", "text"):

@@ -57,9 +57,7 @@ async def taken_over(ours: Copycat, replicas: Replicas) -> None:
     await (await others.create("election", DistributedLeaderElection)).on_election(lambda epoch: None)
 
 
-async def test_a_write_is_applied_while_its_lock_is_held_and_tells_what_it_always_tells(
-    ours: Copycat, stock: DistributedMap[str, int]
-) -> None:
+async def test_guarded_write_succeeds_only_while_lock_is_held(ours: Copycat, stock: DistributedMap[str, int]) -> None:
     lock = await ours.create("lock", DistributedLock)
     async with lock.hold() as held:
         assert await stock.put("apples", 3, guard=held) is None
@@ -70,7 +68,7 @@ async def test_a_write_is_applied_while_its_lock_is_held_and_tells_what_it_alway
     assert await stock.size() == 0
 
 
-async def test_a_late_write_is_refused_certainly_and_the_body_ends(
+async def test_write_with_stale_guard_is_refused_and_cancels_hold_block(
     ours: Copycat, stock: DistributedMap[str, int], replicas: Replicas
 ) -> None:
     lock = await ours.create("lock", DistributedLock)
@@ -92,7 +90,7 @@ async def test_a_late_write_is_refused_certainly_and_the_body_ends(
     assert await stock.get("apples") is None
 
 
-async def test_the_error_of_a_late_write_leaves_the_scope_as_it_is(
+async def test_stale_guard_error_propagates_unchanged_out_of_hold_block(
     ours: Copycat, stock: DistributedMap[str, int], replicas: Replicas
 ) -> None:
     lock = await ours.create("lock", DistributedLock)
@@ -108,7 +106,7 @@ async def test_the_error_of_a_late_write_leaves_the_scope_as_it_is(
     await turns()  # nothing is left that would cancel this task
 
 
-async def test_a_leader_whose_write_was_refused_stands_again(
+async def test_leader_campaigns_again_after_its_guarded_write_is_refused(
     ours: Copycat, stock: DistributedMap[str, int], replicas: Replicas
 ) -> None:
     election = await ours.create("election", DistributedLeaderElection)
@@ -129,7 +127,7 @@ async def test_a_leader_whose_write_was_refused_stands_again(
     standing.cancel()
 
 
-async def test_every_write_of_every_resource_takes_a_guard(ours: Copycat, replicas: Replicas) -> None:
+async def test_every_write_operation_accepts_a_guard(ours: Copycat, replicas: Replicas) -> None:
     lock = await ours.create("lock", DistributedLock)
     guard = lock.guard(await lock.lock())
     users = await ours.create("map", DistributedMap[str, int])
@@ -179,7 +177,9 @@ async def test_every_write_of_every_resource_takes_a_guard(ours: Copycat, replic
     assert (await users.size(), await names.size(), await value.get()) == (0, 0, 4)
 
 
-async def test_a_token_may_be_handed_on(ours: Copycat, stock: DistributedMap[str, int], replicas: Replicas) -> None:
+async def test_fencing_token_can_guard_writes_of_another_client(
+    ours: Copycat, stock: DistributedMap[str, int], replicas: Replicas
+) -> None:
     lock = await ours.create("lock", DistributedLock)
     worker = await connect(replicas)
     its_stock, its_lock = (
@@ -194,7 +194,7 @@ async def test_a_token_may_be_handed_on(ours: Copycat, stock: DistributedMap[str
     assert await stock.get("apples") == 3
 
 
-async def test_a_deleted_lock_is_lost_and_a_deleted_map_is_not_there(
+async def test_guarded_write_distinguishes_deleted_lock_from_deleted_map(
     ours: Copycat, stock: DistributedMap[str, int]
 ) -> None:
     first, second = await ours.create("first", DistributedLock), await ours.create("second", DistributedLock)
@@ -208,7 +208,7 @@ async def test_a_deleted_lock_is_lost_and_a_deleted_map_is_not_there(
     assert lost.value.outcome is gone.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_what_a_guarded_command_raises_is_raised(ours: Copycat) -> None:
+async def test_guarded_command_propagates_application_error(ours: Copycat) -> None:
     lock = await ours.create("lock", DistributedLock)
     account = await ours.create("account", BankAccount)
     async with lock.hold() as held:
@@ -217,7 +217,7 @@ async def test_what_a_guarded_command_raises_is_raised(ours: Copycat) -> None:
         assert caught.value.kind == "ValueError"
 
 
-async def test_a_guard_is_what_is_held(stock: DistributedMap[str, int], ours: Copycat) -> None:
+async def test_guard_must_be_a_held_lock(stock: DistributedMap[str, int], ours: Copycat) -> None:
     lock = await ours.create("lock", DistributedLock)
     wrong: Any
     for wrong in (lock, lock.hold(), 5, "lock"):
@@ -229,7 +229,7 @@ async def test_a_guard_is_what_is_held(stock: DistributedMap[str, int], ours: Co
         lock.guard("5")  # type: ignore[arg-type]  # a mistake
 
 
-async def test_a_claim_on_a_guarded_handle_is_withdrawn_whatever_became_of_the_guard(
+async def test_lock_request_on_guarded_handle_can_be_withdrawn_after_guard_is_released(
     ours: Copycat, replicas: Replicas
 ) -> None:
     first, second = await ours.create("first", DistributedLock), await ours.create("second", DistributedLock)
@@ -274,7 +274,7 @@ WRITES: dict[str, Callable[[Copycat, Stock, Guard, Guard], Awaitable[object]]] =
 
 @pytest.mark.parametrize("lost", [None, 0, 1])
 @pytest.mark.parametrize("write", WRITES)
-async def test_a_write_is_applied_while_all_its_guards_are_held(
+async def test_write_with_several_guards_requires_all_to_be_held(
     write: str, lost: int | None, ours: Copycat, stock: Stock
 ) -> None:
     locks = [await ours.create(path, DistributedLock) for path in ("order", "shelf")]
@@ -290,7 +290,7 @@ async def test_a_write_is_applied_while_all_its_guards_are_held(
     assert await stock.get("apples") is None
 
 
-async def test_a_new_hold_of_the_same_lock_replaces_the_earlier_one(ours: Copycat, stock: Stock) -> None:
+async def test_new_guard_replaces_earlier_guard_for_same_lock(ours: Copycat, stock: Stock) -> None:
     lock, orders = await ours.create("lock", DistributedLock), await ours.create("orders", DistributedLocks[int])
     for number in (1, 2):  # as in a loop that keeps its handle
         async with lock.hold() as held, orders.hold(7) as seven:
@@ -306,6 +306,6 @@ async def test_a_new_hold_of_the_same_lock_replaces_the_earlier_one(ours: Copyca
 
 
 @pytest.mark.parametrize("guard", [(), [], ("lock",), None])
-async def test_no_guard_at_all_is_refused(guard: Any, stock: Stock) -> None:
+async def test_with_guard_rejects_empty_or_invalid_guard(guard: Any, stock: Stock) -> None:
     with pytest.raises(ConfigurationError, match="guard= takes what is held"):
         stock.with_guard(guard)

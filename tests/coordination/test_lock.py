@@ -10,7 +10,7 @@ import pytest
 
 import copycat
 from copycat.coordination import DistributedLock
-from copycat.coordination.claim_queue import RELEASE
+from copycat.coordination.wait_queue import RELEASE
 from copycat.errors import (
     ConfigurationError,
     LockLostError,
@@ -31,7 +31,7 @@ def replicas() -> Replicas:
 # -- holding, in turn --------------------------------------------------------------------------------------------------
 
 
-async def test_a_free_lock_is_granted_at_once_and_answers_a_token(locks: list[DistributedLock]) -> None:
+async def test_free_lock_is_granted_immediately_with_fencing_token(locks: list[DistributedLock]) -> None:
     token = await locks[0].lock()
 
     assert token > 0
@@ -40,9 +40,7 @@ async def test_a_free_lock_is_granted_at_once_and_answers_a_token(locks: list[Di
     assert not await locks[1].is_locked()
 
 
-async def test_a_lock_that_is_held_goes_to_those_who_wait_in_the_order_of_asking(
-    locks: list[DistributedLock], replicas: Replicas
-) -> None:
+async def test_waiters_acquire_lock_in_fifo_order(locks: list[DistributedLock], replicas: Replicas) -> None:
     await locks[0].lock()
     granted: list[int] = []
 
@@ -67,7 +65,7 @@ async def test_a_lock_that_is_held_goes_to_those_who_wait_in_the_order_of_asking
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_tokens_only_grow(locks: list[DistributedLock]) -> None:
+async def test_fencing_tokens_strictly_increase(locks: list[DistributedLock]) -> None:
     tokens = []
     for lock in locks * 2:
         tokens.append(await lock.lock())
@@ -76,7 +74,7 @@ async def test_tokens_only_grow(locks: list[DistributedLock]) -> None:
     assert tokens == sorted(set(tokens))
 
 
-async def test_a_lock_deleted_and_made_again_goes_on_with_greater_tokens(replicas: Replicas) -> None:
+async def test_fencing_tokens_keep_increasing_after_lock_is_recreated(replicas: Replicas) -> None:
     cc = await connect(replicas)
     first = await cc.create(PATH, DistributedLock)
     before = await first.lock()
@@ -85,7 +83,7 @@ async def test_a_lock_deleted_and_made_again_goes_on_with_greater_tokens(replica
     assert await (await cc.create(PATH, DistributedLock)).lock() > before
 
 
-async def test_a_handle_waits_for_itself_too(locks: list[DistributedLock]) -> None:
+async def test_lock_is_not_reentrant(locks: list[DistributedLock]) -> None:
     await locks[0].lock()
 
     assert await locks[0].try_lock() is None
@@ -94,7 +92,7 @@ async def test_a_handle_waits_for_itself_too(locks: list[DistributedLock]) -> No
 # -- not waiting, and waiting a while ----------------------------------------------------------------------------------
 
 
-async def test_try_lock_answers_none_while_another_holds(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_try_lock_returns_none_while_lock_is_held(locks: list[DistributedLock], replicas: Replicas) -> None:
     token = await locks[0].try_lock()
 
     assert token is not None
@@ -102,7 +100,7 @@ async def test_try_lock_answers_none_while_another_holds(locks: list[Distributed
     assert waiting(replicas) == []
 
 
-async def test_lock_without_waiting_raises_while_another_holds(locks: list[DistributedLock]) -> None:
+async def test_lock_with_zero_timeout_raises_while_lock_is_held(locks: list[DistributedLock]) -> None:
     await locks[0].lock()
 
     with pytest.raises(LockTimeoutError, match="held by another"):
@@ -110,9 +108,7 @@ async def test_lock_without_waiting_raises_while_another_holds(locks: list[Distr
     assert (await locks[1].try_lock(), await locks[0].is_locked()) == (None, True)
 
 
-async def test_a_wait_that_is_over_by_the_client_s_clock_leaves_the_line(
-    locks: list[DistributedLock], replicas: Replicas
-) -> None:
+async def test_client_side_timeout_removes_waiter_from_queue(locks: list[DistributedLock], replicas: Replicas) -> None:
     await locks[0].lock()
 
     with pytest.raises(LockTimeoutError, match=r"not granted within 0\.01 s; the request is withdrawn") as caught:
@@ -122,9 +118,7 @@ async def test_a_wait_that_is_over_by_the_client_s_clock_leaves_the_line(
     assert waiting(replicas) == []
 
 
-async def test_a_wait_that_is_over_by_the_log_s_clock_leaves_the_line(
-    locks: list[DistributedLock], replicas: Replicas
-) -> None:
+async def test_server_side_timeout_removes_waiter_from_queue(locks: list[DistributedLock], replicas: Replicas) -> None:
     await locks[0].lock()
     waits, tries = locks[1].lock(timeout=30), locks[2].try_lock(timeout=31)
     replicas.advance(30)
@@ -138,14 +132,12 @@ async def test_a_wait_that_is_over_by_the_log_s_clock_leaves_the_line(
     assert waiting(replicas) == []
 
 
-async def test_a_grant_that_meets_the_end_of_the_wait_is_given_back(
-    locks: list[DistributedLock], replicas: Replicas
-) -> None:
+async def test_grant_racing_with_timeout_is_released(locks: list[DistributedLock], replicas: Replicas) -> None:
     await locks[0].lock()
     waits = locks[1].lock(timeout=30)
     await turns()
     locks[0].unlock()  # the grant is on its way
-    locks[1]._stop_waiting(1, 30, False)  # and the time is up
+    locks[1]._on_local_timeout(1, 30, False)  # and the time is up
 
     with pytest.raises(LockTimeoutError):
         await waits
@@ -153,7 +145,7 @@ async def test_a_grant_that_meets_the_end_of_the_wait_is_given_back(
     assert_nothing_is_left(replicas, *locks[1:])
 
 
-async def test_a_claim_nobody_answers_raises_within_the_timeout_of_the_handle(
+async def test_unanswered_try_lock_raises_after_handle_timeout(
     locks: list[DistributedLock], replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     silent: list[asyncio.Future[Any]] = []
@@ -171,7 +163,7 @@ async def test_a_claim_nobody_answers_raises_within_the_timeout_of_the_handle(
 
 
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "5", True, 10**12])
-async def test_a_wait_that_cannot_be_is_refused_at_the_call(locks: list[DistributedLock], timeout: Any) -> None:
+async def test_invalid_timeout_is_rejected_before_sending(locks: list[DistributedLock], timeout: Any) -> None:
     for call in (locks[0].lock, locks[0].try_lock):
         with pytest.raises(ConfigurationError, match="a time to wait is in seconds"):
             call(timeout=timeout)
@@ -183,7 +175,7 @@ async def test_a_wait_that_cannot_be_is_refused_at_the_call(locks: list[Distribu
 # -- unlocking ---------------------------------------------------------------------------------------------------------
 
 
-async def test_unlocking_what_is_not_held_raises_at_the_call(locks: list[DistributedLock]) -> None:
+async def test_unlock_raises_not_held_error_if_lock_is_not_held(locks: list[DistributedLock]) -> None:
     await locks[0].lock()
 
     with pytest.raises(NotHeldError, match="not held by this handle"):
@@ -202,7 +194,7 @@ async def test_unlock_by_token_releases_that_lock(locks: list[DistributedLock], 
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_unlock_does_not_take_the_lock_from_a_scope(locks: list[DistributedLock]) -> None:
+async def test_unlock_cannot_release_lock_acquired_with_hold(locks: list[DistributedLock]) -> None:
     async with locks[0].hold() as held:
         with pytest.raises(NotHeldError):
             locks[0].unlock()
@@ -210,7 +202,7 @@ async def test_unlock_does_not_take_the_lock_from_a_scope(locks: list[Distribute
         assert await locks[1].is_locked()
 
 
-async def test_unlocking_what_the_cluster_has_released_leaves_open_what_was_done_under_it() -> None:
+async def test_unlock_of_already_released_lock_raises_with_unknown_outcome() -> None:
     """The outcome is that of the work. No release was applied, either."""
     async with copycat.open() as cc:
         lock = await cc.create(PATH, DistributedLock)
@@ -222,7 +214,9 @@ async def test_unlocking_what_the_cluster_has_released_leaves_open_what_was_done
         assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_unlocking_after_the_cluster_ended_it_says_so(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_unlock_after_unnoticed_session_expiry_raises_lock_lost_error(
+    locks: list[DistributedLock], replicas: Replicas
+) -> None:
     await locks[0].lock()
     replicas.end(client(locks[0]).session, expired=True)
     client(locks[0])._register()  # and nobody was told of the loss
@@ -234,7 +228,7 @@ async def test_unlocking_after_the_cluster_ended_it_says_so(locks: list[Distribu
 # -- cancelling --------------------------------------------------------------------------------------------------------
 
 
-async def test_cancelling_a_wait_leaves_the_line(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_cancelling_lock_call_removes_waiter_from_queue(locks: list[DistributedLock], replicas: Replicas) -> None:
     await locks[0].lock()
     waits = locks[1].lock()
     waits.cancel()
@@ -243,7 +237,7 @@ async def test_cancelling_a_wait_leaves_the_line(locks: list[DistributedLock], r
     assert waiting(replicas) == []
 
 
-async def test_cancelling_a_task_after_its_lock_was_granted_releases_it(
+async def test_cancelling_task_right_after_grant_releases_the_lock(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     await locks[0].lock()
@@ -261,7 +255,7 @@ async def test_cancelling_a_task_after_its_lock_was_granted_releases_it(
         locks[1].unlock()
 
 
-async def test_a_grant_that_meets_the_cancelling_goes_to_the_next(
+async def test_grant_racing_with_cancellation_passes_to_next_waiter(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     await locks[0].lock()
@@ -283,7 +277,7 @@ async def awaited(claim: asyncio.Future[Any]) -> Any:
 
 @pytest.mark.parametrize(("timeout", "told"), [(0.0, 2), (0.1, 1), (1.0, 1), (1.5, 1.5)])
 @virtual
-async def test_none_is_said_only_by_the_cluster(timeout: float, told: float) -> None:
+async def test_try_lock_raises_instead_of_returning_none_without_a_response(timeout: float, told: float) -> None:
     """A job that reads None leaves the work to whoever has the lock."""
     (lock,) = await handles(Replicas(DistributedLock), DistributedLock, 1)
     hurried = lock.with_timeout(2)
@@ -295,7 +289,7 @@ async def test_none_is_said_only_by_the_cluster(timeout: float, told: float) -> 
 
 
 @virtual
-async def test_a_cluster_that_goes_away_while_one_waits_in_line_leaves_it_open_who_has_the_lock() -> None:
+async def test_try_lock_raises_if_cluster_becomes_unreachable_while_waiting() -> None:
     first, second = await handles(Replicas(DistributedLock), DistributedLock, 2)
     await first.lock()
     tries = second.try_lock(timeout=5)
@@ -308,7 +302,7 @@ async def test_a_cluster_that_goes_away_while_one_waits_in_line_leaves_it_open_w
 # -- claims that nobody waits for --------------------------------------------------------------------------------------
 
 
-async def test_a_lock_granted_to_nobody_is_given_back(
+async def test_lock_is_released_if_lock_call_is_never_awaited(
     locks: list[DistributedLock], replicas: Replicas, caplog: pytest.LogCaptureFixture
 ) -> None:
     locks[0].lock()  # without await
@@ -322,7 +316,7 @@ async def test_a_lock_granted_to_nobody_is_given_back(
     assert "lock on 'the one' was granted, but it was not awaited, so it is given back" in caplog.text
 
 
-async def test_a_lock_that_another_has_is_not_given_back_by_who_forgot_to_await(
+async def test_unawaited_try_lock_does_not_release_lock_of_another_client(
     locks: list[DistributedLock], caplog: pytest.LogCaptureFixture
 ) -> None:
     await locks[0].lock()
@@ -336,7 +330,7 @@ async def test_a_lock_that_another_has_is_not_given_back_by_who_forgot_to_await(
 
 
 @pytest.mark.parametrize("collects", [True, False], ids=["return_exceptions", "raises"])
-async def test_locks_taken_together_are_given_back_together(replicas: Replicas, collects: bool) -> None:
+async def test_timeout_around_gather_releases_already_acquired_locks(replicas: Replicas, collects: bool) -> None:
     cc = await connect(replicas)
     (other,) = await handles(replicas, DistributedLock, 1)
     await other.lock()
@@ -349,7 +343,7 @@ async def test_locks_taken_together_are_given_back_together(replicas: Replicas, 
     assert not await free.is_locked()
 
 
-async def test_a_lock_is_given_back_when_another_taken_with_it_is_not_granted(replicas: Replicas) -> None:
+async def test_acquired_lock_is_released_when_another_lock_in_gather_times_out(replicas: Replicas) -> None:
     cc = await connect(replicas)
     (other,) = await handles(replicas, DistributedLock, 1)
     await other.lock()
@@ -381,7 +375,7 @@ async def _shield(lock: DistributedLock) -> None:
 
 
 @pytest.mark.parametrize("way", [_wait, _first_of_two, _as_completed, _shield], ids=lambda way: way.__name__)
-async def test_a_lock_that_nobody_waits_for_any_more_goes_to_others_however_the_waiting_ended(
+async def test_abandoned_lock_request_never_keeps_the_lock(
     way: Callable[[DistributedLock], Awaitable[None]], locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     token = await locks[1].lock()
@@ -395,7 +389,7 @@ async def test_a_lock_that_nobody_waits_for_any_more_goes_to_others_however_the_
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_a_lock_that_somebody_watches_is_held_though_nobody_asks_for_its_token(
+async def test_lock_awaited_via_asyncio_wait_stays_held(
     locks: list[DistributedLock],
 ) -> None:
     await asyncio.wait([locks[0].lock()])

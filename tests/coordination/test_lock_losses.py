@@ -26,7 +26,9 @@ def replicas() -> Replicas:
 # -- sessions that are lost --------------------------------------------------------------------------------------------
 
 
-async def test_a_lock_goes_to_the_next_when_its_session_ends(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_lock_passes_to_next_waiter_when_holders_session_expires(
+    locks: list[DistributedLock], replicas: Replicas
+) -> None:
     first = await locks[0].lock()
     waits = locks[1].lock()
     client(locks[0]).expire()
@@ -41,7 +43,7 @@ async def test_a_lock_goes_to_the_next_when_its_session_ends(locks: list[Distrib
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-async def test_a_wait_that_loses_its_session_goes_on_at_the_end_of_the_line(
+async def test_waiter_rejoins_at_back_of_queue_after_session_loss(
     locks: list[DistributedLock], replicas: Replicas, is_answered: bool
 ) -> None:
     token = await locks[0].lock()
@@ -59,7 +61,7 @@ async def test_a_wait_that_loses_its_session_goes_on_at_the_end_of_the_line(
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_the_time_of_a_wait_that_loses_its_session_is_over_when_it_would_have_been(
+async def test_waiter_keeps_original_deadline_after_session_loss(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     await locks[0].lock()
@@ -73,7 +75,9 @@ async def test_the_time_of_a_wait_that_loses_its_session_is_over_when_it_would_h
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_a_wait_ends_with_its_client(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_closing_client_fails_pending_lock_call_with_closed_error(
+    locks: list[DistributedLock], replicas: Replicas
+) -> None:
     await locks[0].lock()
     waits = locks[1].lock()
     await client(locks[1]).close()
@@ -85,7 +89,7 @@ async def test_a_wait_ends_with_its_client(locks: list[DistributedLock], replica
     assert waiting(replicas) == []
 
 
-async def test_a_lock_lost_by_the_client_s_clock_is_given_back_when_the_session_lives(
+async def test_lock_considered_lost_is_released_if_session_survives(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     await locks[0].lock()
@@ -98,7 +102,7 @@ async def test_a_lock_lost_by_the_client_s_clock_is_given_back_when_the_session_
         locks[0].unlock()
 
 
-async def test_a_loss_that_the_program_notices_first_is_given_back_too(
+async def test_lock_is_released_if_unlock_detects_loss_before_client_timer(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     await locks[0].lock()
@@ -111,7 +115,7 @@ async def test_a_loss_that_the_program_notices_first_is_given_back_too(
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_a_grant_that_arrives_when_the_session_may_have_ended_is_not_believed(
+async def test_grant_event_is_discarded_while_session_may_have_expired(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     await locks[0].lock()
@@ -127,7 +131,7 @@ async def test_a_grant_that_arrives_when_the_session_may_have_ended_is_not_belie
     assert holder(replicas) == client(locks[1]).session
 
 
-async def test_an_answer_to_a_claim_that_comes_too_late_is_not_believed(
+async def test_lock_response_is_discarded_while_session_may_have_expired(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     waits = locks[0].lock()
@@ -141,9 +145,7 @@ async def test_an_answer_to_a_claim_that_comes_too_late_is_not_believed(
     assert holder(replicas) == client(locks[0]).session
 
 
-async def test_whoever_asks_again_after_a_loss_unlocks_what_it_was_granted_then(
-    locks: list[DistributedLock], replicas: Replicas
-) -> None:
+async def test_unlock_releases_lock_reacquired_after_loss(locks: list[DistributedLock], replicas: Replicas) -> None:
     await locks[0].lock()
     client(locks[0]).expire()
     await locks[0].lock()
@@ -152,7 +154,7 @@ async def test_whoever_asks_again_after_a_loss_unlocks_what_it_was_granted_then(
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_a_task_whose_lock_was_lost_does_not_unlock_that_of_another(
+async def test_unlock_after_loss_does_not_release_lock_of_another_task(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     await locks[0].lock()
@@ -171,7 +173,9 @@ async def test_a_task_whose_lock_was_lost_does_not_unlock_that_of_another(
 # -- handles, twins, and paths that are gone ---------------------------------------------------------------------------
 
 
-async def test_closing_a_handle_releases_and_leaves_the_line(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_closing_handle_releases_lock_and_withdraws_waiters(
+    locks: list[DistributedLock], replicas: Replicas
+) -> None:
     await locks[0].lock()
     waits = locks[1].lock()
     behind = locks[2].lock()
@@ -188,7 +192,9 @@ async def test_closing_a_handle_releases_and_leaves_the_line(locks: list[Distrib
             call()
 
 
-async def test_a_twin_of_a_closed_handle_takes_no_claims(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_with_timeout_handle_cannot_lock_after_original_handle_closes(
+    locks: list[DistributedLock], replicas: Replicas
+) -> None:
     twin = locks[0].with_timeout(5)
     await locks[1].lock()
     await locks[0].close()
@@ -198,7 +204,7 @@ async def test_a_twin_of_a_closed_handle_takes_no_claims(locks: list[Distributed
     assert waiting(replicas) == []
 
 
-async def test_what_a_twin_claimed_is_withdrawn_after_the_twin_was_closed(
+async def test_lock_request_can_be_cancelled_after_with_timeout_handle_closes(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     await locks[1].lock()
@@ -211,7 +217,9 @@ async def test_what_a_twin_claimed_is_withdrawn_after_the_twin_was_closed(
     assert waiting(replicas) == []
 
 
-async def test_a_scope_of_a_twin_that_was_closed_is_released(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_hold_releases_lock_after_with_timeout_handle_closes(
+    locks: list[DistributedLock], replicas: Replicas
+) -> None:
     twin = locks[0].with_timeout(5)
     async with twin.hold():
         await twin.close()
@@ -219,14 +227,16 @@ async def test_a_scope_of_a_twin_that_was_closed_is_released(locks: list[Distrib
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_twins_are_one_participant(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_with_timeout_handle_shares_lock_ownership_with_original_handle(
+    locks: list[DistributedLock], replicas: Replicas
+) -> None:
     await locks[0].with_timeout(5).lock()
 
     await locks[0].unlock()
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_those_in_line_and_the_holder_hear_that_the_lock_was_deleted(locks: list[DistributedLock]) -> None:
+async def test_deleting_lock_raises_errors_for_holder_and_waiters(locks: list[DistributedLock]) -> None:
     token = await locks[0].lock()
     waits = locks[1].lock()
     await locks[2].delete()
@@ -240,7 +250,7 @@ async def test_those_in_line_and_the_holder_hear_that_the_lock_was_deleted(locks
         await locks[0].lock()
 
 
-async def test_a_lock_of_a_closed_client_cannot_be_asked_for(locks: list[DistributedLock]) -> None:
+async def test_lock_raises_closed_error_after_client_closes(locks: list[DistributedLock]) -> None:
     await client(locks[0]).close()
 
     with pytest.raises(ClosedError):
@@ -250,7 +260,7 @@ async def test_a_lock_of_a_closed_client_cannot_be_asked_for(locks: list[Distrib
 # -- what is held, asked from elsewhere --------------------------------------------------------------------------------
 
 
-async def test_a_thread_may_ask_whether_the_lock_is_still_held(
+async def test_another_thread_can_check_whether_lock_is_still_held(
     locks: list[DistributedLock], replicas: Replicas, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.ERROR)
@@ -276,7 +286,7 @@ async def test_a_thread_may_ask_whether_the_lock_is_still_held(
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_repr_tells_how_it_stands(locks: list[DistributedLock]) -> None:
+async def test_held_lock_repr_shows_current_state(locks: list[DistributedLock]) -> None:
     async with locks[0].hold() as held:
         assert repr(held) == f"<HeldLock '{PATH}' token={held.token} held>"
         client(locks[0]).suspend()

@@ -53,7 +53,7 @@ async def entered(lock: DistributedLock, body: Callable[[HeldLock], Awaitable[An
 # -- in good order -----------------------------------------------------------------------------------------------------
 
 
-async def test_the_lock_is_held_in_the_body_and_released_behind_it(lock: DistributedLock, replicas: Replicas) -> None:
+async def test_hold_acquires_lock_on_entry_and_releases_on_exit(lock: DistributedLock, replicas: Replicas) -> None:
     async with lock.hold() as held:
         assert holder(replicas) == client(lock).session
         assert (held.lost, held.in_doubt) == (False, False)
@@ -62,7 +62,7 @@ async def test_the_lock_is_held_in_the_body_and_released_behind_it(lock: Distrib
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_what_the_body_raises_is_raised_and_the_lock_released(lock: DistributedLock, replicas: Replicas) -> None:
+async def test_hold_releases_lock_and_propagates_exception_from_body(lock: DistributedLock, replicas: Replicas) -> None:
     with pytest.raises(KeyError, match="of the body"):
         async with lock.hold():
             raise KeyError("of the body")
@@ -70,7 +70,7 @@ async def test_what_the_body_raises_is_raised_and_the_lock_released(lock: Distri
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_what_was_given_back_is_held_no_longer(lock: DistributedLock) -> None:
+async def test_held_lock_reports_lost_after_release(lock: DistributedLock) -> None:
     async with lock.hold() as held:
         pass
 
@@ -79,7 +79,7 @@ async def test_what_was_given_back_is_held_no_longer(lock: DistributedLock) -> N
         held.check()
 
 
-async def test_entering_waits_for_the_lock_and_no_longer_than_it_was_told(locks: list[DistributedLock]) -> None:
+async def test_hold_raises_lock_timeout_error_after_timeout(locks: list[DistributedLock]) -> None:
     async with locks[0].hold():
         with pytest.raises(LockTimeoutError):
             async with locks[1].hold(timeout=0.01):
@@ -89,14 +89,14 @@ async def test_entering_waits_for_the_lock_and_no_longer_than_it_was_told(locks:
                 pass
 
 
-async def test_a_lock_itself_is_no_scope(lock: DistributedLock) -> None:
+async def test_async_with_on_lock_itself_raises_type_error_suggesting_hold(lock: DistributedLock) -> None:
     with pytest.raises(TypeError, match=r"write async with lock\.hold\(\)"):
         async with lock:  # type: ignore[attr-defined]  # as with asyncio's
             pass
     assert not await lock.is_locked()
 
 
-async def test_a_scope_is_entered_once(lock: DistributedLock) -> None:
+async def test_hold_context_manager_cannot_be_reentered(lock: DistributedLock) -> None:
     scope = lock.hold()
     async with scope:
         with pytest.raises(UsageError, match="a scope is entered once"):
@@ -104,7 +104,7 @@ async def test_a_scope_is_entered_once(lock: DistributedLock) -> None:
                 pass
 
 
-async def test_a_suspended_session_puts_the_lock_in_doubt_and_nothing_more(lock: DistributedLock) -> None:
+async def test_suspended_session_marks_lock_in_doubt_but_not_lost(lock: DistributedLock) -> None:
     async with lock.hold() as held:
         client(lock).suspend()
         assert (held.in_doubt, held.lost) == (True, False)
@@ -116,7 +116,9 @@ async def test_a_suspended_session_puts_the_lock_in_doubt_and_nothing_more(lock:
 
 
 @pytest.mark.parametrize("loss", ["lose", "expire"])
-async def test_a_loss_cancels_the_body_and_is_raised(lock: DistributedLock, replicas: Replicas, loss: str) -> None:
+async def test_lock_loss_cancels_body_and_raises_lock_lost_error(
+    lock: DistributedLock, replicas: Replicas, loss: str
+) -> None:
     tokens: list[int] = []
 
     async def body(held: HeldLock) -> None:
@@ -135,14 +137,14 @@ async def test_a_loss_cancels_the_body_and_is_raised(lock: DistributedLock, repl
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_a_lock_that_is_deleted_or_closed_cancels_the_body(locks: list[DistributedLock]) -> None:
+async def test_deleting_lock_cancels_body(locks: list[DistributedLock]) -> None:
     task = await entered(locks[0], lambda held: for_ever())
     await locks[1].delete()
     with pytest.raises(LockLostError, match="it was deleted"):
         await task
 
 
-async def test_a_loss_that_the_tasks_of_the_body_heard_of_first_is_raised_as_one(lock: DistributedLock) -> None:
+async def test_loss_detected_in_task_group_raises_plain_lock_lost_error(lock: DistributedLock) -> None:
     async def work(held: HeldLock) -> None:
         while True:
             await lock.is_locked()
@@ -160,7 +162,7 @@ async def test_a_loss_that_the_tasks_of_the_body_heard_of_first_is_raised_as_one
         await task
 
 
-async def test_closing_the_handle_cancels_the_body(lock: DistributedLock, replicas: Replicas) -> None:
+async def test_closing_handle_cancels_hold_block(lock: DistributedLock, replicas: Replicas) -> None:
     task = await entered(lock, lambda held: for_ever())
     await lock.close()
 
@@ -169,7 +171,9 @@ async def test_closing_the_handle_cancels_the_body(lock: DistributedLock, replic
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_a_body_that_closes_its_own_handle_is_told_at_its_end(lock: DistributedLock, replicas: Replicas) -> None:
+async def test_body_that_closes_its_handle_gets_lock_lost_error_on_exit(
+    lock: DistributedLock, replicas: Replicas
+) -> None:
     async def body(held: HeldLock) -> None:
         await lock.close()  # without a turn of the loop
 
@@ -179,7 +183,7 @@ async def test_a_body_that_closes_its_own_handle_is_told_at_its_end(lock: Distri
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_a_body_that_closes_its_own_handle_and_goes_on_is_cancelled(lock: DistributedLock) -> None:
+async def test_body_that_closes_its_handle_is_cancelled_at_next_await(lock: DistributedLock) -> None:
     async def body(held: HeldLock) -> None:
         await lock.close()
         await for_ever()
@@ -188,9 +192,7 @@ async def test_a_body_that_closes_its_own_handle_and_goes_on_is_cancelled(lock: 
         await within(lock, body)
 
 
-async def test_a_body_that_notices_the_loss_itself_leaves_no_cancelling_behind(
-    lock: DistributedLock, replicas: Replicas
-) -> None:
+async def test_loss_detected_by_check_leaves_no_pending_cancellation(lock: DistributedLock, replicas: Replicas) -> None:
     async def body(held: HeldLock) -> None:
         client(lock)._is_lost = True  # time is up, and nobody has been told
         held.check()
@@ -202,9 +204,7 @@ async def test_a_body_that_notices_the_loss_itself_leaves_no_cancelling_behind(
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_a_loss_between_the_grant_and_the_body_keeps_the_body_from_beginning(
-    lock: DistributedLock, replicas: Replicas
-) -> None:
+async def test_body_does_not_start_if_lock_is_lost_right_after_grant(lock: DistributedLock, replicas: Replicas) -> None:
     begun: list[HeldLock] = []
 
     async def body(held: HeldLock) -> None:
@@ -212,7 +212,7 @@ async def test_a_loss_between_the_grant_and_the_body_keeps_the_body_from_beginni
 
     task = start(lock, body)
     await asyncio.sleep(0)
-    (claim,) = lock._claims.values()
+    (claim,) = lock._pending_requests.values()
     call_first(claim, lambda _: client(lock).lose())
 
     with pytest.raises(LockLostError):
@@ -223,7 +223,7 @@ async def test_a_loss_between_the_grant_and_the_body_keeps_the_body_from_beginni
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_a_session_that_ends_while_the_lock_is_given_back_changes_nothing(
+async def test_session_expiry_during_release_does_not_fail_hold(
     lock: DistributedLock, replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body(held: HeldLock) -> str:
@@ -239,9 +239,7 @@ async def test_a_session_that_ends_while_the_lock_is_given_back_changes_nothing(
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_a_lock_the_cluster_had_ended_before_it_was_given_back_is_raised(
-    lock: DistributedLock, replicas: Replicas
-) -> None:
+async def test_hold_raises_on_exit_after_unnoticed_session_expiry(lock: DistributedLock, replicas: Replicas) -> None:
     async def body(held: HeldLock) -> None:
         replicas.end(client(lock).session, expired=True)
         client(lock)._register()  # and nobody was told
@@ -250,7 +248,7 @@ async def test_a_lock_the_cluster_had_ended_before_it_was_given_back_is_raised(
         await within(lock, body)
 
 
-async def test_a_body_that_swallows_the_cancelling_learns_of_the_loss_at_its_end(lock: DistributedLock) -> None:
+async def test_body_that_swallows_cancellation_gets_lock_lost_error_on_exit(lock: DistributedLock) -> None:
     went_on: list[bool] = []
 
     async def body(held: HeldLock) -> str:
@@ -269,7 +267,7 @@ async def test_a_body_that_swallows_the_cancelling_learns_of_the_loss_at_its_end
     assert (went_on, task.cancelling()) == ([True], 0)
 
 
-async def test_what_a_body_raises_when_it_is_cancelled_goes_before_the_loss(lock: DistributedLock) -> None:
+async def test_exception_from_body_cleanup_takes_precedence_over_lock_lost_error(lock: DistributedLock) -> None:
     async def body(held: HeldLock) -> None:
         try:
             await for_ever()
@@ -287,7 +285,7 @@ async def test_what_a_body_raises_when_it_is_cancelled_goes_before_the_loss(lock
 # -- when others cancel, too -------------------------------------------------------------------------------------------
 
 
-async def test_cancelling_the_task_cancels_the_body_and_releases(lock: DistributedLock, replicas: Replicas) -> None:
+async def test_cancelling_task_cancels_body_and_releases_lock(lock: DistributedLock, replicas: Replicas) -> None:
     task = await entered(lock, lambda held: for_ever())
     task.cancel()
 
@@ -297,9 +295,7 @@ async def test_cancelling_the_task_cancels_the_body_and_releases(lock: Distribut
 
 
 @pytest.mark.parametrize("first", ["loss", "cancel"])
-async def test_whoever_cancels_the_task_when_the_lock_is_lost_gets_it_cancelled(
-    lock: DistributedLock, first: str
-) -> None:
+async def test_external_cancellation_takes_precedence_over_lock_loss(lock: DistributedLock, first: str) -> None:
     task = await entered(lock, lambda held: for_ever())
     for each in [first, "cancel" if first == "loss" else "loss"]:
         if each == "loss":
@@ -312,7 +308,7 @@ async def test_whoever_cancels_the_task_when_the_lock_is_lost_gets_it_cancelled(
     assert task.cancelling() == 1
 
 
-async def test_a_timeout_around_the_scope_that_meets_the_loss_is_a_timeout(lock: DistributedLock) -> None:
+async def test_outer_timeout_racing_with_lock_loss_leaves_no_pending_cancellation(lock: DistributedLock) -> None:
     async def hurried() -> None:
         async with asyncio.timeout(None) as deadline:
             async with lock.hold():
@@ -327,7 +323,7 @@ async def test_a_timeout_around_the_scope_that_meets_the_loss_is_a_timeout(lock:
     assert task.cancelling() == 0
 
 
-async def test_a_timeout_within_the_body_is_its_own(lock: DistributedLock, replicas: Replicas) -> None:
+async def test_timeout_inside_body_does_not_affect_lock(lock: DistributedLock, replicas: Replicas) -> None:
     async with lock.hold() as held:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.001):
@@ -337,7 +333,7 @@ async def test_a_timeout_within_the_body_is_its_own(lock: DistributedLock, repli
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_scopes_within_each_other_all_end_with_the_outer_loss(replicas: Replicas) -> None:
+async def test_nested_holds_raise_outer_lock_lost_error_on_session_loss(replicas: Replicas) -> None:
     cc = await connect(replicas)
     outer, inner = await cc.create("outer", DistributedLock), await cc.create("inner", DistributedLock)
     seen: list[BaseException] = []
@@ -358,7 +354,9 @@ async def test_scopes_within_each_other_all_end_with_the_outer_loss(replicas: Re
     assert task.cancelling() == 0
 
 
-async def test_an_inner_loss_leaves_the_outer_scope(locks: list[DistributedLock], replicas: Replicas) -> None:
+async def test_losing_another_lock_does_not_affect_enclosing_hold(
+    locks: list[DistributedLock], replicas: Replicas
+) -> None:
     other = await (await connect(replicas)).create("another", DistributedLock)
 
     async with locks[0].hold() as held:
@@ -369,7 +367,7 @@ async def test_an_inner_loss_leaves_the_outer_scope(locks: list[DistributedLock]
         held.check()
 
 
-async def test_a_body_with_tasks_of_its_own_ends_them(lock: DistributedLock) -> None:
+async def test_lock_loss_cancels_child_tasks_of_body(lock: DistributedLock) -> None:
     ended: list[int] = []
 
     async def child(number: int) -> None:
@@ -391,7 +389,7 @@ async def test_a_body_with_tasks_of_its_own_ends_them(lock: DistributedLock) -> 
     assert sorted(ended) == [0, 1]
 
 
-async def test_a_cancel_while_the_lock_is_given_back_does_not_keep_it(
+async def test_lock_is_released_despite_cancellation_during_release(
     lock: DistributedLock, replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body(held: HeldLock) -> None:
@@ -410,7 +408,7 @@ async def test_a_cancel_while_the_lock_is_given_back_does_not_keep_it(
     assert_nothing_is_left(replicas, lock)
 
 
-async def test_a_scope_left_while_nobody_answers_is_left_in_time(
+async def test_hold_exits_after_timeout_if_release_gets_no_response(
     lock: DistributedLock, replicas: Replicas, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "copycat")
@@ -425,7 +423,7 @@ async def test_a_scope_left_while_nobody_answers_is_left_in_time(
     ("is_gone", "fails", "seconds"), [(True, True, 1), (True, False, 1), (False, True, 1), (False, False, 30)]
 )
 @virtual
-async def test_leaving_takes_a_moment_when_the_cluster_is_gone_or_the_body_has_failed(
+async def test_hold_limits_wait_for_release_if_cluster_is_down_or_body_failed(
     is_gone: bool, fails: bool, seconds: int
 ) -> None:
     (lock,) = await handles(Replicas(DistributedLock), DistributedLock, 1)
@@ -441,9 +439,7 @@ async def test_leaving_takes_a_moment_when_the_cluster_is_gone_or_the_body_has_f
     assert now() - started == seconds
 
 
-async def test_the_next_in_line_is_granted_what_a_scope_gave_back(
-    locks: list[DistributedLock], replicas: Replicas
-) -> None:
+async def test_next_waiter_acquires_lock_when_hold_exits(locks: list[DistributedLock], replicas: Replicas) -> None:
     async with locks[0].hold() as first:
         task = start(locks[1], tokens_of)
         await turns()

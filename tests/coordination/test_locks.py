@@ -55,7 +55,7 @@ async def other(replicas: Replicas) -> Copycat:
 # -- one for each of many things ---------------------------------------------------------------------------------------
 
 
-async def test_each_thing_has_a_lock_of_its_own_of_which_nothing_is_left(
+async def test_each_key_has_an_independent_lock_that_leaves_no_state(
     cc: Copycat, other: Copycat, replicas: Replicas
 ) -> None:
     orders = await cc.create("orders", DistributedLocks[int])
@@ -82,10 +82,16 @@ async def test_each_thing_has_a_lock_of_its_own_of_which_nothing_is_left(
 
     assert done[1:3] == [("b", 1), ("a", 1)]
     state = replicas.replicas[0].machine(orders._target)
-    assert (state._held, state._line, state._taken, state._lines, state._since) == ({}, {}, {}, {}, {})
+    assert (
+        state._grants_by_token,
+        state._wait_queue,
+        state._holders_by_key,
+        state._waiters_by_key,
+        state._request_times,
+    ) == ({}, {}, {}, {}, {})
 
 
-async def test_the_locks_of_a_lost_session_go_to_those_who_wait_for_them(cc: Copycat, other: Copycat) -> None:
+async def test_locks_of_expired_session_pass_to_their_waiters(cc: Copycat, other: Copycat) -> None:
     orders, others = [await each.create("orders", DistributedLocks[str]) for each in (cc, other)]
 
     async def hold_on(order: str) -> None:
@@ -108,7 +114,7 @@ async def test_the_locks_of_a_lost_session_go_to_those_who_wait_for_them(cc: Cop
             await each
 
 
-async def test_a_thing_is_what_a_map_takes_as_a_key(cc: Copycat) -> None:
+async def test_lock_key_must_match_the_handles_key_type(cc: Copycat) -> None:
     orders = await cc.create("orders", DistributedLocks[int])
 
     for call, wrong in product((orders.hold, orders.lock, orders.try_lock, orders.unlock), ("1", 1.5, None, True)):
@@ -118,7 +124,7 @@ async def test_a_thing_is_what_a_map_takes_as_a_key(cc: Copycat) -> None:
         orders.hold("1")  # type: ignore[arg-type]  # as programs without types may
 
 
-async def test_the_lock_of_a_thing_is_held_without_a_body_until_it_is_unlocked(cc: Copycat, other: Copycat) -> None:
+async def test_keyed_lock_is_held_from_lock_until_unlock(cc: Copycat, other: Copycat) -> None:
     orders, others = [await each.create("orders", DistributedLocks[int]) for each in (cc, other)]
     first, second = await orders.lock(1), await orders.try_lock(2)
     assert second is not None
@@ -137,7 +143,7 @@ async def test_the_lock_of_a_thing_is_held_without_a_body_until_it_is_unlocked(c
         orders.unlock(1)
 
 
-async def test_each_unlock_tells_of_its_loss_once_unless_the_lock_was_taken_again(cc: Copycat) -> None:
+async def test_unlock_reports_loss_once_unless_lock_was_reacquired(cc: Copycat) -> None:
     orders = await cc.create("orders", DistributedLocks[int])
     for order in (1, 2):
         await orders.lock(order)
@@ -152,7 +158,7 @@ async def test_each_unlock_tells_of_its_loss_once_unless_the_lock_was_taken_agai
             orders.unlock(order)
 
 
-async def test_a_lock_that_was_granted_and_given_up_is_not_there_to_be_unlocked(cc: Copycat) -> None:
+async def test_unlock_raises_not_held_error_after_granted_request_was_cancelled(cc: Copycat) -> None:
     orders = await cc.create("orders", DistributedLocks[int])
     claim = orders.lock(1)
     await turns()
@@ -164,9 +170,7 @@ async def test_a_lock_that_was_granted_and_given_up_is_not_there_to_be_unlocked(
 
 
 @pytest.mark.parametrize("is_handed_on", [False, True])
-async def test_the_token_of_a_thing_guards_writes_while_it_is_held(
-    cc: Copycat, other: Copycat, is_handed_on: bool
-) -> None:
+async def test_keyed_lock_token_guards_writes_only_while_held(cc: Copycat, other: Copycat, is_handed_on: bool) -> None:
     orders, writer = await cc.create("orders", DistributedLocks[int]), other if is_handed_on else cc
     seen = await writer.create("orders", DistributedLocks[int]) if is_handed_on else orders
     states = await writer.create("states", DistributedMap[int, str])
@@ -183,7 +187,7 @@ async def test_the_token_of_a_thing_guards_writes_while_it_is_held(
 # -- several, or none --------------------------------------------------------------------------------------------------
 
 
-async def test_several_locks_are_held_together_whatever_order_each_names(cc: Copycat, other: Copycat) -> None:
+async def test_hold_all_avoids_deadlock_regardless_of_argument_order(cc: Copycat, other: Copycat) -> None:
     """Two that took them one after the other would wait for each other."""
     transfers = 0
 
@@ -208,7 +212,7 @@ async def _hold_until(scope: Any, is_over: asyncio.Event) -> None:
         await is_over.wait()
 
 
-async def test_none_is_held_when_one_does_not_come(cc: Copycat, other: Copycat) -> None:
+async def test_hold_all_releases_all_locks_if_one_is_not_acquired(cc: Copycat, other: Copycat) -> None:
     locks, others = [await each.create("accounts", DistributedLocks[str]) for each in (cc, other)]
     is_over = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
@@ -232,7 +236,7 @@ async def test_none_is_held_when_one_does_not_come(cc: Copycat, other: Copycat) 
 
 
 @pytest.mark.parametrize("is_waiting", [False, True])
-async def test_a_body_is_cancelled_when_one_of_its_locks_is_lost_and_the_others_are_free(
+async def test_hold_all_cancels_body_and_releases_other_locks_when_one_is_lost(
     cc: Copycat, other: Copycat, is_waiting: bool
 ) -> None:
     invoices = await cc.create("invoices", DistributedLock)  # the first to be made, and to be claimed
@@ -253,7 +257,7 @@ async def test_a_body_is_cancelled_when_one_of_its_locks_is_lost_and_the_others_
         assert not await others.is_locked("ann")
 
 
-async def test_hold_all_refuses_what_would_wait_for_itself_and_what_is_no_scope(cc: Copycat) -> None:
+async def test_hold_all_rejects_duplicate_locks_and_invalid_arguments(cc: Copycat) -> None:
     lock = await cc.create("lock", DistributedLock)
     again = await cc.create("lock", DistributedLock)
 
@@ -288,7 +292,7 @@ async def leased(request: pytest.FixtureRequest, cc: Copycat, other: Copycat) ->
     return [lambda each=each, **options: scope(each, **options) for each in handles]
 
 
-async def test_who_holds_a_lock_for_longer_than_its_lease_is_cancelled(leased: Any) -> None:
+async def test_holder_is_cancelled_when_its_lease_expires(leased: Any) -> None:
     hold, hold_elsewhere = leased
     async with hold(lease=60):
         pass
@@ -300,8 +304,10 @@ async def test_who_holds_a_lock_for_longer_than_its_lease_is_cancelled(leased: A
         pass
 
 
-async def test_another_has_the_lock_soon_even_if_the_body_goes_on(leased: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.coordination.claims.PARTING_SECONDS", 0.01)
+async def test_expired_lease_frees_lock_even_if_body_ignores_cancellation(
+    leased: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.coordination.claims.BODY_EXIT_GRACE_SECONDS", 0.01)
     hold, hold_elsewhere = leased
     is_over = asyncio.Event()
 
@@ -322,12 +328,12 @@ async def test_another_has_the_lock_soon_even_if_the_body_goes_on(leased: Any, m
 
 
 @pytest.mark.parametrize("lease", [0, -1, float("nan"), "5", True, 1e12])
-async def test_a_lease_that_makes_no_sense_is_refused_at_the_call(leased: Any, lease: Any) -> None:
+async def test_hold_rejects_invalid_lease(leased: Any, lease: Any) -> None:
     with pytest.raises(ConfigurationError, match="a lease is"):
         leased[0](lease=lease)
 
 
-async def test_a_leadership_ends_with_its_lease(cc: Copycat, other: Copycat) -> None:
+async def test_leadership_is_lost_when_its_lease_expires(cc: Copycat, other: Copycat) -> None:
     election, others = [await each.create("election", DistributedLeaderElection) for each in (cc, other)]
     with pytest.raises(ConfigurationError, match="a lease is"):
         election.lead(lease=0)
@@ -347,7 +353,7 @@ async def _enter(scope: Any) -> None:
         pass
 
 
-async def test_a_body_that_would_wait_for_itself_is_told_at_once(cc: Copycat) -> None:
+async def test_reacquiring_inside_hold_block_raises_instead_of_deadlocking(cc: Copycat) -> None:
     lock, again = [await cc.create("lock", DistributedLock) for _ in range(2)]
     locks = await cc.create("locks", DistributedLocks[int])
     rules = await cc.create("rules", DistributedReadWriteLock)
@@ -373,14 +379,14 @@ async def test_a_body_that_would_wait_for_itself_is_told_at_once(cc: Copycat) ->
         pass
 
 
-async def test_a_thread_that_a_body_has_started_is_told_what_is_wrong(cc: Copycat) -> None:
+async def test_lock_call_from_worker_thread_raises_runtime_error(cc: Copycat) -> None:
     lock = await cc.create("lock", DistributedLock)
     async with lock.hold():
         with pytest.raises(RuntimeError, match="no running event loop"):  # a client of servers names the thread
             await asyncio.to_thread(lock.lock)
 
 
-async def test_only_the_same_body_would_wait_for_itself(cc: Copycat) -> None:
+async def test_self_deadlock_detection_ignores_child_tasks_and_other_keys(cc: Copycat) -> None:
     """A task that it has started goes on when it has left, and a claim that it makes may be for later."""
     lock, locks = await cc.create("lock", DistributedLock), await cc.create("locks", DistributedLocks[int])
     gpus = await cc.create("gpus", DistributedSemaphore)
@@ -402,7 +408,7 @@ async def test_only_the_same_body_would_wait_for_itself(cc: Copycat) -> None:
 # -- several items -----------------------------------------------------------------------------------------------------
 
 
-async def test_several_items_are_done_together(cc: Copycat, other: Copycat) -> None:
+async def test_take_many_completes_all_taken_items_on_exit(cc: Copycat, other: Copycat) -> None:
     mail, others = [await each.create("mail", DistributedQueue[int]) for each in (cc, other)]
     await mail.put_all(range(5))
     async with mail.take_many(3) as jobs:
@@ -417,7 +423,7 @@ async def test_several_items_are_done_together(cc: Copycat, other: Copycat) -> N
     assert await mail.size() == 0
 
 
-async def test_several_items_return_together_when_their_body_fails(cc: Copycat, replicas: Replicas) -> None:
+async def test_take_many_requeues_all_items_if_body_raises(cc: Copycat, replicas: Replicas) -> None:
     mail = await cc.create("mail", DistributedQueue[int])
     await mail.put_all(range(3))
     with pytest.raises(ZeroDivisionError):
@@ -430,7 +436,7 @@ async def test_several_items_return_together_when_their_body_fails(cc: Copycat, 
         assert [(job.item, job.attempt) for job in jobs] == [(0, 2), (1, 2), (2, 2)]
 
 
-async def test_who_waits_for_several_items_gets_the_first_that_comes(cc: Copycat) -> None:
+async def test_take_many_returns_as_soon_as_first_item_arrives(cc: Copycat) -> None:
     mail = await cc.create("mail", DistributedQueue[int])
 
     async def take() -> list[int]:

@@ -11,7 +11,7 @@ DOWN = range(5, 65)
 """Seconds in which the mail server does not answer."""
 
 
-def test_neither_a_mail_server_that_is_down_nor_a_deployment_costs_a_mail() -> None:
+def test_mail_worker_loses_no_mail_during_outage_or_redeployment() -> None:
     sent: list[str] = []
 
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -52,7 +52,7 @@ DOORS: Final[dict[str, tuple[Any, Callable[[Any], Any] | None, Callable[..., Awa
 @pytest.mark.parametrize("timeout", [0, 0.1, 5])
 @pytest.mark.parametrize("door", DOORS)
 @virtual
-async def test_what_another_has_is_no_outage(door: str, timeout: float) -> None:
+async def test_timeout_from_contention_is_not_reported_as_outage(door: str, timeout: float) -> None:
     kind, hold, wait = DOORS[door]
     ours, theirs = await handles(Replicas(*KINDS), kind, 2)
     held = hold(theirs) if hold is not None else None
@@ -70,7 +70,7 @@ async def test_what_another_has_is_no_outage(door: str, timeout: float) -> None:
 @pytest.mark.parametrize("timeout", [0, 0.1, 5])
 @pytest.mark.parametrize("door", DOORS)
 @virtual
-async def test_an_outage_is_told_as_one_and_in_time(door: str, timeout: float) -> None:
+async def test_outage_raises_no_answer_error_within_timeout(door: str, timeout: float) -> None:
     kind, _, wait = DOORS[door]
     (ours,) = await handles(Replicas(*KINDS), kind, 1)
     ours._submit_command = silence  # type: ignore[method-assign]  # no answer comes
@@ -86,7 +86,7 @@ async def test_an_outage_is_told_as_one_and_in_time(door: str, timeout: float) -
 
 
 @virtual
-async def test_a_slow_cluster_that_is_there_has_as_long_as_for_any_call() -> None:
+async def test_try_lock_waits_full_handle_timeout_for_slow_connected_cluster() -> None:
     (lock,) = await handles(Replicas(*KINDS), DistributedLock, 1)
     silent = lock.with_timeout(7)
     silent._submit_command = silence  # type: ignore[method-assign]  # no answer comes
@@ -99,7 +99,7 @@ async def test_a_slow_cluster_that_is_there_has_as_long_as_for_any_call() -> Non
 
 
 @virtual
-async def test_a_cluster_that_goes_away_meanwhile_is_not_waited_for_longer() -> None:
+async def test_try_lock_fails_quickly_if_cluster_becomes_unreachable() -> None:
     (lock,) = await handles(Replicas(*KINDS), DistributedLock, 1)
     silent = lock.with_timeout(None)
     silent._submit_command = silence  # type: ignore[method-assign]  # no answer comes

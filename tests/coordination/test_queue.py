@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from copycat.coordination import DeadItem, DistributedQueue, HeldItem, Retry, queue
-from copycat.coordination.claims import ANSWERS_MAX
+from copycat.coordination.claims import ACQUIRE_ATTEMPTS_MAX
 from copycat.coordination.queue_machine import PUT
 from copycat.errors import (
     ClosedError,
@@ -26,12 +26,12 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.opening import open as open_copycat
-from copycat.raft.protocol.levels import NEWEST, OWN
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
 from copycat.raft.protocol.wire import encode_results
 from tests.coordination.support import PATH, client, handles, machine, stopped, turns
 from tests.resource.harness import LocalClient, Replicas, connect
 
-NOTHING = encode_results([None], is_marked=True)
+NOTHING = encode_results([None], with_outcomes=True)
 
 
 @dataclass
@@ -57,7 +57,7 @@ async def fail(queue: DistributedQueue[Any], **options: Any) -> None:
             raise ZeroDivisionError
 
 
-async def test_each_item_is_done_once_the_oldest_first(mail: list[DistributedQueue[Any]]) -> None:
+async def test_each_item_is_processed_exactly_once_by_concurrent_workers(mail: list[DistributedQueue[Any]]) -> None:
     done: list[int] = []
 
     async def work(queue: DistributedQueue[Any]) -> None:
@@ -76,7 +76,7 @@ async def test_each_item_is_done_once_the_oldest_first(mail: list[DistributedQue
     assert await mail[0].size() == 0
 
 
-async def test_an_item_whose_body_fails_rests_and_is_the_next_one_again(
+async def test_failed_item_is_retried_first_after_backoff(
     mail: list[DistributedQueue[Any]], replicas: Replicas
 ) -> None:
     ann, bob, _ = mail
@@ -97,7 +97,7 @@ async def _work_for_ever(queue: DistributedQueue[Any]) -> None:
         await asyncio.get_running_loop().create_future()
 
 
-async def test_a_worker_that_is_stopped_costs_its_item_no_attempt(mail: list[DistributedQueue[Any]]) -> None:
+async def test_cancelling_worker_does_not_count_as_an_attempt(mail: list[DistributedQueue[Any]]) -> None:
     ann, bob, _ = mail
     await ann.put("a long film")
     for _ in range(3):
@@ -109,7 +109,7 @@ async def test_a_worker_that_is_stopped_costs_its_item_no_attempt(mail: list[Dis
         assert job.attempt == 1
 
 
-async def test_while_a_server_is_down_no_attempt_counts_and_the_pauses_are_as_long_as_that(
+async def test_connection_error_delays_item_without_counting_an_attempt(
     mail: list[DistributedQueue[Any]], replicas: Replicas
 ) -> None:
     ann, bob, _ = mail
@@ -125,7 +125,7 @@ async def test_while_a_server_is_down_no_attempt_counts_and_the_pauses_are_as_lo
         assert job.attempt == 1
 
 
-async def test_a_worker_puts_an_item_back_for_later_and_says_whether_it_has_tried(
+async def test_put_back_delays_item_and_optionally_counts_the_attempt(
     mail: list[DistributedQueue[Any]], replicas: Replicas
 ) -> None:
     ann, bob, _ = mail
@@ -142,7 +142,7 @@ async def test_a_worker_puts_an_item_back_for_later_and_says_whether_it_has_trie
     assert [(dead.item, dead.attempts) async for dead in bob.dead()] == [("letter", 2)]
 
 
-async def test_who_looks_at_what_was_set_aside_sees_why_also_if_it_cannot_be_read(replicas: Replicas) -> None:
+async def test_dead_letter_keeps_failure_reason_even_if_item_is_undecodable(replicas: Replicas) -> None:
     cc = await connect(replicas)
     before, now = await cc.create(PATH, DistributedQueue[str]), await cc.create(PATH, DistributedQueue[int])
     await before.put("seven")
@@ -164,7 +164,7 @@ async def test_who_looks_at_what_was_set_aside_sees_why_also_if_it_cannot_be_rea
     assert await now.discard(unreadable.id) == 1
 
 
-async def test_a_queue_is_cleared_but_for_what_workers_have(
+async def test_clear_removes_all_items_except_those_in_progress(
     mail: list[DistributedQueue[Any]], replicas: Replicas
 ) -> None:
     ann, bob, _ = mail
@@ -178,9 +178,9 @@ async def test_a_queue_is_cleared_but_for_what_workers_have(
     assert await bob.get(timeout=0) == "later"
 
 
-async def test_while_a_member_runs_an_older_release_an_item_rests_with_its_worker() -> None:
+async def test_worker_holds_failed_item_during_backoff_on_older_release() -> None:
     """As it did then."""
-    replicas = Replicas(DistributedQueue, count=1, levels={OWN: NEWEST, "copycat.queue": 1})
+    replicas = Replicas(DistributedQueue, count=1, levels={CORE_LEVEL_NAME: NEWEST_LEVEL, "copycat.queue": 1})
     ann, bob, _ = await handles(replicas, DistributedQueue, 3)
     await ann.put("letter")
     failing = asyncio.ensure_future(fail(ann, retry=Retry(pause=0.01)))
@@ -198,7 +198,7 @@ async def test_while_a_member_runs_an_older_release_an_item_rests_with_its_worke
     assert [(dead.item, dead.why) async for dead in ann.dead()] == [("letter", "")]
 
 
-async def test_an_item_of_a_lost_session_is_another_s_at_once(mail: list[DistributedQueue[Any]]) -> None:
+async def test_item_is_redelivered_immediately_when_workers_session_expires(mail: list[DistributedQueue[Any]]) -> None:
     ann, bob, _ = mail
     await ann.put("letter")
     entered = asyncio.Event()
@@ -218,7 +218,7 @@ async def test_an_item_of_a_lost_session_is_another_s_at_once(mail: list[Distrib
         await working
 
 
-async def test_a_body_that_outlasts_its_lease_is_cancelled_before_another_has_the_item(
+async def test_lease_expiry_cancels_worker_before_item_is_redelivered(
     mail: list[DistributedQueue[Any]], replicas: Replicas
 ) -> None:
     ann, bob, _ = mail
@@ -236,7 +236,7 @@ async def test_a_body_that_outlasts_its_lease_is_cancelled_before_another_has_th
     assert await bob.get(timeout=5) == "letter"
 
 
-async def test_who_hangs_has_the_item_no_longer_when_its_lease_is_over(
+async def test_server_redelivers_item_of_hung_worker_after_lease_expires(
     mail: list[DistributedQueue[Any]], replicas: Replicas
 ) -> None:
     ann, bob, _ = mail
@@ -251,7 +251,7 @@ async def test_who_hangs_has_the_item_no_longer_when_its_lease_is_over(
         await work()
 
 
-async def test_what_was_taken_too_often_lies_aside_until_somebody_looks(mail: list[DistributedQueue[Any]]) -> None:
+async def test_dead_lettered_items_can_be_listed_revived_and_discarded(mail: list[DistributedQueue[Any]]) -> None:
     ann, bob, _ = mail
     for letter in ("a", "b", "c"):
         await ann.put(letter)
@@ -272,7 +272,9 @@ async def test_what_was_taken_too_often_lies_aside_until_somebody_looks(mail: li
         assert job.attempt == 1
 
 
-async def test_an_item_may_be_for_later(mail: list[DistributedQueue[Any]], replicas: Replicas) -> None:
+async def test_delayed_item_becomes_available_after_its_delay(
+    mail: list[DistributedQueue[Any]], replicas: Replicas
+) -> None:
     await mail[0].put("later", delay=60)
     await mail[0].put("now")
 
@@ -285,7 +287,7 @@ async def test_an_item_may_be_for_later(mail: list[DistributedQueue[Any]], repli
     assert await mail[1].get() == "later"
 
 
-async def test_a_queue_that_is_long_enough_takes_no_more(mail: list[DistributedQueue[Any]]) -> None:
+async def test_put_raises_overloaded_error_when_queue_is_at_limit(mail: list[DistributedQueue[Any]]) -> None:
     for number in range(2):
         await mail[0].put(number, limit=2)
 
@@ -295,7 +297,7 @@ async def test_a_queue_that_is_long_enough_takes_no_more(mail: list[DistributedQ
     await mail[0].put(2, limit=2)
 
 
-async def test_items_have_a_type(replicas: Replicas) -> None:
+async def test_items_are_checked_against_the_handles_type_argument(replicas: Replicas) -> None:
     cc = await connect(replicas)
     letters, anything = await cc.create(PATH, DistributedQueue[Letter]), await cc.create(PATH, DistributedQueue)
     await letters.put(Letter("ann"))
@@ -332,7 +334,7 @@ async def test_items_have_a_type(replicas: Replicas) -> None:
         (lambda mail: mail.discard(0), r"the id of a dead item comes from dead\(\)"),
     ],
 )
-async def test_what_makes_no_sense_is_refused_at_the_call(
+async def test_invalid_arguments_are_rejected_before_sending(
     mail: list[DistributedQueue[Any]], call: Any, message: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=message):
@@ -342,7 +344,7 @@ async def test_what_makes_no_sense_is_refused_at_the_call(
 # -- run ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_run_does_every_item_so_many_at_a_time_until_the_handle_is_closed(
+async def test_run_processes_items_with_bounded_concurrency_until_handle_closes(
     mail: list[DistributedQueue[Any]],
 ) -> None:
     ann, bob, _ = mail
@@ -369,7 +371,7 @@ async def test_run_does_every_item_so_many_at_a_time_until_the_handle_is_closed(
     assert await bob.get(timeout=0) == 20  # nobody waits for it
 
 
-async def test_an_item_that_fails_holds_up_no_other_and_is_set_aside_in_the_end(
+async def test_run_dead_letters_failing_item_without_blocking_other_items(
     mail: list[DistributedQueue[Any]], replicas: Replicas, caplog: pytest.LogCaptureFixture
 ) -> None:
     ann, bob, _ = mail
@@ -400,7 +402,7 @@ async def test_an_item_that_fails_holds_up_no_other_and_is_set_aside_in_the_end(
     await stopped(running)
 
 
-async def test_run_goes_on_after_a_loss_and_gives_back_when_it_is_cancelled(
+async def test_run_survives_session_loss_and_requeues_item_on_cancellation(
     mail: list[DistributedQueue[Any]], replicas: Replicas
 ) -> None:
     ann, bob, _ = mail
@@ -423,7 +425,7 @@ async def test_run_goes_on_after_a_loss_and_gives_back_when_it_is_cancelled(
         assert (job.item, job.attempt, attempts) == ("letter", 2, [1, 2])
 
 
-async def test_run_ends_with_its_queue_and_begins_with_what_makes_sense(mail: list[DistributedQueue[Any]]) -> None:
+async def test_run_raises_on_deleted_queue_or_invalid_arguments(mail: list[DistributedQueue[Any]]) -> None:
     async def send(job: HeldItem[str]) -> None: ...
 
     running = asyncio.ensure_future(mail[0].run(send, at_once=2))
@@ -438,7 +440,7 @@ async def test_run_ends_with_its_queue_and_begins_with_what_makes_sense(mail: li
         await mail[0].run("send")  # type: ignore[arg-type]  # as programs without types may
 
 
-async def test_run_ends_when_its_function_can_do_no_item(mail: list[DistributedQueue[Any]]) -> None:
+async def test_run_rejects_non_async_function_and_requeues_item(mail: list[DistributedQueue[Any]]) -> None:
     def send(job: HeldItem[str]) -> Any:
         """Returns nothing to be awaited."""
 
@@ -449,7 +451,7 @@ async def test_run_ends_when_its_function_can_do_no_item(mail: list[DistributedQ
     assert await mail[1].get(timeout=0) == "letter"
 
 
-async def test_no_item_is_lost_by_who_waits_no_longer(mail: list[DistributedQueue[Any]]) -> None:
+async def test_cancelling_get_at_any_point_loses_no_item(mail: list[DistributedQueue[Any]]) -> None:
     """As with asyncio's queue and `wait_for`."""
     for moment in range(25):
         await mail[0].put("letter")
@@ -467,9 +469,7 @@ async def test_no_item_is_lost_by_who_waits_no_longer(mail: list[DistributedQueu
 
 
 @pytest.mark.parametrize("what", ["handle", "client"])
-async def test_no_item_is_lost_by_who_waits_no_longer_while_its_handle_or_client_closes(
-    replicas: Replicas, what: str
-) -> None:
+async def test_cancelling_get_while_handle_or_client_closes_loses_no_item(replicas: Replicas, what: str) -> None:
     """As at the end of a program: `asyncio.run` cancels who is still waiting."""
     for moment in range(40):
         cc, others = await connect(replicas), await connect(replicas)
@@ -490,11 +490,11 @@ async def test_no_item_is_lost_by_who_waits_no_longer_while_its_handle_or_client
 
 
 @pytest.mark.parametrize("failure", [SessionExpiredError, IndeterminateError, OverloadedError])
-async def test_an_item_that_nobody_waits_for_is_put_back_until_that_has_succeeded(
+async def test_cancelled_get_retries_requeueing_until_it_succeeds(
     mail: list[DistributedQueue[Any]], monkeypatch: pytest.MonkeyPatch, failure: type[CopycatError]
 ) -> None:
     """The session may end between the two commands, or the cluster may be short of memory."""
-    monkeypatch.setattr(queue, "REST_SECONDS_MIN", 0.01)
+    monkeypatch.setattr(queue, "REFUSAL_RETRY_SECONDS", 0.01)
     session, refused = client(mail[0]), 0
 
     def command(target: int, instance: int, operation_id: int, *arguments: Any, **options: Any) -> asyncio.Future[Any]:
@@ -518,7 +518,7 @@ async def test_an_item_that_nobody_waits_for_is_put_back_until_that_has_succeede
     assert (refused, await mail[1].size()) == (2, 0)
 
 
-async def test_large_items_reach_many_workers_who_ask_at_once() -> None:
+async def test_concurrent_workers_all_receive_large_items() -> None:
     """Together they are larger than an answer."""
     large = bytes(1_000_000)
 
@@ -535,7 +535,7 @@ async def test_large_items_reach_many_workers_who_ask_at_once() -> None:
         assert await mail.size() == 0
 
 
-async def test_an_item_too_large_for_any_answer_is_left_to_others(
+async def test_item_too_large_for_a_response_stays_in_queue(
     mail: list[DistributedQueue[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await mail[0].put("letter")
@@ -547,15 +547,15 @@ async def test_an_item_too_large_for_any_answer_is_left_to_others(
         raise TooLargeError("applied, but the result was too large to be sent", outcome=Outcome.APPLIED)
 
     with monkeypatch.context() as patch:
-        patch.setattr("copycat.testing.local.result_of", lambda data: answer() if data != NOTHING else None)
+        patch.setattr("copycat.testing.local.decode_single_result", lambda data: answer() if data != NOTHING else None)
         with pytest.raises(TooLargeError):
             await mail[0].get(timeout=5)
-    assert answers == ANSWERS_MAX
+    assert answers == ACQUIRE_ATTEMPTS_MAX
 
     assert await mail[1].get(timeout=0) == "letter"
 
 
-async def test_who_waits_for_a_large_item_is_told_that_the_handle_was_closed(
+async def test_get_of_large_item_raises_closed_error_when_handle_closes(
     mail: list[DistributedQueue[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The handle is the same once more, with another timeout. The item has no room among other answers."""
@@ -567,7 +567,7 @@ async def test_who_waits_for_a_large_item_is_told_that_the_handle_was_closed(
 
     twin = mail[0].with_timeout(5)
     with monkeypatch.context() as patch:
-        patch.setattr("copycat.testing.local.result_of", answer)
+        patch.setattr("copycat.testing.local.decode_single_result", answer)
         getting = asyncio.ensure_future(twin.get())
         await asyncio.sleep(0)
         await twin.close()
@@ -579,7 +579,9 @@ async def test_who_waits_for_a_large_item_is_told_that_the_handle_was_closed(
     assert await mail[1].get(timeout=0) == "letter"
 
 
-async def test_nothing_is_left(mail: list[DistributedQueue[Any]], replicas: Replicas) -> None:
+async def test_processed_item_leaks_no_client_or_server_state(
+    mail: list[DistributedQueue[Any]], replicas: Replicas
+) -> None:
     await mail[0].put(1)
     await fail(mail[0], lease=60)
     replicas.advance(1)
@@ -587,6 +589,12 @@ async def test_nothing_is_left(mail: list[DistributedQueue[Any]], replicas: Repl
     await turns()
 
     state = machine(replicas)
-    assert (state._items, state._dead, state._ready, state._held, state._line) == ({}, {}, [], {}, {})
+    assert (state._items, state._dead_items, state._ready_ids, state._grants_by_token, state._wait_queue) == (
+        {},
+        {},
+        [],
+        {},
+        {},
+    )
     assert len(replicas.replicas[0].context.timers) == 0
-    assert (mail[0]._claims, mail[0]._grants, mail[0]._watches) == ({}, {}, [])
+    assert (mail[0]._pending_requests, mail[0]._grants, mail[0]._session_listeners) == ({}, {}, [])

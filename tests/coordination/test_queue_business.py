@@ -22,7 +22,7 @@ from copycat.errors import (
     QueueFullError,
     UnknownResourceError,
 )
-from copycat.raft.protocol.levels import NEWEST, OWN
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
 from tests.coordination.support import PATH, client, handles, listening, stopped, turns
 from tests.resource.harness import Replicas, connect
 
@@ -61,7 +61,7 @@ async def working(queue: Mail, **options: Any) -> "asyncio.Task[None]":
 # -- what waits, and what is taken -------------------------------------------------------------------------------------
 
 
-async def test_the_items_that_wait_are_listed_as_they_will_be_taken(mail: list[Mail], replicas: Replicas) -> None:
+async def test_waiting_lists_pending_items_in_delivery_order(mail: list[Mail], replicas: Replicas) -> None:
     ann, bob, _ = mail
     await ann.put("reminder", delay=60)
     await ann.put("failing")
@@ -79,14 +79,14 @@ async def test_the_items_that_wait_are_listed_as_they_will_be_taken(mail: list[M
     assert repr((await bob.waiting(1))[0]).endswith("item='first', attempts=0, age=12.0, delay=0.0)")
 
 
-async def test_a_list_ends_before_it_is_large(mail: list[Mail]) -> None:
+async def test_waiting_truncates_listing_of_large_items(mail: list[Mail]) -> None:
     for _ in range(4):
         await mail[0].put(bytes(100_000))
 
     assert len(await mail[0].waiting()) == 3
 
 
-async def test_peek_shows_the_next_item_and_leaves_it(mail: list[Mail]) -> None:
+async def test_peek_returns_next_item_without_removing_it(mail: list[Mail]) -> None:
     ann, bob, _ = mail
     await ann.put("later", delay=60)
     assert await bob.peek() is None
@@ -95,7 +95,7 @@ async def test_peek_shows_the_next_item_and_leaves_it(mail: list[Mail]) -> None:
     assert [await bob.peek(), await bob.peek(), await bob.get(), await bob.peek()] == ["now", "now", "now", "then"]
 
 
-async def test_what_is_taken_is_listed_with_its_worker_and_for_how_long(mail: list[Mail], replicas: Replicas) -> None:
+async def test_taken_lists_items_in_progress_with_session_and_age(mail: list[Mail], replicas: Replicas) -> None:
     ann, bob, cid = mail
     await ann.put_all(["film", "song", "poem"])
     replicas.advance(1)
@@ -113,7 +113,7 @@ async def test_what_is_taken_is_listed_with_its_worker_and_for_how_long(mail: li
     assert await cid.taken() == []
 
 
-async def test_a_worker_is_known_by_the_name_of_its_session() -> None:
+async def test_taken_reports_session_name_as_worker() -> None:
     async with copycat.open(name="mailer 7") as cc:
         mail = await cc.create("mail", DistributedQueue[str])
         await mail.put("letter")
@@ -121,7 +121,7 @@ async def test_a_worker_is_known_by_the_name_of_its_session() -> None:
             assert [(each.item, each.worker) for each in await mail.taken()] == [("letter", "mailer 7")]
 
 
-async def test_an_item_of_another_type_is_listed_and_raises_when_it_is_read(replicas: Replicas) -> None:
+async def test_wrongly_typed_item_is_listed_but_raises_on_access(replicas: Replicas) -> None:
     cc = await connect(replicas)
     await (await cc.create(PATH, DistributedQueue)).put_all(["seven", 7])
     numbers = await cc.create(PATH, DistributedQueue[int])
@@ -137,7 +137,7 @@ async def test_an_item_of_another_type_is_listed_and_raises_when_it_is_read(repl
 
 @pytest.mark.parametrize("limit", [0, -1, 1001, 1.0, "1", True, None, float("nan")])
 @pytest.mark.parametrize("call", ["waiting", "taken"])
-async def test_a_limit_that_makes_no_sense_is_refused(mail: list[Mail], call: str, limit: Any) -> None:
+async def test_item_listings_reject_invalid_limit(mail: list[Mail], call: str, limit: Any) -> None:
     with pytest.raises(ConfigurationError, match="limit is an int from 1 to 1000"):
         await getattr(mail[0], call)(limit)
 
@@ -166,7 +166,7 @@ async def by_a_lease(queue: Mail, replicas: Replicas) -> str:
 
 
 @pytest.mark.parametrize("way", [by_an_error, by_a_lost_worker, by_a_lease])
-async def test_every_listener_gets_an_item_that_is_set_aside(
+async def test_on_dead_notifies_every_listener_of_dead_lettered_item(
     mail: list[Mail], replicas: Replicas, way: Callable[[Mail, Replicas], Awaitable[str]]
 ) -> None:
     ann, bob, cid = mail
@@ -182,7 +182,7 @@ async def test_every_listener_gets_an_item_that_is_set_aside(
     assert listening(replicas) == []
 
 
-async def test_a_listener_whose_session_was_lost_is_told_so_and_hears_again(mail: list[Mail]) -> None:
+async def test_on_dead_listener_reports_gap_and_resumes_after_session_loss(mail: list[Mail]) -> None:
     ann, bob, _ = mail
     heard: list[Any] = []
     await bob.on_dead(lambda dead: heard.append(dead.item), on_gap=lambda: heard.append("gap"))
@@ -199,7 +199,7 @@ async def test_a_listener_whose_session_was_lost_is_told_so_and_hears_again(mail
 
 
 @pytest.mark.parametrize("end", ["done", "set aside", "cleared", "too late"])
-async def test_join_returns_when_no_item_waits_and_none_is_taken(
+async def test_join_returns_when_no_items_are_pending_or_in_progress(
     mail: list[Mail], replicas: Replicas, end: str
 ) -> None:
     ann, bob, _ = mail
@@ -229,7 +229,7 @@ async def test_join_returns_when_no_item_waits_and_none_is_taken(
     assert listening(replicas) == []
 
 
-async def test_join_outlasts_its_session(mail: list[Mail]) -> None:
+async def test_join_survives_session_expiry(mail: list[Mail]) -> None:
     ann, bob, _ = mail
     await ann.put("letter")
     joining = asyncio.create_task(ann.join())
@@ -243,9 +243,7 @@ async def test_join_outlasts_its_session(mail: list[Mail]) -> None:
 @pytest.mark.parametrize(
     ("end", "error"), [("close", ClosedError), ("delete", UnknownResourceError), ("size", QueryTimeoutError)]
 )
-async def test_join_ends_with_its_handle_its_queue_or_its_time(
-    mail: list[Mail], end: str, error: type[Exception]
-) -> None:
+async def test_join_raises_on_close_deletion_or_timeout(mail: list[Mail], end: str, error: type[Exception]) -> None:
     ann, *_ = mail
     await ann.put("letter")
     joining = asyncio.create_task(ann.with_timeout(0.01 if end == "size" else None).join())
@@ -256,7 +254,7 @@ async def test_join_ends_with_its_handle_its_queue_or_its_time(
         await joining
 
 
-async def test_a_queue_that_is_empty_or_full_says_so_by_the_class_of_its_error(mail: list[Mail]) -> None:
+async def test_empty_and_full_queue_raise_specific_error_classes(mail: list[Mail]) -> None:
     ann, *_ = mail
     for options, message in [({"block": False}, "nothing to take"), ({"timeout": 0.01}, "no item came")]:
         with pytest.raises(QueueEmptyError, match=message):
@@ -300,7 +298,7 @@ class Office:
 
 @pytest.mark.parametrize("one_by_one", [False, True])
 @pytest.mark.parametrize("puts", [False, True])
-async def test_a_transaction_has_several_items_done_whatever_the_body_does_after_it(
+async def test_items_completed_in_transaction_stay_done_if_body_later_raises(
     replicas: Replicas, puts: bool, one_by_one: bool
 ) -> None:
     office = await Office().open(await connect(replicas))
@@ -315,7 +313,7 @@ async def test_a_transaction_has_several_items_done_whatever_the_body_does_after
 
 @pytest.mark.parametrize("lost", range(3))
 @pytest.mark.parametrize("puts", [False, True])
-async def test_nothing_is_applied_when_one_of_the_items_is_no_longer_held(
+async def test_transaction_is_not_applied_if_any_item_is_no_longer_held(
     replicas: Replicas, puts: bool, lost: int
 ) -> None:
     office = await Office().open(await connect(replicas))
@@ -334,8 +332,10 @@ async def test_nothing_is_applied_when_one_of_the_items_is_no_longer_held(
     assert await office.state() == ([], [1, 2, 3])
 
 
-async def test_until_every_member_has_all_this_it_is_refused_and_one_item_is_done_as_before() -> None:
-    replicas = Replicas(DistributedQueue, DistributedMap, levels={OWN: NEWEST, "copycat.map": 2, "copycat.queue": 3})
+async def test_version_3_refuses_listings_and_multi_item_transactions() -> None:
+    replicas = Replicas(
+        DistributedQueue, DistributedMap, levels={CORE_LEVEL_NAME: NEWEST_LEVEL, "copycat.map": 2, "copycat.queue": 3}
+    )
     office = await Office().open(await connect(replicas))
     orders = office.orders
 
@@ -349,7 +349,7 @@ async def test_until_every_member_has_all_this_it_is_refused_and_one_item_is_don
     assert (await office.shipped.size(), await orders.size()) == (1, 1)
 
 
-def test_threads_have_all_this_too() -> None:
+def test_blocking_queue_supports_listings_take_many_and_join() -> None:
     with blocking.open(name="packer") as cc:
         orders = cc.create("orders", blocking.DistributedQueue[int])
         orders.put_all([1, 2, 3])
@@ -393,14 +393,14 @@ async def counts(queue: Mail, error: Exception, **options: Any) -> bool:
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("error", OUTAGES + FAULTS, ids=lambda error: type(error).__name__)
-async def test_an_outage_is_not_the_fault_of_the_item(mail: list[Mail], error: Exception, form: str) -> None:
+async def test_outage_errors_do_not_count_as_failed_attempts(mail: list[Mail], error: Exception, form: str) -> None:
     assert await counts(mail[0], FORMS[form](error)) is (error in FAULTS)
 
 
 @pytest.mark.parametrize(
     ("blameless", "does_count"), [((ConnectionError, KeyError), False), ((OSError,), False), ((KeyError,), True)]
 )
-async def test_outages_of_the_cluster_are_blameless_where_connection_errors_are(
+async def test_cluster_outage_is_blameless_only_if_connection_errors_are(
     mail: list[Mail], blameless: Any, does_count: bool
 ) -> None:
     assert await counts(mail[0], errors.NoLeaderError(), blameless=blameless) is does_count
@@ -421,7 +421,7 @@ ENDS: dict[str, tuple[Callable[[Copycat, Mail], Awaitable[object]], int]] = {
 
 
 @pytest.mark.parametrize("end", ENDS)
-async def test_an_item_that_is_lost_has_had_an_attempt_only_if_it_took_too_long(
+async def test_lost_item_counts_an_attempt_only_if_lease_expired(
     mail: list[Mail], replicas: Replicas, end: str
 ) -> None:
     cc = await connect(replicas)

@@ -8,32 +8,32 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, precondition, rule
 
 from copycat.coordination import queue_machine
-from copycat.coordination.claim_queue import CLAIM, GRANTED, REFUSED, RELEASE, TIMED_OUT, WAITING, WITHDRAW
 from copycat.coordination.queue_machine import (
-    ADD,
     CLEAR,
-    DEAD,
-    DEAD_AND_WHY,
+    COUNT_UNFINISHED,
+    DEAD_LETTERED,
     DISCARD,
     DONE,
     DONE_ALL,
+    DONE_ALL_AND_PUT,
+    DONE_AND_PUT,
     LENGTHS,
+    LIST_DEAD,
+    LIST_DEAD_WITH_REASONS,
+    LIST_TAKEN,
+    LIST_WAITING,
     LISTEN,
-    NEXT,
-    PASS_ALL_ON,
-    PASS_ON,
     PUT,
     PUT_BACK,
+    PUT_WITH_OPTIONS,
+    QUEUE_FULL,
     REVIVE,
-    SET_ASIDE,
     SIZE,
-    START,
-    TAKEN,
-    TOO_MANY,
-    UNFINISHED,
+    START_LEASE,
     WRITE,
     QueueMachine,
 )
+from copycat.coordination.wait_queue import ACQUIRE, GRANTED, REFUSED, RELEASE, TIMED_OUT, WAITING, WITHDRAW
 from copycat.errors import ApplicationError
 from copycat.resource import rows
 from copycat.testing import StateMachineHarness
@@ -64,7 +64,7 @@ class QueueModel(RuleBasedStateMachine):
         self.since: dict[int, int] = {}  # by item: when it was put, taken or returned
         self.buried: list[int] = []  # every item that was set aside, each time
         self.listener = self.queue.session()
-        self.queue.apply(LISTEN, SET_ASIDE, session=self.listener)
+        self.queue.apply(LISTEN, DEAD_LETTERED, session=self.listener)
 
     @rule(target=sessions)
     def begin(self) -> Any:
@@ -96,9 +96,9 @@ class QueueModel(RuleBasedStateMachine):
         is_taken = key in self.done or (key in self.ids and self.ids[key][0] not in self.dead)
         has_room = by_transaction or not limit or len(self.attempts) - len(self.held) < limit
         if by_transaction:
-            assert self.queue.apply(PASS_ON, 0, item) is None
+            assert self.queue.apply(DONE_AND_PUT, 0, item) is None
         else:
-            assert self.queue.apply(ADD, limit, *item) == (False if is_taken else has_room or TOO_MANY)
+            assert self.queue.apply(PUT_WITH_OPTIONS, limit, *item) == (False if is_taken else has_room or QUEUE_FULL)
         if is_taken or not has_room:
             return
         self.items += 1
@@ -118,7 +118,7 @@ class QueueModel(RuleBasedStateMachine):
         if not session.is_open:
             return
         self.requests += 1
-        answer = self.queue.apply(CLAIM, self.requests, -1 if waits else 0, lease, ATTEMPTS, session=session)
+        answer = self.queue.apply(ACQUIRE, self.requests, -1 if waits else 0, lease, ATTEMPTS, session=session)
         if isinstance(answer, list):
             token, attempt, lease_ms, value = answer
             assert not self.waiting
@@ -195,7 +195,7 @@ class QueueModel(RuleBasedStateMachine):
             return
         held = list(self.held.items())[first:][:3]
         tokens = [token for _, (_, _, token) in held]
-        call = (PASS_ALL_ON, tokens, [b"%d" % (self.items + 1), 0, 0, None, 0]) if puts else (DONE_ALL, tokens)
+        call = (DONE_ALL_AND_PUT, tokens, [b"%d" % (self.items + 1), 0, 0, None, 0]) if puts else (DONE_ALL, tokens)
         lost = next((place for place, (_, (holder, _, _)) in enumerate(held) if holder is not session), None)
         assert self.queue.apply(*call, session=session) == lost
         if lost is None:
@@ -232,8 +232,8 @@ class QueueModel(RuleBasedStateMachine):
 
     @rule(place=st.integers(0, 5), operation=st.sampled_from([REVIVE, DISCARD]))
     def look_at_the_dead(self, place: int, operation: int) -> None:
-        page = self.queue.query(DEAD, 0)
-        known = self.queue.query(DEAD_AND_WHY, 0)
+        page = self.queue.query(LIST_DEAD, 0)
+        known = self.queue.query(LIST_DEAD_WITH_REASONS, 0)
         assert [*zip(known[::4], known[1::4], known[2::4], strict=True)] == [*zip(*[iter(page)] * 3, strict=True)]
         assert set(known[3::4]) <= {"", "why"}
         assert [int(value) for value in page[1::3]] == sorted(self.dead)
@@ -265,7 +265,7 @@ class QueueModel(RuleBasedStateMachine):
         self.lives.pop(item, None)  # it was taken in time
         self.held[item] = session, request, token
         if lease:
-            assert self.queue.apply(START, token, session=session) is True
+            assert self.queue.apply(START_LEASE, token, session=session) is True
             self.timers[item] = self.now + lease
         return item
 
@@ -298,8 +298,10 @@ class QueueModel(RuleBasedStateMachine):
     def it_is_the_same(self) -> None:
         machine = self.queue.machine
         assert self.queue.query(SIZE) == len(self.attempts) - len(self.held)
-        assert {each.token for each in machine._held.values()} == {token for _, _, token in self.held.values()}
-        assert [each.request for each in machine._line.values()] == [request for _, request, _ in self.waiting]
+        assert {each.token for each in machine._grants_by_token.values()} == {
+            token for _, _, token in self.held.values()
+        }
+        assert [each.request_id for each in machine._wait_queue.values()] == [request for _, request, _ in self.waiting]
 
     @invariant()
     def it_shows_what_there_is(self) -> None:
@@ -312,10 +314,12 @@ class QueueModel(RuleBasedStateMachine):
         ready = [(item, self.attempts[item], age(item), 0) for item in self.ready()]
         due = {item: until - self.now for item, until in self.timers.items() if item not in self.held}
         later = {(item, self.attempts[item], age(item), left) for item, left in due.items()}
-        assert (shown(NEXT)[: len(ready)], set(shown(NEXT)[len(ready) :])) == (ready, later)
-        assert shown(TAKEN) == [(item, self.attempts[item], age(item), by.id) for item, (by, _, _) in self.held.items()]
+        assert (shown(LIST_WAITING)[: len(ready)], set(shown(LIST_WAITING)[len(ready) :])) == (ready, later)
+        assert shown(LIST_TAKEN) == [
+            (item, self.attempts[item], age(item), by.id) for item, (by, _, _) in self.held.items()
+        ]
         assert self.queue.query(LENGTHS) == [len(ready) + len(later), len(self.dead)]
-        assert self.queue.query(UNFINISHED) == len(self.attempts)
+        assert self.queue.query(COUNT_UNFINISHED) == len(self.attempts)
         assert [int(event.arguments[1]) for event in self.queue.events(self.listener)] == self.buried
 
     def teardown(self) -> None:
@@ -331,39 +335,39 @@ def queue() -> StateMachineHarness:
     return StateMachineHarness(QueueMachine)
 
 
-def test_whoever_waits_in_vain_is_told(queue: StateMachineHarness) -> None:
+def test_waiting_worker_gets_timed_out_event_if_no_item_arrives(queue: StateMachineHarness) -> None:
     session = queue.session()
-    assert queue.apply(CLAIM, 1, 500, 0, 1, session=session) == WAITING
+    assert queue.apply(ACQUIRE, 1, 500, 0, 1, session=session) == WAITING
     queue.advance(1)
 
     assert [(event.id, event.arguments) for event in queue.events(session)] == [(TIMED_OUT, (1,))]
 
 
-def test_a_lease_waits_for_its_holder_who_may_learn_of_the_item_late(queue: StateMachineHarness) -> None:
+def test_lease_starts_only_when_holder_acknowledges_item(queue: StateMachineHarness) -> None:
     ann, bob = queue.session(), queue.session()
     queue.apply(PUT, b"a", 0, 0)
-    token = queue.apply(CLAIM, 1, -1, 500, 2, session=ann)[0]
-    assert queue.apply(CLAIM, 1, -1, 0, 2, session=bob) == WAITING
+    token = queue.apply(ACQUIRE, 1, -1, 500, 2, session=ann)[0]
+    assert queue.apply(ACQUIRE, 1, -1, 0, 2, session=bob) == WAITING
     queue.advance(3600)
     assert queue.events(bob) == []
 
-    assert queue.apply(START, token, session=bob) is False
-    assert queue.apply(START, token, session=ann) is True
+    assert queue.apply(START_LEASE, token, session=bob) is False
+    assert queue.apply(START_LEASE, token, session=ann) is True
     queue.advance(1)
 
     assert [event.id for event in queue.events(bob)] == [GRANTED]
 
 
-def test_the_dead_come_in_pages(queue: StateMachineHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_lettered_items_are_returned_in_pages(queue: StateMachineHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_machine, "PAGE_BYTES_MAX", 6)
     session = queue.session()
     for number in range(5):
         queue.apply(PUT, b"%03d" % number, 0, 0)
-        token = queue.apply(CLAIM, number, -1, 0, 1, session=session)[0]
+        token = queue.apply(ACQUIRE, number, -1, 0, 1, session=session)[0]
         queue.apply(RELEASE, token, session=session)
 
     pages, behind = [], 0
-    while page := queue.query(DEAD, behind):
+    while page := queue.query(LIST_DEAD, behind):
         pages.append(page[1::3])
         behind = page[-3]
     assert pages == [[b"000", b"001"], [b"002", b"003"], [b"004"]]
@@ -377,14 +381,14 @@ def test_the_dead_come_in_pages(queue: StateMachineHarness, monkeypatch: pytest.
             for wrong in [("a", 0, 0), (b"a", 0.5, 0), (b"a", 0, None), (b"a", -1, 0), (b"a", 0, -1), (b"a",)]
         ),
         *((WRITE, (0, wrong)) for wrong in ([b"a"], [b"b", 0, "a", 0], [b"b", 0, b"a", -1], None)),
-        *((CLAIM, wrong) for wrong in [(1, 0, -1, 1), (1, 0, 0, 0), (1, 0, 0, True), (1, 0, None, 1), (1, 0)]),
+        *((ACQUIRE, wrong) for wrong in [(1, 0, -1, 1), (1, 0, 0, 0), (1, 0, 0, True), (1, 0, None, 1), (1, 0)]),
         *((DONE_ALL, (wrong,)) for wrong in (1, [1, 1], ["1"], [[1]], None)),
-        *((PASS_ALL_ON, wrong) for wrong in [([], [b"b", 0]), ([1, 1], [b"b", 0, 0, None, 0])]),
-        *((LISTEN, (wrong,)) for wrong in (0, None, [SET_ASIDE])),
+        *((DONE_ALL_AND_PUT, wrong) for wrong in [([], [b"b", 0]), ([1, 1], [b"b", 0, 0, None, 0])]),
+        *((LISTEN, (wrong,)) for wrong in (0, None, [DEAD_LETTERED])),
         *((each, (wrong,)) for each in (REVIVE, DISCARD) for wrong in (None, "1", 1.0)),
     ],
 )
-def test_what_makes_no_sense_is_refused_and_changes_nothing(
+def test_malformed_command_is_refused_and_changes_nothing(
     queue: StateMachineHarness, operation: int, arguments: Any
 ) -> None:
     queue.apply(PUT, b"a", 0, 0)

@@ -17,7 +17,7 @@ from copycat.errors import (
     TooLargeError,
     UnknownResourceError,
 )
-from copycat.raft.protocol.levels import NEWEST, OWN
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
 from tests.coordination.support import client, handles, machine, stopped, turns
 from tests.resource.harness import Replicas, connect
 
@@ -38,7 +38,7 @@ async def items(queue: DistributedQueue[Any]) -> list[Any]:
     return [await queue.get(timeout=0) for _ in range(await queue.size())]
 
 
-async def test_an_id_keeps_equal_items_out_until_its_own_is_done(mail: DistributedQueue[str]) -> None:
+async def test_put_deduplicates_by_id_until_item_is_done(mail: DistributedQueue[str]) -> None:
     assert await mail.put("first", id=7)
     assert not await mail.put("second", id=7)
     assert await mail.put("other", id="7")
@@ -51,7 +51,7 @@ async def test_an_id_keeps_equal_items_out_until_its_own_is_done(mail: Distribut
     assert await items(mail) == ["other", "fourth"]
 
 
-async def test_an_id_may_count_for_longer_so_that_who_is_unsure_may_put_again(
+async def test_keep_id_extends_deduplication_after_item_is_done(
     mail: DistributedQueue[str], replicas: Replicas
 ) -> None:
     for _ in range(2):
@@ -60,10 +60,10 @@ async def test_an_id_may_count_for_longer_so_that_who_is_unsure_may_put_again(
         replicas.advance(59)
         assert not await mail.put("letter", id="order 7", keep_id=60)
         replicas.advance(1)
-    assert (machine(replicas)._marks._done, len(replicas.replicas[0].context.timers)) == ({}, 0)
+    assert (machine(replicas)._item_metadata._reserved_keys, len(replicas.replicas[0].context.timers)) == ({}, 0)
 
 
-async def test_what_was_set_aside_makes_way_for_a_new_item_with_its_id(mail: DistributedQueue[str]) -> None:
+async def test_dead_lettered_item_does_not_block_new_item_with_same_id(mail: DistributedQueue[str]) -> None:
     for item in ("bad", "better"):
         assert await mail.put(item, id="report")
         with pytest.raises(ZeroDivisionError):
@@ -77,9 +77,7 @@ async def test_what_was_set_aside_makes_way_for_a_new_item_with_its_id(mail: Dis
     assert await items(mail) == ["better"]
 
 
-async def test_an_item_goes_when_no_worker_has_taken_it_in_time(
-    mail: DistributedQueue[str], replicas: Replicas
-) -> None:
+async def test_item_expires_if_not_taken_within_its_ttl(mail: DistributedQueue[str], replicas: Replicas) -> None:
     await mail.put("old", ttl=5, id="news")
     await mail.put("later", ttl=5, delay=3)
     await mail.put("stays")
@@ -97,9 +95,7 @@ async def fail(queue: DistributedQueue[Any], replicas: Replicas, seconds: float,
             raise ZeroDivisionError
 
 
-async def test_an_item_that_was_taken_in_time_is_tried_again_and_set_aside_like_any_other(
-    mail: DistributedQueue[str], replicas: Replicas
-) -> None:
+async def test_ttl_no_longer_applies_once_item_has_been_taken(mail: DistributedQueue[str], replicas: Replicas) -> None:
     (another,) = await handles(replicas, DistributedQueue, 1)
     await mail.put("report", ttl=5, id=7)
     async with mail.take(timeout=0) as job:  # and is stopped, as when a new release is deployed
@@ -119,8 +115,8 @@ async def test_an_item_that_was_taken_in_time_is_tried_again_and_set_aside_like_
     assert len(replicas.replicas[0].context.timers) == 0
 
 
-async def test_until_every_member_has_that_the_time_also_ends_what_was_taken() -> None:
-    replicas = Replicas(DistributedQueue, count=2, levels={OWN: NEWEST, "copycat.queue": 3})
+async def test_ttl_also_expires_retried_items_at_version_3() -> None:
+    replicas = Replicas(DistributedQueue, count=2, levels={CORE_LEVEL_NAME: NEWEST_LEVEL, "copycat.queue": 3})
     (mail,) = await handles(replicas, DistributedQueue, 1)
     await mail.put("report", ttl=5)
     await fail(mail, replicas, 6)
@@ -129,19 +125,17 @@ async def test_until_every_member_has_that_the_time_also_ends_what_was_taken() -
     assert await mail.size() == 0
 
 
-async def test_what_goes_with_time_leaves_nothing_behind_a_queue_that_nobody_reads(
-    mail: DistributedQueue[int], replicas: Replicas
-) -> None:
+async def test_expired_items_do_not_accumulate_in_unread_queue(mail: DistributedQueue[int], replicas: Replicas) -> None:
     await mail.put(0)
     for number in range(300):
         await mail.put(number, ttl=1)
         replicas.advance(1)
 
     assert await mail.size() == 1
-    assert len(machine(replicas)._ready) < 100
+    assert len(machine(replicas)._ready_ids) < 100
 
 
-async def test_several_are_put_together_or_none(mail: DistributedQueue[Any]) -> None:
+async def test_put_all_is_atomic(mail: DistributedQueue[Any]) -> None:
     await mail.put_all(["a", "b", "c"])
     with pytest.raises(SerializationError):
         mail.put_all(["d", object()])
@@ -150,7 +144,7 @@ async def test_several_are_put_together_or_none(mail: DistributedQueue[Any]) -> 
     assert await items(mail) == ["a", "b", "c"]
 
 
-async def test_a_transaction_puts_an_item_once_by_its_id(replicas: Replicas) -> None:
+async def test_put_in_transaction_deduplicates_by_id(replicas: Replicas) -> None:
     cc = await connect(replicas)
     orders, mail = await cc.create("orders", DistributedQueue[int]), await cc.create("mail", DistributedQueue[str])
 
@@ -178,7 +172,7 @@ async def test_a_transaction_puts_an_item_once_by_its_id(replicas: Replicas) -> 
         ({"id": "x" * 70_000}, TooLargeError),
     ],
 )
-async def test_marks_that_make_no_sense_are_refused_at_the_call(
+async def test_put_rejects_invalid_id_and_ttl_options(
     mail: DistributedQueue[str], options: Any, error: type[Exception]
 ) -> None:
     with pytest.raises(error):
@@ -186,7 +180,7 @@ async def test_marks_that_make_no_sense_are_refused_at_the_call(
     assert await mail.size() == 0
 
 
-async def test_a_limit_counts_for_marked_items_too(mail: DistributedQueue[str]) -> None:
+async def test_queue_limit_also_applies_to_items_with_id(mail: DistributedQueue[str]) -> None:
     await mail.put("a", id=1, limit=1)
     with pytest.raises(OverloadedError, match="1 items wait already"):
         await mail.put("b", id=2, limit=1)
@@ -194,8 +188,10 @@ async def test_a_limit_counts_for_marked_items_too(mail: DistributedQueue[str]) 
     assert not await mail.put("a", id=1, limit=1)
 
 
-async def test_until_every_member_knows_marks_only_they_are_refused() -> None:
-    (mail,) = await handles(Replicas(DistributedQueue, levels={OWN: NEWEST, "copycat.queue": 2}), DistributedQueue, 1)
+async def test_version_2_refuses_id_and_ttl_but_accepts_plain_puts() -> None:
+    (mail,) = await handles(
+        Replicas(DistributedQueue, levels={CORE_LEVEL_NAME: NEWEST_LEVEL, "copycat.queue": 2}), DistributedQueue, 1
+    )
 
     for options in ({"id": 1}, {"ttl": 5}):
         with pytest.raises(NotYetSupportedError):
@@ -215,7 +211,7 @@ async def queues(replicas: Replicas) -> list[DistributedQueue[str]]:
     return [await cc.create(path, DistributedQueue[str]) for path in ("urgent", "usual", "some day")]
 
 
-async def test_one_worker_does_the_items_of_several_queues_the_first_of_which_comes_first(
+async def test_run_serves_several_queues_in_priority_order(
     queues: list[DistributedQueue[str]],
 ) -> None:
     urgent, usual, some_day = queues
@@ -238,7 +234,7 @@ async def test_one_worker_does_the_items_of_several_queues_the_first_of_which_co
     await stopped(working)
 
 
-async def test_the_limit_is_one_for_all_queues_and_what_is_not_done_is_another_s(
+async def test_run_shares_concurrency_limit_across_queues_and_requeues_on_cancel(
     queues: list[DistributedQueue[str]], replicas: Replicas
 ) -> None:
     begun: list[str] = []
@@ -262,7 +258,7 @@ async def test_the_limit_is_one_for_all_queues_and_what_is_not_done_is_another_s
             assert (job.item, job.attempt) == (f"of {queue.path}", 1)
 
 
-async def test_a_worker_ends_with_any_of_its_queues(queues: list[DistributedQueue[str]]) -> None:
+async def test_run_raises_when_any_of_its_queues_is_deleted(queues: list[DistributedQueue[str]]) -> None:
     async def do(job: HeldItem[str]) -> None: ...
 
     working = asyncio.create_task(queues[0].run(do, then=queues[1:]))

@@ -8,7 +8,7 @@ import pytest
 
 from copycat.collections.map_machine import PUT_IF_ABSENT
 from copycat.coordination import DistributedGroup, DistributedLeaderElection, DistributedQueue
-from copycat.coordination.claim_queue import CLAIM
+from copycat.coordination.wait_queue import ACQUIRE
 from copycat.errors import OverloadedError
 from tests.coordination.support import PATH, client, turns
 from tests.raft.client.loops import virtual
@@ -44,15 +44,15 @@ async def stays(workers: DistributedGroup[str], diary: list[str]) -> None:
 @pytest.mark.parametrize(
     ("kind", "work", "refused"),
     [
-        (DistributedLeaderElection, keeps, CLAIM),
-        (DistributedLeaderElection, stands, CLAIM),
-        (DistributedQueue, runs, CLAIM),
+        (DistributedLeaderElection, keeps, ACQUIRE),
+        (DistributedLeaderElection, stands, ACQUIRE),
+        (DistributedQueue, runs, ACQUIRE),
         (DistributedGroup, stays, PUT_IF_ABSENT),
     ],
     ids=lambda each: getattr(each, "__name__", ""),
 )
 @virtual
-async def test_who_is_refused_for_a_while_asks_again(
+async def test_long_running_operations_retry_after_temporary_refusal(
     kind: Any, work: Work, refused: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replicas = Replicas(kind)

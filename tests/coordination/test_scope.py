@@ -37,7 +37,7 @@ def offered(thing: object) -> set[str]:
 
 
 @pytest.mark.parametrize("example", SCOPES)
-async def test_with_and_await_name_the_async_with_that_was_meant(example: str) -> None:
+async def test_plain_with_or_await_on_scope_raises_type_error_suggesting_async_with(example: str) -> None:
     name, make = SCOPES[example]
     scope = make(await handle_of(name), coordination)
 
@@ -58,7 +58,7 @@ def cc() -> Iterator[blocking.Copycat]:
 
 
 @pytest.mark.parametrize("example", SCOPES)
-def test_a_blocking_scope_says_that_it_is_not_for_async_code(cc: blocking.Copycat, example: str) -> None:
+def test_blocking_scope_rejects_async_with_and_await(cc: blocking.Copycat, example: str) -> None:
     name, make = SCOPES[example]
     scope = make(cc.create(name, getattr(blocking, name)), blocking)
 
@@ -82,7 +82,7 @@ def test_a_blocking_scope_says_that_it_is_not_for_async_code(cc: blocking.Copyca
         ("jobs.take()", {"item", "attempt", "path"}),
     ],
 )
-async def test_what_is_held_offers_only_what_the_manual_names(example: str, more: set[str]) -> None:
+async def test_held_object_exposes_only_documented_attributes(example: str, more: set[str]) -> None:
     name, make = SCOPES[example]
     scope = make(await handle_of(name), coordination)
 
@@ -91,7 +91,7 @@ async def test_what_is_held_offers_only_what_the_manual_names(example: str, more
         assert offered(scope) == {"was_lost"}
 
 
-async def test_the_former_names_still_work() -> None:
+async def test_legacy_lock_attribute_names_still_work() -> None:
     lock = await handle_of("DistributedLock")
 
     async with lock.hold() as held:
@@ -105,13 +105,13 @@ async def test_the_former_names_still_work() -> None:
 @pytest.mark.parametrize(
     "name", sorted({name for name, _ in SCOPES.values()} - {"DistributedLock", "DistributedGroup"})
 )
-async def test_release_names_the_call_that_there_is(name: str) -> None:
+async def test_release_without_argument_raises_type_error_naming_correct_call(name: str) -> None:
     with pytest.raises(TypeError, match=rf"{name} has no release\(\): write a"):
         (await handle_of(name)).release()
 
 
 @pytest.mark.parametrize("example", SCOPES)
-async def test_another_event_loop_cannot_close_a_handle_under_its_holder(example: str) -> None:
+async def test_closing_held_handle_from_another_event_loop_raises_thread_error(example: str) -> None:
     name, make = SCOPES[example]
     handle = await handle_of(name)
 

@@ -31,7 +31,7 @@ async def rules(replicas: Replicas) -> list[DistributedReadWriteLock]:
     return await handles(replicas, DistributedReadWriteLock, 3)
 
 
-async def test_no_more_than_the_limit_work_at_a_time(gpus: list[DistributedSemaphore]) -> None:
+async def test_semaphore_limits_number_of_concurrent_holders(gpus: list[DistributedSemaphore]) -> None:
     working, most = 0, 0
     tokens: list[int] = []
 
@@ -51,7 +51,7 @@ async def test_no_more_than_the_limit_work_at_a_time(gpus: list[DistributedSemap
     assert await gpus[0].in_use() == 0
 
 
-async def test_tokens_grow_though_many_are_granted_at_once_and_all_is_made_anew(
+async def test_fencing_tokens_increase_across_bulk_grants_and_recreation(
     replicas: Replicas, gpus: list[DistributedSemaphore]
 ) -> None:
     tokens: list[int] = []
@@ -70,7 +70,7 @@ async def test_tokens_grow_though_many_are_granted_at_once_and_all_is_made_anew(
         assert held.token > max(tokens)
 
 
-async def test_permits_of_a_lost_session_are_the_next_ones_and_its_body_is_cancelled(
+async def test_session_expiry_frees_permits_and_cancels_holder(
     gpus: list[DistributedSemaphore],
 ) -> None:
     ann, bob, _ = gpus
@@ -94,7 +94,7 @@ async def test_permits_of_a_lost_session_are_the_next_ones_and_its_body_is_cance
         await training
 
 
-async def test_whoever_stops_waiting_makes_way(gpus: list[DistributedSemaphore]) -> None:
+async def test_cancelled_waiter_unblocks_smaller_request_behind_it(gpus: list[DistributedSemaphore]) -> None:
     ann, bob, cid = gpus
     async with ann.hold(limit=3):
         wants_all = asyncio.ensure_future(bob.hold(limit=3, permits=3).__aenter__())
@@ -111,7 +111,7 @@ async def test_whoever_stops_waiting_makes_way(gpus: list[DistributedSemaphore])
         await wants_all
 
 
-async def test_those_who_hold_and_wait_hear_that_it_was_deleted(gpus: list[DistributedSemaphore]) -> None:
+async def test_deleting_semaphore_raises_errors_for_holders_and_waiters(gpus: list[DistributedSemaphore]) -> None:
     ann, bob, cid = gpus
 
     async def train() -> None:
@@ -141,7 +141,7 @@ async def test_those_who_hold_and_wait_hear_that_it_was_deleted(gpus: list[Distr
         ({"limit": 4, "permits": 5}, "5 permits are never free within a limit of 4"),
     ],
 )
-async def test_numbers_that_make_no_sense_are_refused_at_the_call(
+async def test_hold_rejects_invalid_limit_or_permits(
     gpus: list[DistributedSemaphore], options: Any, message: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=message):
@@ -151,7 +151,7 @@ async def test_numbers_that_make_no_sense_are_refused_at_the_call(
 # -- many who read, or one who writes ----------------------------------------------------------------------------------
 
 
-async def test_many_read_or_one_writes(rules: list[DistributedReadWriteLock]) -> None:
+async def test_read_write_lock_allows_many_readers_or_one_writer(rules: list[DistributedReadWriteLock]) -> None:
     reading, writing, most = 0, 0, 0
 
     async def read(number: int) -> None:
@@ -177,7 +177,7 @@ async def test_many_read_or_one_writes(rules: list[DistributedReadWriteLock]) ->
     assert await rules[0].is_locked() is False
 
 
-async def test_readers_behind_a_writer_wait_for_it(rules: list[DistributedReadWriteLock]) -> None:
+async def test_new_readers_wait_behind_queued_writer(rules: list[DistributedReadWriteLock]) -> None:
     ann, bob, cid = rules
     async with ann.read():
         assert await cid.is_locked() is True
@@ -190,7 +190,7 @@ async def test_readers_behind_a_writer_wait_for_it(rules: list[DistributedReadWr
         await writer
 
 
-async def test_a_write_may_rest_on_what_is_held(replicas: Replicas) -> None:
+async def test_held_permit_can_guard_a_write(replicas: Replicas) -> None:
     cc, other = await connect(replicas), await connect(replicas)
     users = await cc.create("users", DistributedMap[str, int])
     gpus = await cc.create(PATH, DistributedSemaphore)
@@ -199,16 +199,16 @@ async def test_a_write_may_rest_on_what_is_held(replicas: Replicas) -> None:
         await users.put("bob", 2, guard=theirs)
 
     with pytest.raises(LockLostError):
-        await users.put("ann", 3, guard=gpus._by_token(mine.token))
+        await users.put("ann", 3, guard=gpus._guard_for_token(mine.token))
     assert await users.get("ann") == 1
 
 
 @pytest.mark.parametrize("kind", [DistributedSemaphore, DistributedReadWriteLock])
-async def test_nothing_is_left(replicas: Replicas, kind: type[Resource]) -> None:
+async def test_release_leaks_no_client_or_server_state(replicas: Replicas, kind: type[Resource]) -> None:
     handle: Any = await (await connect(replicas)).create(PATH, kind)
     async with handle.hold(limit=1) if kind is DistributedSemaphore else handle.write():
         pass
 
     state = machine(replicas)
-    assert (state._in_use, state._held, state._holdings, state._line) == (0, {}, {}, {})
-    assert (handle._claims, handle._grants, handle._watches) == ({}, {}, [])
+    assert (state._in_use, state._grants_by_token, state._grants_by_session, state._wait_queue) == (0, {}, {}, {})
+    assert (handle._pending_requests, handle._grants, handle._session_listeners) == ({}, {}, [])

@@ -49,7 +49,7 @@ async def collecting(handle: DistributedTopic[Any], heard: list[Any]) -> asyncio
 # -- publishing --------------------------------------------------------------------------------------------------------
 
 
-async def test_every_listener_hears_every_message_in_one_order(topics: list[DistributedTopic[Any]]) -> None:
+async def test_all_listeners_receive_all_messages_in_same_order(topics: list[DistributedTopic[Any]]) -> None:
     heard: list[list[Any]] = [[] for _ in topics]
     for each, ear in zip(topics, heard, strict=True):
         await each.on_message(ear.append)
@@ -61,19 +61,19 @@ async def test_every_listener_hears_every_message_in_one_order(topics: list[Dist
     assert sorted(heard[0]) == list(range(9))
 
 
-async def test_a_message_nobody_listens_to_is_heard_by_nobody(topics: list[DistributedTopic[Any]]) -> None:
+async def test_message_published_without_listeners_is_dropped(topics: list[DistributedTopic[Any]]) -> None:
     heard: list[Any] = []
 
     assert await topics[0].publish("early") == 0
-    assert await topics[0].query(topic.LISTENERS) == 0
+    assert await topics[0].query(topic.COUNT_LISTENERS) == 0
     await topics[1].on_message(heard.append)
-    assert await topics[0].query(topic.LISTENERS) == 1
+    assert await topics[0].query(topic.COUNT_LISTENERS) == 1
     await topics[0].publish("late")
     await turns()
     assert heard == ["late"]
 
 
-async def test_the_listeners_of_a_handle_hear_a_message_once_each(
+async def test_each_listener_of_a_handle_receives_message_once(
     topics: list[DistributedTopic[Any]], replicas: Replicas
 ) -> None:
     heard: list[tuple[int, Any]] = []
@@ -85,7 +85,7 @@ async def test_the_listeners_of_a_handle_hear_a_message_once_each(
     assert heard == [(0, "one"), (1, "one")]
 
 
-async def test_two_handles_of_one_program_are_told_one_message_each(replicas: Replicas) -> None:
+async def test_each_handle_of_a_client_receives_message_once(replicas: Replicas) -> None:
     cc = await connect(replicas)
     heard: list[Any] = []
     for _ in range(2):
@@ -96,7 +96,7 @@ async def test_two_handles_of_one_program_are_told_one_message_each(replicas: Re
     assert heard == ["one", "one"]
 
 
-async def test_a_publisher_has_heard_its_own_message_when_it_has_the_answer(
+async def test_publisher_receives_own_message_before_publish_returns(
     topics: list[DistributedTopic[Any]],
 ) -> None:
     heard: list[Any] = []
@@ -106,7 +106,7 @@ async def test_a_publisher_has_heard_its_own_message_when_it_has_the_answer(
     assert heard == ["mine"]
 
 
-async def test_messages_arrive_as_what_the_handle_says_they_are(
+async def test_messages_are_decoded_as_the_handles_type_argument(
     replicas: Replicas, caplog: pytest.LogCaptureFixture
 ) -> None:
     cc = await connect(replicas)
@@ -127,7 +127,7 @@ async def test_messages_arrive_as_what_the_handle_says_they_are(
     assert heard == [News("one"), News("two")]
 
 
-async def test_what_cannot_be_a_message_is_refused_at_the_call(topics: list[DistributedTopic[Any]]) -> None:
+async def test_publish_rejects_none_unserializable_and_oversized_messages(topics: list[DistributedTopic[Any]]) -> None:
     for message, error in (
         (None, SerializationError),
         (object(), SerializationError),
@@ -137,7 +137,7 @@ async def test_what_cannot_be_a_message_is_refused_at_the_call(topics: list[Dist
             topics[0].publish(message)
 
 
-async def test_bytes_are_all_a_topic_takes(topics: list[DistributedTopic[Any]]) -> None:
+async def test_server_rejects_message_that_is_not_bytes(topics: list[DistributedTopic[Any]]) -> None:
     with pytest.raises(ApplicationError, match="canonical bytes"):
         await topics[0].command(topic.PUBLISH, "text", what="publish")
 
@@ -145,7 +145,7 @@ async def test_bytes_are_all_a_topic_takes(topics: list[DistributedTopic[Any]]) 
 # -- listening ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_closed_listener_hears_no_more_and_the_last_one_deregisters(
+async def test_closed_listener_stops_receiving_and_last_close_deregisters(
     topics: list[DistributedTopic[Any]], replicas: Replicas
 ) -> None:
     heard: list[Any] = []
@@ -161,7 +161,7 @@ async def test_a_closed_listener_hears_no_more_and_the_last_one_deregisters(
     assert await topics[1].publish("two") == 0
 
 
-async def test_a_listener_may_close_itself_publish_and_wait(topics: list[DistributedTopic[Any]]) -> None:
+async def test_listener_can_publish_or_close_itself_from_callback(topics: list[DistributedTopic[Any]]) -> None:
     heard: list[Any] = []
 
     async def answer(message: Any) -> None:
@@ -179,7 +179,7 @@ async def test_a_listener_may_close_itself_publish_and_wait(topics: list[Distrib
     assert await topics[1].publish("three") == 0
 
 
-async def test_a_listener_that_raises_keeps_nobody_from_hearing(
+async def test_listener_exception_does_not_affect_other_listeners(
     topics: list[DistributedTopic[Any]], caplog: pytest.LogCaptureFixture
 ) -> None:
     heard: list[Any] = []
@@ -196,7 +196,9 @@ async def test_a_listener_that_raises_keeps_nobody_from_hearing(
     assert "RuntimeError: of the listener" in caplog.text
 
 
-async def test_what_cannot_be_called_is_no_listener(topics: list[DistributedTopic[Any]], replicas: Replicas) -> None:
+async def test_on_message_rejects_non_callable_listener(
+    topics: list[DistributedTopic[Any]], replicas: Replicas
+) -> None:
     nothing: Any = 1
     for arguments in ({"callback": nothing}, {"callback": print, "on_gap": nothing}):
         with pytest.raises(TypeError, match="must be callable"):
@@ -204,7 +206,7 @@ async def test_what_cannot_be_called_is_no_listener(topics: list[DistributedTopi
     assert listening(replicas) == []
 
 
-async def test_a_lost_session_is_a_gap_and_the_next_one_listens_again(
+async def test_session_loss_calls_on_gap_and_listener_resumes(
     topics: list[DistributedTopic[Any]], replicas: Replicas
 ) -> None:
     heard: list[Any] = []
@@ -218,7 +220,7 @@ async def test_a_lost_session_is_a_gap_and_the_next_one_listens_again(
     assert listening(replicas) == [client(topics[0]).session]
 
 
-async def test_a_session_that_proves_alive_is_no_gap(topics: list[DistributedTopic[Any]]) -> None:
+async def test_on_gap_is_not_called_if_session_survives_disconnection(topics: list[DistributedTopic[Any]]) -> None:
     heard: list[Any] = []
     await topics[0].on_message(heard.append, on_gap=lambda: heard.append("gap"))
     client(topics[0]).lose()
@@ -232,7 +234,7 @@ async def test_a_session_that_proves_alive_is_no_gap(topics: list[DistributedTop
 # -- messages ----------------------------------------------------------------------------------------------------------
 
 
-async def test_messages_are_iterated_from_the_first_step_until_the_loop_is_left(
+async def test_messages_iterator_yields_messages_until_cancelled(
     topics: list[DistributedTopic[Any]], replicas: Replicas
 ) -> None:
     heard: list[Any] = []
@@ -248,9 +250,7 @@ async def test_messages_are_iterated_from_the_first_step_until_the_loop_is_left(
     assert listening(replicas) == []
 
 
-async def test_an_iteration_that_is_left_listens_no_longer(
-    topics: list[DistributedTopic[Any]], replicas: Replicas
-) -> None:
+async def test_leaving_messages_loop_unsubscribes(topics: list[DistributedTopic[Any]], replicas: Replicas) -> None:
     async def first() -> Any:
         async for message in topics[0].messages():
             return message
@@ -265,7 +265,7 @@ async def test_an_iteration_that_is_left_listens_no_longer(
 
 
 @pytest.mark.parametrize("end", ["handle", "client"])
-async def test_an_iteration_ends_with_its_handle_and_its_client_after_what_has_arrived(
+async def test_messages_iterator_drains_buffer_before_raising_closed_error(
     topics: list[DistributedTopic[Any]], replicas: Replicas, end: str
 ) -> None:
     heard: list[Any] = []
@@ -279,7 +279,7 @@ async def test_an_iteration_ends_with_its_handle_and_its_client_after_what_has_a
     assert listening(replicas) == []
 
 
-async def test_an_iteration_ends_when_the_topic_is_deleted(topics: list[DistributedTopic[Any]]) -> None:
+async def test_messages_iterator_raises_when_topic_is_deleted(topics: list[DistributedTopic[Any]]) -> None:
     task = await collecting(topics[0], [])
     await topics[1].delete()
 
@@ -287,7 +287,7 @@ async def test_an_iteration_ends_when_the_topic_is_deleted(topics: list[Distribu
         await task
 
 
-async def test_a_listener_of_a_deleted_topic_is_closed_and_that_is_logged(
+async def test_deleting_topic_closes_listener_and_logs_the_deletion(
     topics: list[DistributedTopic[Any]], caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = await topics[0].on_message(print)
@@ -300,10 +300,10 @@ async def test_a_listener_of_a_deleted_topic_is_closed_and_that_is_logged(
         await topics[0].on_message(print)
 
 
-async def test_an_iteration_that_falls_behind_gives_up(
+async def test_messages_iterator_raises_overloaded_error_when_backlog_exceeds_limit(
     topics: list[DistributedTopic[Any]], replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(topic, "BEHIND_MAX", 3)
+    monkeypatch.setattr(topic, "UNREAD_MESSAGES_MAX", 3)
     heard: list[Any] = []
     task = await collecting(topics[0], heard)
     await asyncio.gather(*(topics[1].publish(number) for number in range(4)))
@@ -314,10 +314,10 @@ async def test_an_iteration_that_falls_behind_gives_up(
     assert listening(replicas) == []
 
 
-async def test_an_iteration_that_is_just_fast_enough_hears_everything(
+async def test_messages_iterator_loses_nothing_when_backlog_is_at_limit(
     topics: list[DistributedTopic[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(topic, "BEHIND_MAX", 3)
+    monkeypatch.setattr(topic, "UNREAD_MESSAGES_MAX", 3)
     heard: list[Any] = []
     task = await collecting(topics[0], heard)
     for start in (0, 3):
@@ -331,7 +331,7 @@ async def test_an_iteration_that_is_just_fast_enough_hears_everything(
 # -- the end of a handle -----------------------------------------------------------------------------------------------
 
 
-async def test_closing_a_handle_closes_its_listeners_and_their_tasks(
+async def test_closing_handle_closes_listeners_and_cancels_their_tasks(
     topics: list[DistributedTopic[Any]], replicas: Replicas
 ) -> None:
     ended: list[bool] = []
@@ -369,7 +369,9 @@ async def test_a_listener_may_close_its_handle(topics: list[DistributedTopic[Any
     assert listening(replicas) == []
 
 
-async def test_nobody_is_added_while_a_handle_closes(topics: list[DistributedTopic[Any]], replicas: Replicas) -> None:
+async def test_on_message_raises_closed_error_while_handle_is_closing(
+    topics: list[DistributedTopic[Any]], replicas: Replicas
+) -> None:
     """Closing waits for what listeners do: whoever adds one meanwhile would hear nothing."""
 
     async def slow(message: Any) -> None:
@@ -390,7 +392,7 @@ async def test_nobody_is_added_while_a_handle_closes(topics: list[DistributedTop
     assert listening(replicas) == []
 
 
-async def test_replicas_that_start_anew_know_the_same_listeners(
+async def test_log_replay_restores_listener_registrations(
     topics: list[DistributedTopic[Any]], replicas: Replicas
 ) -> None:
     first = await topics[0].on_message(print)
@@ -399,12 +401,12 @@ async def test_replicas_that_start_anew_know_the_same_listeners(
     first.close()
     client(topics[1]).expire()
 
-    again = replicas.replay().machine(3)._audience._topics
+    again = replicas.replay().machine(3)._audience._topics_by_session
     assert list(again) == listening(replicas)
     assert len(again) == 2
 
 
-async def test_who_listens_for_a_key_is_sent_what_is_about_that(topics: list[DistributedTopic[Any]]) -> None:
+async def test_key_listener_receives_only_messages_with_its_key(topics: list[DistributedTopic[Any]]) -> None:
     all_of_it, about_1, about_true = list[Any](), list[Any](), list[Any]()
     await topics[0].on_message(all_of_it.append)
     listener = await topics[0].on_message(about_1.append, key=1)
@@ -426,10 +428,10 @@ async def test_who_listens_for_a_key_is_sent_what_is_about_that(topics: list[Dis
 
     await topics[1].delete()
     await turns()
-    assert (topics[1]._about, topics[1]._subscriptions) == ({}, {})
+    assert (topics[1]._subscriptions_by_key, topics[1]._subscriptions) == ({}, {})
 
 
-async def test_a_key_that_cannot_be_one_is_refused_at_once(topics: list[DistributedTopic[Any]]) -> None:
+async def test_invalid_key_is_rejected_before_sending(topics: list[DistributedTopic[Any]]) -> None:
     for call in (lambda: topics[0].publish("x", key=1.5), lambda: topics[0].on_message(print, key=[1])):
         with pytest.raises(SerializationError):
             call()

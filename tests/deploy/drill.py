@@ -4,9 +4,9 @@ import re
 import shlex
 from pathlib import Path
 
-from copycat.raft.server.status import RUNBOOKS
+from copycat.raft.server.status import RUNBOOKS_PATH
 
-PAGE = Path(__file__).parents[2] / RUNBOOKS
+PAGE = Path(__file__).parents[2] / RUNBOOKS_PATH
 
 
 class Runbook:

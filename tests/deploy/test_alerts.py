@@ -11,7 +11,7 @@ import pytest
 
 from copycat.raft.server.status import KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
-from copycat.web.metrics import Meter, as_text
+from copycat.web.metrics import Meter, format_prometheus_text
 from tests.deploy.manifests import DEPLOY, documents
 
 needs_promtool = pytest.mark.skipif(which("promtool") is None, reason="needs promtool, which comes with Prometheus")
@@ -39,7 +39,9 @@ def series() -> set[str]:
     async def scenario(cluster: SimulatedCluster) -> None:
         server = cluster.nodes[await cluster.elected()].server
         assert server is not None
-        found.update(line.rpartition(" ")[0] for line in as_text(Meter(server).read()).decode().splitlines())
+        found.update(
+            line.rpartition(" ")[0] for line in format_prometheus_text(Meter(server).read()).decode().splitlines()
+        )
 
     simulate(scenario)
     return found
@@ -47,19 +49,19 @@ def series() -> set[str]:
 
 @pytest.mark.long
 @needs_promtool
-def test_prometheus_takes_the_alerts_and_they_wake_whom_they_should() -> None:
+def test_alert_rules_pass_promtool_check_and_unit_tests() -> None:
     promtool("check", "rules", str(DEPLOY / "alerts.yaml"))
     promtool("test", "rules", *map(str, sorted(Path(__file__).parent.glob("*.test.yaml"))))
 
 
 @needs_promtool
-def test_prometheus_takes_what_the_dashboard_asks(tmp_path: Path) -> None:
+def test_dashboard_queries_pass_promtool_check(tmp_path: Path) -> None:
     rules = [{"record": f"panel:{number}", "expr": expression} for number, expression in enumerate(questions())]
     (tmp_path / "rules.yaml").write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))
     promtool("check", "rules", str(tmp_path / "rules.yaml"))
 
 
-def test_each_panel_shows_one_cluster_where_a_job_has_several() -> None:
+def test_every_dashboard_query_filters_by_namespace_and_cluster() -> None:
     selected = [each for question in questions() for each in re.findall(r"{([^}]*)}", question)]
     assert selected
     assert all('namespace=~"$namespace", cluster=~"$cluster"' in each for each in selected)
@@ -69,7 +71,7 @@ def test_each_panel_shows_one_cluster_where_a_job_has_several() -> None:
     }  # also where there is no such label
 
 
-def test_rates_are_those_of_counters() -> None:
+def test_rate_functions_are_applied_only_to_counter_metrics() -> None:
     """A gauge that falls, as at a restart, would look like millions of events."""
     text = "\n".join([*questions(), (DEPLOY / "alerts.yaml").read_text(encoding="utf-8")])
     counted = re.findall(r"\b(?:i?rate|increase|resets)\((copycat_\w+)", text)
@@ -77,7 +79,7 @@ def test_rates_are_those_of_counters() -> None:
     assert [name for name in counted if not name.endswith(("_total", "_bucket", "_count", "_sum"))] == []
 
 
-def test_every_metric_and_every_label_that_is_asked_for_exists() -> None:
+def test_dashboard_and_alerts_use_only_existing_metrics_and_labels() -> None:
     found = series()
     names = {each.partition("{")[0] for each in found}
     labels = {name: set(re.findall(r"(\w+)=", each)) for each in found for name in [each.partition("{")[0]]}
@@ -91,13 +93,13 @@ def test_every_metric_and_every_label_that_is_asked_for_exists() -> None:
         assert all(f'{name}{{{label}="{value}"}}' in found for label, value in own.items())
 
 
-def test_the_alert_that_wakes_somebody_names_problems_that_exist() -> None:
+def test_paging_alert_refers_only_to_existing_problem_names() -> None:
     (file,) = documents("alerts.yaml")
     (woken,) = {name for rule in file["groups"][0]["rules"] for name in re.findall(r'problem!?=~"(.*?)"', rule["expr"])}
     assert set(woken.split("|")) < set(KINDS)
 
 
-def test_no_two_panels_lie_on_one_another() -> None:
+def test_dashboard_panels_do_not_overlap() -> None:
     taken: set[tuple[int, int]] = set()
     for panel in board()["panels"]:
         at = panel["gridPos"]

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from copycat.cli.administration import read_rights
+from copycat.cli.administration import parse_rights
 from copycat.cli.main import load, make_parsers
 from copycat.collections import DistributedMap
 from copycat.raft.core.config import RaftConfig
@@ -239,7 +239,7 @@ async def etcd_open(cluster: SimulatedCluster, runbook: Runbook) -> None:
     assert "since the last one at 'etcd' was revoked" in (await begun(cluster, "etcd_open")).text
     runbook.pass_over("If every client may use them")
     _, user, rights, path = runbook.command("grant")
-    await client.access.grant(user, path, read_rights(rights))
+    await client.access.grant(user, path, parse_rights(rights))
 
 
 @drill
@@ -264,10 +264,10 @@ QUICK = {"no_leader", "etcd_open", "low_space", "wrong_clock", "no_snapshot"}
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in DRILLS]
 )
-def test_the_runbook_ends_the_trouble(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health_checks, "LACKING_MAX", 50)
-    monkeypatch.setattr(health_checks, "CHANGES_S", 60.0)
-    monkeypatch.setitem(KINDS, "not_replaced", replace(KINDS["not_replaced"], begins_after=10.0))
+def test_following_the_runbook_resolves_the_simulated_problem(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health_checks, "LAG_ENTRIES_MAX", 50)
+    monkeypatch.setattr(health_checks, "LEADER_CHANGES_WINDOW_SECONDS", 60.0)
+    monkeypatch.setitem(KINDS, "not_replaced", replace(KINDS["not_replaced"], report_after_seconds=10.0))
     runbook = Runbook(name)
 
     async def scenario(cluster: SimulatedCluster) -> None:

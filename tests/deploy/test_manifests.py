@@ -20,11 +20,11 @@ from zipfile import ZipFile
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-from copycat.cli.command import WRONG_USAGE
+from copycat.cli.command import EXIT_WRONG_USAGE
 from copycat.cli.server import SETTINGS
 from copycat.raft.inquiry import summary
 from copycat.raft.protocol.members import Member
-from copycat.raft.server.disk import EXIT_STATUS, HALTED_STATUS
+from copycat.raft.server.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
 from tests import forked
 from tests.cli.support import COPYCAT, copycat, finish, wait_until
@@ -35,7 +35,7 @@ from tests.process.support import running
 OWN_VARIABLES = {"COPYCAT_CONFIG", *(setting.variable("COPYCAT_") for setting in SETTINGS)}
 
 
-def test_the_image_runs_as_nobody_and_writes_to_its_volume_only() -> None:
+def test_docker_image_runs_as_non_root_user_with_data_on_a_volume() -> None:
     image = Image()
     assert image.values("USER") == ["10001:10001"]
     assert image.values("VOLUME") == ["/data"]
@@ -44,7 +44,7 @@ def test_the_image_runs_as_nobody_and_writes_to_its_volume_only() -> None:
 
 
 @pytest.mark.long
-def test_the_image_is_given_all_that_the_package_is_built_from(tmp_path: Path) -> None:
+def test_docker_build_context_contains_all_files_of_the_wheel(tmp_path: Path) -> None:
     root, source = DEPLOY.parent, tmp_path / "source"
     for line in (DEPLOY / "Dockerfile.dockerignore").read_text(encoding="utf-8").splitlines():
         if line.startswith("!"):
@@ -60,12 +60,14 @@ def test_the_image_is_given_all_that_the_package_is_built_from(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("members", [of_compose, of_kubernetes])
-def test_every_variable_is_a_setting(members: Callable[[], dict[str, dict[str, str]]]) -> None:
+def test_every_copycat_environment_variable_in_manifests_is_a_known_setting(
+    members: Callable[[], dict[str, dict[str, str]]],
+) -> None:
     for environment in members().values():
         assert {name for name in environment if name.startswith("COPYCAT_")} <= OWN_VARIABLES
 
 
-def test_each_member_in_compose_has_a_read_only_root_a_volume_and_ports_of_its_own() -> None:
+def test_compose_services_have_read_only_root_and_separate_volumes_and_ports() -> None:
     (file,) = documents("compose.yaml")
     services = file["services"]
     assert all(service["read_only"] and service["cap_drop"] == ["ALL"] for service in services.values())
@@ -78,7 +80,7 @@ def test_each_member_in_compose_has_a_read_only_root_a_volume_and_ports_of_its_o
     assert all(port.startswith("127.0.0.1:") for port in ports)
 
 
-def test_in_kubernetes_members_start_at_once_find_one_another_unready_and_are_moved_one_by_one() -> None:
+def test_kubernetes_manifest_configures_parallel_start_peer_discovery_and_disruption_budget() -> None:
     service, budget, file = documents("kubernetes.yaml")
     pod = file["spec"]["template"]
     assert (service["spec"]["clusterIP"], service["spec"]["publishNotReadyAddresses"]) == ("None", True)
@@ -96,7 +98,7 @@ def test_in_kubernetes_members_start_at_once_find_one_another_unready_and_are_mo
         assert addresses == {name: f"{name}.{service['metadata']['name']}:5001" for name in of_kubernetes()}
 
 
-def test_the_schema_of_kubernetes_takes_each_object() -> None:
+def test_kubernetes_objects_pass_schema_validation() -> None:
     schema: Any = pytest.importorskip("kubernetes_validate", reason="needs pip install kubernetes-validate")
     for each in documents("kubernetes.yaml"):
         schema.validate(each, "1.32", strict=True)
@@ -113,7 +115,7 @@ def blocks(language: str = "", section: str = "") -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.skipif(which("kubectl") is None, reason="needs kubectl")
-def test_the_kustomization_of_the_pages_makes_three_members_and_then_five(tmp_path: Path) -> None:
+def test_documented_kustomization_scales_from_three_to_five_members(tmp_path: Path) -> None:
     yaml: Any = pytest.importorskip("yaml", reason="needs PyYAML: pip install pyyaml")
     shutil.copytree(DEPLOY, tmp_path / "deploy")
     (tmp_path / "mine").mkdir()
@@ -136,7 +138,7 @@ def test_the_kustomization_of_the_pages_makes_three_members_and_then_five(tmp_pa
 
 @pytest.mark.skipif(which("kubectl") is None, reason="needs kubectl")
 @pytest.mark.parametrize("section", ["Grow to five members", "Replace a lost volume", "Renew certificates"])
-def test_the_secret_of_a_page_has_a_certificate_for_each_pod(section: str, tmp_path: Path) -> None:
+def test_documented_kubernetes_secret_has_a_certificate_for_each_pod(section: str, tmp_path: Path) -> None:
     """With files in the place of certificates, and nothing applied."""
     yaml: Any = pytest.importorskip("yaml", reason="needs PyYAML: pip install pyyaml")
     (command,) = [
@@ -155,7 +157,7 @@ def test_the_secret_of_a_page_has_a_certificate_for_each_pod(section: str, tmp_p
 
 
 @pytest.mark.skipif(which("systemd-analyze") is None, reason="needs systemd-analyze")
-def test_systemd_takes_the_unit(tmp_path: Path) -> None:
+def test_unit_file_passes_systemd_analyze_verify(tmp_path: Path) -> None:
     text = (DEPLOY / "copycat.service").read_text(encoding="utf-8")
     (tmp_path / "copycat.service").write_text(text.replace("/opt/copycat/bin/copycat server", "/bin/true"))
     done = subprocess.run(
@@ -168,14 +170,14 @@ def test_systemd_takes_the_unit(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_systemd_leaves_alone_what_would_end_in_the_same_way_again() -> None:
+def test_systemd_does_not_restart_after_exit_statuses_of_permanent_failures() -> None:
     (statuses,) = unit()["RestartPreventExitStatus"]
-    assert set(map(int, statuses.split())) == {WRONG_USAGE, EXIT_STATUS, HALTED_STATUS}
+    assert set(map(int, statuses.split())) == {EXIT_WRONG_USAGE, EXIT_STATUS, HALTED_EXIT_STATUS}
 
 
 @pytest.mark.process
 @pytest.mark.long
-def test_the_unit_starts_a_member_that_says_when_it_is_ready(tmp_path: Path) -> None:
+def test_server_started_from_the_unit_file_notifies_systemd_of_readiness(tmp_path: Path) -> None:
     """With the configuration that stands in its comment, but for addresses, paths and TLS."""
     settings = unit()
     example = commented("copycat.service", "[server]")
@@ -217,7 +219,7 @@ def answers(url: str) -> int:
 @pytest.mark.process
 @pytest.mark.long
 @pytest.mark.parametrize("members", [of_compose, of_kubernetes])
-def test_three_members_with_the_environment_of_their_containers_form_a_cluster(
+def test_three_members_form_a_cluster_using_their_container_environment_variables(
     members: Callable[[], dict[str, dict[str, str]]], tmp_path: Path
 ) -> None:
     """On loopback, and with directories of the test in the place of volumes and secrets."""
@@ -247,7 +249,7 @@ def test_three_members_with_the_environment_of_their_containers_form_a_cluster(
             finish(server)
 
 
-def test_probes_ask_for_what_is_served() -> None:
+def test_kubernetes_probes_use_the_served_health_paths_and_port() -> None:
     (container,) = stateful_set()["spec"]["template"]["spec"]["containers"]
     asked = [container[f"{each}Probe"]["httpGet"] for each in ("liveness", "readiness")]
     assert asked == [{"path": "/livez", "port": "http"}, {"path": "/readyz", "port": "http"}]
@@ -257,7 +259,7 @@ def test_probes_ask_for_what_is_served() -> None:
 
 @pytest.mark.process
 @pytest.mark.long
-async def test_members_that_are_added_to_the_list_join_by_themselves(tmp_path: Path) -> None:
+async def test_new_members_listed_in_copycat_members_setting_join_automatically(tmp_path: Path) -> None:
     """As new pods do, with the settings of all others, while these still have the shorter list."""
     async with running(tmp_path, 3, options=("--renew",)) as cluster:
         for name, port in zip("de", free_ports(2), strict=True):
@@ -265,7 +267,7 @@ async def test_members_that_are_added_to_the_list_join_by_themselves(tmp_path: P
         cluster.start("de")
 
         async def all_vote() -> dict[str, Any] | None:
-            members = summary(await cluster.answers())["members"]
+            members = summary(await cluster.query_statuses())["members"]
             roles = [answer.get("role") for answer in members.values()]
             return members if sorted(map(str, roles)) == [*["follower"] * 4, "leader"] else None
 

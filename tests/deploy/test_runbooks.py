@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from copycat.raft.server.status import KINDS, RUNBOOKS
+from copycat.raft.server.status import KINDS, RUNBOOKS_PATH
 
 ROOT = Path(__file__).parent.parent.parent
-PAGE = ROOT / RUNBOOKS
+PAGE = ROOT / RUNBOOKS_PATH
 OTHERS = [
     "Nothing is wrong, and a program waits",
     "A member does not answer",
@@ -22,13 +22,13 @@ OTHERS = [
 ]
 
 
-def test_every_problem_has_its_runbook_the_worst_first() -> None:
+def test_every_problem_has_a_runbook_in_order_of_severity() -> None:
     text = PAGE.read_text(encoding="utf-8")
     headings = re.findall(r"^## (.+)$", text, re.MULTILINE)
     assert headings == [*KINDS, *OTHERS]
 
 
-def test_each_runbook_says_what_not_to_do_before_it_says_what_to_do() -> None:
+def test_each_runbook_has_a_do_not_warning_before_its_steps() -> None:
     _, *runbooks = PAGE.read_text(encoding="utf-8").split("\n## ")
     for runbook in runbooks:
         name, _, text = runbook.partition("\n")
@@ -68,7 +68,7 @@ def text_in(node: ast.AST) -> str:
 
 
 @pytest.mark.long
-def test_the_table_has_the_message_of_every_error_that_halts_a_member() -> None:
+def test_runbook_table_lists_every_error_message_that_halts_a_member() -> None:
     listed = listed_messages()
     missing = []
     for path, module in server_modules():
@@ -85,14 +85,14 @@ def test_the_table_has_the_message_of_every_error_that_halts_a_member() -> None:
 
 
 @pytest.mark.long
-def test_every_message_in_the_table_is_one_that_a_server_has() -> None:
+def test_every_error_message_in_the_runbook_table_exists_in_the_source() -> None:
     source = "…".join(text_in(module) for _, module in server_modules())
 
     assert [each for each in listed_messages() if each not in source] == []
 
 
 @pytest.mark.long
-def test_no_other_module_halts_a_member() -> None:
+def test_only_the_known_modules_can_halt_a_member() -> None:
     found = {
         path.stem
         for path, module in server_modules()

@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 
 from copycat.atomic import DistributedAtomicValue
-from copycat.backups import PATH, BackupNote
-from copycat.cli.authority import Authority
+from copycat.backups import BACKUP_STATUS_PATH, BackupNote
+from copycat.cli.authority import CertificateAuthority
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import OverloadedError
-from copycat.raft.inquiry import Answers, ask_all
-from copycat.raft.server.disk import HALTED_STATUS
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status
+from copycat.raft.server.disk import HALTED_EXIT_STATUS
 from copycat.raft.server.status import KINDS
 from tests import forked
 from tests.certificates import Certificates
@@ -64,8 +64,8 @@ class Scene(ProcessCluster):
         file = self.home / "admin.pem"
         return str(file) if file.exists() else None
 
-    async def answers(self) -> Answers:
-        return await ask_all(list(self.members.values()), self._answer_s, self.tls)
+    async def query_statuses(self) -> StatusByMember:
+        return await fetch_cluster_status(list(self.members.values()), self._status_timeout_s, self.tls)
 
     async def type(self, words: list[str], status: int = 0) -> str:
         """What `copycat` says, which must end with this status. The page has people export where the members are."""
@@ -87,7 +87,7 @@ class Scene(ProcessCluster):
         """Wait until this holds of what each member says."""
 
         async def probe() -> dict[str, Any] | None:
-            answers: Any = await self.answers()
+            answers: Any = await self.query_statuses()
             return answers if holds(answers) else None
 
         await self.wait_until(probe, what)
@@ -127,7 +127,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
 @drill("no_backup")
 async def _(scene: Scene, runbook: Runbook) -> None:
     async with client_of(scene) as client:
-        note = await client.create(PATH, DistributedAtomicValue[BackupNote])
+        note = await client.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])
         await note.set(BackupNote(every_s=3600, problem="the disk is full"))
         await scene.problem("no_backup")
         assert "the state of cluster" in await scene.type(runbook.command("backup"))
@@ -160,7 +160,7 @@ async def halt_by_removal(scene: Scene) -> str:
     scene.kill(["b"])
     await scene.type(["member", "remove", "b"])
     scene.start(["b"])
-    assert await scene.ended("b") == HALTED_STATUS
+    assert await scene.ended("b") == HALTED_EXIT_STATUS
     del scene.members["b"]
     return scene.log_file("b").read_text().splitlines()[-1]
 
@@ -205,7 +205,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
     await scene.wait_for_leader()
     async with client_of(scene) as client:
         await (await client.create("hat", Hat)).keep(*(f"name {number}" for number in range(20)))
-        assert await scene.ended("a") == HALTED_STATUS
+        assert await scene.ended("a") == HALTED_EXIT_STATUS
     (aside,) = (scene.home / "data" / "a").glob("*.diverged")
     copy = shutil.copy(aside, scene.home / "copy.diverged")
     theirs = shutil.copytree(scene.home / "data" / "b", scene.home / "copy of b")
@@ -234,7 +234,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
         assert "night-job" in await scene.type(runbook.command("locks"))
         runbook.follow("whether it uses the processor")
         runbook.follow("end that process first. Its lock is free once its session has timed out")
-        holder._client._engine._end("killed")  # type: ignore[attr-defined, union-attr]  # without a farewell
+        holder._client._engine._shut_down("killed")  # type: ignore[attr-defined, union-attr]  # without a farewell
         await waiting
         assert "is ended: 'invoices', token" in await scene.type(runbook.command("release"))
 
@@ -302,7 +302,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
     scene.kill(["b"])
     shutil.rmtree(scene.home / "data" / "b")
     scene.start(["b"])
-    assert await scene.ended("b") == HALTED_STATUS
+    assert await scene.ended("b") == HALTED_EXIT_STATUS
     assert "knows another b" in scene.log_file("b").read_text()
     await scene.type(runbook.command("member remove"))
     await scene.type(runbook.command("certificates"))
@@ -316,7 +316,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
 
 @drill("certificate_ends")
 async def _(scene: Scene, runbook: Runbook) -> None:
-    Certificates(scene.home, Authority.read(scene.home / "certificates")).member("b", days=20)
+    Certificates(scene.home, CertificateAuthority.read(scene.home / "certificates")).member("b", days=20)
     await scene.stop("b")
     scene.start(["b"])
     await scene.problem("certificate_ends")
@@ -333,7 +333,7 @@ SECURED = ("Member replaced", "certificate_ends")
 
 
 @pytest.mark.parametrize("heading", DRILLS)
-async def test_the_runbook_ends_the_trouble(heading: str, tmp_path: Path) -> None:
+async def test_running_the_runbook_commands_resolves_the_problem_on_real_servers(heading: str, tmp_path: Path) -> None:
     run, options = DRILLS[heading]
     runbook, scene = Runbook(heading), Scene(tmp_path, options)
     if heading in SECURED:
@@ -349,7 +349,7 @@ async def test_the_runbook_ends_the_trouble(heading: str, tmp_path: Path) -> Non
     assert runbook.steps == [], "the runbook has more steps"
 
 
-def test_every_runbook_has_a_drill() -> None:
+def test_every_runbook_is_exercised_by_a_drill_test() -> None:
     headings = set(re.findall(r"^## (.+)$", PAGE.read_text(encoding="utf-8"), re.MULTILINE))
     assert {*DRILLS, *SIMULATED} == headings
     assert headings >= KINDS.keys()

@@ -16,18 +16,18 @@ from unittest.mock import patch
 
 import copycat
 from copycat.access import Right
-from copycat.cli.etcd import EtcdPort
+from copycat.builtin_resources import make_server
+from copycat.cli.etcd import MemberEtcdGateway
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.errors import AuthenticationError, CopycatError, NoLeaderError
 from copycat.io.storage import Storage
 from copycat.io.transport.tcp import TcpTransport
-from copycat.io.transport.tls import ForeignCredentials
+from copycat.io.transport.tls import ThirdPartyServerCredentials
 from copycat.raft.client.stale import read_stale
 from copycat.raft.core.config import RaftConfig
-from copycat.raft.inquiry import ask_status
+from copycat.raft.inquiry import request_status
 from copycat.raft.server.server import RaftServer
-from copycat.shipped import make_server
 from copycat.testing.processes import free_ports
 from copycat.web.application import MemberApplication, MetricsApplication
 from copycat.web.serving import HttpServer
@@ -104,13 +104,13 @@ class Member:
         self._certificates = certificates
         self._file = str(certificates.member(name, host="127.0.0.1"))
         (self._etcd_port,) = free_ports(1)
-        self._etcd = EtcdPort(options("--etcd", f"127.0.0.1:{self._etcd_port}", "--etcd-tls", self._file))
+        self._etcd = MemberEtcdGateway(options("--etcd", f"127.0.0.1:{self._etcd_port}", "--etcd-tls", self._file))
         self._has_etcd = False
         storage = Storage(folder / name)
         self.server: RaftServer = make_server(
-            name, members, tls=self._file, storage=storage, config=PATIENT, doors=self._etcd.doors, **more
+            name, members, tls=self._file, storage=storage, config=PATIENT, doors=self._etcd.endpoints, **more
         )
-        tls = ForeignCredentials(Path(self._file), insists=False)
+        tls = ThirdPartyServerCredentials(Path(self._file), require_client_certificate=False)
         self._metrics = HttpServer(MetricsApplication(self.server), "127.0.0.1:0", tls=tls)
 
     async def start(self) -> None:
@@ -122,7 +122,7 @@ class Member:
     async def open_etcd(self) -> None:
         """Open the port for etcd once there is a leader, as `copycat server` does."""
         await self.server.wait_for_leader(None)
-        await self._etcd.open(self.server.judge)
+        await self._etcd.open(self.server.authorizer)
         self._has_etcd = True
 
     async def close(self) -> None:
@@ -153,12 +153,14 @@ class Member:
         transport = TcpTransport(tls=str(file))
         try:
             if act == "status":
-                return "done" if "problems" in await ask_status(transport, address, 60) else "a part"
+                return "done" if "problems" in await request_status(transport, address, 60) else "a part"
             if act == "stale read":
                 await read_stale(transport, address, [], 60)
                 return "old data"
             if act in ("read", "write"):
-                await ask_status(transport, address, 60)  # so that a refusal need not arrive within the short timeout
+                await request_status(
+                    transport, address, 60
+                )  # so that a refusal need not arrive within the short timeout
                 return await self._use_map(transport, act, is_expected=file.stem == "given")
         except AuthenticationError:
             return "refused"
@@ -169,7 +171,7 @@ class Member:
         return None
 
     async def _use_map(self, transport: TcpTransport, act: str, *, is_expected: bool) -> str:
-        seconds = 60 if is_expected and self.server.judge.has_leader else 1
+        seconds = 60 if is_expected and self.server.authorizer.has_leader else 1
         cc = CopycatClient([self.server.member], transport=transport, discover=False, timeout=seconds)
         try:
             await cc.open()
@@ -227,7 +229,7 @@ async def look(folder: Path) -> Found:
         await asyncio.gather(*(ask_port(*place) for place in product(situations, USERS, PORTS)))
 
     async with AsyncExitStack() as ends:
-        for name in ("raft.server.incoming.RULES_ANSWER_SECONDS", "web.application.ANSWER_SECONDS"):
+        for name in ("raft.server.incoming.RULES_RESPONSE_TIMEOUT_SECONDS", "web.application.READ_TIMEOUT_SECONDS"):
             ends.enter_context(patch(f"copycat.{name}", 60))  # a busy host must not look like an outage
 
         async def start(name: str, leader: str = addresses["a"]) -> Member:
@@ -266,16 +268,16 @@ async def look(folder: Path) -> Found:
             await fill_disk(members["spared"].server)
             await admin.delete("map")  # which the members without space miss
             await admin.create("map", DistributedMap[str, int])
-        await wait_until(lambda: not any(members[name].server.judge.is_current for name in ("full", "spared")))
+        await wait_until(lambda: not any(members[name].server.authorizer.is_current for name in ("full", "spared")))
         await ask_at("joining", "catching", "full", "spared")
 
-        await wait_until(lambda: members["cut"].server.judge.is_current)
+        await wait_until(lambda: members["cut"].server.authorizer.is_current)
         await members["restarted"].close()
         await members["saved"].close()
         await leader.close()
         await start("restarted")
         await start("saved")
-        await wait_until(lambda: not members["cut"].server.judge.has_leader)
+        await wait_until(lambda: not members["cut"].server.authorizer.has_leader)
         await ask_at("cut", "restarted", "saved")
     return found
 

@@ -23,16 +23,16 @@ from typing import Any, Final, NamedTuple
 
 import copycat
 from copycat.access import Right
-from copycat.cli.command import add_flags, resolve
-from copycat.cli.etcd import EtcdPort
+from copycat.builtin_resources import make_server
+from copycat.cli.command import add_flags, resolve_settings
+from copycat.cli.etcd import MemberEtcdGateway
 from copycat.cli.server import SETTINGS
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import CopycatError, OverloadedError
 from copycat.io.transport.tcp import TcpTransport
-from copycat.io.transport.tls import ForeignCredentials
+from copycat.io.transport.tls import ThirdPartyServerCredentials
 from copycat.raft.server.server import RaftServer
-from copycat.shipped import make_server
 from copycat.testing.processes import free_ports
 from copycat.web.application import MetricsApplication
 from copycat.web.console import Console
@@ -117,10 +117,10 @@ class Servers:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         files = {name: str(self.certificates.member(name, host="127.0.0.1")) for name in "abc"}
-        port = EtcdPort(_options(self.members, f"127.0.0.1:{self.etcd_port}", files["a"]))
+        port = MemberEtcdGateway(_options(self.members, f"127.0.0.1:{self.etcd_port}", files["a"]))
         async with AsyncExitStack() as ends:
             for name, file in files.items():
-                doors = port.doors if name == "a" else ()
+                doors = port.endpoints if name == "a" else ()
                 server = make_server(name, self.members, transport=TcpTransport(tls=file), doors=doors)
                 ends.push_async_callback(server.close)
                 self.all[name] = server
@@ -128,8 +128,8 @@ class Servers:
             if self.all["a"].status().leader == "a":
                 await self.all["a"].transfer_leadership()
             ends.push_async_callback(port.close)
-            await port.open(self.all["a"].judge)
-            tls = ForeignCredentials(Path(files["a"]), insists=False)
+            await port.open(self.all["a"].authorizer)
+            tls = ThirdPartyServerCredentials(Path(files["a"]), require_client_certificate=False)
             self.metrics = HttpServer(MetricsApplication(self.all["a"]), "127.0.0.1:0", tls=tls)
             self.metrics.start()
             ends.push_async_callback(self.metrics.stop)
@@ -144,7 +144,7 @@ def _options(members: str, address: str, file: str) -> Namespace:
     parser = ArgumentParser()
     add_flags(parser, SETTINGS)
     options = parser.parse_args(["--id", "a", "--members", members, "--memory", "--etcd", address, "--etcd-tls", file])
-    resolve(SETTINGS, options, command="server", prefix="COPYCAT_", environment={})
+    resolve_settings(SETTINGS, options, command="server", prefix="COPYCAT_", environment={})
     return options
 
 

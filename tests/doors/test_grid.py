@@ -12,12 +12,12 @@ from tests.doors.grid import ACTS, PAGE, REASONS, SITUATIONS, Found, look, page
 @pytest.mark.long
 @pytest.mark.process
 @pytest.mark.timeout(300)
-async def test_every_door_lets_the_same_user_do_the_same_and_says_why_not(
+async def test_all_endpoints_enforce_same_permissions_and_explain_denials(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The console shows a member as unreachable after a second, which three members on a busy host can exceed.
-    monkeypatch.setattr(overview, "STATUS_SECONDS", 10.0)
-    monkeypatch.setattr(overview, "ANSWER_SECONDS", 20.0)
+    monkeypatch.setattr(overview, "STATUS_TIMEOUT_SECONDS", 10.0)
+    monkeypatch.setattr(overview, "QUERY_TIMEOUT_SECONDS", 20.0)
     found = await look(tmp_path)
 
     assert disagreements(found) == [], [each for each in found.items() if each[0][:2] in disagreements(found)]
@@ -29,7 +29,7 @@ async def test_every_door_lets_the_same_user_do_the_same_and_says_why_not(
 @pytest.mark.long
 @pytest.mark.process
 @pytest.mark.timeout(300)
-async def test_no_port_of_a_member_that_is_behind_serves_a_revoked_certificate(tmp_path: Path) -> None:
+async def test_lagging_member_rejects_revoked_certificate_except_on_health_endpoint(tmp_path: Path) -> None:
     found = await behind.look(tmp_path)
 
     served = [place for place, answer in found.items() if place[1] == "gone" and answer == "done"]

@@ -11,7 +11,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, PingAckReceived, ResponseReceived, StreamEnded, StreamReset, TrailersReceived
 
 from copycat.etcd.gateway import Etcd
-from copycat.etcd.grpc import EtcdGrpc
+from copycat.etcd.grpc import EtcdGrpcHandler
 from copycat.etcd.http2 import GrpcConnection
 from copycat.io.transport.transport import Principal
 
@@ -78,7 +78,7 @@ class GrpcCaller:
         self._info = {"peername": (client, 40_000), "ssl_object": "any" if tls else None}
         self._h2 = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
         self._streams: dict[int, GrpcCall] = {}
-        self._server = GrpcConnection(EtcdGrpc(app).answer, principal, self.connections)
+        self._server = GrpcConnection(EtcdGrpcHandler(app).handle_call, principal, self.connections)
 
     async def __aenter__(self) -> Self:
         self._h2.initiate_connection()

@@ -4,7 +4,7 @@ from random import Random
 from typing import Any
 
 from copycat.etcd.messages import (
-    EVERYTHING,
+    UNBOUNDED_RANGE_END,
     Compare,
     CompareResult,
     CompareTarget,
@@ -34,7 +34,7 @@ class Requests:
         """One of any kind."""
         kind = self.random.randrange(40)
         if kind == 0:
-            return DeleteRangeRequest(self._key(), EVERYTHING)
+            return DeleteRangeRequest(self._key(), UNBOUNDED_RANGE_END)
         return self.range() if kind < 5 else self.put() if kind < 10 else self.delete() if kind < 15 else self.txn()
 
     def txn(self, level: int = 1) -> TxnRequest:
@@ -57,7 +57,7 @@ class Requests:
         bounds: Any = [random.choice((0,) * 9 + (self._past(),)) for _ in range(4)]
         return RangeRequest(
             self._key(),
-            random.choice((b"", self._key(), EVERYTHING)),
+            random.choice((b"", self._key(), UNBOUNDED_RANGE_END)),
             random.randrange(4),
             random.choice((0, 0, 0, 0, self._past(), self.revision + random.randrange(3))),
             random.choice([*SortOrder]),
@@ -93,7 +93,7 @@ class Requests:
             target,
             random.choice([*CompareResult]),
             wanted.get(target, self._past()),
-            random.choice((b"", b"", self._key(), EVERYTHING)),
+            random.choice((b"", b"", self._key(), UNBOUNDED_RANGE_END)),
         )
 
     def _key(self) -> bytes:

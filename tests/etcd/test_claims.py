@@ -19,7 +19,7 @@ async def leases(etcd: GrpcCaller, *ids: int) -> None:
         await etcd.ask(LEASE + "LeaseGrant", pack((1, 10), (2, id_)))
 
 
-def test_a_lock_goes_to_the_next_in_line_when_it_is_given_back_or_its_lease_ends() -> None:
+def test_lock_passes_to_next_waiter_on_unlock_or_lease_revocation() -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await leases(etcd, 7, 8, 9)
         (key,) = (await etcd.ask(LOCK + "Lock", JOB + pack((2, 7))))[2]
@@ -37,7 +37,7 @@ def test_a_lock_goes_to_the_next_in_line_when_it_is_given_back_or_its_lease_ends
     by_grpc(scenario)
 
 
-def test_who_may_no_longer_have_a_lock_does_not_wait_for_it() -> None:
+def test_waiting_lock_request_fails_when_permission_is_revoked() -> None:
     refused: list[str] = []
 
     async def check(_scope: object, _needed: object) -> None:
@@ -56,7 +56,7 @@ def test_who_may_no_longer_have_a_lock_does_not_wait_for_it() -> None:
     by_grpc(scenario, check=check)
 
 
-def test_who_gives_up_waiting_leaves_the_line() -> None:
+def test_cancelled_grpc_lock_request_leaves_the_wait_queue() -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await etcd.ask(LOCK + "Lock", JOB)
         late = etcd.start(LOCK + "Lock", JOB)
@@ -70,7 +70,7 @@ def test_who_gives_up_waiting_leaves_the_line() -> None:
     by_grpc(scenario)
 
 
-def test_so_does_who_hangs_up_on_a_call_with_json() -> None:
+def test_http_lock_request_leaves_the_wait_queue_when_client_disconnects() -> None:
     async def scenario(etcd: Caller) -> None:
         await etcd.post("lock/lock", name=text("job"))
         async with etcd.stream("/v3/lock/lock", {"name": text("job")}):
@@ -82,7 +82,7 @@ def test_so_does_who_hangs_up_on_a_call_with_json() -> None:
     on_a_gateway(scenario)
 
 
-def test_those_who_observe_an_election_hear_who_leads_and_what_it_says() -> None:
+def test_election_observer_receives_the_current_leader_and_its_value() -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await leases(etcd, 7, 8)
         with pytest.raises(RefusedError, match="election: no leader"):

@@ -11,7 +11,7 @@ import pytest
 import copycat
 from copycat.errors import ConfigurationError, NotYetSupportedError
 from copycat.etcd import Etcd
-from copycat.etcd.session import UPGRADE_SECONDS
+from copycat.etcd.session import HISTORY_RETRY_SECONDS
 from copycat.etcd.store import EtcdStore
 from copycat.raft.machine import executor
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
@@ -37,7 +37,7 @@ def on_a_gateway(scenario: Callable[[Caller], Awaitable[None]], **options: Any) 
     simulate(main, members=1, resources=[EtcdStore])
 
 
-def test_keys_are_put_read_and_deleted() -> None:
+def test_gateway_supports_put_range_delete_and_compaction() -> None:
     async def scenario(etcd: Caller) -> None:
         a, b = text("a"), text("b")
         put = await etcd.post("kv/put", key=a, value=text("1"))
@@ -70,22 +70,22 @@ def test_keys_are_put_read_and_deleted() -> None:
     on_a_gateway(scenario)
 
 
-def test_the_past_is_as_long_as_the_operator_says_once_every_member_knows_how(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_option_takes_effect_once_all_members_support_it(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter([NotYetSupportedError("b is missing"), None])
-    keep = EtcdStore.keep
+    keep = EtcdStore.set_history_length
 
     def keep_later(store: EtcdStore, revisions: int) -> Awaitable[None]:
         if error := next(answers):
             raise error
         return keep(store, revisions)
 
-    monkeypatch.setattr(EtcdStore, "keep", keep_later)
+    monkeypatch.setattr(EtcdStore, "set_history_length", keep_later)
 
     async def scenario(etcd: Caller) -> None:
         for _ in range(5):
             await etcd.post("kv/put", key=text("a"))
         assert (await etcd.post("kv/range", key=text("a"), revision=2))["count"] == "1"
-        await asyncio.sleep(UPGRADE_SECONDS + 1)
+        await asyncio.sleep(HISTORY_RETRY_SECONDS + 1)
         statuses = [(await etcd.ask("/v3/kv/range", {"key": text("a"), "revision": each}))[0] for each in (3, 4)]
         assert statuses == [400, 200]
 
@@ -94,7 +94,7 @@ def test_the_past_is_as_long_as_the_operator_says_once_every_member_knows_how(mo
         Etcd(copycat.open(), history=-1)
 
 
-def test_a_lease_takes_its_keys_along() -> None:
+def test_lease_expiry_deletes_attached_keys() -> None:
     async def scenario(etcd: Caller) -> None:
         lease = await etcd.post("lease/grant", TTL=10)
         id_ = lease["ID"]
@@ -118,7 +118,7 @@ def test_a_lease_takes_its_keys_along() -> None:
     on_a_gateway(scenario)
 
 
-def test_a_stream_of_keep_alives_is_answered_line_by_line() -> None:
+def test_keep_alive_stream_returns_one_response_line_per_request() -> None:
     async def scenario(etcd: Caller) -> None:
         await etcd.post("lease/grant", ID=7, TTL=10)
         async with etcd.stream("/v3/lease/keepalive", b'{"ID": 7} {"I', b'D": 9}\n') as stream:
@@ -130,7 +130,7 @@ def test_a_stream_of_keep_alives_is_answered_line_by_line() -> None:
     on_a_gateway(scenario)
 
 
-def test_a_stream_that_breaks_says_so_in_its_last_line() -> None:
+def test_failed_stream_reports_the_error_in_its_last_line() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream("/v3/lease/keepalive", b'{"ID": 7} {"ID": "x"}') as stream:
             assert await stream.result() == {"ID": "7"}
@@ -141,7 +141,7 @@ def test_a_stream_that_breaks_says_so_in_its_last_line() -> None:
     on_a_gateway(scenario)
 
 
-def test_clients_find_the_version_and_the_members() -> None:
+def test_gateway_serves_version_health_member_list_and_status() -> None:
     async def scenario(etcd: Caller) -> None:
         assert await etcd.ask("/version", method="GET") == (200, {"etcdserver": "3.5.0", "etcdcluster": "3.5.0"})
         assert await etcd.ask("/health", method="GET") == (200, {"health": "true"})
@@ -153,7 +153,7 @@ def test_clients_find_the_version_and_the_members() -> None:
     on_a_gateway(scenario, urls=[URL])
 
 
-def test_a_gateway_without_a_url_is_where_its_caller_found_it() -> None:
+def test_gateway_without_urls_advertises_the_address_of_the_request() -> None:
     async def scenario(etcd: Caller) -> None:
         (member,) = (await etcd.post("cluster/member/list"))["members"]
         assert member["clientURLs"] == ["http://127.0.0.1:2379"]
@@ -178,7 +178,9 @@ def test_a_gateway_without_a_url_is_where_its_caller_found_it() -> None:
         ("/v3/maintenance/alarm", {"action": "ACTIVATE"}, 501, 12, "members know by themselves what is wrong"),
     ],
 )
-def test_what_cannot_be_is_refused_as_by_etcd(path: str, body: Any, status: int, code: int, message: str) -> None:
+def test_invalid_request_is_refused_with_the_same_status_and_message_as_etcd(
+    path: str, body: Any, status: int, code: int, message: str
+) -> None:
     async def scenario(etcd: Caller) -> None:
         answered, refused = await etcd.ask(path, body)
         assert (answered, refused["code"]) == (status, code)
@@ -187,7 +189,7 @@ def test_what_cannot_be_is_refused_as_by_etcd(path: str, body: Any, status: int,
     on_a_gateway(scenario)
 
 
-def test_what_is_not_there_is_not_found() -> None:
+def test_unknown_path_returns_404_and_wrong_method_returns_405() -> None:
     async def scenario(etcd: Caller) -> None:
         assert await etcd.ask("/v3/kv/nothing", {}) == (404, "Not Found\n")
         assert await etcd.ask("/v2/keys/a", {}) == (404, "404 page not found\n")
@@ -198,7 +200,7 @@ def test_what_is_not_there_is_not_found() -> None:
     on_a_gateway(scenario)
 
 
-def test_web_pages_and_strangers_are_refused() -> None:
+def test_gateway_refuses_browsers_unknown_host_names_and_remote_plaintext_clients() -> None:
     async def scenario(etcd: Caller) -> None:
         async def status(**who: str) -> int:
             return (await Caller(etcd.app, **who).ask("/v3/kv/range", {"key": text("a")}))[0]
@@ -216,14 +218,14 @@ def test_web_pages_and_strangers_are_refused() -> None:
     on_a_gateway(scenario, urls=[URL])
 
 
-def test_callers_from_other_hosts_are_answered_in_a_trusted_network() -> None:
+def test_insecure_gateway_accepts_remote_plaintext_clients() -> None:
     async def scenario(etcd: Caller) -> None:
         assert (await Caller(etcd.app, client="10.0.0.9").ask("/v3/kv/range", {"key": text("a")}))[0] == 200
 
     on_a_gateway(scenario, insecure=True)
 
 
-async def test_all_processes_that_share_a_directory_may_have_one(tmp_path: Path) -> None:
+async def test_gateways_on_a_shared_directory_see_the_same_keys(tmp_path: Path) -> None:
     async with (
         copycat.open(tmp_path, shared=True) as one,
         copycat.open(tmp_path, shared=True) as other,
@@ -234,7 +236,7 @@ async def test_all_processes_that_share_a_directory_may_have_one(tmp_path: Path)
         assert (await Caller(second).post("kv/range", key=text("a")))["count"] == "1"
 
 
-def test_a_put_that_timed_out_without_a_majority_is_not_done_later() -> None:
+def test_put_that_times_out_without_quorum_is_not_applied_later() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with gateway(cluster) as etcd:
             await etcd.post("kv/put", key=text("before"))
@@ -258,7 +260,7 @@ def test_a_put_that_timed_out_without_a_majority_is_not_done_later() -> None:
     simulate(scenario, resources=[EtcdStore])
 
 
-def test_an_answer_that_is_too_large_says_whether_the_request_was_done(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_response_error_reports_whether_the_request_was_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "RESULTS_BYTES_MAX", 10_000)
 
     async def scenario(etcd: Caller) -> None:
@@ -277,7 +279,7 @@ def test_an_answer_that_is_too_large_says_whether_the_request_was_done(monkeypat
 
 
 @pytest.mark.long
-def test_a_full_disk_is_no_reason_to_ask_another_member() -> None:
+def test_put_on_a_full_disk_returns_resource_exhausted() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with gateway(cluster) as etcd:
             for node in cluster.nodes.values():
@@ -290,7 +292,7 @@ def test_a_full_disk_is_no_reason_to_ask_another_member() -> None:
     simulate(scenario, resources=[EtcdStore], storage={"free_space_min": 1 << 20})
 
 
-def test_puts_go_on_through_the_death_of_a_leader_and_are_done_once() -> None:
+def test_puts_are_applied_exactly_once_across_a_leader_crash() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with gateway(cluster) as etcd:
             for number in range(30):
@@ -302,7 +304,7 @@ def test_puts_go_on_through_the_death_of_a_leader_and_are_done_once() -> None:
     simulate(scenario, resources=[EtcdStore])
 
 
-def test_a_server_opens_and_closes_it_with_its_own_life() -> None:
+def test_asgi_lifespan_events_open_and_close_the_gateway() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         app = Etcd(await cluster.client())
         told: list[str] = []
@@ -323,7 +325,7 @@ def test_a_server_opens_and_closes_it_with_its_own_life() -> None:
     simulate(scenario, members=1, resources=[EtcdStore])
 
 
-def test_a_request_whose_caller_hangs_up_before_its_end_is_not_carried_out() -> None:
+def test_request_is_not_applied_if_client_disconnects_before_the_body_ends() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream("/v3/kv/put", {"key": text("a"), "value": text("1")}, more=True):
             await asyncio.sleep(1)

@@ -79,7 +79,7 @@ def etcd(tmp_path: Path) -> Iterator[Etcd]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_same_requests_have_the_same_answers(etcd: Etcd, seed: int) -> None:
+def test_gateway_responses_match_real_etcd_for_random_requests_and_watches(etcd: Etcd, seed: int) -> None:
     random = Random(seed)
     requests = Requests(random)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.etcd.grpc import PREFACE, TEXT, GrpcRefusal
+from copycat.etcd.grpc import H2_MISSING_MESSAGE, PREFACE, GrpcRefusal
 
 SETTINGS = bytes(3) + b"\x04" + bytes(5)
 CALL = b"\x00\x00\x03\x01\x05\x00\x00\x00\x07\x83\x86\x84"  # POST, http, /, on stream 7
@@ -29,7 +29,9 @@ class Transport:
 
 
 @pytest.mark.parametrize("size", [1, 5, 1000], ids=["byte by byte", "in pieces", "at once"])
-def test_each_call_is_refused_with_the_reason(size: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_grpc_refusal_answers_each_call_with_unimplemented_status_and_reason(
+    size: int, caplog: pytest.LogCaptureFixture
+) -> None:
     transport = Transport()
     connections: set[Any] = set()
     refusal = GrpcRefusal(connections)
@@ -44,12 +46,12 @@ def test_each_call_is_refused_with_the_reason(size: int, caplog: pytest.LogCaptu
     assert acknowledged == bytes(3) + b"\x04\x01" + bytes(4)
     assert refused[3:9] == b"\x01\x05\x00\x00\x00\x07", "headers that end stream 7"
     assert b"grpc-status\x0212" in refused
-    assert TEXT.encode() in refused
+    assert H2_MISSING_MESSAGE.encode() in refused
     assert refused.endswith(b"\x00\x00\x08\x06\x01" + bytes(4) + b"12345678")
     assert not transport.is_aborted
 
 
-def test_a_huge_frame_or_a_caller_that_does_not_read_costs_the_connection() -> None:
+def test_connection_is_aborted_on_oversized_frame_or_when_client_stops_reading() -> None:
     for offend in (lambda it: it.data_received(PREFACE + b"\xff" * 9), GrpcRefusal.pause_writing):
         transport = Transport()
         refusal = GrpcRefusal(set())
@@ -59,12 +61,12 @@ def test_a_huge_frame_or_a_caller_that_does_not_read_costs_the_connection() -> N
 
 
 @pytest.mark.long
-def test_without_h2_http_is_served_and_grpc_refused() -> None:
+def test_grpc_falls_back_to_refusing_calls_when_h2_is_not_installed() -> None:
     program = """
 import sys
 sys.modules |= dict.fromkeys(("h2", "hpack", "hyperframe"))
 import copycat.cli.etcd, copycat.web.application, copycat.web.serving
-from copycat.etcd.grpc import GrpcRefusal, grpc_or_refusal
-assert isinstance(grpc_or_refusal(None)(None, set()), GrpcRefusal)
+from copycat.etcd.grpc import GrpcRefusal, grpc_protocol_factory
+assert isinstance(grpc_protocol_factory(None)(None, set()), GrpcRefusal)
 """
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -8,16 +8,22 @@ from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersRecei
 from h2.settings import SettingCodes
 from hpack import Decoder, Encoder
 
-from copycat.etcd.http2 import CLOSED_MAX, STREAMS_MAX, Http2Connection, KnownHeaders, RememberingDecoder
+from copycat.etcd.http2 import (
+    CLOSED_STREAM_CLEANUP_BATCH,
+    STREAMS_MAX,
+    CachingHeaderDecoder,
+    Http2Connection,
+    PreEncodedHeaders,
+)
 
 REQUEST = [(":method", "POST"), (":scheme", "http"), (":authority", "a"), (":path", "/etcdserverpb.KV/Put")]
-START = KnownHeaders([(b":status", b"200"), (b"content-type", b"application/grpc")])
-DONE = KnownHeaders([(b"grpc-status", b"0")])
+START = PreEncodedHeaders([(b":status", b"200"), (b"content-type", b"application/grpc")])
+DONE = PreEncodedHeaders([(b"grpc-status", b"0")])
 
 
-def test_headers_that_come_again_mean_what_they_meant() -> None:
+def test_caching_header_decoder_matches_the_hpack_decoder() -> None:
     random = Random(1)
-    remembers, reads = RememberingDecoder(1 << 16), Decoder()
+    remembers, reads = CachingHeaderDecoder(1 << 16), Decoder()
     encoder = Encoder()
     for number in range(2000):
         if number % 400 == 0:
@@ -25,7 +31,7 @@ def test_headers_that_come_again_mean_what_they_meant() -> None:
         headers = [(b"a", b"1"), (b"timeout", b"%d" % (random.random() ** 8 * 50)), (b"b", b"2" * 30)]
         block = encoder.encode(headers)
         assert list(remembers.decode(block, raw=True)) == list(reads.decode(block, raw=True)) == headers
-    assert remembers._known
+    assert remembers._cache
 
 
 class Caller:
@@ -43,20 +49,20 @@ class Caller:
         heard: list[object] = []
         for _ in range(2):
             self.server.receive_data(self.client.data_to_send())
-            heard += self.client.receive_data(self.server.take_all())
+            heard += self.client.receive_data(self.server.take_outgoing_data())
         return heard
 
     def call(self) -> list[object]:
         id_ = self.client.get_next_available_stream_id()
         self.client.send_headers(id_, REQUEST, end_stream=True)
         self.talk()
-        self.server.send_headers_of(id_, START)
-        self.server.send_part(id_, b"answer")
-        self.server.send_headers_of(id_, DONE, ends=True)
+        self.server.queue_headers(id_, START)
+        self.server.queue_data(id_, b"answer")
+        self.server.queue_headers(id_, DONE, end_stream=True)
         return self.talk()
 
 
-def test_an_answer_is_whole_also_after_the_client_wants_a_smaller_table() -> None:
+def test_responses_stay_valid_after_client_changes_header_table_size() -> None:
     caller = Caller()
     for size in (4096, 0, 4096, 100):
         caller.client.update_settings({SettingCodes.HEADER_TABLE_SIZE: size})
@@ -72,11 +78,11 @@ def test_an_answer_is_whole_also_after_the_client_wants_a_smaller_table() -> Non
             assert isinstance(end, StreamEnded)
 
 
-def test_streams_that_have_ended_are_forgotten_and_those_that_have_not_are_counted() -> None:
+def test_closed_streams_are_pruned_and_flow_control_window_is_tracked() -> None:
     caller = Caller()
-    for _ in range(3 * CLOSED_MAX):
+    for _ in range(3 * CLOSED_STREAM_CLEANUP_BATCH):
         caller.call()
-    assert len(caller.server.streams) <= CLOSED_MAX + 1
+    assert len(caller.server.streams) <= CLOSED_STREAM_CLEANUP_BATCH + 1
 
     assert caller.server.local_settings.max_concurrent_streams == STREAMS_MAX
     window = caller.server.outbound_flow_control_window

@@ -73,7 +73,7 @@ def clients(cluster: EtcdCluster) -> tuple[Any, Any]:
     return etcd3gw.client(host="127.0.0.1", port=one), etcd3gw.client(host="127.0.0.1", port=other)
 
 
-def test_etcd3gw_reads_what_it_writes(clients: tuple[Any, Any]) -> None:
+def test_etcd3gw_can_put_get_and_delete_keys(clients: tuple[Any, Any]) -> None:
     one, other = clients
 
     assert one.put("t/a", "1") is True
@@ -92,7 +92,7 @@ def test_etcd3gw_reads_what_it_writes(clients: tuple[Any, Any]) -> None:
     assert one.status()["version"] == "3.5.0"
 
 
-def test_etcd3gw_has_leases_and_locks(clients: tuple[Any, Any]) -> None:
+def test_etcd3gw_can_use_leases_and_locks(clients: tuple[Any, Any]) -> None:
     one, other = clients
     lease, short = one.lease(60), one.lease(1)
     one.put("t/a", "1", lease=lease)
@@ -111,7 +111,7 @@ def test_etcd3gw_has_leases_and_locks(clients: tuple[Any, Any]) -> None:
     assert "etcdserver: requested lease not found" in refused.value.detail_text
 
 
-def test_etcd3gw_watches(clients: tuple[Any, Any]) -> None:
+def test_etcd3gw_receives_watch_events(clients: tuple[Any, Any]) -> None:
     one, other = clients
     events, cancel = other.watch_prefix("t/", prev_kv=True)
     one.put("t/a", "1")
@@ -132,7 +132,7 @@ def test_etcd3gw_watches(clients: tuple[Any, Any]) -> None:
 
 
 @pytest.mark.parametrize(("package", "needs", "leave_out", "lacking"), PYTHON_SUITES)
-def test_clients_in_python_pass_their_own_tests_as_on_etcd(
+def test_python_etcd_client_test_suites_pass_as_they_do_on_real_etcd(
     cluster: EtcdCluster, tmp_path: Path, package: str, needs: list[str], leave_out: str, lacking: dict[str, str]
 ) -> None:
     """Each test that fails here alone is one of `lacking`, with the reason."""
@@ -160,7 +160,7 @@ def answers(port: int, tls: ssl.SSLContext) -> None:
         time.sleep(0.1)
 
 
-async def test_the_client_for_node_passes_its_own_tests_as_on_etcd(tmp_path: Path) -> None:
+async def test_node_etcd_client_test_suite_passes_as_on_real_etcd_except_for_auth(tmp_path: Path) -> None:
     """But for users and passwords, which members refuse."""
     clone = os.environ.get("NODE_ETCD3")
     if clone is None or shutil.which("npx") is None:
@@ -183,7 +183,7 @@ async def test_the_client_for_node_passes_its_own_tests_as_on_etcd(tmp_path: Pat
     assert {each for each in alone if "roles and auth" not in each and "(#114)" not in each} == set()
 
 
-def test_etcdctl_does_its_work(cluster: EtcdCluster) -> None:
+def test_common_etcdctl_commands_work_against_copycat(cluster: EtcdCluster) -> None:
     program = shutil.which("etcdctl")
     if program is None:
         pytest.skip("etcdctl is not installed: apt install etcd-client")
@@ -207,7 +207,7 @@ def test_etcdctl_does_its_work(cluster: EtcdCluster) -> None:
     assert "copycat grant" in etcdctl("user", "add", "ann:any")
 
 
-def test_etcdctl_mirrors_the_keys_of_a_running_etcd_here_and_back(cluster: EtcdCluster, tmp_path: Path) -> None:
+def test_etcdctl_mirrors_keys_between_etcd_and_copycat_in_both_directions(cluster: EtcdCluster, tmp_path: Path) -> None:
     """While both are written to, `there/` goes from etcd here, and `here/` from here to etcd."""
     program = shutil.which("etcdctl")
     if program is None:
@@ -251,7 +251,7 @@ def test_etcdctl_mirrors_the_keys_of_a_running_etcd_here_and_back(cluster: EtcdC
         etcd.close()
 
 
-def test_tooz_passes_its_own_tests(cluster: EtcdCluster) -> None:
+def test_tooz_test_suite_passes_against_copycat(cluster: EtcdCluster) -> None:
     if any(find_spec(name) is None for name in ("tooz", "etcd3gw", "testtools", "fixtures", "sysv_ipc")):
         pytest.skip("tooz is not installed with what its tests need: make judges")
     tests = Path(str(import_module("tooz").__file__)).parent / "tests"
@@ -267,7 +267,7 @@ def test_tooz_passes_its_own_tests(cluster: EtcdCluster) -> None:
     assert int(done.stdout.split(" passed")[0].split()[-1]) >= 80
 
 
-def test_the_worker_of_the_page_on_tooz_works(cluster: EtcdCluster) -> None:
+def test_documented_tooz_worker_example_runs(cluster: EtcdCluster) -> None:
     if find_spec("tooz") is None or find_spec("etcd3gw") is None:
         pytest.skip("tooz is not installed: make judges")
     section = TOOZ_PAGE.read_text(encoding="utf-8").partition("\n## tooz\n")[2]
@@ -277,7 +277,7 @@ def test_the_worker_of_the_page_on_tooz_works(cluster: EtcdCluster) -> None:
     assert (done.returncode, done.stdout) == (0, "one of 1 works\n"), done.stderr
 
 
-def test_patroni_speaks_tls_as_the_page_says() -> None:
+def test_patroni_cluster_starts_with_the_documented_tls_setup() -> None:
     if reason := missing():
         pytest.skip(reason)
     with Hosts(with_tls=True) as hosts:
@@ -286,7 +286,7 @@ def test_patroni_speaks_tls_as_the_page_says() -> None:
         hosts.until("two replicas", lambda: len(hosts.replicas()) == 2)
 
 
-def test_postgresql_survives_its_host_with_patroni_as_the_page_says() -> None:
+def test_patroni_fails_over_postgresql_when_the_primary_host_is_lost() -> None:
     if reason := missing():
         pytest.skip(reason)
     with Hosts() as hosts:

@@ -9,9 +9,15 @@ from functools import partial
 
 import pytest
 
-from copycat.etcd import http2, pieces, protobuf, protobuf_json
-from copycat.etcd.messages import KeyValue, PutResponse, RangeResponse, TxnResponse, fields_of
-from copycat.etcd.pieces import PIECE_BYTES, WHOLE_BYTES_MAX, RangeRecords, RangesInFlight, measure
+from copycat.etcd import http2, large_responses, protobuf, protobuf_json
+from copycat.etcd.large_responses import (
+    BUFFERED_RESPONSE_BYTES_MAX,
+    RESPONSE_CHUNK_BYTES,
+    RangeRecords,
+    RangesInFlight,
+    measure_and_encode,
+)
+from copycat.etcd.messages import KeyValue, PutResponse, RangeResponse, TxnResponse, response_fields
 from tests.etcd.caller import Caller, text
 from tests.etcd.grpc_caller import GrpcCaller, RefusedError, pack, unpack
 from tests.etcd.test_gateway import on_a_gateway
@@ -38,30 +44,32 @@ async def fill(etcd: Caller) -> None:
         await etcd.post("kv/put", key=text(f"{number:03}"), value=text(VALUE))
 
 
-@pytest.mark.parametrize("piece_bytes", [1, 1000, PIECE_BYTES])
-def test_the_pieces_of_a_response_add_up_to_the_whole(piece_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", piece_bytes)
+@pytest.mark.parametrize("piece_bytes", [1, 1000, RESPONSE_CHUNK_BYTES])
+def test_chunked_encoding_of_a_response_equals_the_unchunked_encoding(
+    piece_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_responses, "RESPONSE_CHUNK_BYTES", piece_bytes)
     found = RangeResponse(9, RECORDS, True, 301)
     txn = TxnResponse(9, True, (found, PutResponse(9), TxnResponse(9, False, (found,))))
-    shown = protobuf_json.show(fields_of(found))
+    shown = protobuf_json.to_json_object(response_fields(found))
     within = {"response_range": {"header": {"revision": "9"}, **shown}}
 
     for call, response in (("kv/range", found), ("kv/txn", txn)):
-        message = {"header": {"revision": 9}, **fields_of(response)}
-        numbers = protobuf.ANSWERS[call]
-        assert b"".join(protobuf.encode(message, numbers)) == protobuf.show(message, numbers)
-    assert json.loads(b"".join(protobuf_json.encode(fields_of(found)))) == shown
-    assert json.loads(b"".join(protobuf_json.encode(fields_of(txn))))["responses"] == [
+        message = {"header": {"revision": 9}, **response_fields(response)}
+        numbers = protobuf.RESPONSE_FIELD_NUMBERS[call]
+        assert b"".join(protobuf.encode(message, numbers)) == protobuf.encode_whole(message, numbers)
+    assert json.loads(b"".join(protobuf_json.encode(response_fields(found)))) == shown
+    assert json.loads(b"".join(protobuf_json.encode(response_fields(txn))))["responses"] == [
         within,
         {"response_put": {"header": {"revision": "9"}}},
         {"response_txn": {"header": {}, "responses": [within]}},
     ]
 
 
-async def test_other_tasks_run_while_a_large_response_is_measured() -> None:
+async def test_measuring_a_large_response_yields_to_other_tasks() -> None:
     found = RangeResponse(9, (KeyValue(b"a", VALUE, 2, 2, 1),) * COUNT)
-    encode = partial(protobuf_json.encode, fields_of(TxnResponse(9, True, (found,))))
-    measuring = asyncio.create_task(measure(encode))
+    encode = partial(protobuf_json.encode, response_fields(TxnResponse(9, True, (found,))))
+    measuring = asyncio.create_task(measure_and_encode(encode))
     turns = 0
     while not measuring.done():
         turns += 1
@@ -69,12 +77,12 @@ async def test_other_tasks_run_while_a_large_response_is_measured() -> None:
     size, parts = measuring.result()
     sizes = list(map(len, parts))
 
-    assert sum(sizes) == size > WHOLE_BYTES_MAX
-    assert max(sizes) < 2 * PIECE_BYTES
-    assert turns > size // (2 * PIECE_BYTES)
+    assert sum(sizes) == size > BUFFERED_RESPONSE_BYTES_MAX
+    assert max(sizes) < 2 * RESPONSE_CHUNK_BYTES
+    assert turns > size // (2 * RESPONSE_CHUNK_BYTES)
 
 
-def test_ranges_share_only_equal_records_and_only_while_they_are_in_use() -> None:
+def test_in_flight_ranges_share_equal_records_only_while_in_use() -> None:
     in_flight = RangesInFlight()
     first = RangeRecords(in_flight)
     first.add_page(RECORDS[1:4], True)
@@ -88,7 +96,7 @@ def test_ranges_share_only_equal_records_and_only_while_they_are_in_use() -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("order", ["NONE", "DESCEND"])
-def test_clients_that_read_slowly_hold_one_copy_of_a_range_and_delay_no_other(order: str) -> None:
+def test_slow_clients_share_one_copy_of_a_range_and_do_not_block_other_clients(order: str) -> None:
     async def scenario(etcd: Caller) -> None:
         await fill(etcd)
         async with AsyncExitStack() as stack:
@@ -111,13 +119,13 @@ def test_clients_that_read_slowly_hold_one_copy_of_a_range_and_delay_no_other(or
             kvs = json.loads(b"".join(stream.parts))["kvs"]
             assert [each["key"] for each in kvs] == (keys[::-1] if order == "DESCEND" else keys)
             assert {each["value"] for each in kvs} == {text(VALUE)}
-            assert max(map(len, stream.parts)) < 2 * PIECE_BYTES
+            assert max(map(len, stream.parts)) < 2 * RESPONSE_CHUNK_BYTES
 
     on_a_gateway(scenario)
 
 
 @pytest.mark.long
-def test_large_ranges_arrive_whole_by_grpc_and_unread_ones_hold_one_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_grpc_ranges_arrive_complete_and_unread_responses_share_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await fill(Caller(etcd.app))
         for found in await asyncio.gather(*(etcd.ask(KV + "Range", ALL) for _ in range(2))):
@@ -137,8 +145,8 @@ def test_large_ranges_arrive_whole_by_grpc_and_unread_ones_hold_one_copy(monkeyp
     by_grpc(scenario)
 
 
-def test_a_range_beyond_the_length_that_grpc_can_state_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http2, "ANSWER_BYTES_MAX", 1000)
+def test_range_response_over_the_grpc_size_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http2, "RESPONSE_BYTES_MAX", 1000)
 
     async def scenario(etcd: GrpcCaller) -> None:
         await etcd.ask(KV + "Put", pack((1, b"a"), (2, VALUE)))
@@ -164,12 +172,12 @@ def test_grpc_stops_sending_as_soon_as_the_transport_is_full(monkeypatch: pytest
             etcd.start(KV + "Range", ALL)
         etcd.flush()
         await asyncio.sleep(1)
-        assert 0 < sum(map(len, written)) < 2 * http2.WRITE_BYTES
+        assert 0 < sum(map(len, written)) < 2 * http2.FLUSH_THRESHOLD_BYTES
 
     by_grpc(scenario)
 
 
-def test_watches_that_wait_for_their_client_share_a_large_event() -> None:
+def test_blocked_watches_share_one_copy_of_a_large_event() -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         calls = [etcd.start(WATCH, WATCH_ALL, more=True) for _ in range(60)]
         etcd.flush()
@@ -178,7 +186,7 @@ def test_watches_that_wait_for_their_client_share_a_large_event() -> None:
         await asyncio.sleep(1)
         (connection,) = etcd.connections
         connection.pause_writing()
-        value = bytes(2 * http2.WRITE_BYTES)
+        value = bytes(2 * http2.FLUSH_THRESHOLD_BYTES)
         with tracing():
             await Caller(etcd.app).post("kv/put", key=text("a"), value=text(value))
             await asyncio.sleep(1)

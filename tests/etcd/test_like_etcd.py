@@ -91,11 +91,11 @@ async def keep_house(store: EtcdStore, etcd: Etcd, random: Random, revision: int
     return compacted
 
 
-async def test_short_histories_are_the_same(etcd: Etcd) -> None:
+async def test_short_request_sequence_gives_the_same_responses_as_real_etcd(etcd: Etcd) -> None:
     await compare(etcd, 1, 300)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2, 6))
-async def test_long_histories_are_the_same(etcd: Etcd, seed: int) -> None:
+async def test_long_request_sequence_gives_the_same_responses_as_real_etcd(etcd: Etcd, seed: int) -> None:
     await compare(etcd, seed, 3000)

@@ -14,24 +14,24 @@ from copycat.etcd import machine as order
 from copycat.etcd.machine import (
     CHANGES,
     COMPACT,
+    CURRENT_REVISION,
     GRANT,
     KEEP_ALIVE,
-    LEVELS_MAX,
     LISTEN,
     NEWS,
-    NOW,
     READ,
+    RESTORE_REVISION_BUMP,
     REVOKE,
     SIZE,
-    SKIPPED,
     TIME_TO_LIVE,
+    TXN_DEPTH_MAX,
     UNLISTEN,
     WRITE,
     EtcdMachine,
-    KeysInOrder,
+    SortedKeys,
 )
 from copycat.etcd.messages import (
-    EVERYTHING,
+    UNBOUNDED_RANGE_END,
     Compare,
     CompareResult,
     CompareTarget,
@@ -48,16 +48,16 @@ from copycat.etcd.messages import (
     TimeToLiveResponse,
     TxnRequest,
     TxnResponse,
-    covers,
     encode_message,
     message_decoder,
+    range_contains,
 )
 from copycat.resource import state as history
 from copycat.testing import StateMachineHarness
 from tests.etcd.requests import LEASE, Requests
 
 decode: Any = message_decoder(ResponseOp)  # type: ignore[arg-type]  # a union is decoded like a class
-ALL = RangeRequest(EVERYTHING, EVERYTHING)
+ALL = RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END)
 
 
 class Store:
@@ -95,8 +95,10 @@ def store() -> Store:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
-def test_the_past_is_as_it_was(seed: int, monkeypatch: pytest.MonkeyPatch, store: Store) -> None:
-    monkeypatch.setattr(history, "COUNT_MAX", 60)
+def test_range_at_a_past_revision_returns_the_historical_values(
+    seed: int, monkeypatch: pytest.MonkeyPatch, store: Store
+) -> None:
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 60)
     random = Random(seed)
     requests = Requests(random)
     past: dict[int, tuple[KeyValue, ...]] = {1: ()}
@@ -110,7 +112,7 @@ def test_the_past_is_as_it_was(seed: int, monkeypatch: pytest.MonkeyPatch, store
         requests.revision = present.revision
         assert past.setdefault(present.revision, present.kvs) == present.kvs
         then = random.randint(max(1, present.revision - 80), present.revision)
-        answer = store.read(RangeRequest(EVERYTHING, EVERYTHING, revision=then))
+        answer = store.read(RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, revision=then))
         if isinstance(answer, int):
             assert answer == EtcdRefusal.COMPACTED.number
             assert store.harness.query(CHANGES, then - 1) > then
@@ -121,7 +123,7 @@ def test_the_past_is_as_it_was(seed: int, monkeypatch: pytest.MonkeyPatch, store
     store.harness.check_replay()
 
 
-def test_a_transaction_that_is_refused_has_done_nothing(store: Store) -> None:
+def test_refused_transaction_changes_nothing(store: Store) -> None:
     store.write(PutRequest(b"a", b"1"))
     wrong = PutRequest(b"b", lease=5)
     nested = TxnRequest(failure=(wrong,), compare=(Compare(b"a"),))
@@ -132,7 +134,7 @@ def test_a_transaction_that_is_refused_has_done_nothing(store: Store) -> None:
     assert store.read(ALL) == RangeResponse(2, (KeyValue(b"a", b"1", 2, 2, 1),), count=1)
 
 
-def test_branches_are_chosen_by_what_there_was(store: Store) -> None:
+def test_nested_transaction_compares_against_the_state_before_the_transaction(store: Store) -> None:
     is_new = Compare(b"a", CompareTarget.CREATE)
     inner = TxnRequest((is_new,), success=(PutRequest(b"b", b"inner"),))
 
@@ -144,7 +146,7 @@ def test_branches_are_chosen_by_what_there_was(store: Store) -> None:
     assert answer.responses[2].kvs == (KeyValue(b"b", b"inner", 2, 2, 1),)
 
 
-def test_a_range_alone_comes_in_pages_and_in_a_transaction_whole(store: Store) -> None:
+def test_range_is_paginated_unless_it_is_inside_a_transaction(store: Store) -> None:
     for number in range(5):
         store.write(PutRequest(b"%d" % number, bytes(machine.PAGE_BYTES // 2)))
 
@@ -155,10 +157,10 @@ def test_a_range_alone_comes_in_pages_and_in_a_transaction_whole(store: Store) -
     assert (len(whole.kvs), whole.more, whole.count) == (5, False, 5)
 
 
-def test_a_lease_takes_its_keys_along_at_one_revision(store: Store) -> None:
+def test_keys_of_an_ended_lease_are_deleted_in_a_single_revision(store: Store) -> None:
     session = store.harness.session()
     store.harness.apply(LISTEN, session=session)
-    assert store.lease(GRANT, LEASE, 1) == LeaseResponse(1, machine.TTL_MIN)
+    assert store.lease(GRANT, LEASE, 1) == LeaseResponse(1, machine.LEASE_TTL_SECONDS_MIN)
     assert store.lease(GRANT, LEASE, 5) == EtcdRefusal.LEASE_EXISTS.number
     for key in (b"c", b"a", b"b", b"stays"):
         store.write(PutRequest(key, lease=LEASE))
@@ -181,7 +183,7 @@ def test_a_lease_takes_its_keys_along_at_one_revision(store: Store) -> None:
     store.harness.check_replay()
 
 
-def test_there_is_news_once_for_each_revision(store: Store) -> None:
+def test_listener_receives_one_event_per_revision(store: Store) -> None:
     session = store.harness.session()
     store.harness.apply(LISTEN, session=session)
     store.write(TxnRequest(success=(PutRequest(b"a"), PutRequest(b"b"))))
@@ -194,7 +196,7 @@ def test_there_is_news_once_for_each_revision(store: Store) -> None:
     assert [(event.id, event.arguments) for event in store.harness.events(session)] == [(NEWS, (2,)), (NEWS, (3,))]
 
 
-def test_what_is_compacted_is_gone(store: Store) -> None:
+def test_compacted_revisions_cannot_be_read_or_watched(store: Store) -> None:
     for value in (b"1", b"2", b"3"):
         store.write(PutRequest(b"a", value))
 
@@ -211,26 +213,26 @@ def test_what_is_compacted_is_gone(store: Store) -> None:
     assert store.read(RangeRequest(b"a", revision=2)) == EtcdRefusal.COMPACTED.number
     assert store.harness.query(CHANGES, 1) == 3
     assert store.harness.query(CHANGES, 2)[2::4] == [3, 4]
-    assert store.harness.query(CHANGES, NOW) == 4
+    assert store.harness.query(CHANGES, CURRENT_REVISION) == 4
 
 
-def test_a_revision_too_large_to_be_kept_can_be_read_until_the_next(
+def test_revision_exceeding_the_history_limit_is_readable_until_the_next_write(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "COUNT_MAX", 3)
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 3)
     store.write(TxnRequest(success=tuple(PutRequest(b"%d" % number) for number in range(5))))
 
-    assert store.read(RangeRequest(EVERYTHING, EVERYTHING, revision=2)).count == 5
+    assert store.read(RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, revision=2)).count == 5
     store.write(PutRequest(b"a"))
-    assert store.read(RangeRequest(EVERYTHING, EVERYTHING, revision=2)) == EtcdRefusal.COMPACTED.number
+    assert (
+        store.read(RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, revision=2)) == EtcdRefusal.COMPACTED.number
+    )
     assert store.harness.query(CHANGES, 2)[2:4] == [3, b"a"]
 
 
-def test_an_operator_says_of_how_many_revisions_the_changes_are_kept(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(history, "COUNT_MAX", 3)
-    monkeypatch.setattr(history, "BYTES_MAX", 100)
+def test_keep_command_sets_the_number_of_retained_revisions(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 3)
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 100)
 
     def kept() -> int:
         """The first revision that can be watched from."""
@@ -255,18 +257,18 @@ def test_an_operator_says_of_how_many_revisions_the_changes_are_kept(
     store.harness.check_replay()
 
 
-def test_a_restored_cluster_has_no_revision_that_the_lost_one_had(store: Store) -> None:
+def test_restore_from_backup_skips_revisions_to_avoid_reusing_them(store: Store) -> None:
     store.write(PutRequest(b"a", b"1"))
 
     store.harness.machine.restored_from_backup()
     answer = store.write(PutRequest(b"b"))
 
-    assert answer.revision == SKIPPED + 3
+    assert answer.revision == RESTORE_REVISION_BUMP + 3
     assert store.read(RangeRequest(b"a")).kvs == (KeyValue(b"a", b"1", 2, 2, 1),)
-    assert store.harness.query(CHANGES, 2) == SKIPPED + 2
+    assert store.harness.query(CHANGES, 2) == RESTORE_REVISION_BUMP + 2
 
 
-def test_the_size_is_that_of_keys_and_values(store: Store) -> None:
+def test_store_size_is_the_total_bytes_of_keys_and_values(store: Store) -> None:
     store.write(PutRequest(b"abc", b"12"))
     store.write(PutRequest(b"abc", b"1234"))
     store.write(PutRequest(b"d", b"1"))
@@ -282,11 +284,11 @@ def nested(levels: int) -> TxnRequest:
     return request
 
 
-@pytest.mark.parametrize("levels", [LEVELS_MAX + 1, 150, 5000])
-def test_too_deep_a_transaction_fails_alike_on_every_python(store: Store, levels: int) -> None:
+@pytest.mark.parametrize("levels", [TXN_DEPTH_MAX + 1, 150, 5000])
+def test_too_deeply_nested_transaction_fails_with_value_error(store: Store, levels: int) -> None:
     data = b"\x94\x03\x90\x91" * (levels - 1) + b"\x94\x03\x90\x90\x90" + b"\x90" * (levels - 1)
     assert levels > 200 or data == encode_message(nested(levels))
-    assert isinstance(store.write(nested(LEVELS_MAX)), TxnResponse)
+    assert isinstance(store.write(nested(TXN_DEPTH_MAX)), TxnResponse)
 
     with pytest.raises(ApplicationError) as failure:
         store.harness.apply(WRITE, data)
@@ -297,17 +299,17 @@ def test_too_deep_a_transaction_fails_alike_on_every_python(store: Store, levels
     ("operation", "arguments"),
     [
         *((WRITE, (wrong,)) for wrong in (b"", b"\x91\x05", b"\xff", encode_message(RangeRequest("a")), 1, None)),
-        *((GRANT, wrong) for wrong in ((0, 5), (1, None), ("a", 5), (1.5, 5), (1, machine.TTL_MAX + 1))),
+        *((GRANT, wrong) for wrong in ((0, 5), (1, None), ("a", 5), (1.5, 5), (1, machine.LEASE_TTL_SECONDS_MAX + 1))),
         *((COMPACT, (wrong,)) for wrong in (None, b"1", 0.5)),
         (
             WRITE,
             (encode_message(TxnRequest((Compare(b"a", CompareTarget.VERSION, CompareResult.LESS, b""),))),),
         ),
         (machine.ANNOUNCE, ("a", 1)),
-        *((machine.KEEP, (wrong,)) for wrong in (None, -1, True, machine.KEPT_MAX + 1)),
+        *((machine.KEEP, (wrong,)) for wrong in (None, -1, True, machine.HISTORY_REVISIONS_MAX + 1)),
     ],
 )
-def test_what_makes_no_sense_is_refused_and_changes_nothing(store: Store, operation: int, arguments: Any) -> None:
+def test_malformed_operation_is_refused_and_changes_nothing(store: Store, operation: int, arguments: Any) -> None:
     store.write(PutRequest(b"a", b"1"))
 
     with pytest.raises(ApplicationError):
@@ -328,12 +330,12 @@ def test_a_query_cannot_write(store: Store) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_keys_are_in_order_and_counted(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ordered_key_index_iterates_and_counts_ranges_correctly(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(order, "CHUNK_KEYS", 4)
     random = Random(seed)
     names = [b"%03d" % number for number in range(60)]
     there = set(random.sample(names, 30))
-    keys = KeysInOrder(there)
+    keys = SortedKeys(there)
     for step in range(600):
         name = random.choice(names)
         # They grow to many, and fall to none, in turn.
@@ -343,7 +345,7 @@ def test_keys_are_in_order_and_counted(seed: int, monkeypatch: pytest.MonkeyPatc
         elif name not in there and not step // 150 % 2:
             there.add(name)
             keys.add(name)
-        first, end = random.choice(names), random.choice([*names, EVERYTHING])
-        expected = sorted(each for each in there if covers(first, end, each))
+        first, end = random.choice(names), random.choice([*names, UNBOUNDED_RANGE_END])
+        expected = sorted(each for each in there if range_contains(first, end, each))
         assert list(keys.iterate(first, end)) == expected
         assert keys.count(first, end) == len(expected)

@@ -18,7 +18,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "resources" / "etcd.md"
 
 @pytest.mark.process
 @pytest.mark.long
-def test_the_service_of_the_page_answers(tmp_path: Path) -> None:
+def test_documented_etcd_service_example_accepts_a_put(tmp_path: Path) -> None:
     program, *_ = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     (port,) = free_ports(1)
     process = subprocess.Popen(

@@ -7,7 +7,7 @@ import pytest
 
 from copycat.etcd import machine, responses
 from copycat.etcd.messages import (
-    EVERYTHING,
+    UNBOUNDED_RANGE_END,
     DeleteRangeRequest,
     PutRequest,
     RangeRequest,
@@ -46,7 +46,7 @@ def some_range(random: Random) -> RangeRequest:
         "min_mod_revision": random.choice([40, KEYS]),
         "max_create_revision": 100,
     }
-    range_end = random.choice([b"", EVERYTHING, EVERYTHING, some_key(random), some_key(random)])
+    range_end = random.choice([b"", UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, some_key(random), some_key(random)])
     return RangeRequest(
         some_key(random), range_end, **{name: options[name] for name in options if random.random() < 0.25}
     )
@@ -54,11 +54,11 @@ def some_range(random: Random) -> RangeRequest:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
-def test_the_calculated_size_is_that_of_the_encoded_response(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calculated_response_size_equals_the_encoded_size(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)
     monkeypatch.setattr(machine, "CHUNK_KEYS", random.choice([1, 4, 512]))
-    monkeypatch.setattr(responses, "SHORT_KEYS_MAX", random.choice([0, 32]))
-    monkeypatch.setattr(responses, "VIEWS_MAX", random.choice([1, 8, 100]))
+    monkeypatch.setattr(responses, "SHORT_RANGE_KEYS_MAX", random.choice([0, 32]))
+    monkeypatch.setattr(responses, "CACHED_VIEWS_MAX", random.choice([1, 8, 100]))
     before = [some_write(random) for _ in range(30)]
     ranges = [some_range(random) for _ in range(100)]
     steps = [some_write(random) if random.random() < 0.2 else random.choice(ranges) for _ in range(200)]
@@ -80,7 +80,7 @@ def test_the_calculated_size_is_that_of_the_encoded_response(seed: int, monkeypa
 
     assert isinstance(whole, bytes)
     assert not isinstance(oversized, bytes)
-    assert len(oversized) == responses.BYTES_HEADER + len(whole)
+    assert len(oversized) == responses.BIN32_HEADER_BYTES + len(whole)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_the_calculated_size_is_that_of_the_encoded_response(seed: int, monkeypa
     [{}, {"keys_only": True}, {"limit": 1500}, {"revision": 1900}, {"min_mod_revision": 5}, {"sort_order": 2}],
     ids=str,
 )
-def test_many_different_ranges_between_writes_visit_few_records(
+def test_sizing_a_transaction_with_many_ranges_visits_few_records(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member = Member(HERE)
@@ -97,9 +97,9 @@ def test_many_different_ranges_between_writes_visit_few_records(
     steps: list[RequestOp] = [RangeRequest(b"large")] * 17
     member.run(member.write(PutRequest(b"large", bytes(1_000_000))))
     for number in range(200):
-        steps += PutRequest(b"k%05d" % number), RangeRequest(b"k%05d" % number, EVERYTHING, **options)
+        steps += PutRequest(b"k%05d" % number), RangeRequest(b"k%05d" % number, UNBOUNDED_RANGE_END, **options)
     visited = 0
-    iterate = machine.KeysInOrder.iterate
+    iterate = machine.SortedKeys.iterate
 
     def counting(*arguments: Any) -> Any:
         nonlocal visited
@@ -107,7 +107,7 @@ def test_many_different_ranges_between_writes_visit_few_records(
             visited += 1
             yield key
 
-    monkeypatch.setattr(machine.KeysInOrder, "iterate", counting)
+    monkeypatch.setattr(machine.SortedKeys, "iterate", counting)
     (run,) = member.run(member.write(TxnRequest(success=tuple(steps))))
 
     assert decode_results(run.data)[0].kind == RESULT_TOO_LARGE

@@ -9,7 +9,7 @@ import pytest
 from copycat.errors import ConfigurationError, NotYetSupportedError, Outcome, OverloadedError, UnknownResourceError
 from copycat.etcd import machine
 from copycat.etcd.messages import (
-    EVERYTHING,
+    UNBOUNDED_RANGE_END,
     Compare,
     DeleteRangeRequest,
     EtcdError,
@@ -24,12 +24,12 @@ from copycat.etcd.messages import (
     TxnRequest,
 )
 from copycat.etcd.store import EtcdStore
-from copycat.raft.protocol.levels import NEWEST, OWN
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
 from copycat.resource import state as history
 from tests.coordination.support import client, handles, turns
 from tests.resource.harness import Replicas
 
-ALL = EVERYTHING, EVERYTHING
+ALL = UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ async def store(replicas: Replicas) -> EtcdStore:
 
 @pytest.fixture
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "PAGE_BYTES", 3 * machine.RECORD_BYTES)
+    monkeypatch.setattr(machine, "PAGE_BYTES", 3 * machine.RECORD_OVERHEAD_BYTES)
 
 
 async def fill(store: EtcdStore, count: int = 10) -> None:
@@ -69,7 +69,7 @@ async def fill(store: EtcdStore, count: int = 10) -> None:
         (RangeRequest(b"3", b"7", revision=6), b"56", False),
     ],
 )
-async def test_a_range_is_whole_however_many_pages_it_takes(
+async def test_range_combines_all_pages_into_one_response(
     store: EtcdStore, request_: RangeRequest, keys: bytes, more: bool
 ) -> None:
     await fill(store)
@@ -82,7 +82,7 @@ async def test_a_range_is_whole_however_many_pages_it_takes(
 
 
 @pytest.mark.usefixtures("small_pages")
-async def test_pages_are_of_one_moment(store: EtcdStore) -> None:
+async def test_all_pages_of_a_range_are_read_at_the_same_revision(store: EtcdStore) -> None:
     await fill(store)
     reading = asyncio.ensure_future(store.range(RangeRequest(*ALL)))
     await asyncio.sleep(0)
@@ -94,7 +94,7 @@ async def test_pages_are_of_one_moment(store: EtcdStore) -> None:
 
 
 @pytest.mark.usefixtures("small_pages")
-async def test_a_range_begins_again_when_its_revision_is_forgotten_meanwhile(store: EtcdStore) -> None:
+async def test_range_restarts_if_its_revision_is_compacted_between_pages(store: EtcdStore) -> None:
     await fill(store)
     reading = asyncio.ensure_future(store.range(RangeRequest(*ALL)))
     await asyncio.sleep(0)
@@ -109,7 +109,7 @@ async def test_a_range_begins_again_when_its_revision_is_forgotten_meanwhile(sto
 
 
 @pytest.mark.usefixtures("small_pages")
-async def test_a_range_that_never_finds_its_revision_kept_gives_up(store: EtcdStore) -> None:
+async def test_range_raises_overloaded_error_if_its_revision_is_repeatedly_compacted(store: EtcdStore) -> None:
     await fill(store)
     reading = asyncio.ensure_future(store.range(RangeRequest(*ALL)))
     while not reading.done():
@@ -138,12 +138,12 @@ PUTS = (PutRequest(b"a"), PutRequest(b"b"))
         ),
         (TxnRequest(success=(*PUTS, PutRequest(b"a"))), EtcdRefusal.DUPLICATE_KEY),
         (TxnRequest(failure=(*PUTS, DeleteRangeRequest(b"b"))), EtcdRefusal.DUPLICATE_KEY),
-        (TxnRequest(success=(DeleteRangeRequest(b"aa", EVERYTHING), *PUTS)), EtcdRefusal.DUPLICATE_KEY),
+        (TxnRequest(success=(DeleteRangeRequest(b"aa", UNBOUNDED_RANGE_END), *PUTS)), EtcdRefusal.DUPLICATE_KEY),
         (TxnRequest(success=(*PUTS, TxnRequest(success=(PutRequest(b"b"),)))), EtcdRefusal.DUPLICATE_KEY),
         (TxnRequest(success=(*PUTS, TxnRequest(failure=(DeleteRangeRequest(b"b"),)))), EtcdRefusal.DUPLICATE_KEY),
     ],
 )
-async def test_what_etcd_never_takes_is_refused_at_the_call(
+async def test_invalid_request_raises_etcd_error_before_it_is_submitted(
     store: EtcdStore, request_: RequestOp, refusal: EtcdRefusal
 ) -> None:
     call: Any = {PutRequest: store.put, DeleteRangeRequest: store.delete_range, TxnRequest: store.txn}[type(request_)]
@@ -153,13 +153,13 @@ async def test_what_etcd_never_takes_is_refused_at_the_call(
     assert error.value.refusal is refusal
 
 
-async def test_either_branch_of_a_transaction_within_another_may_put_a_key(store: EtcdStore) -> None:
+async def test_both_branches_of_a_nested_transaction_may_put_the_same_key(store: EtcdStore) -> None:
     either = TxnRequest(success=(PutRequest(b"a"),), failure=(PutRequest(b"a"),))
 
     assert (await store.txn(TxnRequest(success=(either, PutRequest(b"b"))))).succeeded
 
 
-async def test_a_refusal_says_that_nothing_was_done(store: EtcdStore) -> None:
+async def test_etcd_error_has_outcome_not_applied(store: EtcdStore) -> None:
     with pytest.raises(EtcdError) as error:
         await store.put(PutRequest(b"a", lease=5))
 
@@ -167,16 +167,16 @@ async def test_a_refusal_says_that_nothing_was_done(store: EtcdStore) -> None:
     assert error.value.refusal is EtcdRefusal.LEASE_NOT_FOUND
 
 
-async def test_a_lease_needs_a_number_and_a_time(store: EtcdStore) -> None:
+async def test_grant_lease_rejects_zero_id_and_excessive_ttl(store: EtcdStore) -> None:
     with pytest.raises(ConfigurationError, match="draw one"):
         store.grant_lease(0, 5)
     with pytest.raises(EtcdError, match="too large lease TTL"):
-        store.grant_lease(1, machine.TTL_MAX + 1)
+        store.grant_lease(1, machine.LEASE_TTL_SECONDS_MAX + 1)
 
 
-async def test_gateways_say_where_they_are(store: EtcdStore) -> None:
-    await store.announce("a", ["http://127.0.0.1:1", "http://127.0.0.1:2"])
-    await store.announce("b", [])
+async def test_urls_returns_the_addresses_announced_by_each_gateway(store: EtcdStore) -> None:
+    await store.announce_urls("a", ["http://127.0.0.1:1", "http://127.0.0.1:2"])
+    await store.announce_urls("b", [])
 
     assert (await store.urls()).urls == {"a": ("http://127.0.0.1:1", "http://127.0.0.1:2"), "b": ()}
 
@@ -194,7 +194,7 @@ class Seen:
             self.keys += [event.kv.key for event in events]
 
 
-async def test_whoever_follows_sees_every_change(replicas: Replicas) -> None:
+async def test_follow_yields_every_change(replicas: Replicas) -> None:
     store, other = await handles(replicas, EtcdStore, 2)
     await store.put(PutRequest(b"0"))
     seen = Seen(store.follow())
@@ -216,7 +216,7 @@ async def test_whoever_follows_sees_every_change(replicas: Replicas) -> None:
         await seen.task
 
 
-async def test_whoever_waits_for_a_later_revision_hears_nothing_before_it(store: EtcdStore) -> None:
+async def test_follow_from_a_future_revision_skips_earlier_changes(store: EtcdStore) -> None:
     assert await store.changes(5) == (5, [])
     seen = Seen(store.follow(5))
     await turns()
@@ -228,10 +228,10 @@ async def test_whoever_waits_for_a_later_revision_hears_nothing_before_it(store:
     seen.task.cancel()
 
 
-async def test_changes_that_are_gone_say_from_where_on_there_are_some(
+async def test_reading_compacted_changes_raises_error_with_compact_revision(
     store: EtcdStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "COUNT_MAX", 4)
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 4)
     await fill(store, 7)
 
     upto, events = await store.changes(4)
@@ -245,17 +245,17 @@ async def test_changes_that_are_gone_say_from_where_on_there_are_some(
         await Seen(store.follow(3)).task
 
 
-async def test_how_much_is_kept_is_a_number_of_revisions_that_every_member_knows(store: EtcdStore) -> None:
-    for wrong in (-1, 1.5, True, machine.KEPT_MAX + 1):
+async def test_keep_rejects_invalid_counts_and_requires_a_newer_feature_level(store: EtcdStore) -> None:
+    for wrong in (-1, 1.5, True, machine.HISTORY_REVISIONS_MAX + 1):
         with pytest.raises(ConfigurationError, match=r"1 to 1,000,000 revisions can be kept, or 0"):
-            store.keep(wrong)  # type: ignore[arg-type]  # the point
-    before = Replicas(EtcdStore, count=1, levels={OWN: NEWEST, "copycat.etcd": 1})
+            store.set_history_length(wrong)  # type: ignore[arg-type]  # the point
+    before = Replicas(EtcdStore, count=1, levels={CORE_LEVEL_NAME: NEWEST_LEVEL, "copycat.etcd": 1})
     (old,) = await handles(before, EtcdStore, 1)
     with pytest.raises(NotYetSupportedError):
-        await old.keep(100)
+        await old.set_history_length(100)
 
 
-async def test_an_event_has_what_there_was_and_what_there_is(store: EtcdStore) -> None:
+async def test_key_event_contains_the_new_and_previous_values(store: EtcdStore) -> None:
     await store.put(PutRequest(b"a", b"1"))
     await store.put(PutRequest(b"a", b"2"))
     await store.delete_range(DeleteRangeRequest(b"a"))

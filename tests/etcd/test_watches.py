@@ -33,7 +33,7 @@ async def revisions(stream: Stream, count: int) -> list[int]:
     return found
 
 
-def test_a_watch_tells_what_changes_from_now_on() -> None:
+def test_watch_reports_only_changes_made_after_its_creation() -> None:
     async def scenario(etcd: Caller) -> None:
         await put(etcd, A)
         async with etcd.stream(WATCH, create(prev_kv=True)) as stream:
@@ -49,7 +49,7 @@ def test_a_watch_tells_what_changes_from_now_on() -> None:
     on_a_gateway(scenario)
 
 
-def test_a_watch_begins_in_the_past_or_later() -> None:
+def test_watch_can_start_at_a_past_or_future_revision() -> None:
     async def scenario(etcd: Caller) -> None:
         await put(etcd, A, B, A)
         async with (
@@ -64,7 +64,7 @@ def test_a_watch_begins_in_the_past_or_later() -> None:
     on_a_gateway(scenario)
 
 
-def test_a_watch_leaves_out_what_it_does_not_want() -> None:
+def test_watch_filters_omit_put_or_delete_events() -> None:
     async def scenario(etcd: Caller) -> None:
         async with (
             etcd.stream(WATCH, create(filters=["NOPUT"])) as deletes,
@@ -80,7 +80,7 @@ def test_a_watch_leaves_out_what_it_does_not_want() -> None:
     on_a_gateway(scenario)
 
 
-def test_one_stream_has_several_watches_and_cancels_them() -> None:
+def test_single_stream_can_create_and_cancel_multiple_watches() -> None:
     async def scenario(etcd: Caller) -> None:
         progress: dict[str, Any] = {"progress_request": {}}
         requests = create(), create(B, watch_id=7), create(watch_id=7), create(B, range_end=A), progress
@@ -101,7 +101,7 @@ def test_one_stream_has_several_watches_and_cancels_them() -> None:
     on_a_gateway(scenario)
 
 
-def test_a_watch_of_what_is_forgotten_is_cancelled_with_the_first_revision_there_is() -> None:
+def test_watch_from_a_compacted_revision_is_cancelled_with_the_compact_revision() -> None:
     async def scenario(etcd: Caller) -> None:
         await put(etcd, A, A, A)
         await etcd.post("kv/compaction", revision=3)
@@ -112,7 +112,7 @@ def test_a_watch_of_what_is_forgotten_is_cancelled_with_the_first_revision_there
     on_a_gateway(scenario)
 
 
-def test_a_watch_that_is_cancelled_while_it_reads_the_past_ends_once() -> None:
+def test_watch_cancelled_while_replaying_history_sends_only_one_cancel_response() -> None:
     async def scenario(etcd: Caller) -> None:
         await put(etcd, A, A, A)
         await etcd.post("kv/compaction", revision=3)
@@ -129,7 +129,7 @@ def test_a_watch_that_is_cancelled_while_it_reads_the_past_ends_once() -> None:
 
 
 @pytest.mark.long
-def test_an_idle_watch_is_told_now_and_then_that_it_has_missed_nothing() -> None:
+def test_idle_watch_receives_progress_notifications_when_requested() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream(WATCH, create(progress_notify=True), create(B, watch_id=7)) as stream:
             assert [await stream.result(), await stream.result()] == [
@@ -143,8 +143,8 @@ def test_an_idle_watch_is_told_now_and_then_that_it_has_missed_nothing() -> None
     on_a_gateway(scenario)
 
 
-def test_a_slow_reader_hears_all_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "WAITING_MAX", 1000)
+def test_slow_watch_client_receives_all_events_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "WATCH_BUFFER_BYTES", 1000)
 
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream(WATCH, create(range_end=Z)) as stream:
@@ -159,7 +159,7 @@ def test_a_slow_reader_hears_all_in_order(monkeypatch: pytest.MonkeyPatch) -> No
     on_a_gateway(scenario)
 
 
-def test_a_watch_goes_on_through_the_death_of_a_leader() -> None:
+def test_watch_misses_no_events_across_leader_crashes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with gateway(cluster) as etcd, gateway(cluster) as other, other.stream(WATCH, create()) as stream:
             assert await stream.result() == {"created": True}
@@ -177,20 +177,20 @@ def test_a_watch_goes_on_through_the_death_of_a_leader() -> None:
     simulate(scenario, resources=[EtcdStore])
 
 
-def test_who_hangs_up_leaves_nothing_behind() -> None:
+def test_watches_are_removed_when_the_client_disconnects() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream(WATCH, create(), create(B, watch_id=1, range_end=Z)) as stream:
             assert [(await stream.result())["created"] for _ in range(2)] == [True, True]
             assert etcd.app._service._calls is not None
             feed = etcd.app._service._calls._feed
-            assert len(feed._ranges) == len(feed._by_key) == 1
-        assert not feed._ranges
-        assert not feed._by_key
+            assert len(feed._range_watches) == len(feed._watches_by_key) == 1
+        assert not feed._range_watches
+        assert not feed._watches_by_key
 
     on_a_gateway(scenario)
 
 
-def test_clients_begin_again_when_somebody_has_deleted_the_store() -> None:
+def test_deleting_the_store_ends_watch_streams_with_unavailable_error() -> None:
     """Its revisions begin again, too: who goes on watching would miss whatever has a lower one."""
 
     async def scenario(cluster: SimulatedCluster) -> None:

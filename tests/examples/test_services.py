@@ -104,7 +104,7 @@ async def under(load: Load) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
-def test_services_are_upgraded_member_by_member(seed: int) -> None:
+def test_example_services_survive_rolling_upgrade_in_simulation(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         async with under(Load(client)):
@@ -123,7 +123,9 @@ def test_services_are_upgraded_member_by_member(seed: int) -> None:
     simulate(scenario, releases=dict.fromkeys("abc", first), seed=seed, quiet_ms=round(QUIET_S * 1000))
 
 
-async def test_they_are_upgraded_on_real_servers_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_example_services_survive_rolling_upgrade_on_real_servers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(RaftServer, "quiet_ms", 200)
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))
 
@@ -145,7 +147,7 @@ async def test_they_are_upgraded_on_real_servers_too(tmp_path: Path, monkeypatch
         await asyncio.gather(*(each.close() for each in replicas.values()))
 
 
-def test_a_morning_in_rome_is_another_moment_when_the_clocks_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_next_morning_accounts_for_daylight_saving_time_change(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(Path(jobs.__file__).parent)
     next_morning = import_module("morning").next_morning
     for module in ("morning", "jobs"):

@@ -60,14 +60,14 @@ def app(place: Location) -> Iterator[Any]:
 
     celery.signals.setup_logging.connect(keep_logging)
     with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=SOON) as worker:
-        assert worker.consumer.task_consumer.channel._pool.room == 1
+        assert worker.consumer.task_consumer.channel._pool.capacity == 1
         assert copycat_celery.role.is_worker_or_beat()
         yield app
     celery.signals.setup_logging.disconnect(keep_logging)
     assert not copycat_celery.role.is_worker_or_beat()  # so that `delay()` fails fast again
 
 
-def test_who_waits_for_a_task_has_its_result(app: Any) -> None:
+def test_get_returns_results_of_tasks_groups_and_chains(app: Any) -> None:
     add, fail, again = (app.tasks[name] for name in ("add", "fail", "again"))
 
     assert add.delay(1, 2).get(timeout=SOON) == 3
@@ -79,7 +79,7 @@ def test_who_waits_for_a_task_has_its_result(app: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_chord_goes_on_with_what_all_its_tasks_have_made(app: Any) -> None:
+def test_chord_body_receives_results_of_all_header_tasks(app: Any) -> None:
     add, total, fail = (app.tasks[name] for name in ("add", "total", "fail"))
     adds = [add.s(number, 1) for number in range(3)]
 
@@ -93,7 +93,7 @@ def test_a_chord_goes_on_with_what_all_its_tasks_have_made(app: Any) -> None:
         app.AsyncResult(failing.id).get(timeout=SOON)
 
 
-def test_tasks_for_later_can_be_revoked_and_purged(app: Any) -> None:
+def test_countdown_tasks_can_be_revoked_and_purged(app: Any) -> None:
     add = app.tasks["add"]
     app.control.revoke("revoked", reply=True, timeout=SOON, limit=1)
     begun = datetime.now(UTC)
@@ -112,7 +112,7 @@ def test_tasks_for_later_can_be_revoked_and_purged(app: Any) -> None:
     assert app.control.purge() >= 3  # and what Celery itself has for later
 
 
-def test_who_waits_too_long_is_told_so(app: Any) -> None:
+def test_get_raises_timeout_error_when_result_never_arrives(app: Any) -> None:
     unknown = app.AsyncResult("unknown")
     with pytest.raises(celery.exceptions.TimeoutError):
         unknown.get(timeout=0.01)
@@ -120,7 +120,7 @@ def test_who_waits_too_long_is_told_so(app: Any) -> None:
         app.ResultSet([unknown]).get(timeout=0.01)
 
 
-def test_results_of_a_group_come_when_they_are_there(app: Any) -> None:
+def test_result_set_returns_or_raises_without_waiting_for_poll_interval(app: Any) -> None:
     done, unknown, failed = app.tasks["add"].delay(1, 2), app.AsyncResult("unknown"), app.tasks["fail"].delay()
 
     assert app.ResultSet([done]).get(interval=SOON) == [3]  # so long it would wait until it looks again
@@ -128,7 +128,7 @@ def test_results_of_a_group_come_when_they_are_there(app: Any) -> None:
         app.ResultSet([unknown, failed]).get(timeout=SOON, interval=0.01)
 
 
-def test_a_result_is_known_until_it_is_forgotten(app: Any) -> None:
+def test_task_state_reverts_to_pending_after_forget(app: Any) -> None:
     result = app.tasks["add"].delay(1, 2)
     result.get(timeout=SOON)
 
@@ -137,7 +137,7 @@ def test_a_result_is_known_until_it_is_forgotten(app: Any) -> None:
     assert app.AsyncResult(result.id).state == "PENDING"
 
 
-def test_a_caller_gets_each_state_of_a_task_once_and_in_order(app: Any) -> None:
+def test_on_message_receives_each_task_state_once_and_in_order(app: Any) -> None:
     result, told = app.AsyncResult("progress"), []
     app.backend.store_result(result.id, 0, "BUSY")
 
@@ -153,7 +153,7 @@ def test_a_caller_gets_each_state_of_a_task_once_and_in_order(app: Any) -> None:
     assert [each["result"] for each in told] == [0, 30, 60, ANY]
 
 
-def test_failures_may_expire_at_another_time_than_other_results(place: Location) -> None:
+def test_result_failure_expires_applies_only_to_failed_results(place: Location) -> None:
     backend = celery.Celery(backend=f"copycat://{place}", set_as_current=False, result_failure_expires=0.01).backend
     backend.store_result("lasting", 1, "SUCCESS")
     backend.store_result("brief", ValueError("no"), "FAILURE")
@@ -164,7 +164,7 @@ def test_failures_may_expire_at_another_time_than_other_results(place: Location)
     assert backend.get_state("lasting") == "SUCCESS"
 
 
-def test_workers_answer_questions(app: Any) -> None:
+def test_worker_responds_to_ping_and_inspect(app: Any) -> None:
     (answer,) = app.control.ping(timeout=SOON, limit=1)
 
     assert list(answer.values()) == [{"ok": "pong"}]
@@ -175,7 +175,7 @@ def test_workers_answer_questions(app: Any) -> None:
     assert queue["name"] == "celery"
 
 
-def test_events_reach_those_who_listen(app: Any) -> None:
+def test_event_receiver_gets_dispatched_events(app: Any) -> None:
     got: list[Any] = []
     with app.connection_for_read() as reading, app.connection_for_write() as writing:
         receiver = app.events.Receiver(reading, handlers={"task-shown": got.append})
@@ -203,7 +203,7 @@ def scheduler(place: Location, **schedule: float) -> Any:
     return Sender(app)
 
 
-def test_one_beat_sends_and_the_next_goes_on_where_it_ended(place: Location) -> None:
+def test_standby_beat_takes_over_without_resending_entries(place: Location) -> None:
     first, second = scheduler(place, daily=86400.0), scheduler(place, daily=86400.0)
     for each in (first, second):
         each.schedule["daily"].last_run_at = datetime.now(UTC) - timedelta(days=2)
@@ -219,12 +219,12 @@ def test_one_beat_sends_and_the_next_goes_on_where_it_ended(place: Location) -> 
     second.close()
 
 
-def test_a_task_that_was_never_sent_is_due_although_each_beat_lives_shorter(place: Location) -> None:
+def test_never_sent_entry_becomes_due_across_beat_restarts(place: Location) -> None:
     first = scheduler(place, weekly=604800.0)
     first.tick()
     first.close()
-    assert first._sent.contains_key("weekly")
-    first._sent.put("weekly", datetime.now(UTC) - timedelta(days=8))
+    assert first._last_sent_times.contains_key("weekly")
+    first._last_sent_times.put("weekly", datetime.now(UTC) - timedelta(days=8))
 
     second = scheduler(place, weekly=604800.0)
     second.tick()
@@ -233,7 +233,7 @@ def test_a_task_that_was_never_sent_is_due_although_each_beat_lives_shorter(plac
     assert second.sent == ["weekly"]
 
 
-def test_a_new_worker_asks_the_others_what_was_revoked() -> None:
+def test_transport_is_registered_as_compatible_with_mingle() -> None:
     from celery.signals import celeryd_init
     from celery.worker.consumer.mingle import Mingle
 
@@ -242,7 +242,7 @@ def test_a_new_worker_asks_the_others_what_was_revoked() -> None:
     assert "copycat" in Mingle.compatible_transports
 
 
-def test_what_is_due_at_three_is_sent_at_three_when_the_clocks_change_and_another_beat_has_taken_over(
+def test_crontab_fires_at_local_time_after_dst_change_and_beat_takeover(
     place: Location,
 ) -> None:
     """The cluster keeps the moment, and a crontab of some releases of Celery counts on from it in its zone."""
@@ -253,10 +253,10 @@ def test_what_is_due_at_three_is_sent_at_three_when_the_clocks_change_and_anothe
     app.conf.beat_schedule = {"nightly": {"task": "nightly", "schedule": nightly}}
     beat = Sender(app)
     for eve in (datetime(2026, 3, 28, 3, tzinfo=berlin), datetime(2026, 10, 24, 3, tzinfo=berlin)):
-        beat._sent.put("nightly", eve)
-        assert beat._enter()
+        beat._last_sent_times.put("nightly", eve)
+        assert beat._try_acquire_lock()
         entry = beat.schedule["nightly"]
-        beat._leave()
+        beat._release_lock()
         assert entry.last_run_at.tzinfo == berlin  # which matters to Celery before 5.7
 
         night = (eve + timedelta(days=1)).astimezone(UTC)
@@ -267,7 +267,7 @@ def test_what_is_due_at_three_is_sent_at_three_when_the_clocks_change_and_anothe
     beat.close()
 
 
-def test_a_beat_of_another_thread_waits_for_its_turn(place: Location) -> None:
+def test_second_beat_on_another_thread_stays_on_standby(place: Location) -> None:
     one = scheduler(place, often=0.0)
     one.tick()
     asked: list[float] = []
@@ -285,7 +285,7 @@ def parts(place: Location, path: str) -> int:
 
 @pytest.mark.long
 @pytest.mark.parametrize("size", [(1 << 20) - 2000, 1 << 20, 16 << 20])
-def test_arguments_and_results_may_be_large_and_leave_nothing_behind(app: Any, place: Location, size: int) -> None:
+def test_large_arguments_and_results_round_trip_without_leaking_parts(app: Any, place: Location, size: int) -> None:
     text = "x" * (size - 1)
     result = app.tasks["add"].delay(text, "é")
 
@@ -298,7 +298,7 @@ def test_arguments_and_results_may_be_large_and_leave_nothing_behind(app: Any, p
         pauses.block()
 
 
-def test_a_large_result_replaces_another_but_no_success(app: Any, place: Location) -> None:
+def test_large_result_overwrites_earlier_state_unless_task_already_succeeded(app: Any, place: Location) -> None:
     one, other = "a" * (1 << 20), "b" * (1 << 20)
     for value, state, then in [(one, "BUSY", one), (other, "BUSY", other), (1, "BUSY", 1), (one, "SUCCESS", one)]:
         app.backend.store_result("replaced", value, state)
@@ -310,7 +310,7 @@ def test_a_large_result_replaces_another_but_no_success(app: Any, place: Locatio
 
 
 @pytest.mark.long
-def test_results_of_a_group_may_be_more_than_one_answer_holds(app: Any) -> None:
+def test_result_set_can_exceed_response_size_limit(app: Any) -> None:
     ids = [f"many-{number}" for number in range(17)]
     for each in ids:
         app.backend.store_result(each, "x" * 1_000_000, "SUCCESS")
@@ -319,7 +319,7 @@ def test_results_of_a_group_may_be_more_than_one_answer_holds(app: Any) -> None:
 
 
 @pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery compresses results since 5.7")
-def test_a_compressed_result_takes_less_memory_and_needs_no_setting_to_be_read(app: Any, place: Location) -> None:
+def test_compressed_result_is_smaller_and_readable_without_compression_setting(app: Any, place: Location) -> None:
     writer = celery.Celery("shop", backend=f"copycat://{place}", set_as_current=False)
     writer.conf.result_compression = "zlib"
     orders = [{"order": number, "state": "paid"} for number in range(100)]
@@ -330,14 +330,14 @@ def test_a_compressed_result_takes_less_memory_and_needs_no_setting_to_be_read(a
     assert app.AsyncResult("compressed").get(timeout=SOON) == orders
 
 
-def test_a_task_that_is_too_large_is_refused_where_it_is_sent(app: Any, place: Location) -> None:
+def test_sending_oversized_task_raises_too_large_error(app: Any, place: Location) -> None:
     with pytest.raises(TooLargeError, match="the limit is 16 MiB"):
         app.tasks["add"].delay("x" * (17 << 20), "")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["returned", "raised", "passed on"])
-def test_a_result_that_is_too_large_is_a_failure_with_the_reason_and_is_not_done_again(app: Any, how: str) -> None:
+def test_oversized_result_fails_task_without_redelivery(app: Any, how: str) -> None:
     task = app.tasks["too_much"]
     task.runs.clear()
     result = (task.s(how) | app.tasks["add"].s("") if how == "passed on" else task.s(how)).delay()

@@ -21,7 +21,7 @@ ChannelError = pytest.importorskip("amqp.exceptions").ChannelError
 WorkerLostError = pytest.importorskip("billiard.exceptions").WorkerLostError
 pytest.importorskip("kombu.common")
 pytest.importorskip("copycat.celery")
-Pool = pytest.importorskip("copycat.celery.consumer").Pool
+Pool = pytest.importorskip("copycat.celery.consumer").WorkerPool
 Hub = pytest.importorskip("kombu.asynchronous").Hub
 
 SOON = 10.0
@@ -100,7 +100,7 @@ def parts(place: Location, queue: str) -> int:
     return place.copycat.create(f"celery/parts/queue/{queue}", DistributedMap).size()
 
 
-def test_what_a_worker_did_not_do_is_at_once_another_s(connect: Connect) -> None:
+def test_unacked_message_is_redelivered_immediately_when_connection_is_released(connect: Connect) -> None:
     queue = kombu.Queue("left")
     first, second = connect(), connect()
     for body in ("done", "left"):
@@ -117,7 +117,7 @@ def test_what_a_worker_did_not_do_is_at_once_another_s(connect: Connect) -> None
     assert following.got[0].delivery_info["redelivered"] is False  # for no worker has failed at it
 
 
-def test_a_message_that_is_rejected_returns_to_its_place_or_goes(connect: Connect) -> None:
+def test_requeued_message_is_redelivered_and_rejected_message_is_dropped(connect: Connect) -> None:
     queue, connection = kombu.Queue("rejected"), connect()
     for body in ("again", "gone"):
         send(connection, queue, body)
@@ -133,7 +133,7 @@ def test_a_message_that_is_rejected_returns_to_its_place_or_goes(connect: Connec
     assert worker.is_idle()
 
 
-def test_a_message_at_which_all_fail_is_set_aside(connect: Connect, place: Location) -> None:
+def test_message_is_dead_lettered_after_max_attempts(connect: Connect, place: Location) -> None:
     queue, connection = kombu.Queue("deadly"), connect(attempts=2)
     send(connection, queue, "deadly")
     worker = Worker(connection, queue)
@@ -146,10 +146,10 @@ def test_a_message_at_which_all_fail_is_set_aside(connect: Connect, place: Locat
     assert dead.attempts == 2
 
 
-def test_who_waits_for_a_task_that_is_set_aside_learns_that_it_failed(
+def test_result_of_dead_lettered_task_raises_worker_lost_error(
     connect: Connect, url: str, place: Location, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("copycat.celery.consumer.ASIDE_SECONDS", 0.01)
+    monkeypatch.setattr("copycat.celery.consumer.DEAD_LETTER_POLL_SECONDS", 0.01)
     app = celery.Celery("shop", broker=url, backend=url, set_as_current=False)
     app.conf.task_default_queue = "orders"
     result = app.send_task("order")
@@ -173,7 +173,7 @@ def test_who_waits_for_a_task_that_is_set_aside_learns_that_it_failed(
     app.close()
 
 
-def test_a_worker_holds_as_many_as_its_limit_of_all_queues_and_the_first_queue_comes_first(connect: Connect) -> None:
+def test_priority_strategy_drains_first_queue_first_within_prefetch_limit(connect: Connect) -> None:
     urgent, usual, connection = kombu.Queue("urgent"), kombu.Queue("usual"), connect(queue_order_strategy="priority")
     for number in range(3):
         send(connection, usual, f"usual {number}")
@@ -201,7 +201,7 @@ def test_a_worker_holds_as_many_as_its_limit_of_all_queues_and_the_first_queue_c
         ("sorted", {}, "aabbcc"),
     ],
 )
-def test_queues_take_turns_unless_the_worker_or_the_settings_give_an_order(
+def test_queues_are_consumed_round_robin_unless_order_is_configured(
     connect: Connect, strategy: str | None, worker_options: dict[str, Any], order: str, limit: int
 ) -> None:
     connection = connect(queue_order_strategy=strategy)
@@ -220,7 +220,7 @@ def test_queues_take_turns_unless_the_worker_or_the_settings_give_an_order(
     assert limit > 1 or "".join(worker.wait(6)) == order
 
 
-def test_a_worker_whose_start_was_not_announced_keeps_the_order_of_its_selected_queues(url: str) -> None:
+def test_selected_queues_imply_priority_order_without_celeryd_init_signal(url: str) -> None:
     owner = Celery(1)
     pool = Pool(kombu.Consumer(None, [], on_decode_error=owner.on_decode_error)._receive_callback)
     with celery.Celery("shop", broker=url, set_as_current=False) as owner.app:
@@ -229,7 +229,7 @@ def test_a_worker_whose_start_was_not_announced_keeps_the_order_of_its_selected_
         assert pool.queue_order_strategy == "priority"
 
 
-def test_a_consumer_goes_on_when_it_gets_a_limit(connect: Connect) -> None:
+def test_consumer_keeps_receiving_after_prefetch_count_is_set(connect: Connect) -> None:
     queue, connection = kombu.Queue("limited later"), connect()
     for number in range(2):
         send(connection, queue, number)
@@ -241,7 +241,7 @@ def test_a_consumer_goes_on_when_it_gets_a_limit(connect: Connect) -> None:
     assert worker.wait(2) == [0, 1]
 
 
-def test_a_worker_acknowledges_a_task_before_it_gets_the_next(connect: Connect) -> None:
+def test_worker_acks_each_task_before_receiving_the_next(connect: Connect) -> None:
     """Celery does so in the next turn of its loop. Else all that it had fetched were done again if it were killed."""
     queue, connection, hub, happened = kombu.Queue("in turn"), connect(), Hub(), []
     for number in range(3):
@@ -256,7 +256,7 @@ def test_a_worker_acknowledges_a_task_before_it_gets_the_next(connect: Connect) 
         hub.call_soon(acknowledge)
 
     kombu.Consumer(connection, [queue], on_message=do, prefetch_count=3).consume()
-    while connection.transport._arrived._items.qsize() < 3:
+    while connection.transport._incoming._items.qsize() < 3:
         pass
     connection.register_with_event_loop(hub)
     while len(happened) < 6:
@@ -266,7 +266,7 @@ def test_a_worker_acknowledges_a_task_before_it_gets_the_next(connect: Connect) 
     hub.close()
 
 
-def test_a_worker_gets_its_next_task_when_the_end_of_the_last_is_stored(
+def test_worker_receives_next_task_only_after_previous_ack_is_committed(
     connect: Connect, place: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else both were done again if it were killed."""
@@ -274,14 +274,14 @@ def test_a_worker_gets_its_next_task_when_the_end_of_the_last_is_stored(
     for number in range(3):
         send(connection, queue, number)
     answers: list[Future[bool]] = []
-    finish = coordination.DistributedQueue._finish
+    finish = coordination.DistributedQueue._release_after_body
 
     def finish_late(*arguments: Any, **options: Any) -> Future[bool]:
         finish(*arguments, **options)
         answers.append(get_running_loop().create_future())
         return answers[-1]
 
-    monkeypatch.setattr(coordination.DistributedQueue, "_finish", finish_late)
+    monkeypatch.setattr(coordination.DistributedQueue, "_release_after_body", finish_late)
     worker = Worker(connection, queue, limit=4, on_decode_error=Celery(1).on_decode_error)
 
     assert worker.wait(1) == [0]
@@ -305,13 +305,13 @@ def test_a_worker_gets_its_next_task_when_the_end_of_the_last_is_stored(
         (None, inf),
     ],
 )
-def test_a_worker_has_room_for_the_tasks_of_its_pool(worker: Celery | None, expected: float) -> None:
+def test_worker_prefetch_limit_is_derived_from_pool_concurrency(worker: Celery | None, expected: float) -> None:
     receiver = kombu.Consumer(None, [], on_decode_error=worker and worker.on_decode_error)
 
-    assert Pool(receiver._receive_callback).room == expected
+    assert Pool(receiver._receive_callback).capacity == expected
 
 
-def test_a_queue_with_priorities_gives_the_most_urgent_first(connect: Connect) -> None:
+def test_priority_queue_delivers_highest_priority_first(connect: Connect) -> None:
     queue, usual, connection = kombu.Queue("ranked", max_priority=10), kombu.Queue("unranked"), connect()
     for priority in (3, None, 10, 6, 3, 99):
         for each in (queue, usual):
@@ -334,7 +334,7 @@ def test_a_queue_with_priorities_gives_the_most_urgent_first(connect: Connect) -
     channel.queue_delete("ranked")
 
 
-def test_a_declaration_without_arguments_keeps_the_priorities_of_a_queue(connect: Connect) -> None:
+def test_redeclaring_queue_without_arguments_keeps_its_priorities(connect: Connect) -> None:
     queue, connection = kombu.Queue("redeclared", max_priority=3), connect()
     send(connection, queue, "usual")
     kombu.Queue("redeclared")(connection).declare()
@@ -344,7 +344,7 @@ def test_a_declaration_without_arguments_keeps_the_priorities_of_a_queue(connect
     assert connection.default_channel.basic_get("redeclared", no_ack=True).payload == "urgent"
 
 
-def test_a_consumer_that_ends_takes_no_more_and_keeps_what_it_has(connect: Connect) -> None:
+def test_cancelled_consumer_stops_receiving_but_can_still_ack_delivered_messages(connect: Connect) -> None:
     queue, connection = kombu.Queue("ending"), connect()
     send(connection, queue, "first")
     worker = Worker(connection, queue)
@@ -361,7 +361,7 @@ def test_a_consumer_that_ends_takes_no_more_and_keeps_what_it_has(connect: Conne
     assert connection.default_channel.basic_get("ending") is None
 
 
-def test_a_task_for_later_waits_in_the_queue(connect: Connect) -> None:
+def test_task_with_eta_stays_in_queue_until_due(connect: Connect) -> None:
     queue, connection = kombu.Queue("later"), connect()
     now = datetime.now(UTC)
     for body, seconds in (("in a month", 2_600_000), ("soon", 0.2), ("late already", -5)):
@@ -373,7 +373,7 @@ def test_a_task_for_later_waits_in_the_queue(connect: Connect) -> None:
     assert connection.default_channel.queue_purge("later") == 1
 
 
-def test_a_message_lives_as_long_as_it_or_its_queue_says(connect: Connect) -> None:
+def test_message_expires_by_its_own_ttl_or_queue_ttl(connect: Connect) -> None:
     connection = connect()
     for queue, options in (
         (kombu.Queue("mortal", message_ttl=0.05), {}),
@@ -392,7 +392,7 @@ def test_a_message_lives_as_long_as_it_or_its_queue_says(connect: Connect) -> No
 
 
 @pytest.mark.parametrize(("queue_ttl", "expiration"), [(0, None), (None, 0), (None, -1)])
-def test_a_message_without_a_lifetime_is_accepted_and_expires(
+def test_message_with_zero_ttl_is_accepted_and_expires(
     connect: Connect, queue_ttl: int | None, expiration: int | None
 ) -> None:
     connection = connect()
@@ -404,7 +404,7 @@ def test_a_message_without_a_lifetime_is_accepted_and_expires(
     assert connection.default_channel.basic_get("brief") is None
 
 
-def test_a_task_for_later_lives_from_when_it_is_due(connect: Connect) -> None:
+def test_ttl_of_task_with_eta_starts_when_task_is_due(connect: Connect) -> None:
     queue, connection = kombu.Queue("reminders", message_ttl=SOON), connect()
     eta = (datetime.now(UTC) + timedelta(seconds=2 * SOON)).isoformat()
     send(connection, queue, "remind", headers={"eta": eta})
@@ -412,7 +412,7 @@ def test_a_task_for_later_lives_from_when_it_is_due(connect: Connect) -> None:
     assert connection.default_channel.queue_purge("reminders") == 1
 
 
-def test_asking_for_a_queue_changes_nothing(connect: Connect) -> None:
+def test_passive_queue_declare_has_no_side_effects(connect: Connect) -> None:
     queue, sender = kombu.Queue("asked", max_priority=3), connect()
     for priority in (0, 3):
         send(sender, queue, priority, priority=priority)
@@ -426,7 +426,7 @@ def test_asking_for_a_queue_changes_nothing(connect: Connect) -> None:
     assert Worker(sender, queue).wait(3) == [3, 1, 0]
 
 
-def test_a_message_that_is_got_without_acknowledgement_is_done(connect: Connect) -> None:
+def test_basic_get_with_no_ack_removes_message_permanently(connect: Connect) -> None:
     connection = connect()
     send(connection, kombu.Queue("got"), "once")
     assert connection.default_channel.basic_get("got", no_ack=True).payload == "once"
@@ -435,7 +435,7 @@ def test_a_message_that_is_got_without_acknowledgement_is_done(connect: Connect)
     assert connect().default_channel.basic_get("got") is None
 
 
-def test_a_broadcast_reaches_who_listens_and_stays_nowhere(connect: Connect, place: Location) -> None:
+def test_broadcast_reaches_current_consumers_and_is_not_stored(connect: Connect, place: Location) -> None:
     news = kombu.common.Broadcast("news")
     worker = Worker(connect(), news)
 
@@ -448,7 +448,7 @@ def test_a_broadcast_reaches_who_listens_and_stays_nowhere(connect: Connect, pla
     assert place.copycat.paths("celery/queue/bcast") == []
 
 
-def test_a_transient_queue_is_shared_and_goes_with_its_last_reader(connect: Connect, place: Location) -> None:
+def test_auto_delete_queue_is_shared_and_deleted_with_its_last_consumer(connect: Connect, place: Location) -> None:
     queue, sender = kombu.Queue("passing", durable=False, auto_delete=True), connect()
     for number in range(4):
         send(sender, queue, number)
@@ -461,7 +461,7 @@ def test_a_transient_queue_is_shared_and_goes_with_its_last_reader(connect: Conn
 
 
 @pytest.mark.parametrize(("body", "in_parts"), [("once", 0), (LARGE, PARTS)], ids=["small", "large"])
-def test_a_message_that_is_sent_again_after_an_error_is_there_once(
+def test_publish_retry_after_lost_response_does_not_duplicate_message(
     connect: Connect, place: Location, monkeypatch: pytest.MonkeyPatch, body: Any, in_parts: int
 ) -> None:
     """As when the answer is lost with a connection."""
@@ -481,7 +481,7 @@ def test_a_message_that_is_sent_again_after_an_error_is_there_once(
     assert (len(sent), connection.default_channel.queue_purge("repeated")) == (2, 1)
 
 
-def test_a_task_is_sent_whose_queue_was_declared_at_the_second_try(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_send_task_retries_failed_queue_declaration(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     channel = pytest.importorskip("copycat.celery.broker").CopycatChannel
     declare, errors = channel.queue_declare, [NoLeaderError("an election")]
 
@@ -497,7 +497,7 @@ def test_a_task_is_sent_whose_queue_was_declared_at_the_second_try(url: str, mon
         assert connection.default_channel.queue_purge("second try") == 1
 
 
-def test_exchanges_send_to_the_queues_that_are_bound(connect: Connect) -> None:
+def test_fanout_and_topic_exchanges_route_to_bound_queues(connect: Connect) -> None:
     sender, receiver = connect(), connect()
     everyone = kombu.Exchange("everyone", type="fanout")
     some = kombu.Exchange("some", type="topic")
@@ -519,7 +519,7 @@ def test_exchanges_send_to_the_queues_that_are_bound(connect: Connect) -> None:
     assert worker.is_idle()
 
 
-def test_a_queue_that_another_worker_deletes_can_be_used_again(connect: Connect) -> None:
+def test_queue_is_usable_again_after_another_connection_deletes_it(connect: Connect) -> None:
     queue, sender, other = kombu.Queue("deleted"), connect(), connect()
     send(sender, queue, "gone")
     worker = Worker(connect(), queue)
@@ -533,9 +533,7 @@ def test_a_queue_that_another_worker_deletes_can_be_used_again(connect: Connect)
     assert Worker(connect(), queue).wait(1) == ["new"]
 
 
-def test_a_sender_that_does_not_wait_creates_a_queue_again_that_another_process_deleted(
-    connect: Connect, place: Location
-) -> None:
+def test_unconfirmed_publish_recreates_deleted_queue(connect: Connect, place: Location) -> None:
     queue, sender = kombu.Queue("recreated"), connect(confirm_publish=False)
     send(sender, queue, "gone")
     place.copycat.delete("celery/queue/recreated")
@@ -548,7 +546,7 @@ def test_a_sender_that_does_not_wait_creates_a_queue_again_that_another_process_
     assert message.payload == "new"
 
 
-def test_a_binding_that_failed_is_made_at_the_next_attempt(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_binding_is_retried_on_next_declare(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     connection = connect()
     queue = kombu.Queue("rebound", kombu.Exchange("rebound"), "key")(connection)
 
@@ -564,7 +562,7 @@ def test_a_binding_that_failed_is_made_at_the_next_attempt(connect: Connect, mon
     assert queue.purge() == 1
 
 
-def test_a_reply_that_is_requeued_can_be_got_again(connect: Connect) -> None:
+def test_requeued_reply_can_be_fetched_again(connect: Connect) -> None:
     """The result backend `rpc://` does that with the state of a task."""
     queue = kombu.Queue(kombu.uuid(), durable=False, auto_delete=True)(connect())
     queue.declare()
@@ -580,17 +578,17 @@ def test_a_reply_that_is_requeued_can_be_got_again(connect: Connect) -> None:
     queue.delete()
 
 
-def test_a_long_queue_name_leaves_room_for_the_namespace(connect: Connect) -> None:
+def test_long_queue_names_stay_distinct_inside_a_namespace(connect: Connect) -> None:
     connection = connect(open={"namespace": "shop"})
     queues = [kombu.Queue("long" * 200 + end) for end in "ab"]
     send(connection, queues[0], LARGE)
 
     assert [queue(connection).purge() for queue in reversed(queues)] == [0, 1]
     connection.release()
-    connect(open={"namespace": "shop"}).transport.place.copycat.close()
+    connect(open={"namespace": "shop"}).transport.location.copycat.close()
 
 
-def test_the_command_celery_copycat_counts_the_tasks_in_each_queue(url: str) -> None:
+def test_celery_copycat_command_prints_task_count_per_queue(url: str) -> None:
     runner = pytest.importorskip("click.testing").CliRunner()
     command = pytest.importorskip("copycat.celery.command").copycat
     group = pytest.importorskip("click").Group(commands=[command])
@@ -604,7 +602,7 @@ def test_the_command_celery_copycat_counts_the_tasks_in_each_queue(url: str) -> 
     assert result.output.split() == ["1", "counted", "0", "never", "used"]
 
 
-def test_what_is_wrong_ends_in_a_sentence_and_only_an_outage_is_tried_again(tmp_path: Any) -> None:
+def test_configuration_error_is_descriptive_and_not_retried_as_connection_error(tmp_path: Any) -> None:
     with pytest.raises(ConfigurationError, match="broker_url: 'copycat://data/' names no port"):
         kombu.Connection("copycat://data/").connect()
     transport = kombu.Connection(f"copycat://{tmp_path}/data").get_transport_cls()
@@ -616,7 +614,7 @@ def test_what_is_wrong_ends_in_a_sentence_and_only_an_outage_is_tried_again(tmp_
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])
-def test_a_large_message_keeps_its_place_returns_whole_and_goes_when_it_is_done(
+def test_large_message_is_redelivered_intact_and_cleaned_up_after_ack(
     connect: Connect, place: Location, is_confirmed: bool
 ) -> None:
     queue, sender, first = kombu.Queue("large"), connect(confirm_publish=is_confirmed), connect()
@@ -635,10 +633,10 @@ def test_a_large_message_keeps_its_place_returns_whole_and_goes_when_it_is_done(
 
 
 @pytest.mark.parametrize("end", ["got", "purged", "deleted", "expired"])
-def test_a_large_body_goes_with_its_message(
+def test_parts_of_large_body_are_deleted_with_their_message(
     connect: Connect, place: Location, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    monkeypatch.setattr("copycat.plugins.OUTLIVING_SECONDS", 0)
+    monkeypatch.setattr("copycat.plugins.PART_TTL_MARGIN_SECONDS", 0)
     connection = connect()
     queue = kombu.Queue(end)(connection)
     send(connection, queue, LARGE, expiration=0.01 if end == "expired" else None)
@@ -657,7 +655,7 @@ def test_a_large_body_goes_with_its_message(
 
 
 @pytest.mark.parametrize("end", ["purge", "delete"])
-def test_a_connection_that_declared_nothing_removes_all_priorities_and_their_large_bodies(
+def test_purge_or_delete_from_new_connection_covers_all_priorities_and_large_bodies(
     connect: Connect, place: Location, end: str
 ) -> None:
     name = f"all levels, {end}"
@@ -673,7 +671,7 @@ def test_a_connection_that_declared_nothing_removes_all_priorities_and_their_lar
     assert sizes == ([0] * 7 if end == "purge" else [])
 
 
-def test_a_purge_keeps_the_parts_of_a_message_that_is_being_sent(connect: Connect, place: Location) -> None:
+def test_purge_keeps_parts_of_partially_sent_message(connect: Connect, place: Location) -> None:
     queue, connection = kombu.Queue("half sent"), connect()
     send(connection, queue, LARGE)
     first_of_two = f"parts-{'0' * 32}-b-2/0"
@@ -684,9 +682,7 @@ def test_a_purge_keeps_the_parts_of_a_message_that_is_being_sent(connect: Connec
     assert parts(place, "half sent") == 1
 
 
-def test_a_large_message_that_was_set_aside_outlasts_a_purge_and_can_be_revived(
-    connect: Connect, place: Location
-) -> None:
+def test_dead_lettered_large_message_survives_purge_and_can_be_revived(connect: Connect, place: Location) -> None:
     queue, connection = kombu.Queue("heavy"), connect(attempts=1)
     send(connection, queue, LARGE)
     worker = Worker(connection, queue)
@@ -702,7 +698,9 @@ def test_a_large_message_that_was_set_aside_outlasts_a_purge_and_can_be_revived(
     assert worker.wait(2)[1] == LARGE
 
 
-def test_a_task_whose_large_arguments_are_gone_fails_and_says_why(connect: Connect, url: str, place: Location) -> None:
+def test_task_fails_with_decode_error_when_its_large_arguments_are_missing(
+    connect: Connect, url: str, place: Location
+) -> None:
     with celery.Celery("shop", broker=url, backend=url, set_as_current=False) as app:
         result = app.send_task("order", ["x" * len(LARGE)], queue="robbed")
         place.copycat.delete("celery/parts/queue/robbed")
@@ -716,9 +714,7 @@ def test_a_task_whose_large_arguments_are_gone_fails_and_says_why(connect: Conne
         assert worker.is_idle()
 
 
-def test_a_worker_of_an_earlier_release_cannot_take_a_large_message_for_a_broken_one(
-    connect: Connect, place: Location
-) -> None:
+def test_older_release_fails_to_decode_large_message_instead_of_acking_it(connect: Connect, place: Location) -> None:
     """It would acknowledge that. What it cannot read at all goes back into the queue."""
     send(connect(), kombu.Queue("early"), LARGE)
 
@@ -726,7 +722,7 @@ def test_a_worker_of_an_earlier_release_cannot_take_a_large_message_for_a_broken
         _ = job.item
 
 
-def test_a_large_broadcast_is_refused(connect: Connect) -> None:
+def test_large_broadcast_raises_too_large_error(connect: Connect) -> None:
     news = kombu.common.Broadcast("large news")
     Worker(connect(), news)
 
@@ -734,7 +730,7 @@ def test_a_large_broadcast_is_refused(connect: Connect) -> None:
         connect().Producer().publish(LARGE, exchange=news.exchange)
 
 
-def test_who_keeps_applications_apart_as_with_redis_is_told_how(
+def test_global_keyprefix_option_warns_once_and_suggests_namespace(
     connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(2):

@@ -475,19 +475,19 @@ def urls(redis_server: RedisServer, url: str, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
-def test_calls_of_kombu_have_the_results_that_they_have_on_redis(urls: tuple[str, str], seed: int) -> None:
+def test_random_kombu_calls_give_same_results_as_redis(urls: tuple[str, str], seed: int) -> None:
     compare(Messaging(urls[0], seed), Messaging(urls[1], seed), 80)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
-def test_commands_have_the_results_that_they_have_on_redis(
+def test_random_celery_commands_give_same_results_as_redis(
     urls: tuple[str, str], redis_server: RedisServer, seed: int
 ) -> None:
     compare(Commands(urls[0], seed, redis_server.url(1)), Commands(urls[1], seed, redis_server.url(2)), 15)
 
 
-def test_migrate_copies_more_tasks_than_a_worker_would_hold(urls: tuple[str, str], redis_server: RedisServer) -> None:
+def test_migrate_copies_more_tasks_than_prefetch_limit(urls: tuple[str, str], redis_server: RedisServer) -> None:
     scenarios = [Commands(each, 0, redis_server.url(1)) for each in urls]
     results = [each.migrate(70, ack_messages=False) for each in scenarios]
     for each in scenarios:

@@ -139,7 +139,7 @@ def application(settings: dict[str, Any]) -> Any:
     return app
 
 
-def test_calls_outside_a_worker_fail_during_a_restart_and_work_afterwards(
+def test_calls_outside_worker_fail_during_server_restart_and_work_afterwards(
     server: Server, redis_server: RedisServer
 ) -> None:
     scenarios = [Messaging(redis_server.url(), 1), Messaging(server.url, 1)]
@@ -184,10 +184,10 @@ def test_calls_outside_a_worker_fail_during_a_restart_and_work_afterwards(
         connection.release()
 
 
-def test_each_call_in_a_worker_waits_through_a_restart_and_has_the_result_that_it_has_on_redis(
+def test_calls_in_worker_block_through_server_restart_and_match_redis(
     server: Server, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("copycat.celery.role._roles", {"worker"})
+    monkeypatch.setattr("copycat.celery.role._permanent_roles", {"worker"})
     names = sorted(set(Messaging(server.url, 0).operations()))
 
     def prepare(url: str, seed: int, **options: Any) -> Messaging:
@@ -213,10 +213,8 @@ def test_each_call_in_a_worker_waits_through_a_restart_and_has_the_result_that_i
         assert dict(zip(names, results, strict=True)) == expected
 
 
-def test_the_calls_of_a_worker_that_shuts_down_do_not_wait_through_an_outage(
-    server: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("copycat.celery.role._roles", {"worker"})
+def test_worker_shutdown_calls_fail_fast_during_outage(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.celery.role._permanent_roles", {"worker"})
     app = application({"broker_url": server.url, "broker_transport_options": {"socket_timeout": SOCKET_TIMEOUT}})
     with app, app.connection() as connection:
         listener = connection.Consumer(app.events.Receiver(connection).queue)  # its queue is a box, as for `control`
@@ -233,7 +231,7 @@ def test_the_calls_of_a_worker_that_shuts_down_do_not_wait_through_an_outage(
             server.start()
 
 
-def test_workers_of_each_pool_and_beat_go_on_after_a_restart(server: Server, tmp_path: Path) -> None:
+def test_workers_of_every_pool_type_and_beat_resume_after_server_restart(server: Server, tmp_path: Path) -> None:
     settings = {
         "broker_url": server.url,
         "broker_transport": "copycat.celery:CopycatTransport",
@@ -317,7 +315,7 @@ def worker_commands(app: Any) -> dict[str, Any]:
     return results
 
 
-def test_commands_for_workers_have_the_results_that_they_have_on_redis(
+def test_worker_control_commands_give_same_results_as_redis(
     url: str, redis_server: RedisServer, tmp_path: Path
 ) -> None:
     results = []

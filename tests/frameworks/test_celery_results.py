@@ -54,7 +54,7 @@ def server(tmp_path_factory):
         Location(server.url, setting="TEST").copycat.close()
 
 
-def test_celery_finds_the_backend_and_the_scheduler_by_their_entry_points():
+def test_result_backend_and_beat_scheduler_are_registered_as_entry_points():
     assert entry_points(group="celery.result_backends")["copycat"].load() is results.Backend
     assert entry_points(group="celery.beat_schedulers")["copycat"].load().__name__ == "Scheduler"
 
@@ -76,12 +76,12 @@ def test_results_are_stored_under_the_keys_of_earlier_releases(place, url):
         assert application(url).AsyncResult(task_id).get(timeout=SOON) == 1
 
 
-def test_a_list_is_refused_as_a_value(url):
+def test_backend_set_rejects_list_value(url):
     with pytest.raises(SerializationError, match="cannot store a list"):
         application(url).backend.set("key", ["parts"])
 
 
-def test_concurrent_writers_of_large_results_leave_no_parts_behind(place, url):
+def test_concurrent_writers_of_large_results_leave_no_orphaned_parts(place, url):
     app = application(url)
 
     def write(number):
@@ -98,7 +98,7 @@ def test_concurrent_writers_of_large_results_leave_no_parts_behind(place, url):
     assert count_parts(place) == 0
 
 
-def test_a_result_in_the_header_of_a_chord_is_kept_for_the_chord(url):
+def test_chord_header_result_uses_result_chord_expires(url):
     backend = application(url, result_expires=0.01, result_chord_expires=600).backend
     backend.mark_as_done("in a chord", 1, request=Context(id="in a chord", chord={"task": "body"}))
     backend.mark_as_done("alone", 1)
@@ -107,7 +107,7 @@ def test_a_result_in_the_header_of_a_chord_is_kept_for_the_chord(url):
     assert backend.get_state("in a chord") == "SUCCESS"
 
 
-def test_a_group_that_is_ready_is_joined_without_reading_again(url, monkeypatch):
+def test_join_of_ready_group_does_not_read_results_again(url, monkeypatch):
     """Celery gives the join of a chord three seconds, which a restart would exceed."""
     app = application(url)
     app.backend.mark_as_done("member", 1)
@@ -118,7 +118,7 @@ def test_a_group_that_is_ready_is_joined_without_reading_again(url, monkeypatch)
     assert group.join_native(timeout=0) == [1]
 
 
-def test_a_program_can_replace_the_method_get_of_celery(url, monkeypatch):
+def test_monkeypatching_async_result_get_still_takes_effect(url, monkeypatch):
     app = application(url)
     result = app.AsyncResult("last", parent=app.AsyncResult("first"))
     monkeypatch.setattr(celery.result.AsyncResult, "get", lambda result, **options: options)
@@ -127,7 +127,7 @@ def test_a_program_can_replace_the_method_get_of_celery(url, monkeypatch):
 
 
 @pytest.mark.parametrize("error", [ValueError, TimeoutError])
-def test_a_wait_for_a_chain_raises_the_error_of_an_earlier_task_at_once(url, error):
+def test_chain_get_raises_error_of_earlier_task_immediately(url, error):
     app = application(url)
     app.backend.mark_as_failure("earlier", error("no such order"))
 
@@ -145,7 +145,7 @@ def waits(app):
 
 
 @pytest.mark.process
-def test_a_wait_ends_with_its_timeout_or_continues_after_the_restart(server):
+def test_get_during_outage_times_out_or_resumes_after_server_restart(server):
     app = application(server.url, {"socket_timeout": 0.05})
     app.backend.mark_as_done("first", 1)
     server.stop()
@@ -167,7 +167,7 @@ def test_a_wait_ends_with_its_timeout_or_continues_after_the_restart(server):
 
 @pytest.mark.process
 @pytest.mark.parametrize("is_worker", [False, True])
-def test_a_read_waits_for_the_server_in_a_worker_or_without_a_socket_timeout(server, monkeypatch, is_worker):
+def test_read_blocks_through_outage_in_worker_or_without_socket_timeout(server, monkeypatch, is_worker):
     monkeypatch.setattr(results, "PATIENCE_SECONDS", 0.01)
     monkeypatch.setattr(results, "is_worker_or_beat", lambda: is_worker)
     app = application(server.url, {"socket_timeout": 0.01} if is_worker else {})
@@ -182,9 +182,9 @@ def test_a_read_waits_for_the_server_in_a_worker_or_without_a_socket_timeout(ser
         assert state.result() == "SUCCESS"
 
 
-def test_an_outage_is_timed_from_its_start_and_not_from_the_start_of_the_wait(url, monkeypatch):
+def test_outage_timeout_is_measured_from_start_of_outage_not_start_of_get(url, monkeypatch):
     app, now, reads = application(url), [0.0], []
-    get = results._whole
+    get = results._resolve_large_result
 
     def whole(*arguments):
         reads.append(arguments)
@@ -197,13 +197,13 @@ def test_an_outage_is_timed_from_its_start_and_not_from_the_start_of_the_wait(ur
         return get(*arguments)
 
     monkeypatch.setattr(results, "monotonic", lambda: now[0])
-    monkeypatch.setattr(results, "_whole", whole)
+    monkeypatch.setattr(results, "_resolve_large_result", whole)
 
     assert app.AsyncResult("slow").get() == 1
 
 
 @pytest.mark.process
-def test_a_removal_that_timed_out_removes_the_parts_when_it_takes_effect(server):
+def test_timed_out_forget_still_removes_parts_of_large_result(server):
     place = Location(server.url, setting="TEST")
     app = application(server.url, {"socket_timeout": 0.2})
     app.backend.mark_as_done("large", LARGE)

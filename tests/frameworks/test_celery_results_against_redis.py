@@ -42,7 +42,7 @@ def urls(redis_server, place, url):
 
 
 @pytest.mark.parametrize("seed", seeds(1, 6))
-def test_generated_calls_have_the_same_outcomes(urls, seed):
+def test_random_backend_calls_give_same_outcomes_as_redis(urls, seed):
     random = Random(seed)
     apps = [calls.application(each, calls.SETTINGS[seed % len(calls.SETTINGS)]) for each in urls]
     names = random.sample(list(calls.CALLS), len(calls.CALLS)) + random.choices(list(calls.WRITES), k=WRITES_PER_SEED)
@@ -72,7 +72,7 @@ def run_workflow(app, seed):
 
 
 @pytest.mark.parametrize("seed", seeds(1, 3))
-def test_generated_workflows_run_the_same_tasks_and_have_the_same_results(urls, seed, caplog):
+def test_random_workflows_run_same_tasks_with_same_results_as_redis(urls, seed, caplog):
     caplog.set_level(logging.CRITICAL, "celery")  # formatting the tracebacks would take most of the time
     apps = [calls.application(each, {"task_default_queue": f"workflows-{each[0]}"}) for each in urls]
     tasks = [calls.add_tasks(app) for app in apps]
@@ -88,7 +88,7 @@ def test_generated_workflows_run_the_same_tasks_and_have_the_same_results(urls, 
     assert not differences, "\n".join(differences)
 
 
-def test_results_expire_in_both(urls):
+def test_results_expire_as_they_do_on_redis(urls):
     backends = [calls.application(each, {"result_expires": 1}).backend for each in urls]
     for backend in backends:
         backend.set("lasting", "value", expires=0)
@@ -104,7 +104,7 @@ def test_results_expire_in_both(urls):
 
 @pytest.mark.long
 @pytest.mark.process
-def test_every_call_across_a_restart_has_the_outcome_that_it_has_with_a_running_redis(urls, tmp_path):
+def test_backend_calls_across_server_restart_match_uninterrupted_redis(urls, tmp_path):
     """With Redis, only writes wait for the server. With Copycat, every call does."""
 
     def prepare(url, number):

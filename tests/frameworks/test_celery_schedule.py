@@ -66,7 +66,7 @@ class Site:
 
 @pytest.fixture
 def site(place, url):
-    for path in (schedule.SENT, schedule.OWNERS):
+    for path in (schedule.LAST_SENT_PATH, schedule.OWNERS_PATH):
         place.handle(path, DistributedMap).clear()
     site = Site(url)
     yield site
@@ -74,7 +74,7 @@ def site(place, url):
         beat.close()
 
 
-def test_an_entry_that_comes_back_waits_for_its_time(site):
+def test_readded_schedule_entry_waits_full_interval_before_running(site):
     site.deploy("invoices", "report")
     site.deploy("report")
     site.advance(10)
@@ -84,18 +84,18 @@ def test_an_entry_that_comes_back_waits_for_its_time(site):
     assert site.deploy("invoices") == ["invoices"]
 
 
-def test_nothing_remains_of_a_forgotten_entry_in_the_end(site, place, monkeypatch):
+def test_stored_state_of_removed_entry_eventually_expires(site, place, monkeypatch):
     site.deploy("invoices", "report")
-    monkeypatch.setattr(schedule, "FORGOTTEN_SECONDS", 0.01)
+    monkeypatch.setattr(schedule, "REMOVED_ENTRY_TTL_SECONDS", 0.01)
     site.deploy("report")
 
     pauses = Backoff(0.01)
-    for path in (schedule.SENT, schedule.OWNERS):
+    for path in (schedule.LAST_SENT_PATH, schedule.OWNERS_PATH):
         while list(place.handle(path, DistributedMap).keys()) != ["report"]:
             pauses.block()
 
 
-def test_an_entry_is_forgotten_when_it_leaves_the_schedule_of_a_running_beat(site):
+def test_running_beat_forgets_entry_deleted_from_its_schedule(site):
     beat = site.beat("invoices")
     site.run(beat)
     del beat.schedule["invoices"]
@@ -107,7 +107,7 @@ def test_an_entry_is_forgotten_when_it_leaves_the_schedule_of_a_running_beat(sit
 
 
 @pytest.mark.parametrize("other", [{"main": "billing"}, {"task_default_queue": "billing"}])
-def test_a_beat_keeps_the_entries_of_another_application(site, other):
+def test_beat_keeps_entries_of_another_application(site, other):
     site.deploy("invoices", "cleanup", **other)
     site.deploy("report", "cleanup")
     site.deploy()
@@ -116,7 +116,7 @@ def test_a_beat_keeps_the_entries_of_another_application(site, other):
     assert site.deploy("invoices", "cleanup", **other) == ["cleanup", "invoices"]
 
 
-def test_a_beat_with_the_previous_schedule_does_not_repeat_a_forgotten_entry(site):
+def test_standby_beat_with_old_schedule_does_not_resend_removed_entry(site):
     first, standby = site.beat("invoices"), site.beat("invoices")
     site.advance(10)
     assert site.run(first) == ["invoices"]
@@ -126,7 +126,7 @@ def test_a_beat_with_the_previous_schedule_does_not_repeat_a_forgotten_entry(sit
     assert site.run(standby) == []
 
 
-def test_applications_with_their_own_schedule_names_both_send(site):
+def test_beats_with_different_schedule_names_send_independently(site):
     beats = [site.beat("report"), site.beat("report", beat_schedule_name="billing")]
     site.advance(1)
 
@@ -135,13 +135,13 @@ def test_applications_with_their_own_schedule_names_both_send(site):
 
 
 @pytest.mark.parametrize("name", [7, "two words", "x" * 101])
-def test_an_invalid_schedule_name_is_refused(site, name):
+def test_invalid_beat_schedule_name_is_rejected(site, name):
     with pytest.raises(ConfigurationError, match="beat_schedule_name is"):
         site.beat(beat_schedule_name=name)
 
 
 @pytest.mark.parametrize("has_sent_before", [False, True])
-def test_a_waiting_beat_warns_once_of_entries_that_are_not_sent(site, caplog, has_sent_before):
+def test_standby_beat_warns_once_about_entries_that_active_beat_never_sends(site, caplog, has_sent_before):
     if has_sent_before:
         site.deploy("invoices", main="billing")
     sending, waiting = site.beat("report"), site.beat("invoices", "report", main="billing")
@@ -155,18 +155,18 @@ def test_a_waiting_beat_warns_once_of_entries_that_are_not_sent(site, caplog, ha
     assert "beat_schedule_name" in warning
 
 
-def test_a_waiting_beat_is_quiet_while_its_entries_are_sent(site, caplog):
+def test_standby_beat_does_not_warn_while_active_beat_sends_its_entries(site, caplog):
     sending, waiting = site.beat("report"), site.beat("report")
     for _ in range(4):
         site.run(sending)
         site.advance(1)
-        site.run(waiting, ticks=schedule.CHECK_TICKS)  # which finds the entry due each time
+        site.run(waiting, ticks=schedule.TICKS_PER_CHECK)  # which finds the entry due each time
 
     assert caplog.messages == []
 
 
 @pytest.mark.parametrize("name", ["x" * 5000, "lone \udc80", 7], ids=["long", "surrogate", "number"])
-def test_an_entry_may_have_any_name_that_celery_accepts(site, name):
+def test_schedule_entry_can_have_any_name_that_celery_accepts(site, name):
     site.deploy(name)
     site.advance(1)
 
@@ -181,7 +181,7 @@ def fail_once(monkeypatch, method):
     monkeypatch.setattr(DistributedMap, method, fail)
 
 
-def test_an_entry_is_sent_after_an_outage_that_began_when_it_was_due(site, monkeypatch, caplog):
+def test_entry_due_during_outage_is_sent_after_recovery(site, monkeypatch, caplog):
     beat = site.beat("report")
     site.run(beat)
     site.advance(1)
@@ -191,7 +191,7 @@ def test_an_entry_is_sent_after_an_outage_that_began_when_it_was_due(site, monke
     assert "connection refused" in caplog.text
 
 
-def test_an_outage_during_a_takeover_does_not_repeat_an_entry(site, monkeypatch):
+def test_outage_during_beat_takeover_does_not_resend_entry(site, monkeypatch):
     first, second = site.beat("report"), site.beat("report")
     site.advance(1)
     assert site.run(first) == ["report"]
@@ -232,7 +232,7 @@ for line in sys.stdin:
 
 @pytest.mark.long
 @pytest.mark.process
-def test_a_beat_of_the_previous_release_and_a_new_one_never_both_send(tmp_path):
+def test_beats_of_previous_and_current_release_never_both_send_an_entry(tmp_path):
     place = Location(tmp_path / "data", setting="TEST")
     site = Site(f"copycat://{place}")
     command = [sys.executable, "-c", OLD_BEAT, site.url]

@@ -58,26 +58,26 @@ def inspected(connection: Any) -> dict[str, Any]:
         pytest.param(lambda url: application(url).bugreport().partition("results:")[2].split()[0], id="report"),
     ],
 )
-def test_a_url_is_shown_as_it_was_written(show: Callable[[str], str], url: str) -> None:
+def test_url_is_displayed_exactly_as_written(show: Callable[[str], str], url: str) -> None:
     assert show(url) == url
 
 
 @each_spelling
 @pytest.mark.parametrize("write", [list, ";".join], ids=["list", "text"])
-def test_a_connection_switches_to_the_next_url_of_a_list(write: Callable[[list[str]], Any], url: str) -> None:
+def test_connection_fails_over_to_next_url_in_list(write: Callable[[list[str]], Any], url: str) -> None:
     connection = kombu.Connection(write([OTHER, url]))
 
     for expected in (OTHER, url, OTHER, url):
         assert connection.as_uri() == connection.clone().as_uri() == expected
-        assert str(connection.transport.place) == str(Location(expected, setting="broker_url"))
+        assert str(connection.transport.location) == str(Location(expected, setting="broker_url"))
         assert len(inspected(connection)["alternates"]) == 2
         connection.maybe_switch_next()
 
 
-def test_a_worker_does_not_wait_through_an_outage_while_it_has_another_url(
+def test_worker_fails_over_to_alternate_url_instead_of_waiting_out_outage(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("copycat.celery.role._roles", {"worker"})
+    monkeypatch.setattr("copycat.celery.role._permanent_roles", {"worker"})
     away = f"copycat://127.0.0.1:{free_ports(1)[0]}"
     errors: list[Exception] = []
     with kombu.Connection([away, url], transport_options={"socket_timeout": 0.05}) as connection:
@@ -88,7 +88,7 @@ def test_a_worker_does_not_wait_through_an_outage_while_it_has_another_url(
 
 
 @pytest.mark.process
-def test_the_celery_command_loads_the_plug_in_only_for_its_urls() -> None:
+def test_celery_cli_does_not_import_plugin_eagerly() -> None:
     program = "import sys, celery.bin.celery; print(*sys.modules)"
 
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()

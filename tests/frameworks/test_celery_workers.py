@@ -87,7 +87,7 @@ def reported(worker: subprocess.Popen[str]) -> bool:
     return any(re.search(rf"worker {worker.pid} reports", line) for line in iter(worker.stdout.readline, ""))
 
 
-def test_all_tasks_are_done_though_a_worker_is_killed(folder: Path, workers: list[subprocess.Popen[str]]) -> None:
+def test_all_tasks_complete_when_a_worker_is_killed(folder: Path, workers: list[subprocess.Popen[str]]) -> None:
     one, other = workers
     assert reported(one)
     assert reported(other)
@@ -101,7 +101,7 @@ def test_all_tasks_are_done_though_a_worker_is_killed(folder: Path, workers: lis
     assert reported(other)
 
 
-def test_only_what_was_under_way_at_a_kill_is_done_twice(folder: Path) -> None:
+def test_killing_worker_repeats_at_most_one_task(folder: Path) -> None:
     (folder / "marks.py").write_text(MARKS, encoding="utf-8")
     environment = {**clean_environment(), "PYTHONPATH": str(folder)}
     command = ["-m", "celery", "--app", "marks", "worker", "--pool", "solo", "--loglevel", "error", "--hostname"]
@@ -133,7 +133,7 @@ def test_only_what_was_under_way_at_a_kill_is_done_twice(folder: Path) -> None:
     assert sum(runs.values()) - TASKS <= KILLS  # each worker had one that was being done, or was not known to be done
 
 
-def test_a_worker_does_tasks_with_the_url_of_three_servers(tmp_path: Path) -> None:
+def test_worker_runs_tasks_against_three_server_cluster(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
     addresses = ",".join(str(member.address) for member in cluster.members.values())
     (tmp_path / "servers.py").write_text(SERVERS.format(addresses=addresses), encoding="utf-8")

@@ -67,7 +67,7 @@ async def is_silent(layer: Layer, channel: str) -> bool:
     return not is_done
 
 
-async def test_a_group_reaches_its_channels_in_every_process(layer: Layer, other: Layer) -> None:
+async def test_group_send_reaches_member_channels_in_every_process(layer: Layer, other: Layer) -> None:
     ann, bob, cid = await layer.new_channel(), await other.new_channel(), await other.new_channel()
     for channel in (ann, bob, cid):
         await layer.group_add("news", channel)  # also of those that another process has
@@ -80,7 +80,7 @@ async def test_a_group_reaches_its_channels_in_every_process(layer: Layer, other
     assert await is_silent(other, cid)
 
 
-async def test_a_channel_is_reached_from_anywhere_and_in_order(layer: Layer, other: Layer) -> None:
+async def test_send_from_another_layer_arrives_in_order(layer: Layer, other: Layer) -> None:
     channel = await layer.new_channel()
     for number in range(3):
         await other.send(channel, {"type": "number", "number": number})
@@ -88,7 +88,7 @@ async def test_a_channel_is_reached_from_anywhere_and_in_order(layer: Layer, oth
     assert [(await layer.receive(channel))["number"] for _ in range(3)] == [0, 1, 2]
 
 
-async def test_each_socket_has_a_message_of_its_own(layer: Layer) -> None:
+async def test_each_receiver_gets_independent_copy_of_message(layer: Layer) -> None:
     ann, bob = await layer.new_channel(), await layer.new_channel()
     for each in (ann, bob):
         await layer.group_add("orders", each)
@@ -101,7 +101,7 @@ async def test_each_socket_has_a_message_of_its_own(layer: Layer) -> None:
         (await layer.receive(each))["items"].pop()
 
 
-async def test_channels_of_workers_are_in_groups_too(layer: Layer, other: Layer) -> None:
+async def test_named_worker_channel_can_join_and_leave_groups(layer: Layer, other: Layer) -> None:
     await layer.group_add("workers", "thumbnails")
     await layer.group_send("workers", {"type": "stop"})
     assert await other.receive("thumbnails") == {"type": "stop"}
@@ -111,7 +111,7 @@ async def test_channels_of_workers_are_in_groups_too(layer: Layer, other: Layer)
     assert await is_silent(other, "thumbnails")
 
 
-async def test_sockets_that_connect_at_once_hear_their_group(tmp_path: Path) -> None:
+async def test_concurrently_created_channels_all_receive_group_message(tmp_path: Path) -> None:
     layer = Layer(tmp_path)
     channels = await asyncio.gather(*(layer.new_channel() for _ in range(9)))
     for channel in channels:
@@ -123,19 +123,19 @@ async def test_sockets_that_connect_at_once_hear_their_group(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("channel", ["thumbnails", "socket.other!1"])
-async def test_a_message_that_is_too_large_is_refused(layer: Layer, channel: str) -> None:
+async def test_oversized_message_raises_message_too_large(layer: Layer, channel: str) -> None:
     with pytest.raises(MessageTooLarge):
         await layer.send(channel, {"type": "make", "picture": "x" * 3_000_000})
 
 
-async def test_a_message_of_no_process_is_for_one_worker(layer: Layer, other: Layer) -> None:
+async def test_message_to_named_channel_wakes_waiting_worker(layer: Layer, other: Layer) -> None:
     waiting = asyncio.ensure_future(other.receive("thumbnails"))
     await layer.send("thumbnails", {"type": "make", "id": 7})
 
     assert (await waiting)["id"] == 7
 
 
-async def test_a_channel_that_is_full_says_so(layer: Layer) -> None:
+async def test_send_to_full_channel_raises_channel_full(layer: Layer) -> None:
     for channel, capacity in ((await layer.new_channel(), 3), ("small-jobs", 1)):
         for _ in range(capacity):
             await layer.send(channel, {"type": "more"})
@@ -145,7 +145,7 @@ async def test_a_channel_that_is_full_says_so(layer: Layer) -> None:
     await layer.send("small-jobs", {"type": "more"})
 
 
-async def test_giving_up_the_wait_loses_no_message(layer: Layer) -> None:
+async def test_cancelled_receive_loses_no_message(layer: Layer) -> None:
     channel = await layer.new_channel()
     waiting = asyncio.ensure_future(layer.receive(channel))
     await is_silent(layer, await layer.new_channel())  # and so it waits by now
@@ -176,8 +176,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 async def sweep_after(seconds: float, layer: Layer, clock: Clock) -> None:
     clock.now += seconds
-    here = await layer._here()
-    await here.loop.reach(here._sweep)
+    here = await layer._get_router()
+    await here.loop.reach(here._remove_expired)
 
 
 async def is_member(layer: Layer, group: str, channel: str) -> bool:
@@ -190,7 +190,7 @@ async def is_member(layer: Layer, group: str, channel: str) -> bool:
     return "probe" in types
 
 
-async def test_a_socket_that_is_in_a_handler_stays_in_its_groups(other: Layer, clock: Clock) -> None:
+async def test_socket_busy_in_long_handler_stays_in_its_groups(other: Layer, clock: Clock) -> None:
     channel = await asyncio.create_task(other.new_channel())
     await other.group_add("busy", channel)
     await other.group_send("busy", {"type": "first"})
@@ -201,7 +201,7 @@ async def test_a_socket_that_is_in_a_handler_stays_in_its_groups(other: Layer, c
     assert await is_member(other, "busy", channel)
 
 
-async def test_a_socket_that_reads_too_slowly_stays_in_its_groups(other: Layer, clock: Clock) -> None:
+async def test_slow_reading_socket_stays_in_its_groups(other: Layer, clock: Clock) -> None:
     channel = await asyncio.create_task(other.new_channel())
     await other.group_add("slow", channel)
     for _ in range(2):
@@ -215,7 +215,7 @@ async def test_a_socket_that_reads_too_slowly_stays_in_its_groups(other: Layer, 
     assert await is_member(other, "slow", channel)
 
 
-async def test_a_running_consumer_stays_in_its_groups_although_messages_expire(other: Layer, clock: Clock) -> None:
+async def test_running_consumer_stays_in_groups_when_its_messages_expire(other: Layer, clock: Clock) -> None:
     channel = await other.new_channel()
     await other.group_add("stuck", channel)
     await other.group_send("stuck", {"type": "takes an hour"})
@@ -237,14 +237,14 @@ async def test_a_running_consumer_stays_in_its_groups_beyond_group_expiry(other:
     assert await is_member(other, "lasting", channel)
 
 
-async def test_a_receiver_that_has_waited_beyond_group_expiry_gets_every_message(other: Layer, clock: Clock) -> None:
+async def test_receiver_waiting_longer_than_group_expiry_gets_every_message(other: Layer, clock: Clock) -> None:
     channel = await asyncio.create_task(other.new_channel())
     await other.group_add("quiet", channel)
     waiting = asyncio.ensure_future(other.receive(channel))
     await asyncio.sleep(0)
     await sweep_after(3 * 86_400, other, clock)
 
-    here = await other._here()
+    here = await other._get_router()
     for name in ("first", "second"):
         here.loop.wait(here.broadcast, "quiet", {"type": name})  # blocks this loop, so the receiver cannot resume
     await other.send(channel, {"type": "marker"})
@@ -266,7 +266,7 @@ async def test_a_channel_without_a_consumer_leaves_its_groups_after_group_expiry
     assert await other.receive(twice) == {"type": "probe"}
 
 
-async def test_a_group_expiry_of_none_means_never(place: Location, clock: Clock) -> None:
+async def test_group_expiry_none_disables_membership_expiry(place: Location, clock: Clock) -> None:
     layer = Layer(str(place), group_expiry=None)
     channel = await layer.new_channel()
     await layer.group_add("endless", channel)
@@ -276,7 +276,7 @@ async def test_a_group_expiry_of_none_means_never(place: Location, clock: Clock)
     assert await is_member(layer, "endless", channel)
 
 
-async def test_a_consumer_is_remembered_through_a_long_handler_before_it_joins(other: Layer, clock: Clock) -> None:
+async def test_consumer_that_joins_group_after_long_handler_is_not_expired(other: Layer, clock: Clock) -> None:
     channel = await other.new_channel()
     assert not await is_member(other, "late", channel)
     await sweep_after(3600, other, clock)
@@ -288,7 +288,7 @@ async def test_a_consumer_is_remembered_through_a_long_handler_before_it_joins(o
     assert await is_member(other, "late", channel)
 
 
-async def test_a_running_task_keeps_only_its_first_channel(other: Layer, clock: Clock) -> None:
+async def test_sweep_keeps_only_first_channel_created_by_running_task(other: Layer, clock: Clock) -> None:
     names = [await other.new_channel() for _ in range(3)]
     for channel in names:
         await other.group_add("replies", channel)
@@ -296,11 +296,11 @@ async def test_a_running_task_keeps_only_its_first_channel(other: Layer, clock: 
 
     await sweep_after(86_401, other, clock)
 
-    assert list((await other._here())._boxes) == names[:1]
+    assert list((await other._get_router())._inboxes) == names[:1]
 
 
 @pytest.mark.parametrize("end", ["returns", "is cancelled in receive", "never receives", "has a silent group"])
-async def test_nothing_stays_of_a_socket_that_has_gone(other: Layer, clock: Clock, end: str) -> None:
+async def test_sweep_removes_all_state_of_disconnected_socket(other: Layer, clock: Clock, end: str) -> None:
     async def consume() -> None:
         channel = await other.new_channel()
         await other.group_add("gone", channel)
@@ -316,22 +316,22 @@ async def test_nothing_stays_of_a_socket_that_has_gone(other: Layer, clock: Cloc
 
     await sweep_after(86_401 if end == "has a silent group" else 61, other, clock)
 
-    here = await other._here()
+    here = await other._get_router()
     assert "gone" not in here._groups
     await sweep_after(86_401, other, clock)  # the markers of `is_silent`
-    assert (here._groups, here._boxes) == ({}, {})
+    assert (here._groups, here._inboxes) == ({}, {})
     assert await here.loop.reach(here.topic.publish, {}, key=("group", "gone")) == 0
 
 
-async def test_an_idle_process_sweeps_too(tmp_path: Path) -> None:
+async def test_idle_layer_sweeps_expired_mailboxes(tmp_path: Path) -> None:
     layer = Layer(tmp_path, expiry=0.01)
     await layer.send(await layer.new_channel(), {"type": "unread"})
-    here = await layer._here()
+    here = await layer._get_router()
 
-    while here._boxes:  # noqa: ASYNC110  # there is no event for this
+    while here._inboxes:  # noqa: ASYNC110  # there is no event for this
         await asyncio.sleep(0.01)
 
-    assert not here._boxes
+    assert not here._inboxes
     layer._location.copycat.close()
 
 
@@ -345,7 +345,7 @@ def remote(place: Location) -> Iterator[Layer]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_socket", [True, False], ids=["socket", "queue"])
-async def test_a_change_by_another_process_applies_to_the_next_message(
+async def test_group_change_by_another_process_applies_to_next_message(
     place: Location, remote: Layer, is_socket: bool
 ) -> None:
     layer = Layer(str(place), socket_timeout=30)
@@ -362,7 +362,7 @@ async def test_a_change_by_another_process_applies_to_the_next_message(
         assert await remote.receive(channel) == {"type": "marker"}
 
 
-async def test_a_socket_of_a_process_that_has_ended_can_be_added_and_discarded(other: Layer, remote: Layer) -> None:
+async def test_group_add_and_discard_accept_channel_of_exited_process(other: Layer, remote: Layer) -> None:
     channel = await remote.new_channel()
     remote._location.copycat.close()
 
@@ -372,7 +372,7 @@ async def test_a_socket_of_a_process_that_has_ended_can_be_added_and_discarded(o
 
 @pytest.mark.long
 @pytest.mark.process
-async def test_the_rights_that_release_0_9_needed_are_enough(tmp_path: Path) -> None:
+async def test_layer_works_with_permissions_required_by_release_0_9(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     admin_file = str(certificates.user("admin"))
     with running_server(tmp_path / "a", str(certificates.member("a")), admin_file) as server:
@@ -399,7 +399,7 @@ async def test_the_rights_that_release_0_9_needed_are_enough(tmp_path: Path) -> 
             await layers[0].flush()
 
 
-async def test_flush_makes_room_in_a_full_cluster(tmp_path: Path) -> None:
+async def test_flush_empties_queues_even_when_quota_is_exceeded(tmp_path: Path) -> None:
     layer = Layer(tmp_path)
     for _ in range(3):
         await layer.send("filling", {"type": "job", "data": "x" * 100_000})
@@ -412,11 +412,13 @@ async def test_flush_makes_room_in_a_full_cluster(tmp_path: Path) -> None:
         with suppress(OverloadedError):  # the leader may notice the room too late for the message to other workers
             await layer.flush()
 
-        here = await layer._here()
-        assert await here.loop.reach((await here.queue("filling")).size) == 0
+        here = await layer._get_router()
+        assert await here.loop.reach((await here.get_queue("filling")).size) == 0
 
 
-async def test_a_queue_can_be_used_again_after_it_was_deleted(place: Location, other: Layer, remote: Layer) -> None:
+async def test_named_channel_works_again_after_its_queue_is_deleted(
+    place: Location, other: Layer, remote: Layer
+) -> None:
     await other.send("deleted", {"type": "before"})
     await remote.receive("deleted")
     waiting = asyncio.ensure_future(remote.receive("deleted"))
@@ -428,9 +430,9 @@ async def test_a_queue_can_be_used_again_after_it_was_deleted(place: Location, o
     assert await waiting == {"type": "after"}
 
 
-async def test_a_queue_keeps_the_message_that_a_cancelled_receive_has_taken(other: Layer) -> None:
-    here = await other._here()
-    queue = await here.queue("cancelled")
+async def test_cancelled_receive_on_named_channel_does_not_lose_dequeued_message(other: Layer) -> None:
+    here = await other._get_router()
+    queue = await here.get_queue("cancelled")
     await other.send("cancelled", {"type": "job"})
     waiting = asyncio.ensure_future(other.receive("cancelled"))
     await asyncio.sleep(0)
@@ -444,7 +446,7 @@ async def test_a_queue_keeps_the_message_that_a_cancelled_receive_has_taken(othe
 
 
 async def test_the_first_use_of_a_queue_does_not_block_the_event_loop(other: Layer) -> None:
-    here = await other._here()
+    here = await other._get_router()
     resume = threading.Event()
     has_resumed = []
     here.loop.tell(lambda: has_resumed.append(resume.wait(10)))
@@ -467,10 +469,10 @@ async def largest_step(counter: list[Any], total: int) -> int:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("sockets", "size_bytes", "receivers_max"), [(1500, 1, 64), (40, 100_000, 3)])
-async def test_a_broadcast_is_spread_over_iterations_of_both_loops(
+async def test_large_group_send_is_split_across_event_loop_iterations(
     other: Layer, monkeypatch: pytest.MonkeyPatch, sockets: int, size_bytes: int, receivers_max: int
 ) -> None:
-    here = await other._here()
+    here = await other._get_router()
     group = f"crowd-{sockets}"
     names = [await other.new_channel() for _ in range(sockets)]
     await asyncio.gather(*(other.group_add(group, each) for each in names))
@@ -501,8 +503,8 @@ async def test_a_broadcast_is_spread_over_iterations_of_both_loops(
     assert len({id(each["rows"]) for each in received}) == 2 * sockets
 
 
-async def test_a_send_does_not_overtake_an_earlier_broadcast(other: Layer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.channels.router.DELIVERIES_PER_STEP", 1)
+async def test_send_does_not_overtake_earlier_group_send(other: Layer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.channels.router.DELIVERIES_PER_ITERATION", 1)
     names = [await other.new_channel() for _ in range(300)]
     await asyncio.gather(*(other.group_add("ordered", each) for each in names))
 
@@ -512,7 +514,7 @@ async def test_a_send_does_not_overtake_an_earlier_broadcast(other: Layer, monke
     assert await other.receive(names[-1]) == {"type": "first"}
 
 
-async def test_a_type_that_the_application_has_registered_arrives_as_that_type(tmp_path: Path) -> None:
+async def test_registered_custom_type_is_preserved_in_messages(tmp_path: Path) -> None:
     layer = Layer(tmp_path, open={"serializer": Serializer().register(HTTPStatus, id=1)})
     channel = await layer.new_channel()
     await layer.group_add("typed", channel)
@@ -522,7 +524,7 @@ async def test_a_type_that_the_application_has_registered_arrives_as_that_type(t
     layer._location.copycat.close()
 
 
-async def test_a_socket_of_the_same_process_gets_a_copy_of_any_object(other: Layer) -> None:
+async def test_send_within_process_delivers_copy_of_arbitrary_object(other: Layer) -> None:
     @dataclass
     class Order:
         items: list[int]
@@ -536,12 +538,14 @@ async def test_a_socket_of_the_same_process_gets_a_copy_of_any_object(other: Lay
     assert await other.receive(channel) == {"type": "order", "order": Order([1]), "size": size.SMALL, "file": Path("a")}
 
 
-def test_a_relative_location_is_refused() -> None:
+def test_relative_location_is_rejected() -> None:
     with pytest.raises(ConfigurationError, match='"location" in CHANNEL_LAYERS is'):
         Layer("data")
 
 
-async def test_the_program_of_the_page_is_a_chat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_documented_chat_example_delivers_message_to_both_clients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shutil.copy(EXAMPLES / "with_channels.py", tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     with ExitStack() as stack:

@@ -299,7 +299,7 @@ def generate(seed):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_a_random_program_has_the_same_results(compare, seed):
+async def test_random_call_sequence_gives_same_results_as_redis(compare, seed):
     both = await compare(capacity=1000)
     for call in generate(seed):
         await both.check(*call)
@@ -307,7 +307,7 @@ async def test_a_random_program_has_the_same_results(compare, seed):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_channels_fill_up_at_the_same_message(compare, redis_server, seed):
+async def test_channel_capacity_is_enforced_as_on_redis(compare, redis_server, seed):
     """Each worker has one socket, to which only that worker sends: the page lists the other cases."""
     both = await compare(capacity=3, channel_capacity={"small*": 1, re.compile("^closed"): 0, "large": 5})
     rng = random.Random(seed)
@@ -340,7 +340,7 @@ async def send_by_every_route(both, message, channels=ROUTES):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", VALUES | LARGE | REFUSED)
-async def test_a_value_arrives_in_the_same_form_or_is_refused(compare, name):
+async def test_message_values_are_converted_or_rejected_as_on_redis(compare, name):
     message = {"type": "event", "value": (VALUES | LARGE | REFUSED)[name]}
     await send_by_every_route(await compare(), message, ROUTES[1:] if name in REFUSED else ROUTES)
 
@@ -354,14 +354,14 @@ async def test_a_message_may_be_a_subclass_of_dict_or_empty(compare):
 
 
 @pytest.mark.parametrize("message", [None, "text", ["type"], {"__asgi_channel__": "x"}], ids=repr)
-async def test_an_invalid_message_is_refused(compare, message):
+async def test_invalid_message_is_rejected_as_on_redis(compare, message):
     both = await compare()
     for channel in (Socket(0), Socket(1), "thumbnails"):
         assert await both.check("send", 0, channel, message) is AssertionError
 
 
 @pytest.mark.parametrize("name", ONLY_COPYCAT)
-async def test_only_copycat_carries_some_types(compare, name):
+async def test_copycat_transports_some_types_that_redis_rejects(compare, name):
     both = await compare()
     message = {"type": "event", "value": ONLY_COPYCAT[name]}
     for channel in (Socket(0), Socket(1), "thumbnails"):
@@ -372,7 +372,7 @@ async def test_only_copycat_carries_some_types(compare, name):
         await both.redis.receive(0, "thumbnails")
 
 
-async def test_an_invalid_name_is_refused(compare):
+async def test_invalid_channel_or_group_name_is_rejected_as_on_redis(compare):
     both = await compare()
     for name in INVALID_NAMES:
         for method, *arguments in [
@@ -388,7 +388,7 @@ async def test_an_invalid_name_is_refused(compare):
 
 
 @pytest.mark.parametrize(("group", "queue"), [*zip(GROUPS, QUEUES, strict=True)], ids=range(len(GROUPS)))
-async def test_a_valid_name_is_accepted(compare, group, queue):
+async def test_valid_channel_and_group_names_are_accepted_as_on_redis(compare, group, queue):
     both = await compare()
     for channel in (Socket(0), queue):
         await both.check("group_add", 0, group, channel)
@@ -396,12 +396,12 @@ async def test_a_valid_name_is_accepted(compare, group, queue):
         await both.check("drain", 0, channel)
 
 
-async def test_a_worker_cannot_receive_for_a_socket_of_another(compare):
+async def test_worker_cannot_receive_on_channel_of_another_worker(compare):
     both = await compare()
     assert await both.check("receive", 0, Socket(1)) is AssertionError
 
 
-async def test_a_change_by_another_worker_applies_to_the_next_message(compare):
+async def test_group_change_by_another_worker_applies_to_next_message(compare):
     both = await compare()
     for number in range(5):
         for channel in (Socket(1), "thumbnails"):
@@ -424,7 +424,7 @@ async def test_flush_empties_the_channels_and_groups_of_every_worker(compare):
         assert await both.check("drain", 0, channel) == describe([])
 
 
-async def test_a_layer_has_the_same_attributes_and_works_after_close_pools(compare):
+async def test_layer_has_same_attributes_as_redis_and_works_after_close_pools(compare):
     both = await compare(expiry=5, group_expiry=7, capacity=9)
     for name in ("extensions", "expiry", "group_expiry", "capacity"):
         assert getattr(both.copycat.layers[0], name) == getattr(both.redis.layers[0], name)
@@ -434,13 +434,13 @@ async def test_a_layer_has_the_same_attributes_and_works_after_close_pools(compa
     await both.check("drain", 0, Socket(0))
 
 
-async def test_very_long_lifetimes_are_accepted(compare):
+async def test_very_large_expiry_values_are_accepted(compare):
     await send_by_every_route(await compare(expiry=10**13, group_expiry=10**13), {"type": "event"})
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("setting", ["expiry", "group_expiry"])
-async def test_messages_and_memberships_expire(compare, setting):
+async def test_messages_and_group_memberships_expire_as_on_redis(compare, setting):
     both = await compare(**{setting: 2})
     channels = [Socket(0), Socket(1), "thumbnails"]
     for channel in channels:
@@ -468,7 +468,7 @@ async def until_it_succeeds(call, *arguments):
 
 @pytest.mark.long
 @pytest.mark.process
-async def test_every_call_across_a_restart(compare, redis_server, server):
+async def test_layer_keeps_messages_groups_and_pending_receives_across_server_restart(compare, redis_server, server):
     both = await compare(server.url, socket_timeout=2)
     channels = [Socket(0), Socket(1), "thumbnails"]
     for channel in channels:

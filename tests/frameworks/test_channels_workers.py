@@ -61,7 +61,7 @@ def running_worker(release, location, session_timeout=60):
 
 
 @pytest.mark.long
-async def test_workers_of_0_9_and_of_this_release_exchange_messages(place):
+async def test_workers_of_release_0_9_and_current_release_exchange_messages(place):
     new = Layer(str(place), socket_timeout=60)
     new_socket = await new.new_channel()
     with running_worker(released("8ba5934e"), place) as old:
@@ -95,7 +95,7 @@ async def test_workers_of_0_9_and_of_this_release_exchange_messages(place):
 
 async def until_listeners(layer, group, count):
     """Send probes to a group until this many processes listen to it."""
-    here = await layer._here()
+    here = await layer._get_router()
     while await here.loop.reach(here.topic.publish, {"type": "probe"}, key=("group", group)) != count:  # noqa: ASYNC110
         await asyncio.sleep(0.05)
 
@@ -109,7 +109,7 @@ async def types_until_direct(receive):
 
 
 @pytest.mark.long
-async def test_a_worker_that_lost_its_session_keeps_its_groups_and_applies_what_it_missed(tmp_path):
+async def test_worker_keeps_groups_and_applies_missed_changes_after_session_expiry(tmp_path):
     """A server has the data, because the paused worker could be the process that serves a shared directory."""
     with running_server(tmp_path / "a") as server, running_worker(HERE, server.url, session_timeout=2) as worker:
         layer = Layer(server.url, socket_timeout=60)

@@ -50,7 +50,7 @@ def _settings(place: Location) -> Iterator[None]:
         yield
 
 
-def test_a_cache_keeps_counts_and_forgets_with_and_without_await() -> None:
+def test_basic_cache_operations_work_in_sync_and_async_form() -> None:
     cache = caches["default"]
     cache.set_many({"a": 1, "b": [2], "c": None}, timeout=None)
 
@@ -68,7 +68,7 @@ def test_a_cache_keeps_counts_and_forgets_with_and_without_await() -> None:
             cache.incr(key)
 
 
-def test_a_live_copy_shows_at_once_what_this_process_writes_and_soon_what_others_do(place: Location) -> None:
+def test_live_copy_sees_own_writes_immediately_and_other_writes_eventually(place: Location) -> None:
     copied, other = caches["copied"], caches["default"]
     wait = place.loop.wait
     for number in range(10):
@@ -83,18 +83,18 @@ def test_a_live_copy_shows_at_once_what_this_process_writes_and_soon_what_others
 
     other.set("a", "b")
     entries = copied._entries()
-    while entries._copy is None:
+    while entries._mirror is None:
         wait(asyncio.sleep, 0)
-    wait(entries._copy.reached)
-    while entries._newer:  # until the copy may be read again for what this process has written
+    wait(entries._mirror.reached)
+    while entries._unsynced_writes:  # until the copy may be read again for what this process has written
         wait(asyncio.sleep, 0)
     with patch.object(type(copied), "_get", side_effect=AssertionError("a server was asked")):
         assert (copied.get("a"), asyncio.run(copied.aget("b"))) == ("b", None)
         assert asyncio.run(copied.aget_many("ab")) == {"a": "b"}
 
 
-def test_all_threads_have_one_handle_on_a_cache(place: Location) -> None:
-    made = place._opened().made
+def test_threads_share_one_handle_per_cache(place: Location) -> None:
+    made = place._ensure_open().cached_objects
     for alias in ("small", "copied"):
         caches[alias].get("a")
         count = len(made)
@@ -104,7 +104,7 @@ def test_all_threads_have_one_handle_on_a_cache(place: Location) -> None:
         assert len(made) == count
 
 
-def test_what_is_too_large_is_not_kept_nor_is_what_it_was_to_replace(place: Location) -> None:
+def test_setting_oversized_value_stores_nothing_and_deletes_old_value(place: Location) -> None:
     cache = caches["small"]
     cache.set("other", 1)
 
@@ -143,7 +143,7 @@ def entries(place: Location) -> DistributedCache[str, Any]:
 @pytest.mark.long
 @pytest.mark.parametrize("alias", ["default", "copied"])
 @pytest.mark.parametrize(("write", "end"), list(zip(WRITES, ENDS, strict=True)))
-def test_a_large_value_is_kept_in_parts_that_no_call_shows_and_that_go_with_it(
+def test_large_value_is_stored_in_hidden_parts_that_are_deleted_with_it(
     entries: DistributedCache[str, Any], alias: str, write: str, end: str
 ) -> None:
     cache = caches[alias]
@@ -160,14 +160,14 @@ def test_a_large_value_is_kept_in_parts_that_no_call_shows_and_that_go_with_it(
 
 
 @pytest.mark.long
-def test_a_cache_keeps_16_mib_and_answers_with_more(entries: DistributedCache[str, Any]) -> None:
+def test_cache_stores_16_mib_value_and_get_many_can_return_more(entries: DistributedCache[str, Any]) -> None:
     pages = {"largest": LARGE * 16} | {str(number): LARGE[:1_000_000] for number in range(16)}
 
     assert caches["default"].set_many(pages) == []
     assert caches["default"].get_many(pages) == pages
 
 
-def test_parts_live_as_long_as_their_value_and_without_one_it_is_gone(entries: DistributedCache[str, Any]) -> None:
+def test_parts_follow_ttl_of_large_value_and_missing_part_is_a_miss(entries: DistributedCache[str, Any]) -> None:
     cache = caches["default"]
     cache.set("large", LARGE, 100)
     part = next(key for key in entries.keys(None) if Parts.name_of(key))
@@ -182,7 +182,7 @@ def test_parts_live_as_long_as_their_value_and_without_one_it_is_gone(entries: D
 
 
 @pytest.mark.parametrize("alias", ["default", "copied"])
-def test_a_small_set_is_one_call_and_removes_the_parts_of_a_large_value(
+def test_small_set_over_large_value_removes_parts_in_a_single_command(
     entries: DistributedCache[str, Any], alias: str
 ) -> None:
     cache = caches[alias]
@@ -198,7 +198,7 @@ def test_a_small_set_is_one_call_and_removes_the_parts_of_a_large_value(
     assert list(entries.keys(None)) == [":1:large"]
 
 
-def test_concurrent_writers_leave_no_parts_behind(entries: DistributedCache[str, Any]) -> None:
+def test_concurrent_writers_of_large_values_leave_no_orphaned_parts(entries: DistributedCache[str, Any]) -> None:
     def write(value: object) -> None:
         caches["default"].set("large", value)
 
@@ -208,7 +208,7 @@ def test_concurrent_writers_leave_no_parts_behind(entries: DistributedCache[str,
     assert entries.size() == (10 if caches["default"].get("large") == LARGE else 1)
 
 
-def test_a_large_value_that_is_replaced_while_it_is_read_is_no_miss(entries: DistributedCache[str, Any]) -> None:
+def test_large_value_replaced_during_read_returns_new_value(entries: DistributedCache[str, Any]) -> None:
     cache = caches["default"]
     cache.set("large", LARGE)
     read = Parts.read
@@ -223,7 +223,7 @@ def test_a_large_value_that_is_replaced_while_it_is_read_is_no_miss(entries: Dis
 
 @pytest.mark.filterwarnings("ignore::django.core.cache.backends.base.CacheKeyWarning")
 @pytest.mark.usefixtures("entries")
-def test_long_keys_and_invalid_text_are_stored_listed_and_deleted() -> None:
+def test_long_and_non_utf8_keys_can_be_stored_listed_and_deleted() -> None:
     cache = caches["default"]
     long = "token:" + "e" * 5000
     cache.set_many({long + "a": 1, long + "b": 2, "file:\udcff": 3})
@@ -275,7 +275,7 @@ KEYS = ["a", "ab", "ac", "a*", "b", "a:b", "a\\", "[", "-", "é"]
         ("a.", ""),
     ],
 )
-def test_keys_are_found_and_deleted_by_patterns_of_redis(place: Location, pattern: str, keys: str) -> None:
+def test_keys_and_delete_pattern_accept_redis_glob_patterns(place: Location, pattern: str, keys: str) -> None:
     from copycat.django import Cache
 
     cache, other = (Cache(str(place), {"KEY_PREFIX": prefix}) for prefix in ("s*p", "shop"))
@@ -291,7 +291,7 @@ def test_keys_are_found_and_deleted_by_patterns_of_redis(place: Location, patter
 
 
 @pytest.mark.parametrize("alias", ["default", "copied"])
-def test_an_entry_tells_how_long_it_lives(alias: str) -> None:
+def test_ttl_persist_and_expire_read_and_change_entry_lifetime(alias: str) -> None:
     cache = caches[alias]
     cache.set("timed", 1, 1000)
     cache.set("lasting", 1, None)
@@ -302,7 +302,7 @@ def test_an_entry_tells_how_long_it_lives(alias: str) -> None:
     assert (cache.ttl("timed"), cache.ttl("lasting")) == (None, pytest.approx(450, abs=50))
 
 
-def test_a_lock_of_the_cache_has_one_holder_and_outlasts_a_clear() -> None:
+def test_cache_lock_is_exclusive_and_survives_cache_clear() -> None:
     cache = caches["default"]
     with cache.lock("report") as held:
         cache.clear()
@@ -327,7 +327,7 @@ def test_a_lock_of_the_cache_has_one_holder_and_outlasts_a_clear() -> None:
     assert cache.get("counted") == 12
 
 
-def test_a_lock_of_the_cache_ends_with_its_time_its_token_or_its_process(place: Location) -> None:
+def test_cache_lock_is_released_by_timeout_token_or_session_close(place: Location) -> None:
     cache = caches["default"]
     brief, following = cache.lock("job", timeout=1000), cache.lock("job", timeout=1000, sleep=0.01)
     assert all([brief.acquire(), brief.extend(1000), brief.reacquire(), brief.extend(0.01, replace_ttl=True)])
@@ -344,12 +344,12 @@ def test_a_lock_of_the_cache_ends_with_its_time_its_token_or_its_process(place: 
 
 @pytest.mark.parametrize("wrong", [-1, float("nan"), float("inf"), "5"])
 @pytest.mark.parametrize("name", ["timeout", "sleep", "blocking_timeout"])
-def test_a_lock_of_the_cache_refuses_what_is_no_time(name: str, wrong: Any) -> None:
+def test_cache_lock_rejects_invalid_durations(name: str, wrong: Any) -> None:
     with pytest.raises(ConfigurationError, match=f"^{name} of a lock"):
         caches["default"].lock("job", **{name: wrong})
 
 
-def test_a_session_that_is_too_large_is_an_error() -> None:
+def test_saving_oversized_session_raises_too_large_error() -> None:
     from copycat.django import SessionStore
 
     session = SessionStore()
@@ -358,7 +358,7 @@ def test_a_session_that_is_too_large_is_an_error() -> None:
         session.save()
 
 
-def test_a_session_outlives_the_cache_and_goes_when_it_is_over() -> None:
+def test_session_survives_cache_clear_and_is_removed_on_expiry() -> None:
     from copycat.django import SessionStore
 
     session = SessionStore()
@@ -372,7 +372,7 @@ def test_a_session_outlives_the_cache_and_goes_when_it_is_over() -> None:
     assert "user" not in SessionStore(session.session_key)
 
 
-def test_a_command_is_left_out_while_it_runs_elsewhere() -> None:
+def test_locked_command_is_skipped_while_already_running_elsewhere() -> None:
     from copycat.django import LockedCommand
 
     class Command(LockedCommand):
@@ -401,7 +401,7 @@ def test_a_command_is_left_out_while_it_runs_elsewhere() -> None:
         ("{media}/data", {}, None),
     ],
 )
-def test_checks_name_a_setting_that_is_wrong(
+def test_system_checks_name_the_misconfigured_setting(
     location: str, others: dict[str, str], id_: str | None, tmp_path: Path
 ) -> None:
     from copycat.django.apps import check_locations
@@ -415,7 +415,7 @@ def test_checks_name_a_setting_that_is_wrong(
     assert all('CACHES["default"]["LOCATION"]' in each.msg for each in found)
 
 
-def test_the_program_of_the_page_counts_visits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_cache_example_counts_visits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shutil.copy(EXAMPLES / "with_django_cache.py", tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     with ExitStack() as stack:
@@ -430,7 +430,7 @@ def test_the_program_of_the_page_counts_visits(tmp_path: Path, monkeypatch: pyte
     assert shown == [f"{yours} of {all_} visits are yours\n" for yours, all_ in ((1, 1), (2, 2), (1, 3))]
 
 
-def test_a_view_holds_the_lock_of_the_page() -> None:
+def test_documented_view_example_acquires_lock() -> None:
     page = ROOT / "docs" / "how-to" / "use-django.md"
     (program,) = (block for block in blocks(page) if "def invoices" in block)
     names: dict[str, Any] = {}

@@ -249,7 +249,7 @@ class Tally:
         pytest.param(DjangoRedisCache, "key function", id="django-redis, key function", marks=pytest.mark.long),
     ],
 )
-def test_cache_calls_have_the_results_and_effects_that_they_have_on_redis(place, redis_server, runner, backend, name):
+def test_random_cache_calls_give_same_results_and_effects_as_redis(place, redis_server, runner, backend, name):
     has_extensions = backend is DjangoRedisCache
     shared = {key: value for key, value in SETTINGS[name].items() if key != "OPTIONS"}
     redis = backend(redis_server.url(), shared)
@@ -317,7 +317,7 @@ def draw_lock_call(random: Random) -> Call:
     )
 
 
-def test_lock_calls_have_the_results_that_they_have_on_redis(place, redis_server, runner):
+def test_random_lock_calls_give_same_results_as_redis(place, redis_server, runner):
     caches = DjangoRedisCache(redis_server.url(), {}), Cache(str(place), {})
     tally = Tally()
     for seed in SEEDS:
@@ -389,7 +389,7 @@ def draw_session_call(random: Random) -> Call:
 
 
 @pytest.mark.long
-def test_session_calls_have_the_results_and_effects_that_they_have_on_redis(place, redis_server, runner):
+def test_random_session_calls_give_same_results_and_effects_as_redis(place, redis_server, runner):
     def stored(session: Any) -> tuple[bool, bool, dict[str, Any]]:
         key = session.session_key
         data = type(session)(key).load()
@@ -462,7 +462,7 @@ def call_in_an_outage(name: str) -> Call:
 
 
 @pytest.mark.long
-def test_across_a_restart_each_call_raises_as_on_redis_or_leaves_no_old_value(tmp_path, redis_server, runner):
+def test_calls_across_server_restart_raise_like_redis_or_leave_no_stale_value(tmp_path, redis_server, runner):
     pauses = Backoff(0.02)
     with Server(tmp_path) as server, session_settings(redis_server.url(), server.url, 3):
         redis = DjangoRedisCache(redis_server.url(1), {"TIMEOUT": None})
@@ -509,7 +509,7 @@ def test_across_a_restart_each_call_raises_as_on_redis_or_leaves_no_old_value(tm
         for each in (other, cache):  # the writer makes no call until the other process has seen the removals
             while each.get_many(IN_AN_OUTAGE) != kept:
                 pauses.block()
-        while not copied._stale._is_empty:
+        while not copied._stale_keys._is_empty:
             pauses.block()
         assert copied.get("set") is None
         assert redis.get_many(list(IN_AN_OUTAGE)) == dict.fromkeys(IN_AN_OUTAGE, 1)

@@ -59,7 +59,7 @@ def cache(request: pytest.FixtureRequest, place: Location) -> Iterator[Cache]:
     cache.clear()
     cache.set_many({"price": 10, "other": 1})
     yield cache
-    wait_until(lambda: not cache._stale._is_retrying)
+    wait_until(lambda: not cache._stale_keys._is_retrying)
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def call(target: object, name: str, *arguments: Any) -> Any:
     return asyncio.run(result) if asyncio.iscoroutine(result) else result
 
 
-def test_deletions_raise_in_an_outage(cache: Cache) -> None:
+def test_deletions_raise_connect_error_during_outage(cache: Cache) -> None:
     arguments = {"delete": ["price"], "delete_many": [["price"]], "clear": []}
     arguments |= {f"a{name}": each for name, each in arguments.items()} | {"delete_pattern": ["p*"]}
     with outage():
@@ -90,7 +90,7 @@ def test_deletions_raise_in_an_outage(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize("name", ["delete", "adelete"])
-def test_a_deletion_that_has_raised_takes_effect_after_the_outage(cache: Cache, entries, name: str) -> None:
+def test_failed_delete_takes_effect_after_outage(cache: Cache, entries, name: str) -> None:
     with late_removals():
         with outage(), pytest.raises(ConnectError):
             call(cache, name, "price")
@@ -100,7 +100,7 @@ def test_a_deletion_that_has_raised_takes_effect_after_the_outage(cache: Cache, 
 
 
 @pytest.mark.parametrize("name", ["create", "acreate"])
-def test_the_cache_session_engine_of_django_tries_only_one_key_in_an_outage(cache: Cache, name: str) -> None:
+def test_django_cache_session_engine_does_not_retry_new_keys_during_outage(cache: Cache, name: str) -> None:
     session = SessionStore()
     session._cache = cache
     with outage(), pytest.raises(ConnectError):
@@ -121,7 +121,7 @@ WRITES: dict[str, Callable[[Cache], object]] = {
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_the_entry_that_a_write_could_not_replace_is_not_read_and_is_removed_later(cache, entries, write) -> None:
+def test_failed_write_hides_old_value_and_removes_it_after_outage(cache, entries, write) -> None:
     with late_removals():
         with outage():
             WRITES[write](cache)
@@ -133,7 +133,7 @@ def test_the_entry_that_a_write_could_not_replace_is_not_read_and_is_removed_lat
     assert entries.get(":1:other") == 1
 
 
-def test_caches_that_spell_one_location_differently_share_their_stale_keys(cache, place, tmp_path) -> None:
+def test_caches_with_equivalent_locations_share_stale_key_tracking(cache, place, tmp_path) -> None:
     (tmp_path / "link").symlink_to(str(place))
     other = Cache(str(tmp_path / "link"), {"OPTIONS": {"PATH": cache._path}})
     with late_removals():
@@ -142,11 +142,11 @@ def test_caches_that_spell_one_location_differently_share_their_stale_keys(cache
         assert other.get("price") is None
         other.set("price", 30)
 
-    wait_until(lambda: not cache._stale._is_retrying)
+    wait_until(lambda: not cache._stale_keys._is_retrying)
     assert other.get("price") == 30
 
 
-def test_no_call_finds_a_stale_entry(cache: Cache) -> None:
+def test_stale_entry_is_hidden_from_all_cache_methods(cache: Cache) -> None:
     finds: list[Callable[[], object]] = [
         lambda: cache.ttl("price"),
         lambda: cache.keys("p*"),
@@ -176,38 +176,38 @@ def test_a_pending_removal_does_not_delete_a_later_write(cache, entries, monkeyp
             cache.set_many({"price": 20, "other": 2})
         call(cache, name, *([{"price": 30}] if name == "set_many" else ["price", 30]))
 
-    wait_until(lambda: not cache._stale._is_retrying)
+    wait_until(lambda: not cache._stale_keys._is_retrying)
     assert cache.get_many(["price", "other"]) == {"price": 30}
     assert entries.size() == 1
 
 
-def test_a_key_stays_stale_if_a_write_fails_while_its_removal_is_in_flight(cache: Cache) -> None:
+def test_key_stays_stale_if_write_fails_during_its_removal(cache: Cache) -> None:
     remove = DistributedCache.remove
 
     def remove_and_fail(handle: Any, key: str) -> Any:
-        cache._stale.add([key], cache._entries)
+        cache._stale_keys.add([key], cache._entries)
         return remove(handle, key)
 
     with late_removals():
-        cache._stale.add([":1:price"], cache._entries)
+        cache._stale_keys.add([":1:price"], cache._entries)
         with patch.object(DistributedCache, "remove", remove_and_fail):
-            cache._call(cache._stale.remove, [":1:price"])
-        assert ":1:price" in cache._stale
+            cache._call(cache._stale_keys.remove, [":1:price"])
+        assert ":1:price" in cache._stale_keys
 
 
-def test_too_many_stale_keys_take_no_more_memory_and_clear_the_cache(cache, entries, monkeypatch) -> None:
+def test_stale_key_overflow_bounds_memory_and_clears_whole_cache(cache, entries, monkeypatch) -> None:
     monkeypatch.setattr(stale, "MEMORY_BYTES_MAX", 1000)
     with outage():
         for number in range(30):
             cache.set(number, 1)
-            assert len(cache._stale._marks) < 10
+            assert len(cache._stale_keys._marks_by_key) < 10
         cache.set("price", 20)
         assert cache.get("price") is None
 
     wait_until(lambda: entries.size() == 0)
 
 
-def test_a_write_that_fails_before_the_location_is_open_is_made_up_for(tmp_path) -> None:
+def test_write_that_fails_to_connect_still_invalidates_old_value(tmp_path) -> None:
     cache = Cache(str(tmp_path / "data"), {})
     cache.set("price", 10)
     cache._location.copycat.close()
@@ -215,12 +215,12 @@ def test_a_write_that_fails_before_the_location_is_open_is_made_up_for(tmp_path)
     with patch("copycat.plugins.open_copycat", side_effect=ConnectError("connection refused")):
         cache.set("price", 20)
 
-    wait_until(lambda: not cache._stale._is_retrying)
+    wait_until(lambda: not cache._stale_keys._is_retrying)
     assert cache._location.handle("django/cache", BlockingCache).size() == 0
     cache._location.copycat.close()
 
 
-def test_the_parts_of_a_value_whose_reference_may_not_be_written_are_removed(cache: Cache, entries) -> None:
+def test_parts_of_large_value_are_removed_after_indeterminate_write(cache: Cache, entries) -> None:
     submit = DistributedCache.command
 
     def command(handle: Any, operation: int, *arguments: Any, **options: Any) -> Any:
@@ -234,18 +234,18 @@ def test_the_parts_of_a_value_whose_reference_may_not_be_written_are_removed(cac
     wait_until(lambda: entries.size() == 1)
 
 
-def test_a_live_copy_that_cannot_catch_up_tracks_a_bounded_number_of_keys(place: Location, monkeypatch) -> None:
+def test_lagging_live_copy_tracks_bounded_number_of_keys(place: Location, monkeypatch) -> None:
     cache = Cache(str(place), {"OPTIONS": {"PATH": "behind", "LIVE_COPY": True}})
-    wait_until(lambda: cache._look(["a"]) is not None)
-    monkeypatch.setattr(live_copy, "NEWER_KEYS_MAX", 5)
+    wait_until(lambda: cache._read_live_copy(["a"]) is not None)
+    monkeypatch.setattr(live_copy, "UNSYNCED_KEYS_MAX", 5)
 
     with patch.object(MapMirror, "reached", side_effect=ConnectError("connection refused")):
         cache.set_many(dict.fromkeys(range(50), 1))
-        assert len(cache._entries()._newer) <= 6
-        assert cache._look([":1:0"]) is None
+        assert len(cache._entries()._unsynced_writes) <= 6
+        assert cache._read_live_copy([":1:0"]) is None
 
     cache.set("a", 1)
-    wait_until(lambda: cache._look([":1:0"]) == {":1:0": 1})
+    wait_until(lambda: cache._read_live_copy([":1:0"]) == {":1:0": 1})
 
 
 # -- locks -------------------------------------------------------------------------------------------------------------
@@ -283,7 +283,7 @@ def interrupted(error: type[BaseException], *, is_answered: bool) -> Iterator[No
 @pytest.mark.parametrize("is_answered", [False, True])
 @pytest.mark.parametrize("timeout", [None, 1000])
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SoftTimeLimitExceededError, asyncio.CancelledError])
-def test_an_interrupted_acquisition_leaves_the_lock_free(lock, error, timeout, is_answered) -> None:
+def test_interrupted_lock_acquire_leaves_lock_free(lock, error, timeout, is_answered) -> None:
     mine = lock(timeout=timeout)
     with interrupted(error, is_answered=is_answered), mine:
         pass
@@ -295,7 +295,7 @@ def test_an_interrupted_acquisition_leaves_the_lock_free(lock, error, timeout, i
 
 
 @pytest.mark.parametrize("is_answered", [False, True])
-def test_an_interrupted_acquisition_does_not_release_a_holder_with_the_same_token(lock, is_answered) -> None:
+def test_interrupted_acquire_does_not_release_holder_with_same_token(lock, is_answered) -> None:
     holder = lock()
     assert holder.acquire(token="host")
 
@@ -307,7 +307,7 @@ def test_an_interrupted_acquisition_does_not_release_a_holder_with_the_same_toke
 
 
 @pytest.mark.parametrize("token", [None, "mine"])
-def test_an_acquisition_that_is_applied_after_its_deadline_is_undone(lock, token) -> None:
+def test_lock_acquisition_applied_after_its_timeout_is_undone(lock, token) -> None:
     insert = DistributedMap.insert
 
     def time_out(*arguments: Any, **options: Any) -> Any:
@@ -321,7 +321,7 @@ def test_an_acquisition_that_is_applied_after_its_deadline_is_undone(lock, token
     assert lock().acquire(blocking_timeout=60, sleep=0.001)
 
 
-def test_a_release_that_is_lost_with_its_session_is_sent_again(lock) -> None:
+def test_lock_release_is_resent_after_session_expiry(lock) -> None:
     held = lock(timeout=1000)
     assert held.acquire()
     remove = DistributedMap.remove
@@ -340,7 +340,7 @@ def test_a_release_that_is_lost_with_its_session_is_sent_again(lock) -> None:
     assert not held.locked()
 
 
-def test_a_with_statement_that_is_interrupted_at_its_end_releases_the_lock(lock) -> None:
+def test_lock_is_released_when_with_statement_exit_is_interrupted(lock) -> None:
     held = lock().__enter__()
     with patch.object(Bridge, "start", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
         held.__exit__(None, None, None)
@@ -351,7 +351,7 @@ def test_a_with_statement_that_is_interrupted_at_its_end_releases_the_lock(lock)
     assert not held.locked()
 
 
-def test_a_holder_whose_session_has_ended_learns_it_from_owned_and_release(lock, place: Location) -> None:
+def test_lock_owned_and_release_report_loss_after_session_ends(lock, place: Location) -> None:
     paused = lock()
     assert paused.acquire()
     place.copycat.close()
@@ -363,7 +363,7 @@ def test_a_holder_whose_session_has_ended_learns_it_from_owned_and_release(lock,
         assert following.owned()
 
 
-def test_a_locked_command_does_not_take_an_outage_for_another_holder(place: Location) -> None:
+def test_locked_command_does_not_mistake_outage_for_held_lock(place: Location) -> None:
     class Command(LockedCommand):
         def handle(self, *args: Any, **options: Any) -> str:
             return "done"

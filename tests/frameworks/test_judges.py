@@ -246,7 +246,7 @@ def where(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         cluster.kill()
 
 
-def test_kombu(tmp_path: Path, where: str) -> None:
+def test_upstream_kombu_integration_tests_pass_on_copycat(tmp_path: Path, where: str) -> None:
     folder = source("kombu", tmp_path)
     (folder / "t" / "integration" / "test_copycat.py").write_text(dedent(KOMBU), encoding="utf-8")
 
@@ -275,7 +275,7 @@ def notebook(tmp_path: Path) -> Iterator[str]:
         pytest.param(("canvas",), CANVAS_NOT, 200, marks=pytest.mark.timeout(3600)),
     ],
 )
-def test_celery(
+def test_upstream_celery_integration_tests_pass_on_copycat(
     suites: Iterable[str], without: Iterable[str], least: int, tmp_path: Path, notebook: str, where: str
 ) -> None:
     if find_spec("pydantic") is None:
@@ -293,7 +293,7 @@ def test_celery(
     assert passed >= least
 
 
-def test_limits(tmp_path: Path) -> None:
+def test_upstream_limits_strategy_tests_pass_on_copycat(tmp_path: Path) -> None:
     if any(find_spec(name) is None for name in ("redis", "pymemcache", "pytest_lazy_fixtures")):
         pytest.skip("what the tests of limits need is not installed: make judges")
     folder = source("limits", tmp_path)
@@ -302,7 +302,7 @@ def test_limits(tmp_path: Path) -> None:
     assert judged(folder, "--noconftest", "-p", "on_copycat", "tests/test_strategy.py") >= 18
 
 
-def test_django(tmp_path: Path) -> None:
+def test_upstream_django_cache_and_session_tests_pass_on_copycat(tmp_path: Path) -> None:
     tests = source("Django", tmp_path) / "tests"
     for folder, program in (("cache", DJANGO_CACHE), ("sessions_tests", DJANGO_SESSIONS)):
         (tests / folder / "test_copycat.py").write_text(dedent(program), encoding="utf-8")
@@ -314,7 +314,7 @@ def test_django(tmp_path: Path) -> None:
     assert "OK (skipped=6)" in done.stderr
 
 
-def test_channels(tmp_path: Path) -> None:
+def test_upstream_channels_redis_pubsub_tests_pass_on_copycat(tmp_path: Path) -> None:
     if find_spec("async_timeout") is None or find_spec("channels") is None:
         pytest.skip("what the tests of channels-redis need is not installed: make judges")
     folder = source("channels-redis", tmp_path, release="4.3.0")

@@ -22,7 +22,7 @@ STRATEGIES = [
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_all_storages_of_a_place_count_together(strategy: type, url: str) -> None:
+def test_storages_with_same_url_share_hit_counts(strategy: type, url: str) -> None:
     one, other = (strategy(limits.storage.storage_from_string(url)) for _ in range(2))
     three_an_hour = limits.parse("3/hour")
 
@@ -36,7 +36,7 @@ def test_all_storages_of_a_place_count_together(strategy: type, url: str) -> Non
         assert other.hit(three_an_hour, "ann") is True
 
 
-def test_a_window_that_is_over_counts_no_longer(url: str) -> None:
+def test_hit_count_resets_when_window_expires(url: str) -> None:
     storage = limits.storage.storage_from_string(url)
     assert storage.incr("short", 0.02) == 1
     end = storage.get_expiry("short")
@@ -48,16 +48,14 @@ def test_a_window_that_is_over_counts_no_longer(url: str) -> None:
     assert storage.get_expiry("short") > end + 90
 
 
-def test_hits_count_although_the_end_of_their_window_was_not_written(url: str, place: Location) -> None:
+def test_hits_are_counted_even_if_window_expiry_was_never_written(url: str, place: Location) -> None:
     storage = limits.storage.storage_from_string(url)
     place.handle("limits/hits", DistributedMap[str, int]).add("interrupted", 2, ttl=100)
 
     assert storage.get("interrupted") == 2
 
 
-def test_a_moving_window_tries_again_while_other_processes_are_faster(
-    url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_moving_window_retries_after_update_conflict(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = limits.storage.storage_from_string(url)
     update = DistributedMap.update
 
@@ -71,13 +69,13 @@ def test_a_moving_window_tries_again_while_other_processes_are_faster(
     assert storage.acquire_entry("contended", 1, 100) is False
 
 
-def test_an_identifier_need_not_be_valid_text(url: str) -> None:
+def test_identifiers_may_contain_lone_surrogates(url: str) -> None:
     limiter = STRATEGIES[0](limits.storage.storage_from_string(url))
 
     assert [limiter.hit(limits.parse("1/hour"), each) for each in ("\udcff", "\udcfe", "\udcff")] == [True, True, False]
 
 
-def test_the_strategies_of_limits_4_count_too(url: str) -> None:
+def test_incr_supports_elastic_expiry_of_limits_4(url: str) -> None:
     storage = limits.storage.storage_from_string(url)
     storage.incr("elastic", 100, elastic_expiry=True, amount=2)
     end = storage.get_expiry("elastic")
@@ -86,7 +84,7 @@ def test_the_strategies_of_limits_4_count_too(url: str) -> None:
     assert storage.get_expiry("elastic") > end + 800
 
 
-def test_a_storage_says_whether_it_works_and_forgets_all(url: str, place: Location) -> None:
+def test_storage_supports_check_and_reset_and_rejects_invalid_uri(url: str, place: Location) -> None:
     storage = limits.storage.storage_from_string(url, wrap_exceptions=True)
     storage.reset()
     storage.incr("one", 100)
@@ -96,7 +94,7 @@ def test_a_storage_says_whether_it_works_and_forgets_all(url: str, place: Locati
         limits.storage.storage_from_string("copycat://data")
 
 
-def test_the_program_of_the_page_counts_to_ten(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_documented_example_allows_ten_hits_then_rejects(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shutil.copy(EXAMPLES / "with_limits.py", tmp_path)
     try:
         runpy.run_path(str(tmp_path / "with_limits.py"))

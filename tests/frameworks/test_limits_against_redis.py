@@ -139,7 +139,7 @@ def limiters_of():
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_every_call_gives_the_result_of_redis(strategy, seed, url, redis_server, clock, limiters_of):
+def test_random_storage_calls_give_same_results_as_redis(strategy, seed, url, redis_server, clock, limiters_of):
     limiters = limiters_of(strategy, url, redis_server.url(), wrap_exceptions=bool(seed % 2))
     for each in limiters:
         each.storage.reset()
@@ -148,9 +148,7 @@ def test_every_call_gives_the_result_of_redis(strategy, seed, url, redis_server,
 
 
 @pytest.mark.long
-def test_every_call_fails_as_on_redis_during_a_restart_and_the_counts_survive(
-    tmp_path, redis_server, clock, limiters_of
-):
+def test_calls_fail_like_redis_during_restart_and_counts_survive(tmp_path, redis_server, clock, limiters_of):
     with running_server(tmp_path) as server:
         urls = [f"{server.url}/{number}" for number in range(len(STRATEGIES))]
         pairs = {

@@ -38,31 +38,31 @@ class Bare(Enum):
 
 
 @pytest.mark.parametrize("key", ["é", Html("<p>"), Mixed.PAID, Text.PAID, Number.ONE, 7, 1.5, "é".encode(), b"\xff"])
-def test_a_key_is_spelled_as_redis_spells_it(key):
+def test_key_text_matches_redis_key_encoding(key):
     encoder = pytest.importorskip("redis.connection").Encoder("utf-8", "strict", False)
     assert type(key_text(key)) is str
     assert key_text(key).encode(errors="surrogateescape") == encoder.encode(key)
 
 
 @pytest.mark.parametrize("key", [None, True, ("a",)])
-def test_a_key_of_another_type_is_refused(key):
+def test_stored_key_rejects_unsupported_types(key):
     with pytest.raises(SerializationError, match="convert it to str"):
         stored_key(key)
 
 
 @pytest.mark.parametrize("key", ["", "a" * 4095, "é" * 2047 + "a", "\ufffddcff", "\0"], ids=len)
-def test_a_key_that_a_map_accepts_is_stored_as_it_is(key):
+def test_stored_key_leaves_valid_map_keys_unchanged(key):
     assert stored_key(key) == key
     assert original_key(key) == (key, True)
 
 
-def test_the_stored_form_of_a_key_never_changes():
+def test_stored_key_encoding_is_stable_across_releases():
     digest = "d76edf051366ef7ec1a4753c3d4d47852d4cd2ca107b6f078cd5f9094a62b10e"
     assert stored_key("a\udcff") == f"a\ufffddcff~sha256~{digest}"
     assert stored_key("a" * 4096).startswith("a" * 4023 + "~sha256~c93eee2d")
 
 
-def test_different_keys_stay_different_and_can_be_stored_and_found_by_prefix():
+def test_stored_keys_are_unique_encodable_and_searchable_by_prefix():
     choices = random.Random(1)
     letters = ["a", "é", "😀", "\udcff", "\ud83d", "\ude00", "\ufffd", "dcff", "\n"]
     keys = {
@@ -83,7 +83,7 @@ def test_different_keys_stay_different_and_can_be_stored_and_found_by_prefix():
         assert len(stored_key(key, 100).encode()) <= 100
 
 
-def test_subclasses_in_a_value_become_built_in_types():
+def test_plain_value_converts_subclasses_to_builtin_types():
     point = namedtuple("Point", "x y")
     subclasses = [type("Sub", (kind,), {})(each) for kind, each in [(float, 1.5), (bytes, b"b"), (list, [Bare.PAID])]]
     value = OrderedDict(
@@ -93,13 +93,13 @@ def test_subclasses_in_a_value_become_built_in_types():
     assert Serializer().encode_value(plain_value(value)) == Serializer().encode_value(expected)
 
 
-def test_a_registered_type_in_a_value_is_kept():
+def test_plain_value_preserves_registered_types():
     serializer = Serializer().register(Text, id=1)
     kept, converted = plain_value([Text.PAID, Mixed.PAID], serializer.is_registered)
     assert (type(kept), type(converted)) == (Text, str)
 
 
-def test_a_value_that_contains_itself_is_refused():
+def test_plain_value_rejects_circular_reference():
     value = []
     value.append(value)
     with pytest.raises(SerializationError, match="contains itself"):
@@ -107,12 +107,12 @@ def test_a_value_that_contains_itself_is_refused():
 
 
 @pytest.mark.parametrize("timeout", [inf, 10**10, 10**400, timedelta.max], ids=["inf", "long", "huge", "timedelta"])
-def test_a_very_long_timeout_becomes_the_longest_ttl(timeout):
+def test_stored_ttl_clamps_very_long_timeout_to_maximum(timeout):
     milliseconds, _ = encode_lifetime(stored_ttl(timeout), PersistenceMode.PERSISTENT)
     assert milliseconds > 99 * 365 * 86_400_000
 
 
-def test_other_timeouts_become_seconds():
+def test_stored_ttl_converts_timeouts_to_seconds_and_rejects_invalid_values():
     timeouts = [1, "2", Decimal("0.5"), timedelta(minutes=1), -1, -inf, -(10**400)]
     assert list(map(stored_ttl, timeouts)) == [1, 2, 0.5, 60, 0, 0, 0]
     for timeout in (nan, None, "soon"):

@@ -20,7 +20,7 @@ from tests.frameworks.copycat_server import CopycatServer, running_server
 Entries = collections.DistributedMap[str, int]
 
 
-def test_every_kind_of_call_reaches_the_client_with_the_rule(place, monkeypatch):
+def test_fail_fast_timeout_applies_to_every_type_of_call(place, monkeypatch):
     hasty = Location(str(place), setting="HASTY", patience=20)
     timeouts = []
     submit = Submitter.submit
@@ -46,13 +46,13 @@ def test_every_kind_of_call_reaches_the_client_with_the_rule(place, monkeypatch)
     ("patience", "options", "expected"),
     [(60, {}, (60, 60)), (2, {"timeout": 1}, (1, 1)), (2, {"timeout": None}, (2, float("inf")))],
 )
-def test_the_timeout_of_the_options_limits_calls_with_a_patience(tmp_path, patience, options, expected):
+def test_timeout_option_sets_overall_limit_of_fail_fast_calls(tmp_path, patience, options, expected):
     timeout = Location(tmp_path, options, setting="DATA", patience=patience)._timeout
 
     assert (timeout.patience, timeout.limit) == expected
 
 
-def test_a_first_call_without_patience_is_not_failed_by_an_earlier_attempt_to_open(tmp_path, monkeypatch):
+def test_waiting_call_is_not_failed_by_earlier_fail_fast_open_attempt(tmp_path, monkeypatch):
     url = CopycatServer(tmp_path).url  # which is never dialled
     may_fail = threading.Event()
 
@@ -65,7 +65,7 @@ def test_a_first_call_without_patience_is_not_failed_by_an_earlier_attempt_to_op
     monkeypatch.setattr("copycat.plugins.open_copycat", open_at_second_attempt)
     with pytest.raises(ConnectError):
         _ = Location(url, setting="WEB", patience=0.01).copycat
-    (opening,) = (each for key, each in copycat.plugins._openings.items() if url.endswith(key[1][0].members))
+    (opening,) = (each for key, each in copycat.plugins._open_attempts.items() if url.endswith(key[1][0].members))
     result = opening.result.result
     monkeypatch.setattr(opening.result, "result", lambda: may_fail.set() or result())  # once the next call has joined
 
@@ -84,7 +84,7 @@ def until_it_says(cause, call):
 
 
 @pytest.mark.long
-def test_errors_and_the_log_name_the_cause_while_other_calls_wait_for_the_server(tmp_path, caplog):
+def test_fail_fast_errors_and_logs_name_cause_of_outage(tmp_path, caplog):
     server = CopycatServer(tmp_path)
     web = Location(server.url, setting="WEB", patience=0.05)
     until_it_says("connection refused", lambda: web.handle("hits", Entries))
@@ -109,7 +109,7 @@ def test_errors_and_the_log_name_the_cause_while_other_calls_wait_for_the_server
 
 
 @pytest.mark.long
-def test_reads_and_removals_work_on_a_full_disk_and_listeners_as_soon_as_there_is_room(tmp_path):
+def test_reads_and_removals_work_on_full_disk_and_listeners_after_recovery(tmp_path):
     with running_server(tmp_path) as server:
         worker = Location(server.url, {"session_timeout": 60}, setting="WORKER")
         web = Location(server.url, {"session_timeout": 60}, setting="WEB", patience=3)

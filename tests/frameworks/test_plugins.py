@@ -31,7 +31,7 @@ LARGE = "x" * (1 << 20)
 PROJECT = Path(__file__).parent.parent.parent / "pyproject.toml"
 
 
-def test_a_place_is_opened_once_and_again_when_it_was_closed(place: Location) -> None:
+def test_location_caches_copycat_instance_and_reopens_it_after_close(place: Location) -> None:
     first = place.copycat
 
     assert Location(f"copycat://{place}", setting="OTHER").copycat is first
@@ -41,14 +41,14 @@ def test_a_place_is_opened_once_and_again_when_it_was_closed(place: Location) ->
     assert place.copycat is not first
 
 
-def test_calls_may_come_from_the_thread_of_an_event_loop(place: Location) -> None:
+def test_location_allows_blocking_calls_on_event_loop_thread(place: Location) -> None:
     async def call() -> int:
         return place.handle("calls", DistributedCounter).add()
 
     assert asyncio.run(call()) == 1
 
 
-def test_another_event_loop_may_wait_for_a_call_or_give_it_up(place: Location) -> None:
+def test_call_can_be_awaited_or_cancelled_from_another_event_loop(place: Location) -> None:
     async def reach() -> int:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(place.loop.reach(asyncio.sleep, 100), 0.01)
@@ -57,7 +57,7 @@ def test_another_event_loop_may_wait_for_a_call_or_give_it_up(place: Location) -
     assert asyncio.run(reach()) == 1
 
 
-def test_a_child_process_opens_its_own(place: Location) -> None:
+def test_location_reopens_in_forked_child(place: Location) -> None:
     counter = place.handle("children", DistributedCounter)
     counter.add()
     if (child := os.fork()) == 0:
@@ -85,13 +85,13 @@ def test_a_child_process_opens_its_own(place: Location) -> None:
         ("copycat://127.0.0.1:1", {"members": "a=127.0.0.1:1"}, "WHERE: members= is for a replica"),
     ],
 )
-def test_what_cannot_be_opened_names_the_setting(where: str, options: dict[str, int], message: str) -> None:
+def test_open_error_names_the_responsible_setting(where: str, options: dict[str, int], message: str) -> None:
     with pytest.raises(copycat.CopycatError, match=message):
         _ = Location(where, options, setting="WHERE").copycat
 
 
 @pytest.mark.parametrize("name", PLUGINS)
-def test_a_framework_that_is_too_old_is_refused_by_its_name(name: str) -> None:
+def test_check_framework_rejects_unsupported_old_version(name: str) -> None:
     needed = tomllib.loads(PROJECT.read_text())["project"]["optional-dependencies"]["examples"]
     (least,) = (each.removeprefix(f"{name}>=") for each in needed if each.startswith(f"{name}>="))
     (module,) = (path for path in (FOLDER / f"{name}.py", FOLDER / name / "__init__.py") if path.exists())
@@ -103,7 +103,7 @@ def test_a_framework_that_is_too_old_is_refused_by_its_name(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PLUGINS)
-def test_a_plug_in_uses_only_what_is_public(name: str) -> None:
+def test_plugins_use_only_public_api(name: str) -> None:
     """So a plug-in for another framework can do what these do."""
     public = {"copycat", f"copycat.{name}", *MODULES}
     for path in [FOLDER / f"{name}.py"] if name == "limits" else (FOLDER / name).glob("*.py"):
@@ -118,14 +118,14 @@ def test_a_plug_in_uses_only_what_is_public(name: str) -> None:
                     assert is_own or attribute in OF_FRAMEWORKS, f"{path}:{node.lineno}: {ast.unparse(node)}"
 
 
-def test_a_wrong_place_is_refused_before_anything_is_opened() -> None:
+def test_location_rejects_invalid_target_before_opening() -> None:
     with pytest.raises(ConfigurationError):
         Location("data", setting="WHERE")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["__main__.py", "celery/__init__.py"])
-def test_a_file_of_the_package_that_is_run_finds_frameworks_and_standard_library(name: str) -> None:
+def test_running_package_file_as_script_does_not_shadow_frameworks_or_stdlib(name: str) -> None:
     """Its folder comes first then, and has modules that are called as these."""
     done = subprocess.run([sys.executable, FOLDER / name, "--version"], capture_output=True, text=True, check=False)
 
@@ -133,7 +133,7 @@ def test_a_file_of_the_package_that_is_run_finds_frameworks_and_standard_library
 
 
 @pytest.mark.long
-def test_applications_with_namespaces_share_nothing_of_a_directory(tmp_path: Path) -> None:
+def test_namespaces_isolate_applications_that_share_a_directory(tmp_path: Path) -> None:
     """Each door takes `open`; a URL of servers names its namespace itself."""
     limits, celery = pytest.importorskip("limits"), pytest.importorskip("celery")
     settings = pytest.importorskip("django.conf").settings
@@ -167,7 +167,7 @@ def test_applications_with_namespaces_share_nothing_of_a_directory(tmp_path: Pat
     assert {first for first, _, _ in paths} == {"shop", "blog"}
 
 
-def test_parts_count_in_a_quota_and_none_stay_of_a_value_that_is_refused(place: Location) -> None:
+def test_parts_count_towards_quota_and_are_removed_when_write_is_rejected(place: Location) -> None:
     entries = place.handle("team/parts", collections.DistributedMap[str, bytes])
     place.copycat.access.set_quota(path="team", size_bytes=len(LARGE) * 3 // 2)
     parts, names = Parts(place.loop, entries), []
@@ -212,10 +212,10 @@ def wait_for_size(place: Location, entries: Any, size: int) -> None:
     pytest.fail(f"the map has {place.loop.wait(entries.size)} parts, not {size}")
 
 
-def test_a_bounded_number_of_removals_is_finished_after_an_outage(
+def test_bounded_number_of_part_removals_is_retried_after_outage(
     place: Location, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("copycat.plugins.REMOVALS_MAX", 2)
+    monkeypatch.setattr("copycat.plugins.PENDING_REMOVALS_MAX", 2)
     entries = Unreachable(place.handle("parts/outage", collections.DistributedMap[str, bytes]))
     parts = Parts(place.loop, entries)
     names = [write_value(place, parts) for _ in range(3)]
@@ -231,7 +231,7 @@ def test_a_bounded_number_of_removals_is_finished_after_an_outage(
     assert "2 removals wait already" in caplog.text
 
 
-def test_a_removal_that_is_cancelled_is_finished(place: Location) -> None:
+def test_cancelled_removal_of_parts_still_completes(place: Location) -> None:
     entries = place.handle("parts/cancelled", collections.DistributedMap[str, bytes])
     parts = Parts(place.loop, entries)
     name = write_value(place, parts, LARGE)
@@ -247,7 +247,7 @@ def test_a_removal_that_is_cancelled_is_finished(place: Location) -> None:
 
 
 @pytest.mark.parametrize("late", [None, False, OverloadedError("the disk is full")], ids=["kept", "lost", "refused"])
-def test_parts_follow_the_late_outcome_of_the_command_that_keeps_their_name(place: Location, late: Any) -> None:
+def test_parts_are_kept_or_removed_according_to_late_outcome_of_timed_out_write(place: Location, late: Any) -> None:
     entries = place.handle(f"parts/{late}", collections.DistributedMap[str, bytes])
 
     async def write() -> None:
@@ -267,13 +267,13 @@ def test_parts_follow_the_late_outcome_of_the_command_that_keeps_their_name(plac
     wait_for_size(place, entries, 1 if late is None else 0)
 
 
-def test_text_in_parts_need_not_be_valid(place: Location) -> None:
+def test_text_with_lone_surrogates_round_trips_through_parts(place: Location) -> None:
     parts = Parts(place.loop, place.handle("parts/text", collections.DistributedMap[str, bytes]))
 
     assert place.loop.wait(parts.read, write_value(place, parts, "é\udcff")) == "é\udcff"
 
 
-def test_a_call_does_not_wait_for_all_parts_of_a_large_value(place: Location) -> None:
+def test_writing_large_value_in_parts_does_not_block_other_calls(place: Location) -> None:
     entries = place.handle("parts", collections.DistributedMap[str, bytes])
 
     async def overtake() -> int:

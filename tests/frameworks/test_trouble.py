@@ -21,7 +21,7 @@ import pytest
 
 from copycat.blocking import DistributedMap
 from copycat.errors import ConnectError, CopycatError
-from copycat.plugins import GLANCE_SECONDS, Location
+from copycat.plugins import TIMEOUT_SECONDS_MIN, Location
 from copycat.util.waiting import Backoff
 from tests.forked import Popen
 
@@ -190,7 +190,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_call_in_a_web_request_passes_soon_and_says_what_is_true(shop: Shop, name: str) -> None:
+def test_web_request_calls_fail_fast_when_cluster_is_down_or_full(shop: Shop, name: str) -> None:
     call, away, full = CALLS[name]
     expected = away if shop.server is None or shop.server.poll() is not None else full
 
@@ -201,7 +201,7 @@ def test_a_call_in_a_web_request_passes_soon_and_says_what_is_true(shop: Shop, n
     assert matches(found, expected), found
 
 
-def test_threads_do_not_wait_in_line_behind_one_that_opens(
+def test_threads_do_not_queue_behind_slow_open_attempt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """All have missed, and another place was opened, while the first try to open has not ended."""
@@ -226,7 +226,7 @@ def test_threads_do_not_wait_in_line_behind_one_that_opens(
     assert sum("the cache has no entries" in each for each in caplog.messages) == 1
 
 
-def test_a_request_waits_once_for_a_server_that_stands_still(tmp_path: Path) -> None:
+def test_calls_fail_fast_once_stalled_server_is_detected(tmp_path: Path) -> None:
     """The client notices that only after a second of silence, and that second counts."""
     shop = Shop(tmp_path / "a")
     shop.start()
@@ -239,7 +239,7 @@ def test_a_request_waits_once_for_a_server_that_stands_still(tmp_path: Path) -> 
         asked = pages.start.get("menu")
         changed.wait()
 
-        assert place.seconds == GLANCE_SECONDS
+        assert place.seconds == TIMEOUT_SECONDS_MIN
         shop.server.send_signal(signal.SIGCONT)
         assert asked.get() is None
         shop.place.copycat.close()

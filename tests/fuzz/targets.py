@@ -46,18 +46,18 @@ from copycat.raft.protocol.messages import (
     AppendResponse,
     Install,
     InstallResponse,
-    PollRequest,
-    PollResponse,
+    PreVoteRequest,
+    PreVoteResponse,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
 )
 from copycat.raft.protocol.operations import ConsistencyLevel, OperationFailure
-from copycat.raft.protocol.rights import Act, Caller
+from copycat.raft.protocol.rights import AdminCommand, Caller
 from copycat.raft.protocol.status import (
     AccessOutcome,
     AccessRequest,
-    Finding,
+    StateCheckResult,
     StateReport,
     StateVerdict,
     decode_access_outcome,
@@ -179,8 +179,8 @@ WIRE: dict[str, Target] = {
     "message": Target(
         message_wire.decode_message,
         [
-            message_wire.encode_message(PollRequest(term=1, last_index=2**64 - 1, last_term=0)),
-            message_wire.encode_message(PollResponse(term=1, proposed=2, granted=True)),
+            message_wire.encode_message(PreVoteRequest(term=1, last_index=2**64 - 1, last_term=0)),
+            message_wire.encode_message(PreVoteResponse(term=1, proposed_term=2, granted=True)),
             message_wire.encode_message(VoteRequest(term=300, last_index=70_000, last_term=299)),
             message_wire.encode_message(VoteResponse(term=1, granted=False)),
             message_wire.encode_message(
@@ -197,7 +197,7 @@ WIRE: dict[str, Target] = {
     ),
     "state-report": Target(decode_report, [wire.encode_msgpack(StateReport(9, 1, [(-1, b"d" * 16), (0, b"")]))]),
     "state-verdict": Target(
-        decode_verdict, [wire.encode_msgpack(StateVerdict(9, Finding.DIFFERS, [(7, b"d" * 16)], "a, b"))]
+        decode_verdict, [wire.encode_msgpack(StateVerdict(9, StateCheckResult.DIFFERS, [(7, b"d" * 16)], "a, b"))]
     ),
     "append": Target(
         message_wire.decode_append, [message_wire.encode_append((1, 2, 1, 0, 2, 3, 4, 250, 0, True, False), records())]
@@ -221,7 +221,7 @@ WIRE: dict[str, Target] = {
         wire.split_caller, [wire.encode_caller(Caller("user/ü b", "4f2a")) + b"a frame", b"a frame of somebody unknown"]
     ),
     "access-request": Target(
-        decode_access_request, [wire.encode_msgpack(AccessRequest(Act.GRANT, ["ann", "orders", 3]))]
+        decode_access_request, [wire.encode_msgpack(AccessRequest(AdminCommand.GRANT, ["ann", "orders", 3]))]
     ),
     "access-outcome": Target(
         decode_access_outcome, [wire.encode_msgpack(AccessOutcome(7, "not allowed: ann", True, {"mode": "on"}))]
@@ -232,7 +232,7 @@ WIRE: dict[str, Target] = {
         (ValueError,),
     ),
     "etcd-protobuf": Target(
-        lambda data: protobuf.read(TxnRequest, data),
+        lambda data: protobuf.decode_request(TxnRequest, data),
         [pack((1, pack((3, b"a"), (7, b"1"))), (2, pack((4, pack((3, pack((1, pack((1, b"a"), (3, 2**64 - 1))))))))))],
         (MalformedError, EtcdError),
     ),
@@ -320,7 +320,7 @@ def newest_snapshot(data: bytes) -> object:
     disk = make_disk()
     put(disk, SNAPSHOT_PATHS[0], snapshot_bytes(snapshot_header(5), CHUNKS[:1]))
     put(disk, SNAPSHOT_PATHS[1], data)
-    found = open_snapshots(disk).newest()
+    found = open_snapshots(disk).find_newest_valid()
     return found and found.header
 
 

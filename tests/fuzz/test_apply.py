@@ -7,25 +7,25 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.access import OWN
+from copycat.raft.machine.access import SET_SESSION_OWNER
 from copycat.raft.machine.executor import Results
 from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.operations import OperationFailure
-from copycat.raft.protocol.rights import Act
+from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.wire import decode_results, encode_msgpack, join_array
 from copycat.resource.loading import machines_of
 from copycat.resource.manager import ResourceManager
 from copycat.resource.operations import CATALOG, CREATE, EXISTS
-from copycat.shipped import SHIPPED
 from copycat.testing.replicas import Replica, ReplicatedLog
 from tests.fuzz.support import DOCUMENTS, TIMEOUT, damaged, fuzz
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT)]
 
-MACHINES = machines_of(SHIPPED)
+MACHINES = machines_of(BUILTIN_RESOURCES)
 OPERATIONS = range(24)  # more than any machine has
 FIRST_RESOURCE = 3  # what comes before: the types, and the session that creates
 
@@ -75,7 +75,7 @@ STRANGE_BATCHES = BATCHES | st.tuples(damaged(BATCHES.map(lambda each: each[0]))
 
 @fuzz
 @given(batches=st.lists(STRANGE_BATCHES, min_size=1, max_size=5), seconds=st.sampled_from([0, 1, 1e9]))
-def test_nothing_a_client_can_get_into_the_log_stops_a_member(batches: list[tuple[bytes, int]], seconds: float) -> None:
+def test_arbitrary_client_commands_cannot_halt_a_member(batches: list[tuple[bytes, int]], seconds: float) -> None:
     stage = Stage()
     for blob, count in batches:
         stage.say(blob, count)
@@ -95,7 +95,7 @@ def test_nothing_a_client_can_get_into_the_log_stops_a_member(batches: list[tupl
 
 @fuzz
 @given(queries=STRANGE_BATCHES)
-def test_no_query_changes_or_stops_anything(queries: tuple[bytes, int]) -> None:
+def test_arbitrary_queries_give_identical_results_on_replicas_and_change_nothing(queries: tuple[bytes, int]) -> None:
     stage = Stage()
     first, second = stage.log.replicas
 
@@ -109,7 +109,8 @@ def test_no_query_changes_or_stops_anything(queries: tuple[bytes, int]) -> None:
 ADMIN = ("user/admin", "1")
 NAMES = st.sampled_from(["ann", "user/ann", "member/a", "copycat.map", "", "off", "on", "4f"]) | st.text(max_size=9)
 ACTS = st.tuples(
-    st.sampled_from(Act), st.lists(NAMES | st.integers(-1, 40) | st.integers(-(1 << 63), (1 << 64) - 1), max_size=4)
+    st.sampled_from(AdminCommand),
+    st.lists(NAMES | st.integers(-1, 40) | st.integers(-(1 << 63), (1 << 64) - 1), max_size=4),
 )
 
 
@@ -119,13 +120,13 @@ def administer(stage: Stage, act: str, arguments: list[str | int]) -> None:
 
 @fuzz
 @given(acts=st.lists(ACTS, max_size=6), batches=st.lists(STRANGE_BATCHES, min_size=1, max_size=4))
-def test_nothing_that_is_asked_of_permissions_stops_a_member(
-    acts: list[tuple[Act, list[str | int]]], batches: list[tuple[bytes, int]]
+def test_arbitrary_permission_commands_cannot_halt_a_member_or_break_snapshots(
+    acts: list[tuple[AdminCommand, list[str | int]]], batches: list[tuple[bytes, int]]
 ) -> None:
     stage = Stage()
-    stage.log.append(ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack([OWN, "user/ann", "2", [stage.session]]))
-    administer(stage, Act.GRANT, ["ann", "copycat.map", 2])
-    administer(stage, Act.MODE, ["on"])
+    stage.log.append(ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack([SET_SESSION_OWNER, "user/ann", "2", [stage.session]]))
+    administer(stage, AdminCommand.GRANT, ["ann", "copycat.map", 2])
+    administer(stage, AdminCommand.MODE, ["on"])
     for act, arguments in acts:
         administer(stage, act, arguments)
     for blob, count in batches:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from copycat.errors import CorruptionError, ForeignDirectoryError
 from copycat.io.storage import Block
-from copycat.io.storage.base import ORIGIN, LogBase
+from copycat.io.storage.base import EMPTY_LOG_BASE, LogBase
 from copycat.io.storage.metadata import FILE_NAMES, MetadataStore
 from copycat.io.storage.record import (
     RecordError,
@@ -75,7 +75,7 @@ SOUND_HEADS = st.builds(  # the checksum is right, whatever the fields say
 @pytest.mark.parametrize("read", [decode_header, verify_record, decode_record], ids=lambda each: each.__name__)
 @fuzz
 @given(data=damaged(RECORDS | SOUND_HEADS) | st.binary(max_size=80), offset=st.integers(0, 9))
-def test_a_record_is_read_or_said_to_be_none(
+def test_decoding_an_arbitrary_record_raises_only_record_errors(
     read: Callable[[bytes, int, int], object], data: bytes, offset: int
 ) -> None:
     placed = bytes(offset) + data
@@ -84,7 +84,7 @@ def test_a_record_is_read_or_said_to_be_none(
 
 @fuzz
 @given(data=RECORDS)
-def test_a_record_comes_back_as_it_was(data: bytes) -> None:
+def test_decoded_record_encodes_to_the_same_bytes(data: bytes) -> None:
     block = decode_record(data, 0, 1 << 20)
     assert encode_record(block, block.first_index - 1) == data
 
@@ -100,7 +100,7 @@ SEGMENT_HEADERS = st.builds(
 
 @fuzz
 @given(data=damaged(SEGMENT_HEADERS) | st.binary(max_size=80))
-def test_a_segment_header_is_read_or_said_to_be_damaged(data: bytes) -> None:
+def test_decoding_an_arbitrary_segment_header_raises_only_documented_errors(data: bytes) -> None:
     judge(lambda: decode_segment_header(data, "path"), len(data), CorruptionError, ForeignDirectoryError)
 
 
@@ -112,7 +112,7 @@ LOGS = st.lists(st.tuples(BODIES, st.booleans()), min_size=1, max_size=8)  # bod
 @pytest.mark.long
 @fuzz
 @given(data=st.data(), blocks=LOGS, reopened=st.booleans())
-def test_a_log_on_a_rotten_disk_opens_with_a_prefix_of_what_was_written_and_stays_so(
+def test_corrupted_log_recovers_the_same_prefix_of_its_blocks_on_every_open(
     data: st.DataObject, blocks: list[tuple[bytes, bool]], reopened: bool
 ) -> None:
     """Segments damaged anywhere, replaced by anything, or gone: never other blocks than were appended."""
@@ -153,7 +153,7 @@ PLACES = st.none() | st.integers(0, 7)
 
 @fuzz
 @given(data=st.data(), blocks=LOGS, covered=PLACES, discarded=PLACES, reset=st.booleans(), reopened=st.booleans())
-def test_a_log_and_its_snapshot_on_a_rotten_disk_open_with_a_run_of_what_was_written_and_stay_so(
+def test_corrupted_log_with_snapshot_recovers_the_same_contiguous_blocks_on_every_open(
     data: st.DataObject,
     blocks: list[tuple[bytes, bool]],
     covered: int | None,
@@ -164,7 +164,7 @@ def test_a_log_and_its_snapshot_on_a_rotten_disk_open_with_a_run_of_what_was_wri
     """As above, with a base: of a snapshot below the end or beyond it, and with segments discarded or void."""
     disk = make_disk()
     log = open_log(disk, segment=4096 + 200)
-    base = ORIGIN
+    base = EMPTY_LOG_BASE
     for place, (body, flushed) in enumerate(blocks):
         append(log, body)
         if flushed:
@@ -175,7 +175,7 @@ def test_a_log_and_its_snapshot_on_a_rotten_disk_open_with_a_run_of_what_was_wri
             log.discard_before(base.index + 1)
             if (job := log.take_discard()) is not None:
                 job.run()
-                log.discarded(job)
+                log.complete_discard(job)
     if reset:
         base = LogBase(100, 3, 4711, 500)
         log.reset(base)
@@ -226,7 +226,7 @@ SNAPSHOTS = st.builds(snapshot_bytes, HEADERS, st.lists(st.binary(min_size=1, ma
 
 @fuzz
 @given(header=HEADERS, chunks=st.lists(st.binary(min_size=1, max_size=40), max_size=5))
-def test_a_snapshot_comes_back_as_it_was(header: SnapshotHeader, chunks: list[bytes]) -> None:
+def test_snapshot_header_and_chunks_round_trip(header: SnapshotHeader, chunks: list[bytes]) -> None:
     data = snapshot_bytes(header, chunks)
     assert read_snapshot(data) == chunks
     disk = make_disk()
@@ -236,7 +236,7 @@ def test_a_snapshot_comes_back_as_it_was(header: SnapshotHeader, chunks: list[by
 
 @fuzz
 @given(data=st.data(), sound=SNAPSHOTS)
-def test_a_snapshot_is_read_as_it_was_written_or_said_to_be_damaged(data: st.DataObject, sound: bytes) -> None:
+def test_modified_snapshot_bytes_are_always_detected(data: st.DataObject, sound: bytes) -> None:
     rotten = data.draw(damaged(st.just(sound)) | st.binary(max_size=80))
     found = judge(lambda: read_snapshot(rotten), len(rotten), CorruptionError, ForeignDirectoryError)
     assert (found is not None) == (rotten == sound)
@@ -244,14 +244,14 @@ def test_a_snapshot_is_read_as_it_was_written_or_said_to_be_damaged(data: st.Dat
 
 @fuzz
 @given(payload=DOCUMENTS | damaged(HEADERS.map(encode_msgpack)))
-def test_a_snapshot_that_says_something_strange_of_itself_is_said_to_be_damaged(payload: bytes) -> None:
+def test_arbitrary_snapshot_header_raises_only_documented_errors(payload: bytes) -> None:
     data = sealed_snapshot(payload)
     judge(lambda: read_snapshot(data), len(data), CorruptionError, ForeignDirectoryError)
 
 
 @fuzz
 @given(data=st.data())
-def test_the_newest_of_snapshots_on_a_rotten_disk_is_sound_or_they_are_refused_and_so_it_stays(
+def test_newest_snapshot_on_a_corrupted_disk_is_valid_or_raises_a_documented_error(
     data: st.DataObject,
 ) -> None:
     disk = make_disk()
@@ -260,12 +260,12 @@ def test_the_newest_of_snapshots_on_a_rotten_disk_is_sound_or_they_are_refused_a
         put(disk, path, data.draw(st.just(file) | damaged(st.just(file)) | SNAPSHOTS))
     size = sum(len(disk.contents(path)) for path in SNAPSHOT_PATHS)
 
-    found = judge(lambda: open_snapshots(disk).newest(), size, CorruptionError, ForeignDirectoryError)
+    found = judge(lambda: open_snapshots(disk).find_newest_valid(), size, CorruptionError, ForeignDirectoryError)
 
     disk.end_process()
     if found is not None:
         assert disk.contents(found.path) in files
-        again = open_snapshots(disk).newest()
+        again = open_snapshots(disk).find_newest_valid()
         assert again is not None
         assert again.header == found.header
 
@@ -288,7 +288,7 @@ COPIES = st.none() | PAYLOADS.map(framed) | damaged(PAYLOADS.map(framed)) | st.b
 
 @fuzz
 @given(first=COPIES, second=COPIES, version=st.sampled_from([1, 1, 1, 2]))
-def test_metadata_is_the_newest_sound_copy_or_refused_and_is_the_same_the_next_time(
+def test_corrupted_metadata_loads_consistently_or_raises_a_documented_error(
     first: bytes | None, second: bytes | None, version: int
 ) -> None:
     disk = make_disk()

@@ -13,16 +13,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from copycat.errors import HandshakeError, ProtocolError
-from copycat.io.transport.frame import MAX_GREETING, PREAMBLE, FrameDecoder, encode_frame
+from copycat.io.transport.frame import HANDSHAKE_BYTES_MAX, PREAMBLE, FrameDecoder, encode_frame
 from copycat.raft.protocol import message_wire, wire
-from copycat.raft.protocol.members import Hello, agree_version, decode_hello
+from copycat.raft.protocol.members import Hello, decode_hello, negotiate_version
 from copycat.raft.protocol.messages import (
     AppendResponse,
     Install,
     InstallResponse,
     Message,
-    PollRequest,
-    PollResponse,
+    PreVoteRequest,
+    PreVoteResponse,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
@@ -40,7 +40,7 @@ NUMBERS = st.integers(0, 2**64 - 1) | st.integers(0, 9)
 @pytest.mark.parametrize("name", WIRE)
 @fuzz
 @given(data=st.data())
-def test_a_reader_gives_what_it_found_or_a_protocol_error(name: str, data: st.DataObject) -> None:
+def test_decoders_raise_only_documented_errors_on_arbitrary_input(name: str, data: st.DataObject) -> None:
     read, sound, documented = WIRE[name].read, WIRE[name].sound, WIRE[name].documented
     heads = st.sampled_from(sorted({each[:1] for each in sound}))  # so that what follows a tag is looked at
     packed = st.tuples(heads, DOCUMENTS).map(b"".join)
@@ -50,28 +50,28 @@ def test_a_reader_gives_what_it_found_or_a_protocol_error(name: str, data: st.Da
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_a_reader_reads_what_is_sound(name: str) -> None:
+def test_decoders_accept_their_valid_sample_inputs(name: str) -> None:
     assert all(TARGETS[name].read(each) is not None for each in TARGETS[name].sound)
 
 
 @fuzz
 @given(document=DOCUMENTS, field=st.sampled_from(Hello.__struct_fields__))
-def test_a_hello_with_anything_in_any_field_is_read_or_refused(document: bytes, field: str) -> None:
+def test_hello_with_arbitrary_field_values_is_decoded_or_raises_protocol_error(document: bytes, field: str) -> None:
     packed = b"\x83\xa4role\xa6member" + wire.encode_msgpack(field) + document + b"\xa7unknown" + document
 
     hello = judge(lambda: decode_hello(packed), len(packed), ProtocolError)
 
     if hello is not None:
         with contextlib.suppress(HandshakeError):
-            assert agree_version((1, 1), hello.versions) == 1
+            assert negotiate_version((1, 1), hello.versions) == 1
 
 
 # -- the messages of consensus, and back -------------------------------------------------------------------------------
 
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
-    st.builds(PollRequest, term=NUMBERS, last_index=NUMBERS, last_term=NUMBERS),
-    st.builds(PollResponse, term=NUMBERS, proposed=NUMBERS, granted=st.booleans()),
-    st.builds(VoteRequest, term=NUMBERS, last_index=NUMBERS, last_term=NUMBERS, transfer=st.booleans()),
+    st.builds(PreVoteRequest, term=NUMBERS, last_index=NUMBERS, last_term=NUMBERS),
+    st.builds(PreVoteResponse, term=NUMBERS, proposed_term=NUMBERS, granted=st.booleans()),
+    st.builds(VoteRequest, term=NUMBERS, last_index=NUMBERS, last_term=NUMBERS, is_leadership_transfer=st.booleans()),
     st.builds(VoteResponse, term=NUMBERS, granted=st.booleans()),
     st.builds(
         AppendResponse,
@@ -81,7 +81,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
         match_index=NUMBERS,
         hint_index=NUMBERS,
         sent_ms=NUMBERS,
-        refilling=st.booleans(),
+        is_recovering=st.booleans(),
     ),
     st.builds(
         Install,
@@ -102,7 +102,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
 
 @fuzz
 @given(message=MESSAGES)
-def test_a_message_comes_back_as_it_was_and_nothing_shorter_or_longer_is_one(message: Message) -> None:
+def test_message_round_trips_and_truncated_or_extended_frames_are_rejected(message: Message) -> None:
     frame = message_wire.encode_message(message)
 
     assert message_wire.decode_message(frame) == message
@@ -124,7 +124,7 @@ PIECES = st.lists(st.binary(max_size=60).map(encode_frame) | LIES, max_size=6).m
 
 @fuzz
 @given(stream=damaged(PIECES.map(PREAMBLE.__add__)), cuts=st.lists(st.integers(0, 400), max_size=12))
-def test_frames_that_lie_about_themselves_cost_the_connection_and_no_more(stream: bytes, cuts: list[int]) -> None:
+def test_malformed_frames_give_the_same_error_however_the_stream_is_chunked(stream: bytes, cuts: list[int]) -> None:
     """However the stream is cut: the same frames before the same words."""
 
     def feed(*places: int) -> tuple[list[bytes], str]:
@@ -148,13 +148,13 @@ def test_frames_that_lie_about_themselves_cost_the_connection_and_no_more(stream
 
 @fuzz
 @given(length=st.integers(0, 2**32 - 1), came=st.integers(0, 200))
-def test_memory_grows_with_the_bytes_that_came_and_not_with_those_announced(length: int, came: int) -> None:
+def test_decoder_memory_depends_on_received_bytes_not_on_declared_length(length: int, came: int) -> None:
     stream = PREAMBLE + struct.pack(">II", length, 0) + bytes(came)
 
     found = judge(lambda: FrameDecoder().feed(stream), len(stream), ProtocolError)
 
     assert not found or length <= came
-    assert found is None or length <= MAX_GREETING
+    assert found is None or length <= HANDSHAKE_BYTES_MAX
 
 
 # -- those who read them -----------------------------------------------------------------------------------------------
@@ -174,7 +174,7 @@ FRAMES = st.tuples(st.sampled_from(HEADS), DOCUMENTS).map(b"".join)
 @pytest.mark.long
 @fuzz
 @given(strange=st.lists(damaged(st.sampled_from(TO_CLIENTS)) | FRAMES))
-def test_nothing_a_server_sends_makes_a_client_raise_more_than_a_protocol_error(strange: list[bytes]) -> None:
+def test_client_raises_only_protocol_error_on_arbitrary_server_frames(strange: list[bytes]) -> None:
     client = waiting_client()
     with contextlib.suppress(ProtocolError):
         for frame in strange:

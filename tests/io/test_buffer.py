@@ -11,7 +11,7 @@ from copycat.errors import DecodeError
 from copycat.io.buffer import Buffer, BufferOverflow, BufferUnderflow
 
 
-def test_what_is_written_is_read_after_a_flip() -> None:
+def test_written_values_are_read_back_after_flip() -> None:
     buffer = Buffer.allocate(1)
     buffer.write_byte(-1).write_unsigned_byte(255).write_short(-2).write_unsigned_short(65535).write_int(-3)
     buffer.write_unsigned_int(2**32 - 1).write_long(-4).write_float(1.5).write_double(2.25).write_boolean(True)
@@ -28,7 +28,7 @@ def test_numbers_are_big_endian() -> None:
     assert bytes(Buffer.allocate().write_int(1).flip()) == b"\x00\x00\x00\x01"
 
 
-def test_reading_past_the_limit_underflows_and_stays() -> None:
+def test_read_past_the_limit_raises_underflow_and_keeps_the_position() -> None:
     buffer = Buffer.allocate().write_short(1).flip()
     with pytest.raises(BufferUnderflow):
         buffer.read_int()
@@ -37,7 +37,7 @@ def test_reading_past_the_limit_underflows_and_stays() -> None:
         buffer.skip(3)
 
 
-def test_writing_past_the_limit_or_the_greatest_capacity_overflows() -> None:
+def test_write_past_the_limit_or_max_capacity_raises_overflow() -> None:
     buffer = Buffer.allocate(1, 4).write_short(1)
     with pytest.raises(BufferOverflow):
         buffer.write_int(1)
@@ -47,7 +47,7 @@ def test_writing_past_the_limit_or_the_greatest_capacity_overflows() -> None:
         buffer.write_short(1)
 
 
-def test_a_buffer_doubles_up_to_its_greatest_capacity() -> None:
+def test_buffer_capacity_doubles_up_to_the_maximum() -> None:
     buffer = Buffer.allocate(4, 13)
     capacities = []
     for number in range(13):
@@ -57,7 +57,7 @@ def test_a_buffer_doubles_up_to_its_greatest_capacity() -> None:
     assert bytes(buffer.flip()) == bytes(range(13))
 
 
-def test_absolute_access_moves_no_position_and_checks_its_offset() -> None:
+def test_absolute_access_checks_bounds_and_keeps_the_position() -> None:
     buffer = Buffer.allocate(8, 8).write_int(1)
     buffer.write_int(7, 4).write_string("", 0)
     assert (buffer.position, buffer.read_int(4), buffer.read_string(0), buffer.read_bytes(4, 4)[-1]) == (4, 7, "", 7)
@@ -68,7 +68,7 @@ def test_absolute_access_moves_no_position_and_checks_its_offset() -> None:
             buffer.write_int(1, offset)
 
 
-def test_mark_reset_rewind_and_clear() -> None:
+def test_mark_reset_rewind_and_clear_update_position_and_limit() -> None:
     buffer = Buffer.allocate().write_int(1).write_int(2).flip()
     with pytest.raises(ValueError, match="without mark"):
         buffer.reset()
@@ -78,7 +78,7 @@ def test_mark_reset_rewind_and_clear() -> None:
     assert (buffer.clear().position, buffer.limit) == (0, -1)
 
 
-def test_compact_keeps_what_remains() -> None:
+def test_compact_keeps_the_unread_bytes() -> None:
     buffer = Buffer.allocate().write_bytes(b"abcdef").flip().skip(4).compact().write_bytes(b"g").flip()
     assert bytes(buffer) == b"efg"
 
@@ -116,20 +116,20 @@ def test_wrapping_a_bytearray_writes_through() -> None:
     assert data == b"\0\0\0\5"
 
 
-def test_memory_is_shared_not_copied() -> None:
+def test_memory_returns_a_writable_view_of_the_buffer() -> None:
     buffer = Buffer.allocate().write_int(1).flip()
     buffer.memory()[3] = 9
     assert buffer.read_int() == 9
 
 
-def test_numbers_out_of_range_are_value_errors() -> None:
+def test_writing_an_out_of_range_number_raises_value_error() -> None:
     with pytest.raises(ValueError, match="does not fit"):
         Buffer.allocate().write_byte(128)
     with pytest.raises(ValueError, match="does not fit"):
         Buffer.allocate().write_float(1e300)
 
 
-def test_a_string_that_is_not_utf8_or_too_short_leaves_the_position() -> None:
+def test_reading_an_invalid_string_raises_and_keeps_the_position() -> None:
     bad = Buffer.wrap(b"\0\0\0\1\xff")
     with pytest.raises(DecodeError):
         bad.read_string()
@@ -138,7 +138,7 @@ def test_a_string_that_is_not_utf8_or_too_short_leaves_the_position() -> None:
     assert bad.position == 0
 
 
-def test_positions_and_limits_outside_are_index_errors() -> None:
+def test_out_of_range_position_or_limit_raises_index_error() -> None:
     buffer = Buffer.allocate(4, 8)
     with pytest.raises(IndexError):
         buffer.position = 9
@@ -149,7 +149,9 @@ def test_positions_and_limits_outside_are_index_errors() -> None:
 
 
 @given(st.lists(st.integers(-(2**63), 2**63 - 1)), st.text(), st.binary())
-def test_round_trip(numbers: list[int], text: str, data: bytes) -> None:
+def test_arbitrary_longs_strings_and_bytes_round_trip_through_a_buffer(
+    numbers: list[int], text: str, data: bytes
+) -> None:
     buffer = Buffer.allocate(0)
     for number in numbers:
         buffer.write_long(number)
@@ -159,7 +161,7 @@ def test_round_trip(numbers: list[int], text: str, data: bytes) -> None:
 
 
 @given(st.binary())
-def test_garbage_strings_raise_only_the_named_errors(data: bytes) -> None:
+def test_read_string_on_garbage_raises_only_underflow_or_decode_error(data: bytes) -> None:
     buffer = Buffer.wrap(data)
     try:
         text = buffer.read_string()

@@ -9,26 +9,26 @@ import pytest
 from copycat.errors import ClosedError
 from copycat.io.http import (
     HttpError,
-    answer,
-    answer_json,
-    is_local,
-    is_of_own_page,
+    is_direct_local_request,
+    is_same_origin,
     read_body,
     read_json,
-    refuse,
-    stream,
+    send_error,
+    send_json,
+    send_response,
+    stream_response,
 )
-from copycat.util.loop_thread import LoopThread, run_on
+from copycat.util.loop_thread import LoopThread, run_on_loop
 from tests.web.support import HOST, Call, scope_of
 
 AS_JSON = scope_of(headers={"content-type": "application/json; charset=utf-8"})
 
 
-async def test_a_body_that_comes_in_parts_is_read_whole() -> None:
+async def test_read_body_joins_all_body_chunks() -> None:
     assert await read_body(Call(b"ab", b"", b"c").receive) == b"abc"
 
 
-async def test_a_body_over_the_limit_is_refused_before_all_of_it_is_read() -> None:
+async def test_oversized_body_is_refused_before_it_is_fully_read() -> None:
     call = Call(b"1234", b"5", b"6")
     with pytest.raises(HttpError, match="larger than 4 bytes") as caught:
         await read_body(call.receive, limit=4)
@@ -36,7 +36,7 @@ async def test_a_body_over_the_limit_is_refused_before_all_of_it_is_read() -> No
     assert len(call.messages) == 1
 
 
-async def test_a_caller_that_hangs_up_in_the_middle_has_sent_nothing() -> None:
+async def test_read_body_raises_if_the_client_disconnects_mid_body() -> None:
     call = Call(b"ab", b"")
     call.messages.pop()
     call.hang_up()
@@ -44,30 +44,30 @@ async def test_a_caller_that_hangs_up_in_the_middle_has_sent_nothing() -> None:
         await read_body(call.receive)
 
 
-async def test_a_json_body_is_a_value() -> None:
+async def test_read_json_decodes_the_request_body() -> None:
     assert await read_json(AS_JSON, Call('{"näme": [1, null]}'.encode()).receive) == {"näme": [1, None]}
 
 
 @pytest.mark.parametrize(
     ("body", "reason"), [(b"", "not JSON"), (b"{", "not JSON"), (b"\xff", "not JSON"), (b"[" * 100_000, "too deeply")]
 )
-async def test_what_is_not_json_is_refused(body: bytes, reason: str) -> None:
+async def test_invalid_json_body_is_refused_with_400(body: bytes, reason: str) -> None:
     with pytest.raises(HttpError, match=reason) as caught:
         await read_json(AS_JSON, Call(body).receive)
     assert caught.value.status == 400
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/x-www-form-urlencoded", None])
-async def test_json_has_to_be_sent_as_json(kind: str | None) -> None:
+async def test_read_json_requires_the_json_content_type(kind: str | None) -> None:
     """A form on a page from elsewhere can send these without asking."""
     with pytest.raises(HttpError) as caught:
         await read_json(scope_of(headers={"content-type": kind} if kind else {}), Call(b"{}").receive)
     assert caught.value.status == 415
 
 
-async def test_answers_say_what_they_are() -> None:
+async def test_response_helpers_set_status_and_content_headers() -> None:
     text, value, no = Call(), Call(), Call()
-    await answer(text.send, "größer", headers=[("allow", "GET")])
+    await send_response(text.send, "größer", headers=[("allow", "GET")])
     assert (text.response.status, text.response.text) == (200, "größer")
     assert text.response.headers == {
         "content-type": "text/plain; charset=utf-8",
@@ -75,14 +75,14 @@ async def test_answers_say_what_they_are() -> None:
         "allow": "GET",
         "content-length": "8",
     }
-    await answer_json(value.send, {"a": "ö"}, status=201)
+    await send_json(value.send, {"a": "ö"}, status=201)
     assert (value.response.status, value.response.json) == (201, {"a": "ö"})
     assert value.response.headers["content-type"] == "application/json"
-    await refuse(no.send, HttpError(404, "there is nothing here"))
+    await send_error(no.send, HttpError(404, "there is nothing here"))
     assert (no.response.status, no.response.text) == (404, "there is nothing here\n")
 
 
-async def test_a_stream_ends_with_its_parts() -> None:
+async def test_streamed_response_ends_when_its_iterator_is_exhausted() -> None:
     async def parts() -> AsyncIterator[bytes]:
         yield b"a"
         yield b"b"
@@ -96,12 +96,12 @@ async def test_a_stream_ends_with_its_parts() -> None:
         sent.append(message)
         await call.send(message)
 
-    await stream(receive, send, parts())
+    await stream_response(receive, send, parts())
     assert call.response.parts == [b"a", b"b"]
     assert not sent[-1].get("more_body", False)
 
 
-async def test_a_stream_ends_when_the_caller_hangs_up() -> None:
+async def test_streamed_response_stops_when_the_client_disconnects() -> None:
     ended = asyncio.Event()
 
     async def parts() -> AsyncIterator[bytes]:
@@ -113,7 +113,7 @@ async def test_a_stream_ends_when_the_caller_hangs_up() -> None:
 
     call = Call()
     call.hang_up()
-    await stream(call.receive, call.send, parts())
+    await stream_response(call.receive, call.send, parts())
     assert ended.is_set()
 
 
@@ -138,13 +138,13 @@ OTHER_CALLERS: list[Any] = [
 
 
 @pytest.mark.parametrize("caller", LOCAL_CALLERS)
-def test_programs_of_this_host_are_local(caller: Any) -> None:
-    assert is_local(scope_of(**caller))
+def test_is_local_accepts_clients_on_this_host(caller: Any) -> None:
+    assert is_direct_local_request(scope_of(**caller))
 
 
 @pytest.mark.parametrize("caller", OTHER_CALLERS)
-def test_who_calls_from_elsewhere_or_for_others_is_not_local(caller: Any) -> None:
-    assert not is_local(scope_of(**caller))
+def test_is_local_rejects_remote_and_proxied_clients(caller: Any) -> None:
+    assert not is_direct_local_request(scope_of(**caller))
 
 
 @pytest.mark.parametrize(
@@ -158,9 +158,9 @@ def test_who_calls_from_elsewhere_or_for_others_is_not_local(caller: Any) -> Non
         (None, "http", False),
     ],
 )
-def test_only_an_own_page_has_the_own_origin(origin: str | None, scheme: str, is_own: bool) -> None:
+def test_only_a_matching_origin_header_counts_as_same_origin(origin: str | None, scheme: str, is_own: bool) -> None:
     headers = {"origin": origin} if origin is not None else {}
-    assert is_of_own_page(scope_of(headers=headers, scheme=scheme)) is is_own
+    assert is_same_origin(scope_of(headers=headers, scheme=scheme)) is is_own
 
 
 async def name_of_thread() -> str:
@@ -169,17 +169,17 @@ async def name_of_thread() -> str:
     return threading.current_thread().name
 
 
-async def test_work_runs_on_the_loop_of_the_member_wherever_that_is() -> None:
+async def test_run_on_executes_a_coroutine_on_the_given_event_loop() -> None:
     thread = LoopThread("member")
     thread.start()
     loop = thread.loop
-    assert await run_on(loop, name_of_thread(), seconds=30) == "member"
-    assert await run_on(asyncio.get_running_loop(), name_of_thread(), seconds=30) == "MainThread"
+    assert await run_on_loop(loop, name_of_thread(), seconds=30) == "member"
+    assert await run_on_loop(asyncio.get_running_loop(), name_of_thread(), seconds=30) == "MainThread"
     await thread.close()
     with pytest.raises(ClosedError):
-        await run_on(loop, name_of_thread(), seconds=30)
+        await run_on_loop(loop, name_of_thread(), seconds=30)
 
 
-async def test_nobody_waits_for_a_member_for_ever() -> None:
+async def test_run_on_raises_timeout_error_at_the_deadline() -> None:
     with pytest.raises(TimeoutError):
-        await run_on(asyncio.get_running_loop(), asyncio.sleep(30), seconds=0)
+        await run_on_loop(asyncio.get_running_loop(), asyncio.sleep(30), seconds=0)

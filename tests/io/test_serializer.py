@@ -25,10 +25,10 @@ from hypothesis import strategies as st
 
 from copycat.errors import DecodeError, RegistrationError, SerializationError, TooLargeError
 from copycat.io.buffer import Buffer, BufferReader, BufferWriter
-from copycat.io.keys import rank
-from copycat.io.msgpack import tell_of_zone
+from copycat.io.keys import key_sort_order
+from copycat.io.msgpack import warn_time_zone_lost
 from copycat.io.resolvers import JdkTypeResolver, ServiceLoaderTypeResolver, StdlibTypeResolver
-from copycat.io.serializer import MADE_MAX, Serializer, decode_key, decode_value, encode_key, encode_value
+from copycat.io.serializer import TYPE_CACHE_ENTRIES_MAX, Serializer, decode_key, decode_value, encode_key, encode_value
 
 
 class Colour(enum.Enum):
@@ -179,35 +179,35 @@ def typed(value: Any) -> Any:
 
 @pytest.mark.long
 @given(KEYS)
-def test_a_key_comes_back_as_it_was(key: object) -> None:
+def test_key_round_trips_with_its_type(key: object) -> None:
     serializer = registered()
     assert typed(serializer.decode_key(serializer.encode_key(key))) == typed(key)
 
 
 @pytest.mark.long
 @given(KEYS, KEYS)
-def test_key_bytes_are_equal_exactly_when_the_keys_are_of_one_type_and_equal(one: object, other: object) -> None:
+def test_keys_encode_identically_only_if_type_and_value_are_equal(one: object, other: object) -> None:
     serializer = registered()
     assert (serializer.encode_key(one) == serializer.encode_key(other)) == (typed(one) == typed(other))
 
 
-def test_keys_are_type_strict() -> None:
+def test_keys_of_different_types_encode_differently() -> None:
     keys = [True, 1, "1", b"1", (1,), ("1",), ((1,),), False, 0, "", b"", (), UUID(int=1), "t", b"t"]
     assert len({encode_key(key) for key in keys}) == len(keys)
 
 
 @pytest.mark.parametrize("key", [1.5, None, [], {}, set(), object(), float("nan"), (1, 2.0), (None,), Decimal(1)])
-def test_a_key_of_another_type_is_refused_and_the_error_says_what_is_allowed(key: object) -> None:
+def test_unsupported_key_type_error_lists_the_allowed_types(key: object) -> None:
     with pytest.raises(SerializationError, match="allowed are str, bytes, int, bool, UUID"):
         encode_key(key)
 
 
-def test_a_subclass_of_a_key_type_is_refused_because_it_would_come_back_as_its_base() -> None:
+def test_subclass_of_a_key_type_is_refused() -> None:
     with pytest.raises(SerializationError, match="come back as str"):
         encode_key(type("Name", (str,), {})("x"))
 
 
-def test_a_surrogate_key_is_refused() -> None:
+def test_key_with_a_lone_surrogate_is_refused() -> None:
     for key in ("\ud800", ("\ud800",)):
         with pytest.raises(SerializationError, match="surrogate"):
             encode_key(key)
@@ -244,29 +244,29 @@ def test_keys_are_limited_to_4_kib() -> None:
         st.lists(st.lists(st.text("\0ab", max_size=3), max_size=3).map(tuple), max_size=3).map(tuple),
     ],
 )
-def test_the_ranks_of_keys_sort_as_python_sorts_the_keys(keys: st.SearchStrategy[Any]) -> None:
+def test_key_ranks_sort_in_the_same_order_as_python_keys(keys: st.SearchStrategy[Any]) -> None:
     @given(keys, keys)
     @settings(deadline=None)
     def check(one: Any, other: Any) -> None:
-        ranks = rank(encode_key(one)), rank(encode_key(other))
+        ranks = key_sort_order(encode_key(one)), key_sort_order(encode_key(other))
         assert (ranks[0] < ranks[1], ranks[0] == ranks[1]) == (one < other, one == other)
 
     check()
 
 
 @given(st.binary(max_size=40).map(lambda data: b"(" + data))
-def test_whatever_a_server_keeps_has_a_rank(data: bytes) -> None:
-    assert rank(data).__class__ is bytes
+def test_rank_accepts_arbitrary_bytes(data: bytes) -> None:
+    assert key_sort_order(data).__class__ is bytes
 
 
-def test_what_is_nested_too_deeply_for_a_key_has_a_rank() -> None:
+def test_rank_accepts_excessively_nested_keys() -> None:
     data = b""
     for _ in range(20_000):
         data = b"(" + min(len(data), 65_535).to_bytes(2, "big") + data
-    assert rank(data).startswith(b"((")
+    assert key_sort_order(data).startswith(b"((")
 
 
-def test_keys_nest_16_deep() -> None:
+def test_key_nesting_is_limited_to_16_levels() -> None:
     key: Any = 1
     for _ in range(16):
         key = (key,)
@@ -295,12 +295,12 @@ def test_keys_nest_16_deep() -> None:
         b"e\0",
     ],
 )
-def test_bytes_that_are_not_the_one_encoding_of_a_key_are_refused(data: bytes) -> None:
+def test_decode_key_rejects_non_canonical_encodings(data: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_key(data)
 
 
-def test_enum_keys_are_strict_when_decoded() -> None:
+def test_decode_key_rejects_unknown_enum_ids_and_names() -> None:
     serializer = registered()
     assert serializer.decode_key(b"e\x00\x01RED") is Colour.RED
     for data in (b"e\x00\x01ROT", b"e\x00\x01NONE", b"e\x00\x02RED", b"e\x00\x09RED", b"e\x00\x01\xff"):
@@ -332,7 +332,7 @@ def test_enum_keys_are_strict_when_decoded() -> None:
         ("a", Any),
     ],
 )
-def test_a_key_comes_back_as_the_type_it_is_asked_for_as(key: Any, kind: Any) -> None:
+def test_decode_key_accepts_a_matching_type_argument(key: Any, kind: Any) -> None:
     serializer = registered()
     assert typed(serializer.decode_key(serializer.encode_key(key), kind)) == typed(key)
 
@@ -362,9 +362,7 @@ def test_a_key_comes_back_as_the_type_it_is_asked_for_as(key: Any, kind: Any) ->
         (1, User),
     ],
 )
-def test_a_key_of_another_type_than_asked_for_is_refused_as_strictly_as_keys_are_told_apart(
-    key: Any, kind: Any
-) -> None:
+def test_decode_key_rejects_a_mismatched_type_argument(key: Any, kind: Any) -> None:
     serializer = registered()
     with pytest.raises(DecodeError, match=r"is not"):
         serializer.decode_key(serializer.encode_key(key), kind)
@@ -373,7 +371,7 @@ def test_a_key_of_another_type_than_asked_for_is_refused_as_strictly_as_keys_are
 @given(
     st.binary(max_size=40) | st.binary(max_size=40).map(lambda data: b"(" + data) | KEYS.map(registered().encode_key)
 )
-def test_garbage_keys_raise_only_decode_error_and_what_decodes_is_canonical(data: bytes) -> None:
+def test_arbitrary_key_bytes_are_canonical_or_raise_decode_error(data: bytes) -> None:
     serializer = registered()
     try:
         key = serializer.decode_key(data)
@@ -382,7 +380,7 @@ def test_garbage_keys_raise_only_decode_error_and_what_decodes_is_canonical(data
     assert serializer.encode_key(key) == data
 
 
-def test_a_key_from_the_wire_over_4_kib_is_refused() -> None:
+def test_decode_key_rejects_input_over_4_kib() -> None:
     with pytest.raises(DecodeError, match="4096"):
         decode_key(b"s" + b"x" * 4096)
 
@@ -392,14 +390,14 @@ def test_a_key_from_the_wire_over_4_kib_is_refused() -> None:
 
 @pytest.mark.long
 @given(VALUES)
-def test_a_value_comes_back_as_it_was(value: Any) -> None:
+def test_value_round_trips_with_its_type(value: Any) -> None:
     serializer = registered()
     assert typed(serializer.decode_value(serializer.encode_value(value))) == typed(value)
 
 
 @pytest.mark.long
 @given(VALUES)
-def test_encoding_what_was_decoded_gives_the_same_bytes(value: Any) -> None:
+def test_reencoding_a_decoded_value_gives_the_same_bytes(value: Any) -> None:
     serializer = registered()
     data = serializer.encode_value(value)
     assert serializer.encode_value(serializer.decode_value(data)) == data
@@ -407,19 +405,19 @@ def test_encoding_what_was_decoded_gives_the_same_bytes(value: Any) -> None:
 
 @pytest.mark.long
 @given(VALUES, VALUES)
-def test_values_encode_alike_exactly_when_they_are_alike(one: Any, other: Any) -> None:
+def test_values_encode_identically_only_if_type_and_value_are_equal(one: Any, other: Any) -> None:
     serializer = registered()
     assert (serializer.encode_value(one) == serializer.encode_value(other)) == (typed(one) == typed(other))
 
 
 @given(st.lists(st.integers() | st.text(max_size=4), unique=True))
-def test_a_set_encodes_alike_in_every_order(members: list[Any]) -> None:
+def test_set_encoding_is_independent_of_insertion_order(members: list[Any]) -> None:
     assert encode_value(set(members)) == encode_value({*members[::-1]})
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("count", [15, 16, 65_535, 65_536])
-def test_sets_and_maps_of_every_header_size(count: int) -> None:
+def test_sets_and_maps_round_trip_at_every_msgpack_header_size(count: int) -> None:
     assert decode_value(encode_value(set(range(count)))) == set(range(count))
     table = {(number,): number for number in range(count)}
     assert Serializer(max_size=1 << 24).decode_value(Serializer(max_size=1 << 24).encode_value(table)) == table
@@ -430,7 +428,7 @@ def test_containers_and_numbers_of_different_types_encode_differently() -> None:
     assert len({encode_value(value) for value in values}) == len(values)
 
 
-def test_there_is_one_nan() -> None:
+def test_all_nan_values_have_the_same_encoding() -> None:
     odd = struct.unpack(">d", b"\xff\xf8\x00\x00\x00\x00\x00\x01")[0]
     assert encode_value(odd) == encode_value(float("nan"))
     assert encode_value([odd, 2**70]) == encode_value([math.nan, 2**70])
@@ -439,13 +437,13 @@ def test_there_is_one_nan() -> None:
 
 
 @pytest.mark.parametrize("number", [2**63, -(2**63), 2**64 - 1, 2**64, -(2**63) - 1, 10**100, -(10**100)])
-def test_integers_of_any_size(number: int) -> None:
+def test_integers_of_any_size_round_trip(number: int) -> None:
     assert decode_value(encode_value(number)) == number
     assert decode_value(encode_value([[number], {number}, {number: number}])) == [[number], {number}, {number: number}]
     assert decode_value(encode_value(number), int) == number
 
 
-def test_none_means_absent_and_is_refused_at_the_top_only() -> None:
+def test_none_is_refused_as_a_top_level_value_but_allowed_when_nested() -> None:
     with pytest.raises(SerializationError, match="absent"):
         encode_value(None)
     with pytest.raises(DecodeError, match="absent"):
@@ -468,13 +466,13 @@ def test_subclasses_of_built_in_types_are_refused_not_flattened() -> None:
             encode_value(value)
 
 
-def test_surrogates_are_refused_everywhere() -> None:
+def test_lone_surrogates_are_refused_anywhere_in_a_value() -> None:
     for value in ("\ud800", ["\ud800"], {"\ud800": 1}, ({"\ud800"},)):
         with pytest.raises(SerializationError, match="surrogate"):
             encode_value(value)
 
 
-def test_values_are_limited_in_size() -> None:
+def test_value_over_max_size_raises_too_large_error() -> None:
     serializer = Serializer(max_size=100)
     for value in ("x" * 100, ["x" * 99]):
         with pytest.raises(TooLargeError) as caught:
@@ -494,7 +492,7 @@ def nested(depth: int, wrap: Callable[[Any], Any]) -> Any:
 @pytest.mark.parametrize(
     "wrap", [lambda v: [v], lambda v: (v,), lambda v: {"k": v}, lambda v: frozenset({v}), lambda v: {(1,): v}]
 )
-def test_values_nest_64_deep_and_no_deeper(wrap: Callable[[Any], Any]) -> None:
+def test_value_nesting_is_limited_to_64_levels(wrap: Callable[[Any], Any]) -> None:
     value = nested(64, wrap) if wrap(1) != {(1,): 1} else nested(63, wrap)
     assert decode_value(encode_value(value)) == value
     with pytest.raises(SerializationError, match="nested deeper"):
@@ -502,7 +500,7 @@ def test_values_nest_64_deep_and_no_deeper(wrap: Callable[[Any], Any]) -> None:
 
 
 @pytest.mark.parametrize("type", [Any, list[Any]])
-def test_what_is_written_for_others_nests_no_deeper_than_every_python_reads(type: Any) -> None:
+def test_value_encoder_caps_nesting_at_256_levels_regardless_of_max_depth(type: Any) -> None:
     serializer = Serializer(max_depth=10_000)
     encode = serializer.value_encoder(type)
     deepest = nested(256, lambda value: [value])
@@ -528,7 +526,7 @@ def bomb(depth: int, head: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("recursion_limit", [1000, 1_000_000])
-def test_nested_bombs_from_the_wire_are_decode_errors(recursion_limit: int) -> None:
+def test_deeply_nested_malicious_input_raises_decode_error(recursion_limit: int) -> None:
     """Also when the recursion limit is so high that the C stack would overflow before it."""
     extension = b"\x01"
     for _ in range(3000):
@@ -551,14 +549,14 @@ def test_nested_bombs_from_the_wire_are_decode_errors(recursion_limit: int) -> N
         sys.setrecursionlimit(before)
 
 
-def test_a_wide_value_is_not_mistaken_for_a_deep_one() -> None:
+def test_wide_value_does_not_trigger_the_depth_limit() -> None:
     value = [{"name": "\u3060", "at": (1, 2.5, -7, 2**40)}] * 100 + [[b"\x91" * 300, "x" * 70_000, {1}, None, -1]]
     assert decode_value(encode_value(value)) == value
 
 
 @pytest.mark.long
 @given(VALUES, VALUES)
-def test_the_depth_is_measured_right_whatever_surrounds_it(before: Any, after: Any) -> None:
+def test_depth_limit_is_exact_regardless_of_sibling_values(before: Any, after: Any) -> None:
     """A value one too deep is refused and one just deep enough is not, among siblings of every kind."""
     serializer, lax = registered(), Serializer(max_depth=10_000)
     siblings: list[list[int]] = [[]] * 70  # enough containers for the depth to be looked at
@@ -572,7 +570,7 @@ def test_the_depth_is_measured_right_whatever_surrounds_it(before: Any, after: A
 
 @settings(max_examples=100)
 @given(st.binary(max_size=60) | st.binary(max_size=30).map(lambda data: b"\xc7" + bytes([len(data)]) + b"\x0b" + data))
-def test_garbage_values_raise_only_decode_error(data: bytes) -> None:
+def test_decoding_random_bytes_raises_only_decode_error(data: bytes) -> None:
     try:
         registered().decode_value(data)
     except DecodeError:
@@ -582,7 +580,7 @@ def test_garbage_values_raise_only_decode_error(data: bytes) -> None:
 @pytest.mark.long
 @settings(max_examples=100)
 @given(VALUES, st.data())
-def test_damaged_values_raise_only_decode_error(value: Any, data: st.DataObject) -> None:
+def test_decoding_a_corrupted_value_raises_only_decode_error(value: Any, data: st.DataObject) -> None:
     serializer = Serializer(max_depth=2)
     damaged = bytearray(registered().encode_value(value))
     damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
@@ -595,7 +593,7 @@ def test_damaged_values_raise_only_decode_error(value: Any, data: st.DataObject)
 
 
 @pytest.mark.parametrize("code", range(13))
-def test_extensions_with_bad_bodies_are_decode_errors(code: int) -> None:
+def test_malformed_msgpack_extensions_raise_decode_error(code: int) -> None:
     for body in (b"", b"\xff", b"\x80", b"\x91\x90", b"\x92\x01\x01", b"\x93\x01\x01\x01", b"\x92\x90\x01"):
         data = b"\xc7" + bytes([len(body), code]) + body
         try:
@@ -617,7 +615,7 @@ def test_a_dataclass_needs_no_registration_when_its_type_is_given() -> None:
     assert decode_value(encode_value({"x": user}), dict[str, User | None]) == {"x": user}
 
 
-def test_structs_keep_their_tags_and_shapes() -> None:
+def test_tagged_and_array_like_structs_round_trip() -> None:
     assert decode_value(encode_value(Point(1, 2)), Point) == Point(1, 2)
     for pet in (Dog("rex"), Cat("tom")):
         assert decode_value(encode_value(pet), Dog | Cat) == pet
@@ -625,7 +623,7 @@ def test_structs_keep_their_tags_and_shapes() -> None:
     assert decode_value(encode_value(row), Row) == row
 
 
-def test_registered_types_need_no_type_argument() -> None:
+def test_registered_types_decode_without_a_type_argument() -> None:
     serializer = registered()
     account = Account()
     account.owner, account.cents = Point(1), -5
@@ -671,7 +669,7 @@ def test_registered_types_decode_with_a_type_argument_too() -> None:
         (1, Colour),
     ],
 )
-def test_a_value_of_another_type_is_a_decode_error(value: object, kind: Any) -> None:
+def test_decoding_as_the_wrong_type_raises_decode_error(value: object, kind: Any) -> None:
     if kind is Colour:
         value = 7
     with pytest.raises(DecodeError, match="is not"):
@@ -704,7 +702,7 @@ def is_taken(code: Callable[[], object], refusal: type[SerializationError]) -> b
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KEY_TYPES, ids=str)
 @given(KEYS | st.sampled_from(["a", 1, True, ("a", 1), (1, 2)]))
-def test_a_key_can_be_written_as_a_type_exactly_when_it_can_be_read_as_it(kind: Any, key: Any) -> None:
+def test_typed_key_encoder_and_decoder_accept_the_same_keys(kind: Any, key: Any) -> None:
     serializer = registered()
     data = serializer.encode_key(key)
 
@@ -714,7 +712,7 @@ def test_a_key_can_be_written_as_a_type_exactly_when_it_can_be_read_as_it(kind: 
 
 
 @pytest.mark.parametrize("kind", VALUE_TYPES, ids=str)
-def test_a_value_can_be_written_as_a_type_exactly_when_it_can_be_read_as_it(kind: Any) -> None:
+def test_typed_value_encoder_and_decoder_accept_the_same_values(kind: Any) -> None:
     serializer = registered()
     user, when = User("Ann"), datetime(2026, 1, 1, tzinfo=UTC)
     broken = User("Ann", place="here")  # type: ignore[arg-type]  # as a user may who checks no types
@@ -731,7 +729,7 @@ def test_a_value_can_be_written_as_a_type_exactly_when_it_can_be_read_as_it(kind
     assert any(read) or kind in (date | datetime, str | bytes, "str", list[Dog | Point])  # which cannot be read as
 
 
-def test_encoders_and_decoders_are_made_once_for_a_type() -> None:
+def test_encoders_and_decoders_are_cached_per_type() -> None:
     """Ten thousand handles would each have their own."""
     serializer, other = registered(), registered()
     for make in (Serializer.key_encoder, Serializer.value_encoder, Serializer.value_decoder):
@@ -740,32 +738,32 @@ def test_encoders_and_decoders_are_made_once_for_a_type() -> None:
         assert make(serializer, str) is not make(other, str)
 
 
-def test_types_that_cannot_be_looked_up_have_encoders_too() -> None:
+def test_unhashable_type_annotations_can_be_encoded_and_decoded() -> None:
     unhashable: Any = Annotated[int, ["a comment"]]
     serializer = Serializer()
     assert serializer.value_decoder(unhashable)(serializer.value_encoder(unhashable)(7)) == 7
 
 
-def test_a_program_that_makes_types_all_the_time_does_not_fill_its_memory() -> None:
+def test_encoder_and_decoder_cache_is_bounded() -> None:
     serializer = Serializer()
-    for number in range(MADE_MAX + 10):
+    for number in range(TYPE_CACHE_ENTRIES_MAX + 10):
         assert serializer.value_decoder(Literal[number])(encode_value(number)) == number  # type: ignore[valid-type]  # made while the test runs
-    assert len(serializer._made) <= MADE_MAX
+    assert len(serializer._type_cache) <= TYPE_CACHE_ENTRIES_MAX
 
 
-def test_what_is_refused_at_its_writing_says_what_to_do() -> None:
+def test_typed_encoder_error_explains_how_to_fix_the_type_mismatch() -> None:
     with pytest.raises(SerializationError, match="Expected `int`, got `str`, so it could not be read again: write int"):
         Serializer().value_encoder(int)("forty")
     with pytest.raises(SerializationError, match="1 is not str, so it could not be read again: write str, or give"):
         Serializer().key_encoder(str)(1)
 
 
-def test_a_type_that_cannot_be_decoded_is_a_decode_error() -> None:
+def test_unsupported_target_type_raises_decode_error() -> None:
     with pytest.raises(DecodeError):
         decode_value(encode_value([1]), list[Dog | Point])
 
 
-def test_times_keep_their_offsets() -> None:
+def test_datetimes_and_times_keep_their_utc_offsets() -> None:
     zone = timezone(timedelta(hours=5, minutes=30))
     for value in (datetime(2020, 1, 2, 3, 4, 5, 6, tzinfo=zone), time(1, 2, tzinfo=zone), timedelta.max, timedelta.min):
         assert repr(decode_value(encode_value(value))) == repr(value)
@@ -775,17 +773,17 @@ def test_times_keep_their_offsets() -> None:
 
 
 @pytest.mark.parametrize("number", [128, 255, 1023, -1, 65_536, True])
-def test_reserved_and_impossible_ids_are_refused(number: int) -> None:
+def test_register_rejects_reserved_and_out_of_range_ids(number: int) -> None:
     with pytest.raises(RegistrationError):
         Serializer().register(Point, id=number)
 
 
-def test_ids_at_the_edges_are_taken() -> None:
+def test_register_accepts_boundary_ids() -> None:
     serializer = Serializer().register(Point, id=127).register(Token, id=1024).register(Colour, id=65_535)
     assert serializer.decode_value(serializer.encode_value(Point(1))) == Point(1)
 
 
-def test_types_and_ids_are_registered_once() -> None:
+def test_register_rejects_duplicate_types_and_ids() -> None:
     serializer = Serializer().register(Point, id=1)
     with pytest.raises(RegistrationError, match="already"):
         serializer.register(Point, id=2)
@@ -794,12 +792,12 @@ def test_types_and_ids_are_registered_once() -> None:
 
 
 @pytest.mark.parametrize("kind", [Temperature, int, dict, 5, object])
-def test_what_cannot_be_written_cannot_be_registered(kind: Any) -> None:
+def test_register_rejects_unserializable_types(kind: Any) -> None:
     with pytest.raises(RegistrationError):
         Serializer().register(kind)
 
 
-def test_a_record_whose_fields_cannot_be_decoded_is_refused_at_registration() -> None:
+def test_register_rejects_a_class_with_undecodable_fields() -> None:
     @dataclass
     class Pair:
         either: User | Token
@@ -817,14 +815,14 @@ def test_registration_without_an_id_uses_the_name_and_imports_nothing() -> None:
         decode_value(data)
 
 
-def test_the_stdlib_types_are_there_from_the_start() -> None:
+def test_stdlib_types_are_registered_by_default() -> None:
     values: list[Any] = [bytearray(b"x"), 1 + 2j, Fraction(1, 3), deque([1], 3), OrderedDict(a=1), range(1, 9, 2)]
     for value in values:
         back = decode_value(encode_value(value))
         assert (type(back), back) == (type(value), value)
 
 
-def test_resolving_twice_is_harmless() -> None:
+def test_applying_a_type_resolver_twice_is_harmless() -> None:
     assert JdkTypeResolver is StdlibTypeResolver
     Serializer(StdlibTypeResolver(), ServiceLoaderTypeResolver()).resolve(ServiceLoaderTypeResolver())
 
@@ -837,7 +835,7 @@ class Advertised:
             serializer.register(Token, id=77).register(Colour, id=78)
 
 
-def test_installed_packages_advertise_types_and_resolvers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_types_and_resolvers_are_loaded_from_entry_points(monkeypatch: pytest.MonkeyPatch) -> None:
     def entry_points(*, group: str) -> list[EntryPoint]:
         return [EntryPoint(name, f"{__name__}:{name}", group) for name in ("Point", "Advertised")]
 
@@ -848,7 +846,7 @@ def test_installed_packages_advertise_types_and_resolvers(monkeypatch: pytest.Mo
         assert serializer.decode_value(serializer.encode_value(value)) == value
 
 
-def test_a_type_that_cannot_be_loaded_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_entry_point_raises_registration_error_naming_it(monkeypatch: pytest.MonkeyPatch) -> None:
     broken = [EntryPoint("gone", "no_such_module_anywhere:Gone", "copycat.serializable")]
     monkeypatch.setattr(importlib.metadata, "entry_points", lambda *, group: broken)
     with pytest.raises(RegistrationError, match="cannot load gone"):
@@ -861,7 +859,7 @@ def _this_module() -> ModuleType:
     return module
 
 
-def test_objects_follow_one_another_in_a_buffer() -> None:
+def test_multiple_objects_round_trip_through_one_buffer() -> None:
     serializer = registered()
     buffer = Buffer.allocate(1)
     for value in (None, "x", Point(1)):
@@ -878,7 +876,7 @@ def test_write_object_allocates_a_buffer_ready_to_read() -> None:
 
 
 @given(st.binary())
-def test_garbage_objects_raise_only_decode_error_and_leave_the_position(data: bytes) -> None:
+def test_read_object_on_garbage_raises_decode_error_and_keeps_the_position(data: bytes) -> None:
     buffer = Buffer.wrap(data)
     try:
         Serializer().read_object(buffer)
@@ -886,7 +884,7 @@ def test_garbage_objects_raise_only_decode_error_and_leave_the_position(data: by
         assert buffer.position == 0
 
 
-def test_an_object_with_bytes_left_over_is_refused() -> None:
+def test_registered_object_with_wrong_payload_length_is_refused() -> None:
     serializer = registered()
     with pytest.raises(DecodeError, match="too many"):
         serializer.decode_value(encode_value([b"x"])[:0] + _registered_bytes(5, bytes(9)))
@@ -901,7 +899,7 @@ def _registered_bytes(number: int, body: bytes) -> bytes:
     return msgspec.msgpack.encode(msgspec.msgpack.Ext(11, payload))
 
 
-def test_a_copy_is_equal_and_shares_nothing() -> None:
+def test_copy_returns_an_independent_deep_copy() -> None:
     user = User("ann", {"a"})
     other = Serializer().copy(user)
     other.tags.add("b")
@@ -909,7 +907,7 @@ def test_a_copy_is_equal_and_shares_nothing() -> None:
     assert Serializer().copy(None) is None
 
 
-def test_a_clone_knows_the_same_types_and_is_independent() -> None:
+def test_cloned_serializer_inherits_registrations_and_is_independent() -> None:
     serializer = Serializer(max_size=500).register(Point, id=1)
     clone = serializer.clone().register(Colour, id=2)
     assert clone.decode_value(serializer.encode_value(Point(1))) == Point(1)
@@ -917,7 +915,7 @@ def test_a_clone_knows_the_same_types_and_is_independent() -> None:
     assert not serializer.is_registered(Colour)
 
 
-def test_state_is_encoded_as_values_are_of_any_size_and_none_too() -> None:
+def test_encode_state_allows_none_and_ignores_the_size_limit() -> None:
     serializer = Serializer(max_size=10)
     for state in (None, "x" * 100, {("a", 1): {2}}, b"1", 1 << 70):
         assert serializer.decode_state(serializer.encode_state(state)) == state
@@ -925,7 +923,7 @@ def test_state_is_encoded_as_values_are_of_any_size_and_none_too() -> None:
     assert serializer.decode_state(serializer.encode_state({"a": 1}), dict[str, float]) == {"a": 1.0}
 
 
-def test_state_of_another_type_or_nested_too_deeply_is_an_error() -> None:
+def test_state_with_wrong_type_or_excessive_nesting_raises_an_error() -> None:
     serializer = Serializer()
     with pytest.raises(DecodeError):
         serializer.decode_state(serializer.encode_state("text"), int)
@@ -974,10 +972,8 @@ AS_IT_WAS: dict[str, tuple[Any, Any]] = {
 
 
 @pytest.mark.parametrize("what", LESS)
-def test_what_comes_back_as_less_is_stored_with_a_warning_for_each_type(
-    what: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    tell_of_zone.cache_clear()
+def test_lossy_value_logs_one_warning_per_type(what: str, caplog: pytest.LogCaptureFixture) -> None:
+    warn_time_zone_lost.cache_clear()
     kind, value, message = LESS[what]
     store = Serializer().stored_encoder(kind)
 
@@ -986,7 +982,7 @@ def test_what_comes_back_as_less_is_stored_with_a_warning_for_each_type(
 
 
 @pytest.mark.parametrize("what", AS_IT_WAS)
-def test_what_comes_back_as_it_was_is_stored_without_one(what: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_lossless_value_is_stored_without_a_warning(what: str, caplog: pytest.LogCaptureFixture) -> None:
     kind, value = AS_IT_WAS[what]
 
     assert Serializer().decode_value(Serializer().stored_encoder(kind)(value), kind) == value

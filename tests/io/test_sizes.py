@@ -15,9 +15,9 @@ import pytest
 
 from copycat.errors import SerializationError, TooLargeError
 from copycat.io import sizes
-from copycat.io.msgpack import is_deeper
+from copycat.io.msgpack import is_nested_deeper
 from copycat.io.serializer import Serializer
-from copycat.io.sizes import PlainSize, encode_within
+from copycat.io.sizes import PlainSizeCalculator, encode_if_fits
 from copycat.io.values import encode_plain
 
 LARGE = bytes(1 << 20)
@@ -89,34 +89,34 @@ def draw(random: Random, depth: int, *, is_plain: bool) -> Any:
     return random.choice(containers)
 
 
-def test_the_plain_size_and_depth_are_those_of_the_encoding() -> None:
+def test_plain_size_matches_the_length_and_depth_of_the_encoding() -> None:
     for seed in range(500):
         value = draw(Random(seed), 4, is_plain=True)
         data = encode_plain(value)
-        measured = PlainSize(value, seed % 5)
+        measured = PlainSizeCalculator(value, seed % 5)
 
-        assert (measured.size, measured.is_too_deep) == (len(data), is_deeper(data, seed % 5)), seed
+        assert (measured.size, measured.is_too_deep) == (len(data), is_nested_deeper(data, seed % 5)), seed
 
 
-def test_a_bounded_encoding_is_complete_up_to_the_limit_and_absent_beyond() -> None:
+def test_encode_within_returns_none_only_when_over_the_limit() -> None:
     for seed in range(300):
         value = draw(Random(seed), 3, is_plain=True)
         data = encode_plain(value)
 
-        assert encode_within(value, len(data)) == data, seed
-        assert encode_within(value, len(data) - 1) is None, seed
+        assert encode_if_fits(value, len(data)) == data, seed
+        assert encode_if_fits(value, len(data) - 1) is None, seed
 
 
-def test_the_encoder_can_be_stopped_at_every_byte(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_encode_within_works_with_any_initial_buffer_size(monkeypatch: pytest.MonkeyPatch) -> None:
     values = [draw(Random(seed), 2, is_plain=True) for seed in range(300)]
     for value in values:
         data = encode_plain(value)
         for capacity in range(1, min(len(data), 80)):
-            monkeypatch.setattr(sizes, "FIRST_BUFFER_BYTES", capacity)
-            assert encode_within(value, len(data)) == data
+            monkeypatch.setattr(sizes, "INITIAL_BUFFER_BYTES", capacity)
+            assert encode_if_fits(value, len(data)) == data
 
 
-def test_a_result_that_is_too_large_is_refused_with_the_size_of_its_encoding() -> None:
+def test_oversized_result_error_reports_the_exact_encoded_size() -> None:
     unlimited, limited = serializer(1 << 30), serializer(0)
     for seed in range(500):
         value = [draw(Random(seed), 4, is_plain=False)]
@@ -126,7 +126,7 @@ def test_a_result_that_is_too_large_is_refused_with_the_size_of_its_encoding() -
         assert raised.value.size_bytes == len(unlimited.encode_value(value)), seed
 
 
-def test_a_result_of_exactly_the_limit_is_encoded() -> None:
+def test_result_exactly_at_the_size_limit_is_encoded() -> None:
     for seed in range(200):
         value = [draw(Random(seed), 3, is_plain=False)]
         data = serializer(1 << 30).encode_value(value)
@@ -154,8 +154,8 @@ def doubled(value: Any, times: int) -> Any:
     ],
     ids=["list", "texts", "tuples", "records", "registered", "structs", "opaque", "doubled"],
 )
-@pytest.mark.parametrize("method", ["_encode_result", "encode_by_type", "encode_lasting"])
-def test_many_references_to_one_value_are_refused_without_copies(value: Any, method: str) -> None:
+@pytest.mark.parametrize("method", ["_encode_result", "encode_with_enum_values", "encode_without_defaults"])
+def test_oversized_value_of_repeated_references_is_refused_with_bounded_memory(value: Any, method: str) -> None:
     encode = getattr(serializer(), method)
     tracemalloc.start()
     try:
@@ -168,6 +168,6 @@ def test_many_references_to_one_value_are_refused_without_copies(value: Any, met
     assert peak < 16 << 20
 
 
-def test_a_large_result_with_an_unknown_type_fails_for_that_type() -> None:
+def test_unknown_type_error_takes_precedence_over_size_error() -> None:
     with pytest.raises(SerializationError, match="object cannot be a value"):
         serializer()._encode_result([(LARGE,)] * 3 + [object()])

@@ -73,16 +73,16 @@ MEMBERS: dict[str, list[Any]] = {
 
 
 @pytest.mark.parametrize("name", MEMBERS)
-def test_many_are_written_as_each(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_encoding_matches_element_by_element_encoding(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     members = MEMBERS[name]
     shapes = [members, dict(enumerate(members)), tuple(members), {"all": members}]
     together = [Serializer().encode_value(shape) for shape in shapes]
-    monkeypatch.setattr(values, "MANY", 1 << 60)
+    monkeypatch.setattr(values, "BULK_ITEMS_MIN", 1 << 60)
 
     assert [Serializer().encode_value(shape) for shape in shapes] == together
 
 
-def test_what_is_refused_of_one_is_refused_of_many() -> None:
+def test_bulk_encoding_rejects_unsupported_and_too_deeply_nested_values() -> None:
     for wrong in (Kind.A, object(), Job(1, "a", parent=Kind.A)):
         with pytest.raises(SerializationError):
             Serializer().encode_value([wrong] * MANY)
@@ -93,13 +93,13 @@ def test_what_is_refused_of_one_is_refused_of_many() -> None:
         Serializer().encode_value([deep] * MANY)
 
 
-def test_a_registered_class_is_written_as_itself_among_many() -> None:
+def test_bulk_encoding_preserves_registered_classes() -> None:
     serializer = Serializer().register(Slotted, id=2000)
 
     assert serializer.decode_value(serializer.encode_value([Slotted(1)] * MANY)) == [Slotted(1)] * MANY
 
 
-def test_many_are_compared_without_what_none_has_set() -> None:
+def test_comparable_bulk_encoding_ignores_fields_left_at_their_defaults() -> None:
     encode = Serializer().encode_comparable
     more = dataclasses.make_dataclass(
         "Job", [("owner", str, ""), ("seen", set, field(default_factory=set))], bases=(Job,)

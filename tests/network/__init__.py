@@ -1,1 +1,1 @@
-"""Clients over bad links, in real time: `python -m benchmarks.slow_links` makes the table of docs/topics/sessions.md."""
+"""Tests of clients on slow or unreliable links, in real time. `benchmarks.slow_links` measures the same cases."""

@@ -21,7 +21,7 @@ def _slow_names() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-async def test_each_client_is_served_and_keeps_its_lock(tls: bool, tmp_path: Path) -> None:
+async def test_client_is_served_and_keeps_its_lock_in_each_network_condition(tls: bool, tmp_path: Path) -> None:
     places = {name: tmp_path / str(number) for number, name in enumerate(SITUATIONS)}
     for place in places.values():
         place.mkdir()
@@ -29,6 +29,6 @@ async def test_each_client_is_served_and_keeps_its_lock(tls: bool, tmp_path: Pat
     assert [name for name, seconds in zip(SITUATIONS, took, strict=True) if seconds < SITUATIONS[name].least] == []
 
 
-async def test_a_bare_socket_has_the_same_links() -> None:
+async def test_plain_socket_baseline_is_slowed_by_same_network_conditions() -> None:
     took = await asyncio.gather(*map(by_socket, SITUATIONS.values()))
     assert [name for name, seconds in zip(SITUATIONS, took, strict=True) if seconds < SITUATIONS[name].least] == []

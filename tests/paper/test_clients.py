@@ -6,10 +6,10 @@ Each test covers one rule of the dissertation. Details are tested in tests/raft.
 import pytest
 
 from copycat.raft.core.effects import ProposalRefused, ReadReady, ReadRefused
-from copycat.raft.core.events import Applied, LeaseWanted, Proposed, ReadRequested
-from copycat.raft.core.leader import lease_until
-from copycat.raft.machine.executor import Ended, Refused, Results
-from copycat.raft.protocol.entries import End, ItemKind
+from copycat.raft.core.events import Applied, LeaseRequested, Proposed, ReadRequested
+from copycat.raft.core.leader import leader_lease_deadline
+from copycat.raft.machine.executor import BatchRefused, Results, SessionTerminated
+from copycat.raft.protocol.entries import ItemKind, SessionEndReason
 from copycat.raft.protocol.state_machine import Commit, Executor, StateMachine
 from copycat.raft.protocol.wire import decode_results
 from tests.raft.core.member import Member, append_to, appends, elected, ready
@@ -52,7 +52,7 @@ def count(replica: Replica) -> int:
 
 
 @pytest.mark.paper("6.2")
-def test_a_follower_refuses_requests_and_knows_where_to_send_them() -> None:
+def test_follower_refuses_requests_and_knows_the_leader() -> None:
     member = Member()
     member.hear("b", append_to((), term=1))
     effects = member.step(Proposed(count=1, body=b"x"), ReadRequested("q"))
@@ -64,7 +64,7 @@ def test_a_follower_refuses_requests_and_knows_where_to_send_them() -> None:
 
 
 @pytest.mark.paper("6.3")
-def test_a_command_that_comes_again_is_answered_as_before_and_not_executed_again(replica: Replica) -> None:
+def test_duplicate_command_returns_cached_result_without_executing_again(replica: Replica) -> None:
     session = replica.session()
     batch = commands(session.id, 1, [INCREMENT])
     assert results(replica, batch) == results(replica, batch) == [1]
@@ -72,37 +72,37 @@ def test_a_command_that_comes_again_is_answered_as_before_and_not_executed_again
 
 
 @pytest.mark.paper("6.3")
-def test_answers_are_kept_until_the_client_says_that_it_has_them(replica: Replica) -> None:
+def test_results_are_cached_until_client_acknowledges_them(replica: Replica) -> None:
     session = replica.session()
     first = commands(session.id, 1, [INCREMENT])
     replica.apply(first)
     replica.apply(keep_alive((session.id, 1)))
-    assert replica.apply(first) == [Refused(session.id, 1, known=True)]
+    assert replica.apply(first) == [BatchRefused(session.id, 1, known=True)]
     assert count(replica) == 1
 
 
 @pytest.mark.paper("6.3")
-def test_concurrent_commands_of_a_session_are_each_kept_apart(replica: Replica) -> None:
+def test_concurrent_commands_of_a_session_are_deduplicated_separately(replica: Replica) -> None:
     session = replica.session()
     first, second = commands(session.id, 1, [INCREMENT]), commands(session.id, 2, [INCREMENT])
     assert [results(replica, batch) for batch in (first, second, first, second)] == [[1], [2], [1], [2]]
 
 
 @pytest.mark.paper("6.3")
-def test_a_command_of_a_session_that_has_ended_is_not_executed(replica: Replica) -> None:
+def test_command_of_closed_session_is_not_executed(replica: Replica) -> None:
     session = replica.session()
     replica.apply(internal(ItemKind.UNREGISTER, session.id))
-    assert replica.apply(commands(session.id, 1, [INCREMENT])) == [Refused(session.id, 1, known=False)]
+    assert replica.apply(commands(session.id, 1, [INCREMENT])) == [BatchRefused(session.id, 1, known=False)]
     assert count(replica) == 0
 
 
 @pytest.mark.paper("6.3")
-def test_servers_agree_on_when_a_session_expires_for_the_log_says_so(replica: Replica) -> None:
+def test_session_expires_only_through_a_log_entry(replica: Replica) -> None:
     session = replica.session()
     replica.apply(internal(ItemKind.TICK), time=10_000_000)  # time alone ends nothing
     assert session.is_open
     assert replica.apply(internal(ItemKind.EXPIRE, session.id, ack=session.activity_index)) == [
-        Ended(session.id, End.EXPIRED)
+        SessionTerminated(session.id, SessionEndReason.EXPIRED)
     ]
 
 
@@ -110,7 +110,7 @@ def test_servers_agree_on_when_a_session_expires_for_the_log_says_so(replica: Re
 
 
 @pytest.mark.paper("6.4")
-def test_a_leader_serves_no_read_before_an_entry_of_its_own_term_is_committed() -> None:
+def test_leader_serves_no_reads_until_entry_of_its_term_is_committed() -> None:
     member = elected()
     assert ReadRefused(["early"]) in member.step(ReadRequested("early"))
     member.flush()
@@ -120,7 +120,7 @@ def test_a_leader_serves_no_read_before_an_entry_of_its_own_term_is_committed() 
 
 
 @pytest.mark.paper("6.4")
-def test_a_read_waits_for_a_round_of_heartbeats_that_began_after_it_came() -> None:
+def test_read_waits_for_heartbeat_round_started_after_its_arrival() -> None:
     member = ready()
     before = member.leading.round
     assert appends(member.step(ReadRequested("q"))) != []
@@ -129,7 +129,7 @@ def test_a_read_waits_for_a_round_of_heartbeats_that_began_after_it_came() -> No
 
 
 @pytest.mark.paper("6.4")
-def test_a_read_is_answered_at_the_commit_index_it_found_when_it_came() -> None:
+def test_read_index_is_the_commit_index_when_the_read_arrived() -> None:
     member = ready()
     member.step(Proposed(count=1, body=b"x"))
     member.step(ReadRequested("q"))
@@ -139,7 +139,7 @@ def test_a_read_is_answered_at_the_commit_index_it_found_when_it_came() -> None:
 
 
 @pytest.mark.paper("6.4")
-def test_one_round_serves_any_number_of_reads() -> None:
+def test_single_heartbeat_round_confirms_many_reads() -> None:
     member = ready()
     before = member.leading.round
     member.step(*(ReadRequested(number) for number in range(100)))
@@ -148,28 +148,28 @@ def test_one_round_serves_any_number_of_reads() -> None:
 
 
 @pytest.mark.paper("6.4")
-def test_a_deposed_leader_answers_no_read() -> None:
+def test_deposed_leader_refuses_pending_reads() -> None:
     member = ready()
     member.step(ReadRequested("q"))
     assert ReadRefused(["q"]) in member.hear("b", append_to((), term=9))
 
 
 @pytest.mark.paper("6.4.1")
-def test_a_lease_begins_when_the_round_was_sent_that_a_majority_has_answered() -> None:
+def test_leader_lease_starts_at_send_time_of_round_acknowledged_by_quorum() -> None:
     member = ready()
-    member.step(LeaseWanted())
+    member.step(LeaseRequested())
     member.step(after=100)
     sent = member.now
     member.answer("b", after=90)
-    assert lease_until(member.raft, member.leading) == sent + 200
+    assert leader_lease_deadline(member.raft, member.leading) == sent + 200
 
 
 @pytest.mark.paper("6.4.1")
-def test_a_lease_is_shorter_than_what_followers_promise_by_what_clocks_may_drift() -> None:
+def test_leader_lease_is_shorter_than_follower_vote_lockout_to_allow_for_clock_drift() -> None:
     leader, follower = ready(), Member()
-    leader.step(LeaseWanted())
+    leader.step(LeaseRequested())
     leader.step(after=100)
     leader.answer("b")
     follower.hear("b", append_to((), term=1, lease_ms=leader.raft.config.lease_ms))
-    lease = lease_until(leader.raft, leader.leading) - leader.now
-    assert lease == 0.8 * (follower.raft.promised_until - follower.now)
+    lease = leader_lease_deadline(leader.raft, leader.leading) - leader.now
+    assert lease == 0.8 * (follower.raft.vote_lockout_until_ms - follower.now)

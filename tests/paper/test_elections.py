@@ -12,7 +12,7 @@ from copycat.raft.core.candidate import Candidate
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import Persist
 from copycat.raft.core.follower import Follower
-from copycat.raft.protocol.messages import PollRequest, PollResponse, VoteRequest, VoteResponse
+from copycat.raft.protocol.messages import PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse
 from tests.raft.core.member import Member, answers, append_to, appends, blocks_of, messages, ready, roles
 
 HELD = blocks_of(1, 2)
@@ -33,7 +33,7 @@ def voter() -> Member:
 
 
 @pytest.mark.paper("3.3")
-def test_a_server_whose_term_is_smaller_takes_over_the_larger_one() -> None:
+def test_server_adopts_higher_term_from_a_message() -> None:
     member = voter()
     member.hear("b", append_to(HELD, term=5))
     assert member.raft.term == 5
@@ -41,7 +41,7 @@ def test_a_server_whose_term_is_smaller_takes_over_the_larger_one() -> None:
 
 @pytest.mark.paper("3.3")
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "candidate"])
-def test_a_candidate_or_leader_whose_term_is_out_of_date_becomes_a_follower_at_once(leads: bool) -> None:
+def test_candidate_or_leader_becomes_follower_on_seeing_higher_term(leads: bool) -> None:
     member = ready() if leads else voter()
     if not leads:
         member.campaign()
@@ -50,7 +50,7 @@ def test_a_candidate_or_leader_whose_term_is_out_of_date_becomes_a_follower_at_o
 
 
 @pytest.mark.paper("3.3")
-def test_a_request_with_a_stale_term_is_rejected() -> None:
+def test_request_with_stale_term_is_rejected() -> None:
     member = Member(HELD, term=5)
     (answer,) = answers(member.hear("b", append_to(HELD, term=4)))
     assert (answer.accepted, answer.term) == (False, 5)
@@ -61,12 +61,12 @@ def test_a_request_with_a_stale_term_is_rejected() -> None:
 
 
 @pytest.mark.paper("3.4")
-def test_a_server_begins_as_a_follower() -> None:
+def test_server_starts_as_follower() -> None:
     assert type(Member().raft.role) is Follower
 
 
 @pytest.mark.paper("3.4")
-def test_a_leader_sends_heartbeats_that_keep_the_others_followers() -> None:
+def test_leader_heartbeats_prevent_new_elections() -> None:
     cluster = CoreCluster(5, seed=1)
     leader = cluster.elect()
     terms = {node.raft.term for node in cluster.nodes.values() if node.raft}
@@ -76,7 +76,7 @@ def test_a_leader_sends_heartbeats_that_keep_the_others_followers() -> None:
 
 
 @pytest.mark.paper("3.4")
-def test_a_follower_that_hears_nothing_for_an_election_timeout_begins_an_election() -> None:
+def test_follower_starts_election_after_election_timeout() -> None:
     member = voter()
     member.follow("b")
     assert roles(member.step(after=499)) == []
@@ -84,14 +84,14 @@ def test_a_follower_that_hears_nothing_for_an_election_timeout_begins_an_electio
 
 
 @pytest.mark.paper("3.4")
-def test_a_candidate_goes_to_the_next_term_and_votes_for_itself() -> None:
+def test_candidate_increments_term_and_votes_for_itself() -> None:
     member = voter()
     assert Persist(3, "a") in member.campaign()
     assert (member.raft.term, member.raft.vote) == (3, "a")
 
 
 @pytest.mark.paper("3.4")
-def test_a_candidate_asks_all_others_in_parallel() -> None:
+def test_candidate_requests_votes_from_all_peers_in_parallel() -> None:
     member = Member(HELD, term=2, size=5)
     member.campaign()
     assert messages(member.persist()) == [(other, vote_request(3)) for other in "bcde"]
@@ -99,18 +99,18 @@ def test_a_candidate_asks_all_others_in_parallel() -> None:
 
 @pytest.mark.paper("3.4")
 @pytest.mark.parametrize(("size", "votes"), [(3, 1), (4, 2), (5, 2)])
-def test_a_candidate_wins_with_the_votes_of_a_majority_and_no_fewer(size: int, votes: int) -> None:
+def test_candidate_wins_only_with_votes_of_a_majority(size: int, votes: int) -> None:
     member = Member(HELD, term=2, size=size)
     member.campaign()
     member.persist()
-    for other in member.raft.others[:votes]:
+    for other in member.raft.peers[:votes]:
         assert not member.raft.is_leader
         member.hear(other, VoteResponse(term=3, granted=True))
     assert member.raft.is_leader
 
 
 @pytest.mark.paper("3.4")
-def test_a_server_votes_for_at_most_one_candidate_in_a_term_the_first_to_ask() -> None:
+def test_server_votes_only_for_first_candidate_in_a_term() -> None:
     member = voter()
     assert Persist(2, "b") in member.hear("b", vote_request(2))
     member.persist()
@@ -118,7 +118,7 @@ def test_a_server_votes_for_at_most_one_candidate_in_a_term_the_first_to_ask() -
 
 
 @pytest.mark.paper("3.4")
-def test_a_candidate_that_hears_a_leader_of_its_term_or_a_later_one_follows_it() -> None:
+def test_candidate_follows_leader_of_same_or_higher_term() -> None:
     for term in (3, 4):
         member = voter()
         member.campaign()
@@ -127,7 +127,7 @@ def test_a_candidate_that_hears_a_leader_of_its_term_or_a_later_one_follows_it()
 
 
 @pytest.mark.paper("3.4")
-def test_a_candidate_rejects_a_leader_of_an_earlier_term_and_stays_a_candidate() -> None:
+def test_candidate_rejects_append_from_leader_of_earlier_term() -> None:
     member = voter()
     member.campaign()
     (answer,) = answers(member.hear("b", append_to(HELD, term=2)))
@@ -135,16 +135,16 @@ def test_a_candidate_rejects_a_leader_of_an_earlier_term_and_stays_a_candidate()
 
 
 @pytest.mark.paper("3.4")
-def test_a_candidate_that_neither_wins_nor_loses_begins_a_new_election_after_another_timeout() -> None:
+def test_candidate_starts_new_election_when_its_election_times_out() -> None:
     member = voter()
     member.campaign()
     member.persist()
     again = member.step(after=member.raft.deadline_ms - member.now)
-    assert ("b", PollRequest(term=4, last_index=2, last_term=2)) in messages(again)
+    assert ("b", PreVoteRequest(term=4, last_index=2, last_term=2)) in messages(again)
 
 
 @pytest.mark.paper("3.4")
-def test_election_timeouts_are_drawn_at_random_from_an_interval() -> None:
+def test_election_timeouts_are_randomized_within_an_interval() -> None:
     waits = []
     for draw in (0.0, 0.5, 0.999):
         member = Member(HELD, term=2, random=draw)
@@ -154,14 +154,14 @@ def test_election_timeouts_are_drawn_at_random_from_an_interval() -> None:
 
 @pytest.mark.paper("3.4")
 @pytest.mark.parametrize("seed", range(8))
-def test_split_votes_are_resolved_because_timeouts_are_random(seed: int) -> None:
+def test_randomized_timeouts_resolve_split_votes(seed: int) -> None:
     """Four members, so that votes can split evenly, and every follower is woken at the same moment."""
     cluster = CoreCluster(4, seed=seed)
     for name in cluster.names:
         raft = cluster.nodes[name].raft
         assert raft is not None
         raft.role.deadline_ms = cluster.now + 300
-        cluster.wake(name)
+        cluster.schedule_timer(name)
     assert cluster.elect(limit_ms=3_000)
 
 
@@ -174,9 +174,7 @@ def test_split_votes_are_resolved_because_timeouts_are_random(seed: int) -> None
     [(1, 3, True), (9, 1, False), (2, 2, True), (3, 2, True), (1, 2, False)],
     ids=["later term, shorter", "earlier term, longer", "equal", "same term, longer", "same term, shorter"],
 )
-def test_a_voter_denies_its_vote_when_its_own_log_is_more_up_to_date(
-    last_index: int, last_term: int, granted: bool
-) -> None:
+def test_voter_denies_vote_if_its_own_log_is_more_up_to_date(last_index: int, last_term: int, granted: bool) -> None:
     member = voter()
     member.hear("b", vote_request(3, last_index=last_index, last_term=last_term))
     assert (member.raft.vote == "b") is granted
@@ -186,21 +184,21 @@ def test_a_voter_denies_its_vote_when_its_own_log_is_more_up_to_date(
 
 
 @pytest.mark.paper("3.8")
-def test_a_vote_is_durable_before_it_is_sent() -> None:
+def test_vote_is_persisted_before_response_is_sent() -> None:
     member = voter()
     assert messages(member.hear("b", vote_request(3))) == []
     assert messages(member.persist()) == [("b", VoteResponse(term=3, granted=True))]
 
 
 @pytest.mark.paper("3.8")
-def test_a_candidate_s_own_vote_is_durable_before_it_asks_for_others() -> None:
+def test_candidate_persists_own_vote_before_requesting_votes() -> None:
     member = voter()
     assert messages(member.campaign()) == []
     assert len(messages(member.persist())) == 2
 
 
 @pytest.mark.paper("3.8")
-def test_a_restarted_server_neither_goes_back_in_terms_nor_votes_again() -> None:
+def test_restarted_server_keeps_its_term_and_vote() -> None:
     member = Member(HELD, term=6, vote="c")
     member.step(after=250)
     assert messages(member.hear("b", vote_request(6))) == [("b", VoteResponse(term=6, granted=False))]
@@ -208,7 +206,7 @@ def test_a_restarted_server_neither_goes_back_in_terms_nor_votes_again() -> None
 
 
 @pytest.mark.paper("3.9")
-def test_the_heartbeat_must_be_shorter_than_the_election_timeout() -> None:
+def test_heartbeat_interval_must_be_shorter_than_election_timeout() -> None:
     with pytest.raises(ConfigurationError, match="below the election timeout"):
         RaftConfig(heartbeat_ms=500, election_timeout_ms=500)
 
@@ -217,14 +215,14 @@ def test_the_heartbeat_must_be_shorter_than_the_election_timeout() -> None:
 
 
 @pytest.mark.paper("4.1")
-def test_a_server_votes_for_a_candidate_that_its_configuration_does_not_name() -> None:
+def test_server_votes_for_candidate_outside_its_configuration() -> None:
     member = voter()
     member.hear("stranger", vote_request(3))
     assert messages(member.persist()) == [("stranger", VoteResponse(term=3, granted=True))]
 
 
 @pytest.mark.paper("4.2.3")
-def test_a_server_that_hears_from_a_leader_neither_votes_nor_takes_over_the_candidate_s_term() -> None:
+def test_follower_of_live_leader_rejects_vote_request_and_keeps_its_term() -> None:
     member = voter()
     member.follow("b", lease_ms=250)
     for after in (249, 250):  # by its promise, and then because the election timeout has not passed
@@ -234,17 +232,17 @@ def test_a_server_that_hears_from_a_leader_neither_votes_nor_takes_over_the_cand
 
 
 @pytest.mark.paper("4.2.3")
-def test_a_leader_that_a_majority_answers_is_not_deposed_by_a_candidate() -> None:
+def test_leader_with_active_quorum_is_not_deposed_by_vote_request() -> None:
     member = ready()
     member.hear("c", vote_request(9, last_index=9, last_term=9))
     assert member.raft.is_leader
 
 
 @pytest.mark.paper("9.6")
-def test_a_candidate_raises_its_term_only_after_a_majority_would_vote_for_it() -> None:
+def test_candidate_increments_term_only_after_winning_pre_vote() -> None:
     member = Member(HELD, term=2, size=5)
     member.step(after=member.raft.deadline_ms - member.now)
-    yes = PollResponse(term=2, proposed=3, granted=True)
+    yes = PreVoteResponse(term=2, proposed_term=3, granted=True)
     member.hear("b", yes)
     member.hear("b", yes)
     assert member.raft.term == 2
@@ -253,7 +251,7 @@ def test_a_candidate_raises_its_term_only_after_a_majority_would_vote_for_it() -
 
 
 @pytest.mark.paper("9.6")
-def test_a_server_that_was_cut_off_deposes_nobody_when_it_returns() -> None:
+def test_partitioned_server_does_not_depose_leader_when_it_rejoins() -> None:
     cluster = CoreCluster(3, seed=2)
     leader = cluster.elect()
     other = next(name for name in cluster.names if name != leader)
@@ -268,7 +266,7 @@ def test_a_server_that_was_cut_off_deposes_nobody_when_it_returns() -> None:
 
 
 @pytest.mark.paper("6.2")
-def test_a_leader_steps_down_when_an_election_timeout_passes_without_a_round_to_a_majority() -> None:
+def test_leader_steps_down_after_election_timeout_without_quorum_contact() -> None:
     member = ready(size=5)
     member.answer("b", after=100)
     for after in (100, 100, 100, 100):
@@ -279,5 +277,5 @@ def test_a_leader_steps_down_when_an_election_timeout_passes_without_a_round_to_
 
 
 @pytest.mark.paper("3.4")
-def test_a_new_leader_establishes_itself_at_once() -> None:
+def test_new_leader_immediately_sends_appends_to_all_followers() -> None:
     assert {effect.member for effect in appends(Member(HELD, term=2).lead())} == {"b", "c"}

@@ -4,10 +4,10 @@ Each test covers one rule of the dissertation. Details are tested by the scenari
 """
 
 import pytest
-from tools.search.cores import CoreCluster, list_of
+from tools.search.cores import CoreCluster, encode_configuration
 
 from copycat.raft.core.effects import ChangeRefused, MembershipChanged, Send
-from copycat.raft.core.events import ChangeProposed, TransferRequested
+from copycat.raft.core.events import ChangeProposed, LeadershipTransferRequested
 from copycat.raft.protocol.messages import TimeoutNow, VoteRequest
 from tests.raft.core.member import committed, messages, ready
 
@@ -19,56 +19,56 @@ def voters(cluster: CoreCluster, name: str) -> tuple[str, ...]:
 
 
 @pytest.mark.paper("3.10")
-def test_a_leader_hands_over_to_a_member_that_is_level_without_an_election_timeout() -> None:
+def test_leadership_transfer_sends_timeout_now_to_up_to_date_follower() -> None:
     member = ready()
-    (sent,) = [effect for effect in member.step(TransferRequested("b")) if isinstance(effect, Send)]
+    (sent,) = [effect for effect in member.step(LeadershipTransferRequested("b")) if isinstance(effect, Send)]
     assert (sent.member, sent.message) == ("b", TimeoutNow(term=3))
 
 
 @pytest.mark.paper("4.1")
-def test_a_list_is_in_force_when_it_is_appended_and_no_other_follows_before_it_is_committed() -> None:
+def test_configuration_takes_effect_on_append_and_blocks_further_changes_until_committed() -> None:
     member = ready()
-    effects = member.step(ChangeProposed(list_of("abcd")))
-    assert [effect.membership.active for effect in effects if isinstance(effect, MembershipChanged)] == [tuple("abcd")]
+    effects = member.step(ChangeProposed(encode_configuration("abcd")))
+    assert [effect.membership.voters for effect in effects if isinstance(effect, MembershipChanged)] == [tuple("abcd")]
     assert member.raft.voters == tuple("abcd")
-    effects = member.step(ChangeProposed(list_of("abc")))
+    effects = member.step(ChangeProposed(encode_configuration("abc")))
     assert [effect.reason for effect in effects if isinstance(effect, ChangeRefused)] == [
         "the change at index 4 is not committed yet"
     ]
 
 
 @pytest.mark.paper("4.2")
-def test_servers_answer_requests_of_others_whatever_list_they_go_by() -> None:
+def test_server_grants_vote_to_requester_outside_its_configuration() -> None:
     member = ready()
-    effects = member.hear("x", VoteRequest(term=9, last_index=99, last_term=8, transfer=True))
+    effects = member.hear("x", VoteRequest(term=9, last_index=99, last_term=8, is_leadership_transfer=True))
     member.persist()
     assert member.raft.vote == "x"
     assert effects
 
 
 @pytest.mark.paper("4.2.1")
-def test_a_new_server_is_brought_level_without_being_counted() -> None:
+def test_new_server_catches_up_as_learner_without_counting_towards_quorum() -> None:
     cluster = CoreCluster(3)
     cluster.join("d")
     leader = cluster.elect()
     cluster.propose(leader, b"before")
     cluster.run(100)
-    cluster.change(leader, "abc", "d")
+    cluster.propose_configuration(leader, "abc", "d")
     cluster.run(1_000)
     assert voters(cluster, "d") == tuple("abc")
-    assert b"before" in cluster.nodes["d"].acknowledged
+    assert b"before" in cluster.nodes["d"].applied_bodies
     for name in "abc":
         if name != leader:
             cluster.kill(name)
     cluster.propose(leader, b"by two of four, one without a vote")
     cluster.run(400)
-    assert b"by two of four, one without a vote" not in cluster.nodes[leader].acknowledged
+    assert b"by two of four, one without a vote" not in cluster.nodes[leader].applied_bodies
 
 
 @pytest.mark.paper("4.2.2")
-def test_a_leader_that_leaves_leads_until_that_is_committed_without_counting_itself() -> None:
+def test_removed_leader_commits_its_removal_without_counting_itself_then_steps_down() -> None:
     member = ready()
-    member.step(ChangeProposed(list_of("bc")))
+    member.step(ChangeProposed(encode_configuration("bc")))
     member.flush()
     assert committed(member.answer("b")) == []
     effects = member.answer("c")
@@ -78,13 +78,13 @@ def test_a_leader_that_leaves_leads_until_that_is_committed_without_counting_its
 
 
 @pytest.mark.paper("4.2.2")
-def test_who_is_not_in_its_newest_list_still_campaigns_while_that_is_not_committed() -> None:
+def test_removed_server_still_campaigns_while_its_removal_is_uncommitted() -> None:
     """b has no vote by its own list, and y, which has the only one, lacks the entry that says so."""
     cluster = CoreCluster(2, seed=3)
     leader = cluster.elect()
     other = "b" if leader == "a" else "a"
     cluster.isolate(other)
-    cluster.change(leader, [other])
+    cluster.propose_configuration(leader, [other])
     cluster.run(50)
     assert voters(cluster, leader) == (other,)
     cluster.kill(leader)

@@ -17,7 +17,7 @@ def troubled(seed: int) -> Iterator[CoreCluster]:
     cluster = CoreCluster(5, seed=seed)
     draw = cluster.random
     for turn in range(40):
-        cluster.loss = draw.choice([0.0, 0.1, 0.3])
+        cluster.loss_rate = draw.choice([0.0, 0.1, 0.3])
         match draw.randrange(5):
             case 0:
                 cluster.heal()
@@ -45,7 +45,7 @@ def committed(cluster: CoreCluster, name: str) -> list[tuple[int, int]]:
 
 @pytest.mark.paper("3.2")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_at_most_one_leader_is_elected_in_a_term(seed: int) -> None:
+def test_at_most_one_leader_is_elected_per_term(seed: int) -> None:
     """Election safety."""
     leaders: dict[int, str] = {}
     for cluster in troubled(seed):
@@ -71,7 +71,7 @@ def test_a_leader_only_appends_to_its_log(seed: int) -> None:
 
 @pytest.mark.paper("3.2")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_logs_that_share_an_entry_are_identical_up_to_it(seed: int) -> None:
+def test_logs_with_same_index_and_term_are_identical_up_to_that_entry(seed: int) -> None:
     """Log matching. `chain` covers all bodies up to an entry."""
     differed = False
     for cluster in troubled(seed):
@@ -86,7 +86,7 @@ def test_logs_that_share_an_entry_are_identical_up_to_it(seed: int) -> None:
 @pytest.mark.paper("3.2")
 @pytest.mark.paper("3.6.3")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_is_committed_stands_in_the_log_of_every_later_leader(seed: int) -> None:
+def test_committed_entries_are_in_log_of_every_later_leader(seed: int) -> None:
     """Leader completeness."""
     known: list[tuple[int, int]] = []
     for cluster in troubled(seed):

@@ -1,14 +1,14 @@
 """Tests that tests/paper/README.md, which maps sections of the dissertation to tests, is up to date."""
 
-from tools.generate.paper_table import PAGE, SECTIONS, marked, page, scenarios
+from tools.generate.paper_table import PAGE, SECTIONS, marked_tests, render_page, scenarios_by_section
 
 
-def test_the_page_is_what_the_tests_say() -> None:
-    assert PAGE.read_text(encoding="utf-8") == page(), "tests/paper/README.md is stale: make fix"
+def test_generated_readme_is_up_to_date() -> None:
+    assert PAGE.read_text(encoding="utf-8") == render_page(), "tests/paper/README.md is stale: make fix"
 
 
-def test_every_section_named_is_one_of_the_page_s_and_has_a_test() -> None:
-    tests = marked()
+def test_sections_cited_by_tests_match_sections_listed_in_readme() -> None:
+    tests = marked_tests()
     assert sorted(tests) == sorted(SECTIONS)
-    assert set(scenarios()) <= set(SECTIONS)
+    assert set(scenarios_by_section()) <= set(SECTIONS)
     assert sum(map(len, tests.values())) >= 40

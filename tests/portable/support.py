@@ -15,8 +15,8 @@ from copycat.coordination import (
 )
 from copycat.etcd.store import EtcdStore
 from copycat.handle import Copycat
-from copycat.portable.exporting import State
-from copycat.portable.lines import MEMORY_BYTES, Sorter, encode
+from copycat.portable.exporting import SnapshotExporter
+from copycat.portable.lines import SORT_MEMORY_BYTES, ExternalSorter, encode_json
 from copycat.raft.machine.snapshot import capture
 from copycat.testing import Replicas, connect
 
@@ -44,13 +44,17 @@ async def cluster(*resources: object) -> tuple[Replicas, Copycat]:
 
 
 def export(
-    replicas: Replicas, *, names: tuple[str, ...] = (), types: tuple[str, ...] = (), memory_bytes: int = MEMORY_BYTES
+    replicas: Replicas,
+    *,
+    names: tuple[str, ...] = (),
+    types: tuple[str, ...] = (),
+    memory_bytes: int = SORT_MEMORY_BYTES,
 ) -> list[bytes]:
     """The lines of an export of its state as it is."""
     records = list(capture(replicas.replicas[0].executor))
-    with Sorter(memory_bytes) as sorter:
-        state = State(lambda: iter(records), sorter, names, types)
-        return [encode(state.first(b"")), *state.lines()]
+    with ExternalSorter(memory_bytes) as sorter:
+        state = SnapshotExporter(lambda: iter(records), sorter, names, types)
+        return [encode_json(state.header_line(b"")), *state.lines()]
 
 
 def file_of(lines: list[bytes]) -> BytesIO:

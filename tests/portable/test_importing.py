@@ -127,7 +127,7 @@ async def another_count(cc: Copycat) -> None:
         (another_count, "visits"),
     ],
 )
-async def test_what_a_resource_holds_already_is_in_the_way(occupy: Occupy, path: str) -> None:
+async def test_import_refuses_to_overwrite_a_resource_with_different_contents(occupy: Occupy, path: str) -> None:
     replicas, cc = await cluster()
     await occupy(cc)
     before = export(replicas)[1:]
@@ -138,7 +138,7 @@ async def test_what_a_resource_holds_already_is_in_the_way(occupy: Occupy, path:
     assert export(replicas)[1:] == before
 
 
-async def test_merge_writes_over_and_leaves_the_rest() -> None:
+async def test_merge_overwrites_imported_entries_and_keeps_other_entries() -> None:
     _, cc = await cluster()
     for occupy in (another_key, another_value, another_member, another_limit, another_count):
         await occupy(cc)
@@ -148,7 +148,7 @@ async def test_merge_writes_over_and_leaves_the_rest() -> None:
     assert await held(cc) == ({"mine": 1} | dict.fromkeys(range(30), "x"), ["mine", "red"], 10, 41)
 
 
-async def test_replace_leaves_what_the_file_has_and_touches_no_other_resource() -> None:
+async def test_replace_overwrites_imported_resources_and_keeps_other_resources() -> None:
     _, cc = await cluster()
     for occupy in (another_key, another_value, another_member, another_limit, another_count):
         await occupy(cc)
@@ -161,7 +161,7 @@ async def test_replace_leaves_what_the_file_has_and_touches_no_other_resource() 
 
 
 @pytest.mark.parametrize(("merge", "replace"), [(False, False), (True, False), (False, True)])
-async def test_a_path_with_another_type_is_left_alone(merge: bool, replace: bool) -> None:
+async def test_import_is_refused_if_a_path_has_a_different_resource_type(merge: bool, replace: bool) -> None:
     replicas, cc = await cluster()
     await (await cc.create("users", DistributedSet)).add("mine")
     before = export(replicas)[1:]
@@ -172,9 +172,9 @@ async def test_a_path_with_another_type_is_left_alone(merge: bool, replace: bool
     assert export(replicas)[1:] == before
 
 
-async def test_an_import_that_was_interrupted_goes_on_when_it_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_interrupted_import_completes_when_run_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importing, "IN_FLIGHT_MAX", 3)
-    monkeypatch.setattr(importing, "PROGRESS_ENTRIES", 1)
+    monkeypatch.setattr(importing, "PROGRESS_INTERVAL_ENTRIES", 1)
     lines = await filled()
     replicas, cc = await cluster()
 
@@ -192,7 +192,7 @@ async def test_an_import_that_was_interrupted_goes_on_when_it_is_repeated(monkey
     assert export(replicas)[1:] == lines[1:]
 
 
-async def test_a_bad_line_at_the_end_keeps_everything_from_being_written() -> None:
+async def test_invalid_last_line_prevents_all_writes() -> None:
     replicas, cc = await cluster()
     lines = await filled()
 
@@ -202,7 +202,7 @@ async def test_a_bad_line_at_the_end_keeps_everything_from_being_written() -> No
     assert len(export(replicas)) == 2
 
 
-async def test_state_machines_of_ones_own_go_through_import_state() -> None:
+async def test_import_state_supports_custom_state_machines() -> None:
     replicas, cc = await cluster(ShelfMachine, TallyMachine)
     shelf = await cc.create("shelf", Shelf)
     await shelf.command(1, "moby", b"\x00\xff")
@@ -235,7 +235,7 @@ async def test_state_machines_of_ones_own_go_through_import_state() -> None:
     assert export(other_replicas)[1:] == lines[1:]
 
 
-async def test_what_cannot_be_imported_is_skipped_when_asked() -> None:
+async def test_skip_option_skips_resources_that_cannot_be_imported() -> None:
     replicas, cc = await cluster(TallyMachine)
     await cc.create("tally", Tally)
     await (await cc.create("tags", DistributedSet)).add("red")
@@ -247,7 +247,7 @@ async def test_what_cannot_be_imported_is_skipped_when_asked() -> None:
     assert await other.paths() == ["tags"]
 
 
-async def test_what_makes_no_sense_is_refused(tmp_path: Any) -> None:
+async def test_import_rejects_conflicting_options_and_unreadable_files(tmp_path: Any) -> None:
     _, cc = await cluster()
     with pytest.raises(ConfigurationError, match="either merge or replace"):
         await import_state(cc, "state.jsonl", merge=True, replace=True)

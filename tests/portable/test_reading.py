@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from copycat.adapters.json_form import _KEY_ENCODER_BY_TAG, _PACKER_BY_TAG, _TEXT_TYPES_BY_TAG
 from copycat.errors import DecodeError
-from copycat.kinds.notation import _KEY_READERS, _LEAVES, _PACKERS
 from copycat.portable.importing import ExportFile
 
 FIRST = '{"copycat":"export","format":1}'
@@ -59,14 +59,14 @@ def read(data: bytes) -> ExportFile:
         "escapes",
     ],
 )
-def test_what_editors_and_other_programs_make_of_a_file_is_the_same_export(data: bytes) -> None:
+def test_export_reformatted_by_other_tools_is_read_identically(data: bytes) -> None:
     found = read(data)
 
     assert list(found.items()) == list(read(WHOLE).items())
     assert (found.entries, found.resources["bank"]) == (5, ("acme.bank", 2))
 
 
-def test_a_file_that_is_cut_off_anywhere_is_refused() -> None:
+def test_export_truncated_at_any_byte_is_refused() -> None:
     for end in range(len(WHOLE.rstrip())):
         why = "it was cut off$" if end >= len(FIRST) else "is empty$" if end == 0 else "this is not an export"
         with pytest.raises(DecodeError, match=rf"^state.jsonl, line \d+: .*{why}"):
@@ -77,14 +77,16 @@ STRANGE = st.one_of(
     st.binary(max_size=8),
     st.sampled_from(["null", "[]", "1e999", '"\\ud800"', "9" * 5000, '{"a":1}']).map(str.encode),
     st.tuples(
-        st.sampled_from([*_KEY_READERS, *_PACKERS, *_LEAVES, "$none"]),
+        st.sampled_from([*_KEY_ENCODER_BY_TAG, *_PACKER_BY_TAG, *_TEXT_TYPES_BY_TAG, "$none"]),
         st.sampled_from([None, 1, "x", "AA==", [], [1, "a"], [[1, 2]], [1e300, 0, 0], ["a", {}], {"$tuple": [[]]}]),
     ).map(lambda marked: json.dumps(dict([marked])).encode()),
 )
 
 
 @given(STRANGE, st.data())
-def test_whatever_is_put_into_a_file_it_is_an_export_or_refused(strange: bytes, data: st.DataObject) -> None:
+def test_arbitrary_field_values_are_accepted_or_raise_decode_error_with_line_number(
+    strange: bytes, data: st.DataObject
+) -> None:
     places = [match.span() for match in re.finditer(rb'(?<=:)("[^"]*"|\d+)', WHOLE)]
     start, end = data.draw(st.sampled_from(places))
     refused = ""
@@ -97,7 +99,7 @@ def test_whatever_is_put_into_a_file_it_is_an_export_or_refused(strange: bytes, 
 
 
 @pytest.mark.parametrize("number", range(1, len(LINES) - 1))
-def test_a_missing_line_is_noticed(number: int) -> None:
+def test_export_with_a_missing_line_is_refused(number: int) -> None:
     with pytest.raises(DecodeError, match=r"^state.jsonl, line \d+: "):
         read("\n".join([*LINES[:number], *LINES[number + 1 :]]).encode())
 
@@ -133,7 +135,7 @@ def test_a_missing_line_is_noticed(number: int) -> None:
         (LINES[-1], "5 entries should precede this line; there are 3 with 3. If you added or removed lines, correct"),
     ],
 )
-def test_a_wrong_line_is_named(line: str, why: str) -> None:
+def test_invalid_line_is_reported_with_its_number_and_reason(line: str, why: str) -> None:
     with pytest.raises(DecodeError, match=rf"^state.jsonl, line 8: .*({why})"):
         read("\n".join([*LINES[:7], line, *LINES[7:]]).encode())
 
@@ -150,7 +152,7 @@ def test_a_wrong_line_is_named(line: str, why: str) -> None:
         ('"key":"b","value":"1"', "\"b\" in 'service' is on line 3 already"),
     ],
 )
-def test_a_wrong_line_of_a_store_of_etcd_is_named(fields: str, why: str) -> None:
+def test_invalid_etcd_store_line_is_reported_with_its_number_and_reason(fields: str, why: str) -> None:
     lines = [
         FIRST,
         '{"resource":"service","type":"copycat.etcd"}',
@@ -175,7 +177,7 @@ def test_a_wrong_line_of_a_store_of_etcd_is_named(fields: str, why: str) -> None
         (8, '{"resource":"limit","value":11}', "line 11: the value of 'limit' is on line 8 already"),
     ],
 )
-def test_no_key_is_there_twice(line: int, again: str, why: str) -> None:
+def test_export_with_a_duplicate_key_is_refused(line: int, again: str, why: str) -> None:
     lines = [*LINES[:-1], LINES[-1].replace('"entries":5', '"entries":6')]
     lines.insert(line if line == 3 else len(LINES) - 1, again)
 
@@ -183,13 +185,13 @@ def test_no_key_is_there_twice(line: int, again: str, why: str) -> None:
         read("\n".join(lines).encode())
 
 
-def test_lines_in_any_order_are_an_export() -> None:
+def test_export_lines_may_be_reordered() -> None:
     lines = [FIRST, LINES[6], LINES[4], LINES[1], LINES[7], LINES[3], LINES[5], LINES[2], *LINES[8:]]
 
     assert sorted(read("\n".join(lines).encode()).items()) == sorted(read(WHOLE).items())
 
 
-def test_the_parts_of_one_state_stand_together() -> None:
+def test_lines_of_one_state_machine_must_be_contiguous() -> None:
     with pytest.raises(DecodeError, match="line 12: the parts of 'bank' are not on consecutive lines"):
         read("\n".join([*LINES[:10], LINES[2], LINES[9], LINES[10]]).encode())
 
@@ -209,12 +211,12 @@ def test_the_parts_of_one_state_stand_together() -> None:
         (WHOLE + WHOLE, "line 12: something follows the last line"),
     ],
 )
-def test_what_is_no_export_of_this_format_says_what_it_is(data: bytes, why: str) -> None:
+def test_error_identifies_a_file_in_another_format(data: bytes, why: str) -> None:
     with pytest.raises(DecodeError, match=why):
         read(data)
 
 
-def test_a_file_that_ends_within_a_character_was_cut_off() -> None:
+def test_file_ending_inside_a_utf8_character_is_reported_as_truncated() -> None:
     text = WHOLE.decode()
     letter = next(at for at, each in enumerate(text) if not each.isascii())
 

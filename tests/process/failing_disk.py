@@ -7,9 +7,9 @@ import asyncio
 import errno
 import sys
 
+from copycat.builtin_resources import make_server
 from copycat.errors import CopycatError
 from copycat.io.storage.storage import Storage
-from copycat.shipped import make_server
 from tests.raft.server.disks import SpoiltDisk
 
 

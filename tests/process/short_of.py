@@ -23,13 +23,13 @@ from importlib import import_module
 from copycat import blocking
 from copycat.blocking import DistributedCounter, DistributedLock
 from copycat.shared import keeper
-from copycat.shared.keeping import KeeperProgram
-from copycat.util.loop_thread import kept_awake
+from copycat.shared.keeping import KeeperSpawner
+from copycat.util.loop_thread import with_periodic_wakeup
 
 ALLOW, ANNOUNCE = 0x7FFF0000, 0x7FC00000
 ALL = "all"
 TIMEOUT_SECONDS, HURRY_SECONDS = 60.0, 3.0
-LOADED = ("copycat.shared.opening", "copycat.shipped", "copycat.opening", "encodings.ascii", "uvloop")
+LOADED = ("copycat.shared.opening", "copycat.builtin_resources", "copycat.opening", "encodings.ascii", "uvloop")
 
 
 class Condition(ctypes.Structure):
@@ -90,7 +90,7 @@ def work(directory: str) -> None:
 
 
 def start_keeper(directory: str) -> None:
-    kept_awake(asyncio.new_event_loop()).run_until_complete(KeeperProgram(directory).start())
+    with_periodic_wakeup(asyncio.new_event_loop()).run_until_complete(KeeperSpawner(directory).start())
 
 
 def live(role: str, directory: str, calls: list[str], test: socket.socket) -> None:

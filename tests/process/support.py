@@ -13,7 +13,7 @@ from copycat.client import CopycatClient
 from copycat.collections.map import DistributedMap
 from copycat.handle import Copycat
 from copycat.raft.client.client import RaftClient
-from copycat.testing.processes import ANSWER_S, LocalCluster
+from copycat.testing.processes import STATUS_TIMEOUT_S, LocalCluster
 from tests import forked
 
 Numbers = DistributedMap[str, int]
@@ -33,7 +33,7 @@ class ProcessCluster(LocalCluster):
     """
 
     _popen = staticmethod(forked.Popen)
-    _patience_s = _answer_s = 150.0  # nobody is silent because this host is busy
+    _wait_timeout_s = _status_timeout_s = 150.0  # nobody is silent because this host is busy
 
     def __init__(
         self,
@@ -59,12 +59,12 @@ class ProcessCluster(LocalCluster):
 
     def pause(self, name: str) -> None:
         """SIGSTOP: the process stands still, its sockets stay open."""
-        self._answer_s = ANSWER_S
+        self._status_timeout_s = STATUS_TIMEOUT_S
         os.kill(self.process_id(name), signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
         """SIGCONT."""
-        self._answer_s = ProcessCluster._answer_s
+        self._status_timeout_s = ProcessCluster._status_timeout_s
         os.kill(self.process_id(name), signal.SIGCONT)
 
     async def stop(self, name: str) -> int:
@@ -82,7 +82,7 @@ class ProcessCluster(LocalCluster):
     async def ended(self, name: str) -> int:
         """Wait until a server has ended by itself; returns its exit status."""
         process = self._processes[name]
-        status = await asyncio.to_thread(process.wait, self._patience_s)
+        status = await asyncio.to_thread(process.wait, self._wait_timeout_s)
         self.kill([name])  # lets go of its stdin
         return status
 
@@ -92,7 +92,7 @@ class ProcessCluster(LocalCluster):
 
     def logs(self) -> str:
         """The ends of all logs, for the report of a failure."""
-        return self._logs(name for name in self.members if self.log_file(name).exists())
+        return self._log_tails(name for name in self.members if self.log_file(name).exists())
 
 
 @asynccontextmanager

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.writers import CHAIN, Pace, Tally, Writer, key_of, open_writers
+from copycat.cli.writers import CHAIN_KEY, AckTracker, Writer, WriteRate, open_writers, unique_key
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from tests.cli.support import copycat
@@ -24,7 +24,7 @@ async def command(*arguments: str) -> str:
     return done.stdout
 
 
-async def acknowledged(cluster: ProcessCluster, tally: Tally, count: int) -> None:
+async def acknowledged(cluster: ProcessCluster, tally: AckTracker, count: int) -> None:
     """Wait until so many more puts are acknowledged."""
     wanted = tally.acknowledged + count
 
@@ -39,15 +39,17 @@ async def check(cluster: ProcessCluster, writer: Writer, before: list[int], link
     async with client_of(cluster) as client:
         values = await client.get(writer.map.path, DistributedMap[str, str])
         found = {key: value async for key, value in values.items()}
-        end = int(found.pop(CHAIN))
-        assert [number for number in before if key_of(number) not in found] == []
-        assert link <= end < writer.chain_next
-        assert found.items() <= {key_of(number): writer.value_of(number) for number in range(writer.next_key)}.items()
-        assert await values.put(CHAIN, str(end + 1)) == str(end)
+        end = int(found.pop(CHAIN_KEY))
+        assert [number for number in before if unique_key(number) not in found] == []
+        assert link <= end < writer.next_chain_value
+        assert (
+            found.items() <= {unique_key(number): writer.value_of(number) for number in range(writer.next_key)}.items()
+        )
+        assert await values.put(CHAIN_KEY, str(end + 1)) == str(end)
         assert await values.put("another", "1") is None
 
 
-async def test_what_was_acknowledged_before_a_backup_is_restored_elsewhere_and_nothing_twice(tmp_path: Path) -> None:
+async def test_restored_backup_contains_each_acknowledged_write_exactly_once(tmp_path: Path) -> None:
     path, old, new = tmp_path / "backup", tmp_path / "old", tmp_path / "new"
     old.mkdir()
     new.mkdir()
@@ -56,7 +58,7 @@ async def test_what_was_acknowledged_before_a_backup_is_restored_elsewhere_and_n
         async with client_of(cluster) as client:
             lock = await client.create("lock", DistributedLock)
             await lock.lock()
-            pace, tally = Pace(batch=20, rest=0.002), Tally()
+            pace, tally = WriteRate(batch=20, rest=0.002), AckTracker()
             async with asyncio.TaskGroup() as tasks:
                 for writer in writers:
                     tasks.create_task(writer.run(pace, tally))
@@ -84,7 +86,7 @@ async def test_what_was_acknowledged_before_a_backup_is_restored_elsewhere_and_n
         restored.kill()
 
 
-async def test_a_backup_survives_the_kill_of_the_leader_it_comes_from(tmp_path: Path) -> None:
+async def test_backup_completes_when_source_leader_is_killed(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         async with client_of(cluster) as client:
             large = await client.create("large", DistributedMap[int, bytes])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.cli.writers import Pace, Tally, open_writers
+from copycat.cli.writers import AckTracker, WriteRate, open_writers
 from tests.cli.support import complaints, finish, first_line, start
 from tests.process.support import ProcessCluster, running
 from tests.process.test_backup import acknowledged, check, command
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 WRITERS = 2
 
 
-async def test_all_that_was_acknowledged_before_a_scheduled_backup_survives_the_loss_of_all_members(
+async def test_scheduled_backup_restores_acknowledged_writes_after_loss_of_all_members(
     tmp_path: Path,
 ) -> None:
     backups, old, new = tmp_path / "backups", tmp_path / "old", tmp_path / "new"
@@ -25,7 +25,7 @@ async def test_all_that_was_acknowledged_before_a_scheduled_backup_survives_the_
     new.mkdir()
     async with running(old) as cluster:
         writers = await open_writers(cluster.addresses, WRITERS)
-        pace, tally = Pace(batch=20, rest=0.002), Tally()
+        pace, tally = WriteRate(batch=20, rest=0.002), AckTracker()
         async with asyncio.TaskGroup() as tasks:
             for writer in writers:
                 tasks.create_task(writer.run(pace, tally))

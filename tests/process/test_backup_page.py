@@ -27,7 +27,7 @@ def commands() -> list[str]:
 
 
 @pytest.mark.long
-async def test_the_commands_of_the_page_do_what_it_says(tmp_path: Path) -> None:
+async def test_documented_backup_and_restore_commands_work_in_sequence(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     directory.mkdir()
     cluster = LocalCluster(directory)

@@ -17,7 +17,7 @@ import pytest
 
 from copycat import blocking
 from copycat.blocking import DistributedCounter, DistributedLock
-from copycat.io.storage.locks import LOCK_FILE, holder_of
+from copycat.io.storage.locks import LOCK_FILE, find_lock_holder
 from tests.cli.support import complaints
 
 pytestmark = pytest.mark.process
@@ -41,7 +41,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_a_program_that_holds_a_lock_lets_go_of_it_at(end: str, tmp_path: Path) -> None:
+def test_lock_is_released_immediately_when_program_exits(end: str, tmp_path: Path) -> None:
     line, status = ENDS[end]
     with subprocess.Popen(
         [sys.executable, "-c", PROGRAM + line], cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -96,7 +96,7 @@ sys.stdin.readline()
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", ["run", "hold"])
-def test_of_programs_that_end_in_order_each_has_ended_its_work_before_the_next_begins(way: str, tmp_path: Path) -> None:
+def test_exiting_worker_finishes_its_work_before_next_worker_starts(way: str, tmp_path: Path) -> None:
     pipe = subprocess.PIPE
     workers = [
         subprocess.Popen(
@@ -149,7 +149,7 @@ PROCESSES, INCREMENTS, KILLS = 8, 2000, 3
 
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a holder that has ended may seem to hold still")
-def test_each_increment_is_counted_once_though_holders_are_killed_and_calls_interrupted(tmp_path: Path) -> None:
+def test_increments_are_counted_once_despite_process_kills_and_interrupts(tmp_path: Path) -> None:
     def start() -> subprocess.Popen[bytes]:
         return subprocess.Popen([sys.executable, "-c", COUNTING, str(INCREMENTS)], cwd=tmp_path)
 
@@ -163,7 +163,7 @@ def test_each_increment_is_counted_once_though_holders_are_killed_and_calls_inte
             while max(counted(), default=0) < INCREMENTS * kill // (KILLS + 1):
                 assert any(each.poll() is None for each in started)
                 time.sleep(0.02)
-            if holder := re.match(r"pid (\d+)", holder_of(str(tmp_path / "data" / LOCK_FILE)) or ""):
+            if holder := re.match(r"pid (\d+)", find_lock_holder(str(tmp_path / "data" / LOCK_FILE)) or ""):
                 with suppress(ProcessLookupError):  # it has ended by itself
                     os.kill(int(holder[1]), signal.SIGKILL)
                 killed.add(int(holder[1]))

@@ -12,7 +12,7 @@ from tests.cli.support import copycat, finish, servers_in, start, wait_until
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
-def test_a_short_run_keeps_every_promise_and_leaves_all_there_is_to_see(tmp_path: Path) -> None:
+def test_short_chaos_run_passes_and_writes_history_verdict_and_timeline(tmp_path: Path) -> None:
     out = tmp_path / "out"
 
     done = copycat(
@@ -35,7 +35,7 @@ def test_a_short_run_keeps_every_promise_and_leaves_all_there_is_to_see(tmp_path
     assert servers_in(out) == []
 
 
-def test_a_run_that_is_ended_leaves_no_process(tmp_path: Path) -> None:
+def test_terminated_chaos_run_leaves_no_server_processes(tmp_path: Path) -> None:
     out = tmp_path / "out"
     process = start("chaos", "--seconds", "60", "--faults", "pause", "--clients", "1", "--out", str(out))
     try:
@@ -56,7 +56,7 @@ def test_a_run_that_is_ended_leaves_no_process(tmp_path: Path) -> None:
         (["--out", "/dev/null"], "/dev/null cannot be used"),
     ],
 )
-def test_what_cannot_be_asked_for_is_refused_before_anything_starts(arguments: list[str], what: str) -> None:
+def test_invalid_chaos_arguments_exit_with_usage_error(arguments: list[str], what: str) -> None:
     done = copycat("chaos", *arguments)
 
     assert done.returncode == 2

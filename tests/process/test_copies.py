@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from copycat.io.transport.frame import FrameDecoder
-from copycat.raft.inquiry import ask
+from copycat.raft.inquiry import fetch_member_status
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.message_wire import decode_message
 from copycat.raft.protocol.wire import Tag
-from copycat.raft.server.disk import HALTED_STATUS
+from copycat.raft.server.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, free_ports
 from tests.process.support import QUICK, Numbers, ProcessCluster, client_of, started
 
@@ -49,7 +49,7 @@ class Tapped(ProcessCluster):
 
         def watch(data: bytes) -> None:
             for frame in decoder.feed(data):
-                if frame[0] in (Tag.POLL_RESPONSE, Tag.VOTE_RESPONSE):
+                if frame[0] in (Tag.PRE_VOTE_RESPONSE, Tag.VOTE_RESPONSE):
                     self.granted.append(decode_message(frame).granted)  # type: ignore[union-attr]  # by its tag
 
         self._watching += 1
@@ -94,7 +94,7 @@ async def write(cluster: ProcessCluster, value: int) -> None:
         await numbers.put("n", value)
 
 
-async def test_an_older_copy_says_so_and_gives_nobody_its_vote_until_it_is_refilled(tmp_path: Path) -> None:
+async def test_rolled_back_member_does_not_vote_until_it_has_caught_up(tmp_path: Path) -> None:
     async with tapped(tmp_path) as cluster:
         await write(cluster, 1)
         await cluster.stop("c")
@@ -114,7 +114,7 @@ async def test_an_older_copy_says_so_and_gives_nobody_its_vote_until_it_is_refil
 
         await cluster.wait_until(asked_often, "c to be asked for its vote")
         assert not any(cluster.granted)
-        assert (await ask(cluster.members["c"], 150.0))["role"] == "passive"
+        assert (await fetch_member_status(cluster.members["c"], 150.0))["role"] == "passive"
         said = cluster.log_file("c").read_text()
         assert f"c: the data in {tmp_path / 'c'} is an older copy, or lacks what was there: b knows of a" in said
         assert "It has no vote until a leader has given it all it lacks" in said
@@ -123,7 +123,7 @@ async def test_an_older_copy_says_so_and_gives_nobody_its_vote_until_it_is_refil
         await cluster.wait_for_leader()
 
         async def counts_again() -> dict[str, Any] | None:
-            status = await ask(cluster.members["c"], 150.0)
+            status = await fetch_member_status(cluster.members["c"], 150.0)
             return status if status.get("role") in ("follower", "leader") else None
 
         await cluster.wait_until(counts_again, "c to be refilled")
@@ -133,7 +133,7 @@ async def test_an_older_copy_says_so_and_gives_nobody_its_vote_until_it_is_refil
             assert await (await client.create("numbers", Numbers)).get("n") == 2
 
 
-async def test_a_wiped_directory_under_an_old_id_is_refused_and_its_member_gives_nobody_its_vote(
+async def test_member_with_wiped_directory_halts_without_voting(
     tmp_path: Path,
 ) -> None:
     async with tapped(tmp_path) as cluster:
@@ -142,11 +142,11 @@ async def test_a_wiped_directory_under_an_old_id_is_refused_and_its_member_gives
         shutil.rmtree(tmp_path / "c")
         await cluster.forget_votes()
         cluster.start(["b", "c"])
-        assert await cluster.ended("c") == HALTED_STATUS
+        assert await cluster.ended("c") == HALTED_EXIT_STATUS
         assert cluster.granted == []
         assert "c's directory is new, but cluster " in cluster.log_file("c").read_text()
         assert "knows another c: remove c, then join under a new id" in cluster.log_file("c").read_text()
-        assert (await ask(cluster.members["b"], 150.0))["leader"] is None
+        assert (await fetch_member_status(cluster.members["b"], 150.0))["leader"] is None
 
         cluster.start(["a"])  # two remember
         await cluster.wait_for_leader(["a", "b"])

@@ -105,7 +105,7 @@ async def happens(directory: Path, injection: Injection) -> bool:
     ],
     ids=str,
 )
-async def test_what_a_server_acknowledged_is_there_after_a_call_that_killed_it_or_failed(
+async def test_acknowledged_writes_survive_crash_or_error_at_sampled_syscalls(
     injection: Injection, tmp_path: Path
 ) -> None:
     assert await happens(tmp_path, injection)
@@ -115,7 +115,9 @@ async def test_what_a_server_acknowledged_is_there_after_a_call_that_killed_it_o
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("effect", [KILL, FAIL])
 @pytest.mark.parametrize("call", CALLS)
-async def test_it_is_there_whichever_call_it_was(call: str, effect: str, tmp_path: Path) -> None:
+async def test_acknowledged_writes_survive_crash_or_error_at_every_syscall(
+    call: str, effect: str, tmp_path: Path
+) -> None:
     number = 1
     while True:
         directory = tmp_path / str(number)

@@ -23,11 +23,11 @@ from copycat import blocking
 from copycat.blocking import DistributedLock, bridge
 from copycat.util import loop_thread
 
-def end_all_and_tell(end_all=loop_thread._end_all):  # the last of all
+def end_all_and_tell(end_all=loop_thread._stop_all_threads):  # the last of all
     end_all()
-    print(sorted(each.name for each in threading.enumerate() if not getattr(each, "stands_still", each is main)))
+    print(sorted(each.name for each in threading.enumerate() if not getattr(each, "is_parked", each is main)))
 
-loop_thread._end_all = end_all_and_tell
+loop_thread._stop_all_threads = end_all_and_tell
 loop_thread.LAST_SECONDS = bridge.EXIT_SECONDS = 50  # however busy this machine is
 
 def hold(cc, is_held):
@@ -68,7 +68,7 @@ ENDS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("end", ENDS)
-def test_no_thread_is_under_way_after(end: str, tmp_path: Path) -> None:
+def test_no_thread_is_still_in_a_call_at_interpreter_shutdown(end: str, tmp_path: Path) -> None:
     lines, status = ENDS[end]
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM + lines], cwd=tmp_path, capture_output=True, text=True, check=False
@@ -80,7 +80,7 @@ def test_no_thread_is_under_way_after(end: str, tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
-def test_a_program_without_standard_streams_ends_with_its_own_status(closed: str, tmp_path: Path) -> None:
+def test_exit_status_is_preserved_when_standard_streams_are_closed(closed: str, tmp_path: Path) -> None:
     program = 'import sys\nfrom copycat import blocking\nwith blocking.open("data", shared=True): sys.exit(3)'
     command = ["sh", "-c", f'exec "$@" {closed}', "sh", sys.executable, "-c", program]
     assert subprocess.run(command, cwd=tmp_path, check=False).returncode == 3

@@ -58,7 +58,7 @@ async def wander(clients: list[Copycat], done: asyncio.Event) -> None:
             pass
 
 
-async def test_a_hundred_thousand_messages_arrive_once_and_in_order_whoever_leads_and_whoever_delivers(
+async def test_topic_messages_arrive_once_and_in_order_across_failovers(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as cluster, client_of(cluster) as publisher:
@@ -82,7 +82,7 @@ async def test_a_hundred_thousand_messages_arrive_once_and_in_order_whoever_lead
         assert all(mine == list(range(MESSAGES)) for mine in heard)
 
 
-async def test_changes_of_a_map_and_of_a_value_arrive_once_and_in_order_too(tmp_path: Path) -> None:
+async def test_map_and_value_changes_arrive_once_and_in_order_across_failovers(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster, client_of(cluster) as writer:
         listeners = [client_at(cluster, name, discover=True) for name in cluster.members]
         heard: list[list[int]] = []
@@ -109,7 +109,7 @@ async def test_changes_of_a_map_and_of_a_value_arrive_once_and_in_order_too(tmp_
         assert all(mine == list(range(CHANGES)) for mine in heard)
 
 
-async def test_a_client_that_does_not_read_while_40_mib_are_published_keeps_its_lock_and_hears_of_the_gap(
+async def test_stalled_subscriber_keeps_its_lock_and_is_notified_of_event_gap(
     tmp_path: Path,
 ) -> None:
     async def publish(cluster: ProcessCluster) -> None:

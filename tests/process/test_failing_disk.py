@@ -38,7 +38,7 @@ def make_fail(process: "subprocess.Popen[str]") -> None:
     assert first_line(process) == "fails from now on\n"
 
 
-async def test_nothing_is_acknowledged_that_a_failed_disk_does_not_hold(tmp_path: Path) -> None:
+async def test_server_exits_without_acknowledging_write_when_fsync_fails(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, 1)
     process = start_failing(cluster, "a")
     try:
@@ -62,7 +62,7 @@ async def test_nothing_is_acknowledged_that_a_failed_disk_does_not_hold(tmp_path
         cluster.kill()
 
 
-async def test_a_cluster_goes_on_without_the_member_whose_disk_failed(tmp_path: Path) -> None:
+async def test_cluster_stays_available_after_disk_failure_on_one_member(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path)
     process = start_failing(cluster, "a")
     try:
@@ -83,9 +83,7 @@ async def test_a_cluster_goes_on_without_the_member_whose_disk_failed(tmp_path: 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("syncs", "status"), [(2, EXIT_STATUS), (3, EXIT_STATUS), (4, 1)])
-async def test_a_disk_that_fails_while_the_cluster_forms_ends_the_process(
-    syncs: int, status: int, tmp_path: Path
-) -> None:
+async def test_disk_failure_during_cluster_bootstrap_exits_process(syncs: int, status: int, tmp_path: Path) -> None:
     """The first two syncs are of the member's own identity, the next two of the cluster's; then the log is made."""
     cluster = ProcessCluster(tmp_path, 2)
     process = start_failing(cluster, "a", syncs=syncs)
@@ -100,7 +98,7 @@ async def test_a_disk_that_fails_while_the_cluster_forms_ends_the_process(
 
 
 @pytest.mark.parametrize("syncs", [0, 1])
-def test_a_disk_that_fails_at_once_is_told(syncs: int, tmp_path: Path) -> None:
+def test_disk_failure_at_startup_prints_one_line_error(syncs: int, tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, 1)
     process = start_failing(cluster, "a", syncs=syncs)
     try:

@@ -18,7 +18,7 @@ OTHERS = [("killed", "follower"), ("paused", "leader"), ("paused", "follower")]
     ("how", "through"),
     [("killed", "leader"), *(pytest.param(*each, marks=pytest.mark.long) for each in OTHERS)],
 )
-async def test_puts_in_flight_keep_their_order_and_happen_once(how: str, through: str, tmp_path: Path) -> None:
+async def test_in_flight_puts_apply_once_and_in_order_across_failover(how: str, through: str, tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         follower = next(name for name in cluster.members if name != leader)

@@ -15,17 +15,17 @@ from typing import Any
 import pytest
 
 import copycat
-from copycat.cli.command import quiet
+from copycat.cli.command import suppress_logging
 from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.storage import locks
 from copycat.io.storage.disk import OsDisk
-from copycat.io.storage.locks import holder_of
+from copycat.io.storage.locks import find_lock_holder
 from copycat.io.storage.storage import Storage
 from copycat.io.transport import unix
 from copycat.raft.protocol.wire import HEADER_UNREGISTER, Tag
-from copycat.shared.files import WILLS_COUNT, ProofOfLife, Surroundings, Will
-from copycat.util.place import place_of, warn_if_unexpanded
+from copycat.shared.files import LAST_WILLS_HONOURED_NOTE, HostEnvironment, LastWillFile, SessionLivenessCheck
+from copycat.util.place import parse_location, warn_if_unexpanded
 
 
 async def use(directory: Path, **options: Any) -> None:
@@ -63,7 +63,7 @@ def no_proc(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o700, 0o755])
-async def test_a_socket_that_refuses_chmod_is_private_from_the_start(
+async def test_socket_is_private_even_when_chmod_is_unsupported(
     mode: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tmp_path.chmod(mode)
@@ -76,7 +76,7 @@ async def test_a_socket_that_refuses_chmod_is_private_from_the_start(
     assert stat.S_IMODE((tmp_path / "socket").stat().st_mode) == 0o600
 
 
-async def test_a_socket_that_other_users_could_open_is_refused_with_advice(
+async def test_open_fails_with_advice_if_socket_cannot_be_made_private(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tmp_path.chmod(0o755)
@@ -100,7 +100,7 @@ async def test_a_socket_that_other_users_could_open_is_refused_with_advice(
         (fcntl, "flock", errno.ENOLCK),
     ],
 )
-async def test_a_mount_that_cannot_serve_a_group_is_refused_with_advice(
+async def test_open_fails_with_advice_if_mount_does_not_support_group_sharing(
     module: Any, name: str, number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refuse(monkeypatch, module, name, number)
@@ -108,11 +108,11 @@ async def test_a_mount_that_cannot_serve_a_group_is_refused_with_advice(
         await use(tmp_path / "data", shared=True, group=os.getegid())
 
 
-async def test_root_needs_no_chown_where_every_file_belongs_to_one_user(
+async def test_root_skips_chown_on_mount_that_maps_all_files_to_one_owner(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if os.geteuid() == 0:  # a mapped owner is imitated by one that is the real user, while the process seems root
-        monkeypatch.setattr(locks, "owner_in", lambda _: locks.Owner(0, 0))
+        monkeypatch.setattr(locks, "owner_for_new_files", lambda _: locks.Owner(0, 0))
     else:
         monkeypatch.setattr(os, "geteuid", lambda: 0)
     for name in ("chown", "fchown"):
@@ -120,9 +120,7 @@ async def test_root_needs_no_chown_where_every_file_belongs_to_one_user(
     await use(tmp_path / "data", shared=True)
 
 
-async def test_a_file_system_that_cannot_sync_directories_works(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_open_works_when_directory_fsync_is_unsupported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refuse(monkeypatch, os, "fsync", errno.EINVAL, lambda file: stat.S_ISDIR(os.fstat(file).st_mode))
     await use(tmp_path / "data", shared=True, group=os.getegid())
 
@@ -131,15 +129,15 @@ async def test_a_file_system_that_cannot_sync_directories_works(
 
 
 @pytest.mark.parametrize(("blocks", "inodes"), [(0, 0), (0, 1000), (1 << 30, 0)])
-async def test_a_file_system_that_reports_no_size_takes_writes_and_snapshots(
+async def test_writes_and_snapshots_work_when_statvfs_reports_zero_size(
     blocks: int, inodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = os.statvfs_result((4096, 4096, blocks, blocks, blocks, inodes, inodes, inodes, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: sizes)
     await use(tmp_path)
     storage = Storage(tmp_path)
-    assert storage.log_until_snapshot(0) == storage.snapshot_log_size
-    Storage(tmp_path / "other").open_snapshots().require_room(1 << 20)
+    assert storage.snapshot_threshold_bytes(0) == storage.snapshot_log_size
+    Storage(tmp_path / "other").open_snapshots().require_free_space(1 << 20)
 
 
 # -- no /proc ----------------------------------------------------------------------------------------------------------
@@ -147,7 +145,7 @@ async def test_a_file_system_that_reports_no_size_takes_writes_and_snapshots(
 
 @pytest.mark.usefixtures("no_proc")
 @pytest.mark.parametrize("is_for_group", [False, True])
-async def test_a_long_path_is_shared_without_proc_even_if_tmpdir_is_long(
+async def test_long_directory_path_can_be_shared_without_proc_despite_long_tmpdir(
     is_for_group: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deep = tmp_path / ("deep-" * 25)
@@ -159,43 +157,45 @@ async def test_a_long_path_is_shared_without_proc_even_if_tmpdir_is_long(
 
 
 @pytest.mark.usefixtures("no_proc")
-def test_without_a_list_of_locks_a_directory_is_in_use_exactly_while_it_is_locked(tmp_path: Path) -> None:
+def test_directory_lock_holder_is_detected_without_proc_locks(tmp_path: Path) -> None:
     with closing(Storage(tmp_path).lock()):
-        assert f"pid {os.getpid()} " in str(holder_of(f"{tmp_path}/lock"))
-    assert holder_of(f"{tmp_path}/lock") is None
+        assert f"pid {os.getpid()} " in str(find_lock_holder(f"{tmp_path}/lock"))
+    assert find_lock_holder(f"{tmp_path}/lock") is None
 
 
-def test_a_process_that_tests_the_lock_keeps_no_other_from_taking_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_probing_directory_lock_does_not_prevent_acquiring_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with (tmp_path / "lock").open("w") as probe:
         fcntl.flock(probe, fcntl.LOCK_SH)
         monkeypatch.setattr("time.sleep", lambda _: fcntl.flock(probe, fcntl.LOCK_UN))
         with closing(Storage(tmp_path).lock()):
-            assert holder_of(f"{tmp_path}/lock") is not None
+            assert find_lock_holder(f"{tmp_path}/lock") is not None
 
 
 @pytest.mark.parametrize(("holders_boot", "is_certain"), [("one", True), ("another", False)])
-def test_only_a_holder_with_the_same_boot_id_vouches_for_a_session(
+def test_session_liveness_is_trusted_only_if_serving_process_has_same_boot_id(
     holders_boot: str, is_certain: bool, tmp_path: Path
 ) -> None:
-    (tmp_path / "lock").write_text(f"pid 1\nshared on {holders_boot}\n{WILLS_COUNT}\n")
-    will = Will(Surroundings(boot="one").wills(str(tmp_path)), lambda: "will")
+    (tmp_path / "lock").write_text(f"pid 1\nshared on {holders_boot}\n{LAST_WILLS_HONOURED_NOTE}\n")
+    will = LastWillFile(HostEnvironment(boot="one").last_will_registry(str(tmp_path)), lambda: "will")
     will.write(HEADER_UNREGISTER.pack(Tag.UNREGISTER, 5, bytes(16)))
-    until = ProofOfLife(OsDisk(), f"{tmp_path}/lock", will).certain_until(100, 10)
-    will.withdraw()
+    until = SessionLivenessCheck(OsDisk(), f"{tmp_path}/lock", will).alive_until(100, 10)
+    will.remove()
     assert (until > 100) == is_certain
 
 
 # -- long paths --------------------------------------------------------------------------------------------------------
 
 
-async def test_the_short_name_of_a_socket_is_not_used_after_its_descriptor_is_closed(
+async def test_socket_fd_path_is_not_used_after_descriptor_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From Python 3.13 on, the event loop would look at it, and another thread may have reused the number."""
     refuse(
-        monkeypatch, os, "stat", errno.ENOTDIR, lambda path: str(path).startswith(unix.OPEN_FILES) and "socket" in path
+        monkeypatch,
+        os,
+        "stat",
+        errno.ENOTDIR,
+        lambda path: str(path).startswith(unix.PROC_SELF_FD) and "socket" in path,
     )
     await use(tmp_path / ("deep-" * 25), shared=True)
 
@@ -204,7 +204,7 @@ async def test_the_short_name_of_a_socket_is_not_used_after_its_descriptor_is_cl
 
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
-async def test_git_ignores_a_new_directory_but_not_what_a_user_adds_to_it(tmp_path: Path) -> None:
+async def test_gitignore_covers_data_files_but_not_files_added_by_user(tmp_path: Path) -> None:
     def untracked() -> list[str]:
         subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
         listing = ["git", "ls-files", "--others", "--exclude-standard"]
@@ -216,13 +216,13 @@ async def test_git_ignores_a_new_directory_but_not_what_a_user_adds_to_it(tmp_pa
 
 
 @pytest.mark.parametrize("name", ["app.py", ".gitignore"])
-async def test_a_directory_with_a_file_of_the_user_gets_no_gitignore(name: str, tmp_path: Path) -> None:
+async def test_no_gitignore_is_written_to_directory_containing_user_files(name: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text("mine")
     await use(tmp_path)
     assert [path.read_text() for path in tmp_path.glob(".gitignore")] == ["mine"] * (name == ".gitignore")
 
 
-async def test_a_gitignore_that_was_removed_does_not_come_back(tmp_path: Path) -> None:
+async def test_deleted_gitignore_is_not_recreated(tmp_path: Path) -> None:
     await use(tmp_path)
     (tmp_path / ".gitignore").unlink()
     await use(tmp_path)
@@ -235,17 +235,17 @@ async def test_a_gitignore_that_was_removed_does_not_come_back(tmp_path: Path) -
 @pytest.mark.parametrize(
     "path", ["$DATA", "$HOME/data", "${HOME}/data", "$(HOME)/data", "%APPDATA%/data", "~no-such-user/data"]
 )
-def test_a_path_that_begins_with_an_unexpanded_name_gets_one_warning(
+def test_path_starting_with_unexpanded_variable_or_tilde_warns_once(
     path: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     warn_if_unexpanded.cache_clear()
-    with quiet():  # as in commands
-        Storage(place_of(path)[0])
+    with suppress_logging():  # as in commands
+        Storage(parse_location(path)[0])
     (record,) = caplog.records
     assert f"begins with {path.partition('/')[0]}, which was not expanded" in record.getMessage()
 
 
 @pytest.mark.parametrize("path", ["./$DATA", "data/$DATA", "$", "$5", "50%", "~/data", "/srv/%data%"])
-def test_other_paths_get_no_warning(path: str, caplog: pytest.LogCaptureFixture) -> None:
-    Storage(place_of(path)[0])
+def test_ordinary_paths_get_no_unexpanded_name_warning(path: str, caplog: pytest.LogCaptureFixture) -> None:
+    Storage(parse_location(path)[0])
     assert not caplog.records

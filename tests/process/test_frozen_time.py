@@ -57,27 +57,27 @@ cc.close()
 
 @pytest.mark.long
 @pytest.mark.parametrize("library", FREEZE)
-def test_the_time_may_be_frozen_after_the_open(library: str, tmp_path: Path) -> None:
+def test_lock_timeouts_work_when_time_is_frozen_after_open(library: str, tmp_path: Path) -> None:
     pytest.importorskip(library)
     assert run(FREEZE[library] + OPEN + "frozen.start()" + USE, tmp_path) == ["True", "False"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
-def test_the_time_may_be_frozen_before_the_import(loop: str, tmp_path: Path) -> None:
+def test_lock_timeouts_work_when_time_is_frozen_before_import(loop: str, tmp_path: Path) -> None:
     pytest.importorskip("freezegun")
     begin = "frozen.start()\n" + ("sys.modules['uvloop'] = None" if loop == "asyncio" else "")
     program = FREEZE["freezegun"] + begin + OPEN + "import copycat.portable.exporting" + USE
     assert run(program, tmp_path, is_fresh=True) == ["True", "False"]
 
 
-def test_copycat_s_loop_keeps_the_real_time_without_uvloop(tmp_path: Path) -> None:
+def test_event_loop_ignores_frozen_time_without_uvloop(tmp_path: Path) -> None:
     pytest.importorskip("freezegun")
     program = FREEZE["freezegun"] + "sys.modules['uvloop'] = None" + OPEN + "frozen.start()" + USE
     assert run(program, tmp_path) == ["True", "False"]
 
 
-def test_a_program_with_await_passes_real_asyncio_as_the_manual_says(tmp_path: Path) -> None:
+def test_async_api_works_under_freezegun_with_real_asyncio_option(tmp_path: Path) -> None:
     pytest.importorskip("freezegun")
     call = 'freeze_time("2024-02-29", real_asyncio=True)'
     assert call in (Path(__file__).parents[2] / "docs/how-to/test-your-program.md").read_text()

@@ -59,7 +59,7 @@ class WatchedCluster(ProcessCluster):
         return [line["event"] for line in lines if line["event"] and line["level"] != "INFO"]
 
 
-async def test_a_lost_majority_is_told_once_and_restarts_nobody(tmp_path: Path) -> None:
+async def test_quorum_loss_fails_readiness_but_not_liveness_and_is_logged_once(tmp_path: Path) -> None:
     async with started(WatchedCluster(tmp_path)) as cluster:
         leader = await cluster.leader()
         await cluster.until(leader, "readyz", lambda status, _: status == 200)
@@ -79,7 +79,7 @@ async def test_a_lost_majority_is_told_once_and_restarts_nobody(tmp_path: Path) 
         assert told == ["no_leader", "no_leader_over"]
 
 
-async def test_a_member_that_reads_its_directory_answers_that_it_lives(tmp_path: Path) -> None:
+async def test_liveness_probe_passes_while_member_replays_its_log(tmp_path: Path) -> None:
     async with started(WatchedCluster(tmp_path, 1)) as cluster:
         (name,) = cluster.members
         async with client_of(cluster) as client:
@@ -98,7 +98,7 @@ async def test_a_member_that_reads_its_directory_answers_that_it_lives(tmp_path:
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed; Debian has it in prometheus")
-async def test_prometheus_takes_the_metrics_of_a_server(tmp_path: Path) -> None:
+async def test_promtool_accepts_server_metrics(tmp_path: Path) -> None:
     async with started(WatchedCluster(tmp_path)) as cluster:
         _, text = await cluster.ask(await cluster.leader(), "metrics")
     done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)

@@ -13,7 +13,7 @@ import pytest
 from copycat import blocking
 from copycat.blocking import DistributedMap, DistributedQueue
 from copycat.blocking.function_threads import FunctionThreads
-from copycat.util.loop_thread import THREADS_NEED_MAIN, OwnThread
+from copycat.util.loop_thread import THREADS_NEED_MAIN, ManagedThread
 from tests import forked
 from tests.process.support import ProcessCluster
 
@@ -71,11 +71,11 @@ USES = {
 @needs_late_threads
 @pytest.mark.parametrize("when", ["after_main", pytest.param("atexit.register", marks=pytest.mark.long)])
 @pytest.mark.parametrize("api", USES)
-def test_the_first_open_may_come_after_the_main_thread_has_ended(api: str, when: str, tmp_path: Path) -> None:
+def test_first_open_works_after_main_thread_has_exited(api: str, when: str, tmp_path: Path) -> None:
     assert run(dedent(USES[api]) + f"{when}(use)", tmp_path) == ["1"]
 
 
-def test_handlers_that_were_registered_before_and_after_the_open_can_use_it(tmp_path: Path) -> None:
+def test_atexit_handlers_registered_before_or_after_open_can_use_copycat(tmp_path: Path) -> None:
     program = """
         atexit.register(lambda: print(counter.add(), lock.try_lock()))
         from copycat import blocking
@@ -89,7 +89,7 @@ def test_handlers_that_were_registered_before_and_after_the_open_can_use_it(tmp_
 
 
 @needs_late_threads
-def test_what_a_handler_opens_and_starts_is_sent_and_closed(tmp_path: Path) -> None:
+def test_copycat_opened_in_atexit_handler_is_flushed_and_closed(tmp_path: Path) -> None:
     program = """
         from copycat import blocking
         @atexit.register
@@ -104,7 +104,7 @@ def test_what_a_handler_opens_and_starts_is_sent_and_closed(tmp_path: Path) -> N
         assert cc.create("lock", blocking.DistributedLock).try_lock() is not None
 
 
-def test_started_writes_arrive_before_an_older_handler_runs(tmp_path: Path) -> None:
+def test_started_writes_complete_before_earlier_registered_atexit_handler_runs(tmp_path: Path) -> None:
     program = """
         atexit.register(lambda: print(all(write.is_done for write in writes)))
         from copycat import blocking
@@ -116,7 +116,7 @@ def test_started_writes_arrive_before_an_older_handler_runs(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_a_handler_may_remove_the_directory_of_a_copycat_that_is_still_open(shared: bool, tmp_path: Path) -> None:
+def test_atexit_handler_can_remove_directory_of_open_copycat(shared: bool, tmp_path: Path) -> None:
     program = f"""
         atexit.register(shutil.rmtree, "data")
         from copycat import blocking
@@ -126,20 +126,20 @@ def test_a_handler_may_remove_the_directory_of_a_copycat_that_is_still_open(shar
     assert not (tmp_path / "data").exists()
 
 
-def test_a_replica_does_not_halt_between_the_removal_of_its_directory_and_the_last_handler(tmp_path: Path) -> None:
+def test_replica_does_not_halt_when_directory_is_removed_during_exit(tmp_path: Path) -> None:
     program = """
         import logging
         from copycat import blocking
         from copycat.io.storage.storage import Storage
         from copycat.util import waiting
-        waiting.BEAT_SECONDS = 0.01
+        waiting.TICK_SECONDS = 0.01
 
         @atexit.register
         def remove():
             logging.disable(logging.WARNING)  # about files that the replica may be preparing
             os.rename("data", "removed")
-            looks, check = threading.Semaphore(0), Storage.check_place
-            Storage.check_place = lambda storage: (check(storage), looks.release())
+            looks, check = threading.Semaphore(0), Storage.check_directory_lock
+            Storage.check_directory_lock = lambda storage: (check(storage), looks.release())
             print(looks.acquire(timeout=10))
 
         blocking.open("data")
@@ -147,22 +147,22 @@ def test_a_replica_does_not_halt_between_the_removal_of_its_directory_and_the_la
     assert run(program, tmp_path) == ["True"]
 
 
-def test_an_interrupt_at_exit_skips_only_one_step(tmp_path: Path) -> None:
+def test_interrupt_in_one_exit_hook_does_not_skip_remaining_cleanup(tmp_path: Path) -> None:
     program = """
         from copycat import blocking
-        from copycat.util.loop_thread import closing_at_exit
+        from copycat.util.loop_thread import exit_callbacks
         sys.unraisablehook = lambda failed: print(failed.exc_type.__name__, cc._bridge.is_closed)
         cc = blocking.open("data")
 
         def interrupt():
             raise KeyboardInterrupt
 
-        closing_at_exit[interrupt] = None
+        exit_callbacks[interrupt] = None
         """
     assert run(program, tmp_path) == ["KeyboardInterrupt True"]
 
 
-def test_a_forked_child_of_multiprocessing_sends_its_started_writes(tmp_path: Path) -> None:
+def test_multiprocessing_child_flushes_started_writes_on_exit(tmp_path: Path) -> None:
     program = """
         import multiprocessing
         from copycat import blocking
@@ -183,7 +183,7 @@ def test_a_forked_child_of_multiprocessing_sends_its_started_writes(tmp_path: Pa
 @needs_late_threads
 @pytest.mark.long
 @pytest.mark.parametrize("when", ["after_main", "atexit.register"])
-def test_a_shared_directory_is_taken_over_after_the_main_thread_has_ended(when: str, tmp_path: Path) -> None:
+def test_shared_directory_takeover_works_after_main_thread_has_exited(when: str, tmp_path: Path) -> None:
     program = f"""
         import subprocess
         os.environ["COPYCAT_KEEPER"] = "0"
@@ -203,7 +203,7 @@ def test_a_shared_directory_is_taken_over_after_the_main_thread_has_ended(when: 
     assert run(program, tmp_path, is_fresh=True) == ["2 True"]
 
 
-def test_the_default_executor_of_copycat_s_loop_outlives_the_main_thread(tmp_path: Path) -> None:
+def test_default_executor_works_after_main_thread_has_exited(tmp_path: Path) -> None:
     program = """
         from copycat import blocking
         cc = blocking.open("data")
@@ -215,7 +215,7 @@ def test_the_default_executor_of_copycat_s_loop_outlives_the_main_thread(tmp_pat
 # -- queue workers -----------------------------------------------------------------------------------------------------
 
 
-def test_a_queue_worker_outlives_the_main_thread(tmp_path: Path) -> None:
+def test_queue_worker_keeps_running_after_main_thread_has_exited(tmp_path: Path) -> None:
     program = """
         from copycat import blocking
         cc = blocking.open("data")
@@ -235,11 +235,11 @@ def test_a_queue_worker_outlives_the_main_thread(tmp_path: Path) -> None:
     assert run(program, tmp_path) == ["True"]
 
 
-def test_a_daemon_worker_finishes_its_item_at_exit_and_costs_the_others_no_attempt(tmp_path: Path) -> None:
+def test_daemon_worker_finishes_current_item_at_exit_and_takes_no_others(tmp_path: Path) -> None:
     program = """
         import time
         from copycat import blocking
-        from copycat.util.loop_thread import closing_at_exit
+        from copycat.util.loop_thread import exit_callbacks
         blocking.bridge.EXIT_SECONDS = 50
         jobs = blocking.open("data").create("jobs", blocking.DistributedQueue)
         for item in range(3):
@@ -248,7 +248,7 @@ def test_a_daemon_worker_finishes_its_item_at_exit_and_costs_the_others_no_attem
 
         def work(job):
             has_begun.set()
-            while len(closing_at_exit) > 1:  # until the end of the program waits for this
+            while len(exit_callbacks) > 1:  # until the end of the program waits for this
                 time.sleep(0.001)
             time.sleep(0.01)
             print(job.item)
@@ -262,15 +262,15 @@ def test_a_daemon_worker_finishes_its_item_at_exit_and_costs_the_others_no_attem
         assert [(each.item, each.attempts) for each in jobs.waiting()] == [(1, 0), (2, 0)]
 
 
-def refuse(_thread: OwnThread) -> None:
+def refuse(_thread: ManagedThread) -> None:
     raise RuntimeError("can't start new thread")
 
 
-def test_a_worker_without_a_thread_fails_before_it_takes_an_item(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_run_fails_before_taking_item_if_no_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     with blocking.open() as cc:
         jobs = cc.create("jobs", DistributedQueue)
         jobs.put("item")
-        monkeypatch.setattr(OwnThread, "start", refuse)
+        monkeypatch.setattr(ManagedThread, "start", refuse)
 
         with pytest.raises(RuntimeError, match="can't start new thread"):
             jobs.run(lambda _job: cc.close())
@@ -278,11 +278,11 @@ def test_a_worker_without_a_thread_fails_before_it_takes_an_item(monkeypatch: py
         assert [each.attempts for each in jobs.waiting()] == [0]
 
 
-async def test_calls_wait_for_a_thread_if_no_other_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_thread_pool_queues_work_when_no_new_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     done: list[int] = []
     with FunctionThreads(done.append) as threads:
-        monkeypatch.setattr(OwnThread, "start", refuse)
-        await asyncio.gather(*map(threads.work, range(20)))
+        monkeypatch.setattr(ManagedThread, "start", refuse)
+        await asyncio.gather(*map(threads.call_in_thread, range(20)))
 
     assert done == list(range(20))
 
@@ -331,7 +331,7 @@ async def has_sessions(cluster: ProcessCluster) -> bool:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-async def test_the_first_write_after_a_freeze_is_applied_once(tmp_path: Path) -> None:
+async def test_first_write_after_long_process_pause_is_applied_once(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, 1)
     with ExitStack() as ends:
         ends.callback(cluster.kill)

@@ -21,7 +21,7 @@ import copycat
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.shared.copycat import SharedCopycat
-from copycat.shared.keeping import KeeperProgram
+from copycat.shared.keeping import KeeperSpawner
 from tests.forked import ROOT
 from tests.process.test_shared_directory import shared, sharer
 
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 async def keeper_of(cc: SharedCopycat) -> int:
     """The process that keeps the directory, once one does."""
-    while (found := re.match(r"pid (\d+) \(keeper\.py\)", cc.holder)) is None:  # noqa: ASYNC110  # a file tells nobody
+    while (found := re.match(r"pid (\d+) \(keeper\.py\)", cc.serving_process)) is None:  # noqa: ASYNC110  # a file tells nobody
         await asyncio.sleep(0.01)
     return int(found[1])
 
@@ -49,7 +49,7 @@ async def end_of(process: int) -> None:
 async def kept(directory: Path) -> AsyncIterator[tuple[SharedCopycat, int]]:
     """A directory that this process uses and a keeper holds."""
     async with shared(directory) as cc:
-        await KeeperProgram(str(directory)).start()
+        await KeeperSpawner(str(directory)).start()
         keeper = await keeper_of(cc)
         await (await cc.create("numbers", DistributedMap[str, int])).put("x", 1)
         try:
@@ -61,7 +61,7 @@ async def kept(directory: Path) -> AsyncIterator[tuple[SharedCopycat, int]]:
 
 
 @pytest.mark.long
-async def test_two_processes_have_one_and_it_ends_with_the_last_however_that_ends(tmp_path: Path) -> None:
+async def test_keeper_starts_for_two_processes_and_exits_when_last_one_is_killed(tmp_path: Path) -> None:
     async with sharer(tmp_path, "lock") as last:
         async with shared(tmp_path) as cc:
             keeper = await keeper_of(cc)
@@ -70,7 +70,7 @@ async def test_two_processes_have_one_and_it_ends_with_the_last_however_that_end
         await end_of(keeper)
 
 
-async def test_while_it_is_stopped_calls_wait_and_after_the_last_close_the_directory_is_free(tmp_path: Path) -> None:
+async def test_calls_block_while_keeper_is_paused_and_last_close_frees_directory(tmp_path: Path) -> None:
     async with kept(tmp_path) as (cc, keeper):
         numbers = await cc.create("numbers", DistributedMap[str, int])
         os.kill(keeper, signal.SIGSTOP)
@@ -84,14 +84,14 @@ async def test_while_it_is_stopped_calls_wait_and_after_the_last_close_the_direc
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
-async def test_one_that_root_starts_belongs_to_the_owner_and_has_the_settings_of_who_started_it(tmp_path: Path) -> None:
+async def test_keeper_started_by_root_runs_as_directory_owner_with_given_settings(tmp_path: Path) -> None:
     files = [Path(asyncio.__file__).resolve(), Path(copycat.__file__).resolve()]
     may_read = all(each.stat().st_mode & 0o005 for file in files for each in (file, *file.parents))
     data = Path(tempfile.mkdtemp(dir="/tmp"))  # where others may go
     os.chown(data, 65534, 65534)
     try:
         async with shared(data) as cc:
-            await KeeperProgram(str(data), memory_limit=1 << 40, level_max=None).start()
+            await KeeperSpawner(str(data), memory_limit=1 << 40, level_max=None).start()
             process = Path(f"/proc/{await keeper_of(cc)}")
             assert process.stat().st_uid == (65534 if may_read else 0)  # root may have Python for itself
             assert (process / "cmdline").read_bytes().endswith(b"\0memory_limit=1099511627776\0")
@@ -100,7 +100,7 @@ async def test_one_that_root_starts_belongs_to_the_owner_and_has_the_settings_of
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-async def test_whatever_ends_it_the_others_go_on_with_their_locks(tmp_path: Path, number: signal.Signals) -> None:
+async def test_clients_keep_their_locks_when_keeper_is_killed(tmp_path: Path, number: signal.Signals) -> None:
     async with kept(tmp_path) as (cc, keeper), (await cc.create("lock", DistributedLock)).hold() as held:
         os.kill(keeper, number)
         await end_of(keeper)
@@ -113,11 +113,11 @@ PROGRAM = """
 import asyncio, os, sys
 from copycat.shared import keeping
 async def main():
-    program = keeping.KeeperProgram(sys.argv[1])
-    program._path = os.pathsep.join([*sys.argv[2:], program._path])
+    program = keeping.KeeperSpawner(sys.argv[1])
+    program._import_path = os.pathsep.join([*sys.argv[2:], program._import_path])
     {before}
     await program.start()
-    print(program._told)
+    print(program._last_problem)
 asyncio.run(main())
 """
 NO_SPACE = "import resource; resource.setrlimit(resource.RLIMIT_{0}, ({1}, resource.getrlimit(resource.RLIMIT_{0})[1]))"
@@ -136,7 +136,7 @@ SURROUNDINGS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("surroundings", SURROUNDINGS)
-async def test_it_begins_whatever_it_inherits(surroundings: str, tmp_path: Path) -> None:
+async def test_keeper_starts_regardless_of_inherited_process_environment(surroundings: str, tmp_path: Path) -> None:
     packages = tmp_path / "packages"
     packages.mkdir()
     for name in ("dataclasses", "uuid", "signal", "logging"):
@@ -157,11 +157,11 @@ async def test_it_begins_whatever_it_inherits(surroundings: str, tmp_path: Path)
         await end_of(keeper)
 
 
-async def test_who_has_started_one_that_cannot_begin_logs_why(
+async def test_keeper_startup_failure_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    program = KeeperProgram(str(tmp_path))
-    monkeypatch.setattr(program, "_path", str(tmp_path))
+    program = KeeperSpawner(str(tmp_path))
+    monkeypatch.setattr(program, "_import_path", str(tmp_path))
     await program.start()
     await program.start()  # the same again is no news
     assert [record.getMessage() for record in caplog.records] == [
@@ -171,7 +171,7 @@ async def test_who_has_started_one_that_cannot_begin_logs_why(
 
 
 @pytest.mark.parametrize("obstacle", ["frozen", "no log", "no Python"])
-async def test_it_logs_every_other_reason(
+async def test_launcher_logs_reason_when_keeper_cannot_be_spawned(
     obstacle: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if obstacle == "frozen":  # by PyInstaller, say
@@ -183,7 +183,7 @@ async def test_it_logs_every_other_reason(
         python.write_text("#!/bin/sh\necho 'Fatal Python error: no memory' >&2; echo '  <no Python frame>' >&2\n")
         python.chmod(0o700)
         monkeypatch.setattr(sys, "executable", str(python))
-    await KeeperProgram(str(tmp_path)).start()
+    await KeeperSpawner(str(tmp_path)).start()
     reasons = {"frozen": "has its Python built in", "no log": "Is a directory: 'keeper.log'", "no Python": "no memory"}
     assert reasons[obstacle] in caplog.text
 
@@ -191,7 +191,7 @@ async def test_it_logs_every_other_reason(
 FIRST_PROCESS = """
 import asyncio, ctypes, os, sys
 sys.path.insert(0, os.getcwd())
-from tests.process.test_keeper import DistributedLock, KeeperProgram, keeper_of, shared
+from tests.process.test_keeper import DistributedLock, KeeperSpawner, keeper_of, shared
 from copycat.shared import holder, keeping
 holder.LEAVE_SECONDS = keeping.END_SECONDS = 100  # for a busy host
 
@@ -199,9 +199,9 @@ async def main(directory, starter, ending):
     ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER: it gets orphans, as process 1 does
     async with shared(directory) as cc:
         if starter == "itself":
-            await KeeperProgram(directory).start()
+            await KeeperSpawner(directory).start()
         else:
-            code = f"import asyncio, copycat.shared.keeping as k; asyncio.run(k.KeeperProgram({directory!r}).start())"
+            code = f"import asyncio, copycat.shared.keeping as k; asyncio.run(k.KeeperSpawner({directory!r}).start())"
             await (await asyncio.create_subprocess_exec(sys.executable, "-c", code)).wait()
         keeper = await keeper_of(cc)
         await cc.create("lock", DistributedLock)  # it has reached the keeper
@@ -220,6 +220,6 @@ except ChildProcessError:
 @pytest.mark.long
 @pytest.mark.skipif(not os.path.exists(f"/proc/self/task/{os.getpid()}/children"), reason="containers are Linux")
 @pytest.mark.parametrize(("starter", "ending"), [("itself", "last"), ("a child", "last"), ("a child", "killed")])
-def test_it_is_no_zombie_where_the_program_is_the_first_process(starter: str, ending: str, tmp_path: Path) -> None:
+def test_keeper_leaves_no_zombie_when_program_is_pid_1(starter: str, ending: str, tmp_path: Path) -> None:
     command = [sys.executable, "-c", FIRST_PROCESS, str(tmp_path), starter, ending]
     assert subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout == "no child\n"

@@ -16,7 +16,7 @@ SESSION_SECONDS = 2.0
 HOLDER = Path(__file__).parent / "holder.py"
 
 
-async def test_the_lock_of_a_killed_process_goes_to_the_next_in_line_with_a_larger_token(tmp_path: Path) -> None:
+async def test_lock_of_killed_process_passes_to_next_waiter_with_larger_fencing_token(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster, client_of(cluster) as client:
         lock = await client.create("lock", DistributedLock)
         holder = await asyncio.create_subprocess_exec(

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(("size", "deaths"), [(3, 1), pytest.param(5, 2, marks=pytest.mark.long)])
-async def test_a_minority_may_die_and_one_death_more_stops_all_until_a_majority_is_back(
+async def test_cluster_tolerates_minority_failure_and_blocks_until_quorum_returns(
     size: int, deaths: int, tmp_path: Path
 ) -> None:
     async with running(tmp_path, size) as cluster:

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from copycat.raft.inquiry import ask
+from copycat.raft.inquiry import fetch_member_status
 from copycat.raft.protocol.members import Member
-from copycat.raft.server.disk import HALTED_STATUS
+from copycat.raft.server.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
 from tests import forked
 from tests.process.support import ProcessCluster, running
@@ -42,7 +42,7 @@ async def member(cluster: ProcessCluster, *arguments: str) -> dict[str, Any]:
     return told
 
 
-async def test_all_three_members_are_replaced_under_load_and_nothing_is_lost_or_doubled(tmp_path: Path) -> None:
+async def test_replacing_all_members_under_load_loses_and_duplicates_no_writes(tmp_path: Path) -> None:
     async with running(tmp_path, kind=Replaced) as cluster, writing(cluster) as load:
         assert isinstance(cluster, Replaced)
         for old, new, port in zip("abc", "def", free_ports(3), strict=True):
@@ -50,7 +50,7 @@ async def test_all_three_members_are_replaced_under_load_and_nothing_is_lost_or_
             cluster.join(new, port)
 
             async def has_a_vote(name: str = new) -> dict[str, Any] | None:
-                status = await ask(cluster.members[name], 150.0)
+                status = await fetch_member_status(cluster.members[name], 150.0)
                 return status if status.get("role") in ("follower", "leader") else None
 
             await cluster.wait_until(has_a_vote, f"{new} to have a vote")
@@ -58,9 +58,9 @@ async def test_all_three_members_are_replaced_under_load_and_nothing_is_lost_or_
             told = await member(cluster, "remove", old)
             assert [text.split("=")[0] for text in told["members"]] == sorted({*cluster.members} - {old})
             assert told["passive"] == []
-            assert await cluster.ended(old) == HALTED_STATUS  # it says that it was removed
+            assert await cluster.ended(old) == HALTED_EXIT_STATUS  # it says that it was removed
             cluster.start([old])
-            assert await cluster.ended(old) == HALTED_STATUS  # and again, when the host starts it
+            assert await cluster.ended(old) == HALTED_EXIT_STATUS  # and again, when the host starts it
             del cluster.members[old]
             assert f"{old} was removed from cluster" in cluster.log_file(old).read_text()
         await load.wait_for_writes()
@@ -69,7 +69,7 @@ async def test_all_three_members_are_replaced_under_load_and_nothing_is_lost_or_
         await member(cluster, "transfer", successor)
 
         async def leads() -> dict[str, Any] | None:
-            status = await ask(cluster.members[successor], 150.0)
+            status = await fetch_member_status(cluster.members[successor], 150.0)
             return status if status.get("role") == "leader" else None
 
         await cluster.wait_until(leads, f"{successor} to lead")

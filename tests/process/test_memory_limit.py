@@ -40,7 +40,7 @@ async def fill(values: DistributedMap[int, str], first: int) -> int:
     )
 
 
-async def test_a_full_server_refuses_takes_removals_and_then_writes_again_also_after_a_restart(tmp_path: Path) -> None:
+async def test_server_at_memory_limit_rejects_writes_until_entries_are_removed(tmp_path: Path) -> None:
     limit = ("--memory-limit", str(LIMIT_MIB))
     # What was removed is the result of that, and kept until the next keep-alive says that the client has it.
     async with running(tmp_path, 1, options=limit) as cluster, client_of(cluster, session_timeout=10) as client:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.shared.files import WILLS_DIRECTORY
+from copycat.shared.files import LAST_WILLS_DIRECTORY
 from copycat.testing.processes import clean_environment
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
@@ -90,7 +90,7 @@ async def told(program: Program, directory: Path) -> Story:
 
     try:
         async with asyncio.timeout(PATIENCE_SECONDS):
-            while await next_worker() and len(os.listdir(directory / "data" / WILLS_DIRECTORY)) < 2:
+            while await next_worker() and len(os.listdir(directory / "data" / LAST_WILLS_DIRECTORY)) < 2:
                 pass
             first = await next_worker()
             os.kill(first, signal.SIGKILL)
@@ -119,7 +119,9 @@ def stories(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Story]:
 
 
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.name)
-def test_one_worker_works_and_another_when_that_is_killed(program: Program, stories: dict[str, Story]) -> None:
+def test_job_runs_on_one_worker_and_fails_over_when_worker_is_killed(
+    program: Program, stories: dict[str, Story]
+) -> None:
     if program.name not in stories:
         pytest.skip(f"{program.needs} is not installed: pip install -e '.[examples]'")
 

@@ -11,14 +11,14 @@ from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Connection
 from copycat.raft.protocol.members import Hello, Member, decode_hello, encode_hello
 from copycat.raft.protocol.message_wire import encode_append
-from copycat.raft.server.disk import HALTED_STATUS
+from copycat.raft.server.disk import HALTED_EXIT_STATUS
 from copycat.util.address import Address
 from tests.process.support import Numbers, ProcessCluster, client_of, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
-def test_a_check_that_does_not_hold_raises() -> None:
+def test_failed_check_raises_invariant_error_under_python_optimize_flag() -> None:
     program = "from copycat.errors import check\nassert False, 'dropped'\ncheck(1 > 2, 'order holds')"
     done = subprocess.run([sys.executable, "-O", "-c", program], capture_output=True, text=True, check=False)
 
@@ -27,7 +27,7 @@ def test_a_check_that_does_not_hold_raises() -> None:
 
 
 @pytest.mark.long
-async def test_a_leader_that_hears_another_of_its_own_term_halts_and_the_others_go_on(tmp_path: Path) -> None:
+async def test_leader_halts_on_seeing_second_leader_in_same_term(tmp_path: Path) -> None:
     """Two leaders in a term cannot be: the member that sees it believes nothing any more, itself included."""
     async with running(tmp_path, interpreter=["-O"]) as cluster, client_of(cluster) as client:
         numbers = await client.create("numbers", Numbers)
@@ -37,7 +37,7 @@ async def test_a_leader_that_hears_another_of_its_own_term_halts_and_the_others_
 
         await claim_to_lead(cluster, leader)
 
-        assert await cluster.ended(leader) == HALTED_STATUS
+        assert await cluster.ended(leader) == HALTED_EXIT_STATUS
         assert "copycat server: two leaders in one term" in cluster.log_file(leader).read_text()
         assert await numbers.put("key", 100) == 99
         cluster.start([leader])
@@ -47,7 +47,7 @@ async def test_a_leader_that_hears_another_of_its_own_term_halts_and_the_others_
 
 async def claim_to_lead(cluster: ProcessCluster, leader: str) -> None:
     """Say hello to the leader as one of its followers, and then that one leads the same term."""
-    term = (await cluster.answers())[leader]["term"]
+    term = (await cluster.query_statuses())[leader]["term"]
     transport = TcpTransport()
     try:
         asked = await call(transport, cluster.members[leader], Hello(role="client"))

@@ -14,7 +14,7 @@ ROUNDS = 50
 
 
 @pytest.mark.long
-async def test_reads_in_the_socket_of_a_paused_leader_are_not_answered_with_old_state(tmp_path: Path) -> None:
+async def test_paused_leader_serves_no_stale_reads_after_resuming(tmp_path: Path) -> None:
     chance = random.Random(1)
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(running(tmp_path, options=QUICK))

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from copycat.raft.inquiry import ask
+from copycat.raft.inquiry import fetch_member_status
 from copycat.raft.protocol.members import Member
 from copycat.testing.processes import LOOPBACK, free_ports
 from tests.process.support import Numbers, ProcessCluster, client_at, running
@@ -27,7 +27,7 @@ class Stale(ProcessCluster):
         return command
 
 
-async def test_a_server_that_has_moved_is_found_by_all_and_still_is_after_all_have_started_with_old_lists(
+async def test_moved_server_stays_reachable_after_restart_with_stale_member_lists(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, kind=Stale) as cluster:
@@ -41,7 +41,9 @@ async def test_a_server_that_has_moved_is_found_by_all_and_still_is_after_all_ha
             await cluster.wait_for_leader()
 
             async def recorded() -> dict[str, Any] | None:
-                seen = [(await ask(member, 150.0))["members"]["c"] for member in cluster.members.values()]
+                seen = [
+                    (await fetch_member_status(member, 150.0))["members"]["c"] for member in cluster.members.values()
+                ]
                 return {} if set(seen) == {cluster.members["c"].address} else None
 
             await cluster.wait_until(recorded, "all to know where c is")

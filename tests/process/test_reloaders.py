@@ -35,7 +35,7 @@ SERVERS = {
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize("server", SERVERS)
-def test_the_edited_job_runs_and_the_parent_takes_no_part(server: str, tmp_path: Path) -> None:
+def test_edited_job_runs_after_reload_and_never_in_reloader_parent(server: str, tmp_path: Path) -> None:
     pytest.importorskip(server)
     example, arguments = SERVERS[server]
     text = (EXAMPLES / example).read_text().replace("settings.configure(", "dict(")  # manage.py has them
@@ -85,11 +85,11 @@ def _restore_sigterm() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_restore_sigterm")
-def test_a_leader_in_the_parent_of_a_reloader_resigns_once_another_candidate_waits(
+def test_leader_in_reloader_parent_resigns_when_another_candidate_waits(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     autoreload = pytest.importorskip("django.utils.autoreload")
-    monkeypatch.setattr(waiting, "BEAT_SECONDS", 0.01)
+    monkeypatch.setattr(waiting, "TICK_SECONDS", 0.01)
     looks = threading.Semaphore(0)
     is_parent = election.is_reloader_parent
     monkeypatch.setattr(election, "is_reloader_parent", lambda: (is_parent(), looks.release())[0])
@@ -130,8 +130,8 @@ def test_a_leader_in_the_parent_of_a_reloader_resigns_once_another_candidate_wai
     assert not is_parent()
 
 
-def test_the_parents_of_two_reloaders_take_turns_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waiting, "BEAT_SECONDS", 0.001)
+def test_two_reloader_parents_back_off_from_trading_leadership(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "TICK_SECONDS", 0.001)
     monkeypatch.setattr(election, "may_have_reloader", lambda: True)
     looks = threading.Semaphore(0)
     monkeypatch.setattr(election, "is_reloader_parent", lambda: (True, looks.release())[0])

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from copycat.collections import DistributedMap
-from copycat.raft.server.disk import HALTED_STATUS
+from copycat.raft.server.disk import HALTED_EXIT_STATUS
 from tests.cli.support import copycat
 from tests.process.support import ProcessCluster, client_of, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
-async def test_a_lost_disk_is_refused_until_the_member_is_removed_and_then_joins_as_the_next_one(
+async def test_member_with_lost_disk_rejoins_under_next_id_only_after_removal(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, 3, options=("--renew",)) as cluster, client_of(cluster) as client:
@@ -26,7 +26,7 @@ async def test_a_lost_disk_is_refused_until_the_member_is_removed_and_then_joins
             shutil.rmtree(tmp_path / "b")
             for _ in range(2):  # again and again, as a pod does
                 cluster.start(["b"])
-                assert await cluster.ended("b") == HALTED_STATUS
+                assert await cluster.ended("b") == HALTED_EXIT_STATUS
             assert f"knows another {lost}: remove {lost}, then join" in cluster.log_file("b").read_text()
             others = ",".join(str(cluster.members[name]) for name in "ac")
             done = await asyncio.to_thread(copycat, "member", "remove", lost, "--members", others)
@@ -42,7 +42,7 @@ async def test_a_lost_disk_is_refused_until_the_member_is_removed_and_then_joins
 
 async def _wait_for_vote(cluster: ProcessCluster, name: str) -> None:
     async def votes() -> dict[str, Any] | None:
-        answer = (await cluster.answers()).get(name, {})
+        answer = (await cluster.query_statuses()).get(name, {})
         return answer if answer.get("role") in ("follower", "leader") else None
 
     await cluster.wait_until(votes, f"{name} to have a vote")

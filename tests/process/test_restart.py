@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.writers import Pace, Row, Tally, Writer, open_writers, read_back
+from copycat.cli.writers import AckTracker, ResultRow, Writer, WriteRate, open_writers, read_back
 from tests.process.support import ProcessCluster, client_of, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
@@ -22,9 +22,9 @@ class Load:
 
     def __init__(self, cluster: ProcessCluster, writers: list[Writer]) -> None:
         self.writers = writers
-        self.pace = Pace(batch=20, rest=0.005)
+        self.pace = WriteRate(batch=20, rest=0.005)
         self._cluster = cluster
-        self._tally = Tally()
+        self._tally = AckTracker()
 
     async def run(self, writer: Writer) -> None:
         await writer.run(self.pace, self._tally)
@@ -44,7 +44,7 @@ class Load:
             for writer in self.writers:
                 assert writer.unacknowledged == 0
                 for row in await read_back(client, writer):
-                    assert row == Row(acknowledged=row.acknowledged, found=row.acknowledged)
+                    assert row == ResultRow(acknowledged=row.acknowledged, found=row.acknowledged)
                     assert row.acknowledged > 0
 
 
@@ -65,7 +65,7 @@ async def writing(cluster: ProcessCluster) -> AsyncIterator[Load]:
 
 
 @pytest.mark.long
-async def test_nothing_acknowledged_is_lost_or_doubled_when_all_servers_are_killed(tmp_path: Path) -> None:
+async def test_acknowledged_writes_survive_exactly_once_when_all_servers_are_killed(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster, writing(cluster) as load:
         for _ in range(ROUNDS):
             await load.wait_for_writes()
@@ -76,7 +76,7 @@ async def test_nothing_acknowledged_is_lost_or_doubled_when_all_servers_are_kill
 
 
 @pytest.mark.long
-async def test_a_rolling_restart_loses_nothing_and_every_server_closes_cleanly(tmp_path: Path) -> None:
+async def test_rolling_restart_exits_cleanly_and_loses_no_writes(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster, writing(cluster) as load:
         for name in cluster.members:
             await load.wait_for_writes()
@@ -88,7 +88,7 @@ async def test_a_rolling_restart_loses_nothing_and_every_server_closes_cleanly(t
 
 
 @pytest.mark.long
-async def test_a_leader_that_is_killed_again_and_again_loses_nothing(tmp_path: Path) -> None:
+async def test_repeatedly_killing_leader_loses_no_writes(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster, writing(cluster) as load:
         for _ in range(ROUNDS):
             leader = await cluster.leader()

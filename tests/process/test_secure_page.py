@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 import copycat
-from copycat.cli.command import NO_ANSWER
+from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.cli.main import main
 from copycat.collections import DistributedMap
 from copycat.errors import AuthenticationError
 from copycat.io.transport.tls import Credentials
-from copycat.raft.inquiry import Answers, ask_all
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status
 from tests.certificates import Certificates
 from tests.process.support import ProcessCluster, started
 
@@ -46,12 +46,12 @@ class SecuredCluster(ProcessCluster):
         options = ["--tls", f"{self.directory}/certificates/{name}.pem"]
         return [*super().command(name), *options, *(["--tls-optional"] if name in self.optional else [])]
 
-    async def answers(self) -> Answers:
-        return await ask_all(list(self.members.values()), self._answer_s, self.admin)
+    async def query_statuses(self) -> StatusByMember:
+        return await fetch_cluster_status(list(self.members.values()), self._status_timeout_s, self.admin)
 
 
 @pytest.mark.long
-async def test_the_certificates_of_the_page_let_in_those_who_have_them(
+async def test_documented_tls_commands_produce_working_and_revocable_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     page, typed = PAGE.read_text(encoding="utf-8"), commands()
@@ -67,7 +67,7 @@ async def test_the_certificates_of_the_page_let_in_those_who_have_them(
         assert await command("status", address, "--tls", cluster.admin) == 0
         told = capsys.readouterr().out  # on a busy host also that it is slow
         assert re.search(r"^certificates are good until 20\d\d-\d\d-\d\d$", told, re.MULTILINE)
-        assert await command("status", address) == NO_ANSWER
+        assert await command("status", address) == EXIT_UNAVAILABLE
         assert "not allowed: this server takes nobody without a certificate" in capsys.readouterr().out
 
         async with copycat.open(url, tls=orders) as cc:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from copycat.cli.main import main
-from copycat.raft.server.disk import HALTED_STATUS
+from copycat.raft.server.disk import HALTED_EXIT_STATUS
 from tests.process.support import ProcessCluster, client_at, running
 from tests.process.unordered import Hat
 
@@ -23,7 +23,7 @@ class Seeded(ProcessCluster):
         return super().environment(name) | {"PYTHONHASHSEED": {"a": "1"}.get(name, "2")}
 
 
-async def test_the_server_that_differs_ends_and_says_why_and_does_not_start_again(
+async def test_diverged_server_halts_with_explanation_and_refuses_to_restart(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with running(tmp_path, kind=Seeded, options=OPTIONS) as cluster:
@@ -31,12 +31,12 @@ async def test_the_server_that_differs_ends_and_says_why_and_does_not_start_agai
         async with client_at(cluster, "b", discover=True) as client:
             hat = await client.create("hat", Hat)
             await hat.keep(*NAMES)
-            assert await cluster.ended("a") == HALTED_STATUS
+            assert await cluster.ended("a") == HALTED_EXIT_STATUS
             said = cluster.log_file("a").read_text()
             assert "resource 'hat' of type 'test.names' version 1 has hash" in said
             assert "with b, c" in said
             cluster.start(["a"])
-            assert await cluster.ended("a") == HALTED_STATUS
+            assert await cluster.ended("a") == HALTED_EXIT_STATUS
             assert "what it would continue from may hold that state" in cluster.log_file("a").read_text()
             await hat.keep("more")  # the others go on
             assert cluster.is_running("b")

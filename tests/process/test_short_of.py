@@ -35,8 +35,8 @@ import pytest
 from copycat.atomic import DistributedCounter
 from copycat.coordination import DistributedLock
 from copycat.errors import NoAnswerError
-from copycat.shared.keeper import LOG_FILE, READY
-from copycat.shared.keeping import VARIABLE
+from copycat.shared.keeper import LOG_FILE, READY_LINE
+from copycat.shared.keeping import KEEPER_VARIABLE
 from tests.process import short_of
 from tests.process.short_of import ALL, HURRY_SECONDS, TIMEOUT_SECONDS
 from tests.process.test_shared_directory import PATIENCE_SECONDS, shared
@@ -188,7 +188,7 @@ def forker() -> Iterator[socket.socket]:
     own, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with (
         other,
-        subprocess.Popen([sys.executable, short_of.__file__], stdin=other, env=os.environ | {VARIABLE: "0"}),
+        subprocess.Popen([sys.executable, short_of.__file__], stdin=other, env=os.environ | {KEEPER_VARIABLE: "0"}),
         own,
     ):
         yield own
@@ -196,7 +196,7 @@ def forker() -> Iterator[socket.socket]:
 
 @pytest.fixture(autouse=True)
 def no_keeper(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, "0")
+    monkeypatch.setenv(KEEPER_VARIABLE, "0")
 
 
 class Trial:
@@ -235,7 +235,7 @@ class Trial:
 
     def _log(self) -> str:
         paths = [path for path in (self._directory / "errors", self._data / LOG_FILE) if path.exists()]
-        return "".join(path.read_text() for path in paths).replace(f"{READY}\n", "", 1)
+        return "".join(path.read_text() for path in paths).replace(f"{READY_LINE}\n", "", 1)
 
     def _judge(self) -> None:
         assert len(set(self._counted)) == len(self._counted), "a number was counted twice"
@@ -358,7 +358,9 @@ class Trial:
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("role", ROLES)
-async def test_each_call_that_it_makes_is_known_here(role: str, forker: socket.socket, tmp_path: Path) -> None:
+async def test_fault_table_covers_every_syscall_that_process_makes(
+    role: str, forker: socket.socket, tmp_path: Path
+) -> None:
     needy = await Trial(forker, tmp_path / "0", role, Shortage(ALL), is_strict=False).run()
     assert set(needy.made) - set(" ".join([*ERRORS.values(), NEVER_FAIL]).split()) == set()
 
@@ -378,7 +380,7 @@ async def test_each_call_that_it_makes_is_known_here(role: str, forker: socket.s
         ("starter", Shortage("execve", "EAGAIN", 1), True),
     ],
 )
-async def test_all_continue_when_a_call_fails(
+async def test_all_processes_keep_working_when_sampled_syscalls_fail(
     role: str, shortage: Shortage, is_noticed: bool, forker: socket.socket, tmp_path: Path
 ) -> None:
     assert (await Trial(forker, tmp_path / "0", role, shortage, is_strict=is_noticed).run()).failed
@@ -397,7 +399,7 @@ def grid() -> Iterator[Any]:
 @pytest.mark.sweep
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("role", "calls", "error", "seconds"), list(grid()))
-async def test_they_do_at_each_call(
+async def test_all_processes_keep_working_whichever_syscall_fails(
     role: str, calls: str, error: str, seconds: float, forker: socket.socket, tmp_path: Path
 ) -> None:
     numbers, failures = count(1), list[Exception]()

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from copycat.raft.server.disk import HALTED_STATUS
+from copycat.raft.server.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import free_ports
 from tests.cli.support import copycat, finish, first_line, one_member, start
 from tests.process.support import ProcessCluster, running
@@ -44,7 +44,7 @@ def refusal(*arguments: str, status: int = 1) -> str:
 
 
 @pytest.mark.long
-def test_a_directory_that_may_not_be_written(tmp_path: Path) -> None:
+def test_server_refuses_to_start_with_unwritable_directory(tmp_path: Path) -> None:
     directory = tmp_path / "a"
     directory.mkdir(mode=0o500)
     arguments = ["server", "--id", "a", "--members", one_member(), "--data", str(directory)]
@@ -59,7 +59,7 @@ def test_a_directory_that_may_not_be_written(tmp_path: Path) -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_a_file_in_the_place_of_the_directory(tmp_path: Path) -> None:
+def test_server_refuses_to_start_if_data_path_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("mine")
 
     message = refusal("--id", "a", "--members", one_member(), "--data", str(tmp_path / "a"))
@@ -69,7 +69,7 @@ def test_a_file_in_the_place_of_the_directory(tmp_path: Path) -> None:
     assert (tmp_path / "a").read_text() == "mine"
 
 
-def test_an_id_that_is_not_in_the_member_list(tmp_path: Path) -> None:
+def test_server_refuses_to_start_if_its_id_is_not_in_member_list(tmp_path: Path) -> None:
     member = one_member()
 
     message = refusal("--id", "z", "--members", member, "--data", str(tmp_path / "z"))
@@ -79,7 +79,7 @@ def test_an_id_that_is_not_in_the_member_list(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["id", "address"])
-def test_two_members_of_one_id_or_at_one_address(what: str, tmp_path: Path) -> None:
+def test_server_refuses_to_start_with_duplicate_member_id_or_address(what: str, tmp_path: Path) -> None:
     one, two = free_ports(2)
     names, ports = (("a", "a"), (one, two)) if what == "id" else (("a", "b"), (one, one))
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip(names, ports, strict=True))
@@ -91,7 +91,7 @@ def test_two_members_of_one_id_or_at_one_address(what: str, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(("files", "checksum_at"), [("metadata-*", -4), ("*.log", 84)])
-def test_a_directory_of_another_format_version(files: str, checksum_at: int, tmp_path: Path) -> None:
+def test_server_refuses_to_start_with_unknown_format_version(files: str, checksum_at: int, tmp_path: Path) -> None:
     member, directory = one_member(), tmp_path / "a"
     first = start("server", "--id", "a", "--members", member, "--data", str(directory))
     try:
@@ -102,7 +102,7 @@ def test_a_directory_of_another_format_version(files: str, checksum_at: int, tmp
     for path in paths:
         make_another_version(path, checksum_at)
 
-    message = refusal("--id", "a", "--members", member, "--data", str(directory), status=HALTED_STATUS)
+    message = refusal("--id", "a", "--members", member, "--data", str(directory), status=HALTED_EXIT_STATUS)
 
     assert f"{paths[0]}: format version 99; this release knows " in message
     assert ": start the release that wrote it" in message
@@ -119,21 +119,21 @@ def make_another_version(path: Path, checksum_at: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
-async def test_a_wiped_directory_of_a_member(tmp_path: Path) -> None:
+async def test_existing_member_halts_if_its_directory_was_wiped(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as cluster:
         cluster.kill(["a"])
         shutil.rmtree(tmp_path / "a")
         cluster.start(["a"])
 
-        assert await cluster.ended("a") == HALTED_STATUS
+        assert await cluster.ended("a") == HALTED_EXIT_STATUS
 
-        known = (await cluster.answers())["b"]["cluster_id"][:8]
+        known = (await cluster.query_statuses())["b"]["cluster_id"][:8]
         advice = f"a's directory is new, but cluster {known} knows another a: remove a, then join under a new id"
         assert f"\ncopycat server: {advice}\n" in cluster.log_file("a").read_text()
 
 
 @pytest.mark.slow
-async def test_a_new_member_that_meets_a_cluster_which_does_not_list_it(tmp_path: Path) -> None:
+async def test_new_member_halts_if_existing_cluster_does_not_list_it(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, 2)
     alone = start("server", "--id", "a", "--members", str(cluster.members["a"]), "--data", str(tmp_path / "a"))
     try:
@@ -141,7 +141,7 @@ async def test_a_new_member_that_meets_a_cluster_which_does_not_list_it(tmp_path
         assert known
         cluster.start(["b"])
 
-        assert await cluster.ended("b") == HALTED_STATUS
+        assert await cluster.ended("b") == HALTED_EXIT_STATUS
 
         advice = (
             f"b's directory is new, and a belongs to cluster {known}, which does not list b: to add it, start it "
@@ -155,20 +155,20 @@ async def test_a_new_member_that_meets_a_cluster_which_does_not_list_it(tmp_path
 
 @pytest.mark.long
 @pytest.mark.slow
-async def test_the_directory_of_a_member_of_another_cluster(tmp_path: Path) -> None:
+async def test_status_explains_missing_leader_when_directory_belongs_to_another_cluster(tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
     async with running(tmp_path / "one", 2) as one:
-        other = (await one.answers())["a"]["cluster_id"][:8]
+        other = (await one.query_statuses())["a"]["cluster_id"][:8]
     async with running(tmp_path / "two", 2) as two:
-        own = (await two.answers())["b"]["cluster_id"][:8]
+        own = (await two.query_statuses())["b"]["cluster_id"][:8]
         two.kill(["a"])
         shutil.rmtree(tmp_path / "two" / "a")
         shutil.move(tmp_path / "one" / "a", tmp_path / "two" / "a")
         two.start(["a"])
 
         async def told() -> dict[str, Any] | None:
-            answers = await two.answers()
+            answers = await two.query_statuses()
             return answers if "cluster" in str(answers["a"].get("why_no_leader")) else None
 
         answers = await two.wait_until(told, "a to say why there is no leader")

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from copycat.io.transport.frame import HEADER, MAGIC, MAX_GREETING, PREAMBLE, encode_frame
+from copycat.io.transport.frame import HANDSHAKE_BYTES_MAX, HEADER, MAGIC, PREAMBLE, encode_frame
 from copycat.raft.protocol.members import Hello, Member, encode_hello
 from tests.cli.support import copycat
 from tests.io.transport.support import wait_until
@@ -30,7 +30,7 @@ OFFENCES = {
 UNFINISHED = {
     "silence": b"",
     "half a preamble": PREAMBLE[:4],
-    "half a hello": PREAMBLE + HEADER.pack(MAX_GREETING, 0) + bytes(MAX_GREETING // 2),
+    "half a hello": PREAMBLE + HEADER.pack(HANDSHAKE_BYTES_MAX, 0) + bytes(HANDSHAKE_BYTES_MAX // 2),
 }
 NOT_COUNTED = {
     "half a frame, and gone": CALLER + HEADER.pack(1000, 0) + b"half",
@@ -97,7 +97,7 @@ async def status(cluster: ProcessCluster) -> dict[str, Any]:
     return dict(json.loads(done.stdout))
 
 
-async def test_strangers_are_counted_and_cost_nothing(tmp_path: Path) -> None:
+async def test_malformed_connections_are_counted_and_use_bounded_memory(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster, served(cluster, list(cluster.members)):
         members = cluster.members.values()
         before = (await status(cluster))["members"]
@@ -119,7 +119,7 @@ async def test_strangers_are_counted_and_cost_nothing(tmp_path: Path) -> None:
             assert resident_bytes(cluster.process_id(name)) - resident < MEMORY_BYTES_MAX
 
 
-async def test_another_version_is_told_ours(tmp_path: Path) -> None:
+async def test_peer_with_incompatible_protocol_version_is_sent_supported_versions(tmp_path: Path) -> None:
     async with running(tmp_path, 1) as cluster:
         (member,) = cluster.members.values()
 
@@ -129,7 +129,7 @@ async def test_another_version_is_told_ours(tmp_path: Path) -> None:
         )
 
 
-async def test_more_connections_than_a_process_may_open_end_no_member(tmp_path: Path) -> None:
+async def test_connection_flood_beyond_file_descriptor_limit_does_not_crash_members(tmp_path: Path) -> None:
     """A member that cannot open a file ends itself, as with a failed disk: strangers must not bring that about."""
     openable = 100
     limited = ["sh", "-c", f'ulimit -n {openable}; exec "$@"', "sh"]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.shared.keeping import VARIABLE
+from copycat.shared.keeping import KEEPER_VARIABLE
 from tests.forked import Popen
 
 pytestmark = [
@@ -97,7 +97,7 @@ def data() -> Iterator[Path]:
 
 @pytest.fixture
 def start(data: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    monkeypatch.setenv(VARIABLE, "0")
+    monkeypatch.setenv(KEEPER_VARIABLE, "0")
 
     def start(user: int) -> User:
         started = User(data, user)
@@ -111,7 +111,9 @@ def start(data: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("maker", [WEB, ROOT, "an administrator"])
-def test_each_takes_over_from_the_other_and_frees_its_locks(maker: int | str, data: Path, start: Start) -> None:
+def test_users_in_same_group_take_over_from_each_other_and_release_locks(
+    maker: int | str, data: Path, start: Start
+) -> None:
     if isinstance(maker, str):
         data.mkdir()
         os.chown(data, ROOT, SHOP)
@@ -127,7 +129,7 @@ def test_each_takes_over_from_the_other_and_frees_its_locks(maker: int | str, da
 
 
 @pytest.mark.long
-def test_a_private_directory_becomes_the_groups_while_it_is_in_use(start: Start) -> None:
+def test_owner_can_convert_private_directory_to_group_access_while_in_use(start: Start) -> None:
     web, celery = start(WEB), start(CELERY)
     assert web.do("open(), lock(), count()") == "(None, None, 1)"
     assert "each opens it with group=, its owner first" in celery.do(SHARE)
@@ -138,7 +140,7 @@ def test_a_private_directory_becomes_the_groups_while_it_is_in_use(start: Start)
 
 
 @pytest.mark.long
-def test_the_keeper_of_one_serves_the_other_and_ends_with_it(data: Path, start: Start) -> None:
+def test_keeper_of_one_user_serves_another_user_and_exits_after_last_close(data: Path, start: Start) -> None:
     celery, keeper = start(CELERY), start(WEB)
     assert celery.do(f"{SHARE}, count()") == "(None, 1)"
     keeper.begin("keeper.main(sys.argv[1])")
@@ -150,7 +152,7 @@ def test_the_keeper_of_one_serves_the_other_and_ends_with_it(data: Path, start: 
     assert {path.stat().st_mode & 0o067 for path in data.rglob("*")} == {0o060}
 
 
-def test_a_third_user_is_refused(data: Path, start: Start) -> None:
+def test_user_outside_group_is_denied_access(data: Path, start: Start) -> None:
     assert start(WEB).do(SHARE) == "None"
     stranger = start(STRANGER)
     assert stranger.do(SHARE).startswith(f"ConfigurationError: user {STRANGER} is not in group {SHOP}")
@@ -162,6 +164,6 @@ def test_a_third_user_is_refused(data: Path, start: Start) -> None:
         assert stranger.do(f"os.stat('{data}/{name}')").startswith("PermissionError")
 
 
-def test_without_it_a_user_of_the_same_group_is_refused(start: Start) -> None:
+def test_group_member_is_denied_access_without_group_option(start: Start) -> None:
     assert start(WEB).do("open()") == "None"
     assert start(CELERY).do("open()").startswith("StorageError: cannot use")

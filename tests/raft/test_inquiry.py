@@ -27,10 +27,18 @@ from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Connection, Transport
 from copycat.raft.client.backup import fetch_backup
 from copycat.raft.client.client import RaftClient
-from copycat.raft.inquiry import SINCE, administer, ask_access, ask_change, ask_status, change_members, in_words
-from copycat.raft.protocol.levels import OWN
+from copycat.raft.inquiry import (
+    REQUIRED_FEATURE_LEVELS,
+    administer,
+    change_members,
+    format_seconds,
+    request_admin_command,
+    request_change,
+    request_status,
+)
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.raft.protocol.members import Change, ChangeRequest, Member
-from copycat.raft.protocol.rights import Act
+from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import AccessOutcome, AccessRequest
 from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_STATUS, Tag, encode_msgpack
 from copycat.util.address import Address
@@ -38,7 +46,7 @@ from tests.raft.client.loops import Cluster, now, turn, virtual
 
 
 @virtual
-async def test_status_is_that_of_the_connected_server_or_of_the_next_that_answers() -> None:
+async def test_status_falls_back_to_another_server_if_the_connected_server_is_silent() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         here = cluster.host_of(client)
@@ -51,7 +59,7 @@ async def test_status_is_that_of_the_connected_server_or_of_the_next_that_answer
 
 
 @virtual
-async def test_a_status_that_no_server_tells_lists_all_and_why() -> None:
+async def test_status_error_lists_each_server_and_its_failure() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         gone, mute = cluster.hosts["a"], cluster.hosts["b"]
@@ -64,7 +72,7 @@ async def test_a_status_that_no_server_tells_lists_all_and_why() -> None:
 
 
 @virtual
-async def test_status_needs_an_open_client_and_status_of_does_not() -> None:
+async def test_status_needs_an_open_client_but_querying_by_address_does_not() -> None:
     async with Cluster() as cluster:
         client = cluster.new_client()
         with pytest.raises(ClosedError, match="the client is not open"):
@@ -76,7 +84,7 @@ async def test_status_needs_an_open_client_and_status_of_does_not() -> None:
 
 
 @virtual
-async def test_a_server_that_does_not_tell_its_status_is_told_apart() -> None:
+async def test_status_request_failures_raise_specific_errors() -> None:
     async with Cluster() as cluster:
         client = cluster.new_client()
         with pytest.raises(ConfigurationError, match="'a' is not of the form"):
@@ -104,14 +112,14 @@ async def test_a_server_that_does_not_tell_its_status_is_told_apart() -> None:
 @pytest.mark.parametrize(
     "ask",
     [
-        lambda transport, address: ask_status(transport, address, 30),
-        lambda transport, address: ask_change(transport, address, ChangeRequest(Change.REMOVE, "c"), 30),
-        lambda transport, address: ask_access(transport, address, AccessRequest(Act.SHOW, []), 30),
+        lambda transport, address: request_status(transport, address, 30),
+        lambda transport, address: request_change(transport, address, ChangeRequest(Change.REMOVE, "c"), 30),
+        lambda transport, address: request_admin_command(transport, address, AccessRequest(AdminCommand.SHOW, []), 30),
     ],
     ids=["status", "members", "administration"],
 )
 @virtual
-async def test_a_connection_that_ends_with_its_greeting_is_noticed_at_once(
+async def test_connection_closed_during_the_handshake_fails_immediately(
     ask: Callable[[Transport, Address], Awaitable[object]],
 ) -> None:
     """As when the cluster of that server forms just then."""
@@ -141,13 +149,13 @@ class Unwelcoming(TcpTransport):
         lambda transport, _: change_members(
             transport, [Address("a", 1), Address("b", 1)], ChangeRequest(Change.REMOVE, "c"), 30
         ),
-        lambda transport, _: administer(transport, [Address("a", 1)], AccessRequest(Act.SHOW, []), 30),
+        lambda transport, _: administer(transport, [Address("a", 1)], AccessRequest(AdminCommand.SHOW, []), 30),
         lambda transport, directory: fetch_backup(transport, ["a:1", "b:1"], directory / "x.backup", timeout=30),
     ],
     ids=["members", "administration", "backup"],
 )
 @virtual
-async def test_who_is_not_let_in_hears_so_at_once(
+async def test_authentication_failure_is_raised_immediately(
     asked: Callable[[Transport, Path], Awaitable[object]], tmp_path: Path
 ) -> None:
     started = now()
@@ -171,7 +179,7 @@ async def servers_that_rise(
         if seconds is SILENT:
             return
         if frames[0][0] == Tag.STATUS:
-            levels = {OWN: level if now() - began >= seconds else level - 1}
+            levels = {CORE_LEVEL_NAME: level if now() - began >= seconds else level - 1}
             status = {"levels": levels, "why_not_ready": why_not_ready}
             connection.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, 1) + encode_msgpack(status))
         else:
@@ -183,32 +191,37 @@ async def servers_that_rise(
     await transport.close()
 
 
-@pytest.mark.parametrize("act", SINCE)
+@pytest.mark.parametrize("act", REQUIRED_FEATURE_LEVELS)
 @pytest.mark.parametrize("after", [(NEVER, 0), (SILENT, 0), (0.5,), (SILENT, NEVER, 0.5)], ids=str)
 @virtual
-async def test_one_server_that_has_the_level_of_an_act_is_enough(act: Act, after: tuple[float | None, ...]) -> None:
-    async with servers_that_rise(after, SINCE[act]) as (transport, addresses):
+async def test_admin_command_succeeds_if_any_server_has_its_feature_level(
+    act: AdminCommand, after: tuple[float | None, ...]
+) -> None:
+    async with servers_that_rise(after, REQUIRED_FEATURE_LEVELS[act]) as (transport, addresses):
         assert (await administer(transport, addresses, AccessRequest(act, []), 30)).index == 7
 
 
-@pytest.mark.parametrize("act", SINCE)
+@pytest.mark.parametrize("act", REQUIRED_FEATURE_LEVELS)
 @pytest.mark.parametrize("timeout", [0.4, 30, None])
 @pytest.mark.parametrize("after", [(NEVER,), (NEVER, NEVER), (SILENT, SILENT, NEVER)], ids=str)
 @virtual
-async def test_an_act_is_not_sent_while_no_server_has_its_level(
-    act: Act, timeout: float | None, after: tuple[float | None, ...]
+async def test_admin_command_is_not_sent_if_no_server_has_its_feature_level(
+    act: AdminCommand, timeout: float | None, after: tuple[float | None, ...]
 ) -> None:
-    async with servers_that_rise(after, SINCE[act]) as (transport, addresses):
+    async with servers_that_rise(after, REQUIRED_FEATURE_LEVELS[act]) as (transport, addresses):
         began = now()
         with pytest.raises(NotYetSupportedError, match="not every member knows this yet, and nothing happened"):
             await administer(transport, addresses, AccessRequest(act, []), timeout)
         assert now() - began <= min(timeout or 1, 1)
 
 
-@pytest.mark.parametrize("act", SINCE)
+@pytest.mark.parametrize("act", REQUIRED_FEATURE_LEVELS)
 @virtual
-async def test_servers_without_a_leader_are_waited_for_and_not_taken_for_an_earlier_release(act: Act) -> None:
-    async with servers_that_rise([20, NEVER], SINCE[act], "it has not formed") as (transport, addresses):
+async def test_admin_command_waits_for_leaderless_servers_instead_of_reporting_unsupported(act: AdminCommand) -> None:
+    async with servers_that_rise([20, NEVER], REQUIRED_FEATURE_LEVELS[act], "it has not formed") as (
+        transport,
+        addresses,
+    ):
         began = now()
         with pytest.raises(NoLeaderError, match="not done within 5 s: host-0:1: it has not formed; host-1:1: it has"):
             await administer(transport, addresses, AccessRequest(act, []), 5)
@@ -216,20 +229,20 @@ async def test_servers_without_a_leader_are_waited_for_and_not_taken_for_an_earl
         assert (await administer(transport, addresses, AccessRequest(act, []), 30)).index == 7
 
 
-@pytest.mark.parametrize("act", SINCE)
+@pytest.mark.parametrize("act", REQUIRED_FEATURE_LEVELS)
 @virtual
-async def test_asking_silent_servers_for_their_level_counts_against_the_timeout(act: Act) -> None:
-    async with servers_that_rise([SILENT] * 3, SINCE[act]) as (transport, addresses):
+async def test_feature_level_check_counts_against_the_admin_command_timeout(act: AdminCommand) -> None:
+    async with servers_that_rise([SILENT] * 3, REQUIRED_FEATURE_LEVELS[act]) as (transport, addresses):
         began = now()
         with pytest.raises(IndeterminateError, match=r"within 0\.8 s: host-0:1: no answer"):
             await administer(transport, addresses, AccessRequest(act, []), 0.8)
         assert now() - began == pytest.approx(0.8)
 
 
-def test_what_is_left_of_a_time_is_told_as_people_write_it() -> None:
-    assert [*map(in_words, (30, 2.5, 3.9948, 0.76971, 0.0001, 0))] == ["30", "2.5", "4", "0.8", "0.0001", "0"]
+def test_durations_are_rounded_for_error_messages() -> None:
+    assert [*map(format_seconds, (30, 2.5, 3.9948, 0.76971, 0.0001, 0))] == ["30", "2.5", "4", "0.8", "0.0001", "0"]
 
 
-async def test_a_status_over_tcp_closes_the_transport_it_made() -> None:
+async def test_status_over_tcp_reports_a_refused_connection() -> None:
     with pytest.raises(ConnectError, match=r"127\.0\.0\.1:1: connection refused"):
         await RaftClient("a:1").status_of("127.0.0.1:1")

@@ -1,7 +1,7 @@
 """What the tests of this folder take: each runs for every released state, at every change for the latest of them."""
 
 import pytest
-from tools.release.keep import Kept
+from tools.release.keep import ReleaseArchive
 
 from tests.releases.commits import COMMITS
 from tests.releases.released import Release, released
@@ -18,6 +18,6 @@ def old(request: pytest.FixtureRequest) -> Release:
 
 
 @pytest.fixture(scope="module", params=STATES)
-def kept(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Kept:
+def kept(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> ReleaseArchive:
     """What a released state has stored."""
-    return Kept(request.param, tmp_path_factory.mktemp("kept"))
+    return ReleaseArchive(request.param, tmp_path_factory.mktemp("kept"))

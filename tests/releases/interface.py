@@ -93,11 +93,11 @@ NUMBERED = (
     "copycat.collections.set",
     "copycat.atomic.value",
     "copycat.atomic.counter",
-    "copycat.coordination.claim_queue",
+    "copycat.coordination.wait_queue",
     "copycat.coordination.queue_machine",
     "copycat.coordination.semaphore",
     "copycat.coordination.topic",
-    "copycat.coordination.claim_pool",
+    "copycat.coordination.permit_pool",
     "copycat.etcd.machine",
 )
 """Modules whose numbers are in logs, in snapshots and on the wire."""

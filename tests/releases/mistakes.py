@@ -178,12 +178,14 @@ def answers() -> dict[str, str]:
 
 def compare() -> None:
     """Print the answers of the last release and of today."""
-    from tools.release.keep import run
+    from tools.release.keep import run_python
 
     from tests.releases.commits import COMMITS
     from tests.releases.released import HERE, ROOT, released
 
-    before, after = (json.loads(run(each, ROOT, __file__, "--json")) for each in (released([*COMMITS][-1]), HERE))
+    before, after = (
+        json.loads(run_python(each, ROOT, __file__, "--json")) for each in (released([*COMMITS][-1]), HERE)
+    )
     for line in after:
         sys.stdout.write(f"{line}\n    before: {before[line]}\n    now:    {after[line]}\n")
 

@@ -60,6 +60,8 @@ PORTED: Final = "testing"
 is TRIALS, which each release has once more, for the resources that its clients use in simulations."""
 
 FORMER: Final = {
+    "builtin_resources": "shipped",
+    "raft.server.leader_tasks": "raft.server.duties",
     "group": "coordination.group",
     "raft.core.recovering": "raft.core.passive",
     "raft.inquiry": "raft.inquiry.changes",
@@ -81,6 +83,45 @@ FORMER_NAMES: Final = {
     "raft.protocol.operations": {"OperationFailure": "Failure"},
 }
 """Classes and their attributes that simulations and tests ask for, likewise, by module."""
+
+RENAMED: Final = {
+    "Kept": "KeepAlivesApplied",
+    "Refused": "BatchRefused",
+    "Configured": "ConfigurationCommitted",
+    "CheckDue": "StateCheckDue",
+    "Raised": "LevelsRaised",
+    "AdministrationDone": "AdminCommandApplied",
+    "Ended": "SessionTerminated",
+    "ALONE": "STANDALONE_MEMBER",
+    "Act": "AdminCommand",
+    "Answers": "StatusByMember",
+    "Done": "DoneCallback",
+    "EVERYTHING": "UNBOUNDED_RANGE_END",
+    "NoNews": "NothingToReport",
+    "OWN": "CORE_LEVEL_NAME",
+    "PRINCIPAL": "PRINCIPAL_SCOPE_KEY",
+    "QUIET_MS": "LEVEL_RAISE_DELAY_MS",
+    "RESULTS_TOGETHER_MAX": "SPLIT_RESULTS_BYTES_MAX",
+    "Returning": "EphemeralRestorer",
+    "SHIPPED": "BUILTIN_RESOURCES",
+    "_on_taken": "_on_consumed",
+    "_tell_taken": "_report_consumed",
+    "active_members": "voter_members",
+    "ask_all": "fetch_cluster_status",
+    "chunks_a_job": "chunks_per_job",
+    "count_of": "count_indices",
+    "dialling_group": "outgoing_group",
+    "machines_for": "machine_factory",
+    "principal_of": "principal_from_certificate",
+    "reason_of": "connection_error_reason",
+    "return_pages": "release_free_pages",
+    "to_add": "for_joining",
+    "uri_of": "principal_uri",
+}
+"""The current spelling of identifiers that released code shares with the simulator or the tests.
+
+A release that is loaded into this process gets these spellings throughout. None of them is stored or sent.
+"""
 
 
 class Release:
@@ -218,8 +259,22 @@ class _Loader(SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType:
         path = self.get_filename(fullname)
         tree = _Renamed(self._release).visit(ast.parse(self.get_data(path), path))
+        if Path(path).is_relative_to(self._release.source):
+            _respell(tree)
         code: CodeType = compile(tree, path, "exec", dont_inherit=True)
         return code
+
+
+def _respell(tree: ast.AST) -> None:
+    """Give the identifiers in RENAMED their current spelling, also in `__slots__`."""
+    for node in ast.walk(tree):
+        for field in ("id", "attr", "name", "arg"):
+            if (name := getattr(node, field, None)) in RENAMED:
+                setattr(node, field, RENAMED[name])
+        if isinstance(node, ast.Assign) and getattr(node.targets[0], "id", "") == "__slots__":
+            for slot in getattr(node.value, "elts", ()):
+                if isinstance(slot, ast.Constant) and isinstance(slot.value, str):
+                    slot.value = RENAMED.get(slot.value, slot.value)
 
 
 class _Renamed(ast.NodeTransformer):
@@ -239,8 +294,8 @@ class _Renamed(ast.NodeTransformer):
         return node
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
-        """`load_later` is given the names of modules as text; an executor its context by another keyword."""
-        if isinstance(node.func, ast.Name) and node.func.id == "load_later":
+        """`lazy_module_getattr` is given the names of modules as text; an executor its context by another keyword."""
+        if isinstance(node.func, ast.Name) and node.func.id in ("load_later", "lazy_module_getattr"):
             for each in ast.walk(node):
                 if isinstance(each, ast.Constant) and isinstance(each.value, str):
                     each.value = self._name(each.value)

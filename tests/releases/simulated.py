@@ -39,7 +39,7 @@ class MixedCluster(SimulatedCluster):
         for name in names:
             if self.nodes[name].is_stopping:
                 self.crash(name)
-            if not self.nodes[name].is_up and self.nodes[name].past:
+            if not self.nodes[name].is_up and self.nodes[name].past_runs:
                 self._switch(name)
         super().start(*names)
 
@@ -47,7 +47,7 @@ class MixedCluster(SimulatedCluster):
         """Let this member, which is down, have the other release; its disk and its past stay."""
         node = self.nodes[name]
         self._old ^= {name}
-        other = self._old_node(node.member) if name in self._old else self._node(node.member)
+        other = self._old_node(node.member) if name in self._old else self._create_node(node.member)
         vars(other).update({key: value for key, value in vars(node).items() if key != "start"})
         self.nodes[name] = other
 
@@ -57,14 +57,14 @@ class MixedCluster(SimulatedCluster):
             member,
             loop=self.loop,
             network=self.network,
-            disk_chooser=self.streams[f"disk {member.id}"],
-            on_disk=self._disk_done,
-            on_fatal=self._fatal,
+            disk_rng=self.streams[f"disk {member.id}"],
+            on_disk=self._on_disk_job_done,
+            on_fatal=self._on_fatal_error,
             storage=self._storage,
             quiet_ms=self._quiet_ms,
         )
         begin, own = node.start, module("raft.protocol.members").Member
-        machines = module("shipped" if self._release.has("shipped") else "replica").machines_for(
+        machines = module("builtin_resources" if self._release.has("shipped") else "replica").machine_factory(
             [module(f"{TRIALS}.workload.ledger").LedgerMachine, module(f"{TRIALS}.workload.slow_commands").SlowMachine]
         )
 
@@ -130,7 +130,7 @@ class Blind(Invariants):
 
     def __init__(self) -> None:
         super().__init__()
-        self.ended = Unknown()
+        self.ended_sessions = Unknown()
 
     def observer(self, disk: FaultyDisk) -> Any:
         return None

@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from copycat.cli.writers import Pace, Row, Tally, Writer
+from copycat.cli.writers import AckTracker, ResultRow, Writer, WriteRate
 from copycat.raft.inquiry import summary
-from copycat.testing.processes import PATIENCE_S
+from copycat.testing.processes import WAIT_TIMEOUT_S
 from copycat.util.address import Address
 from tests.process.support import SESSION_SECONDS
 from tests.process.test_members import Replaced
@@ -45,10 +45,10 @@ class MixedCluster(Replaced):
         asked = configuration.ChangeRequest(configuration.Change.TRANSFER, name)
 
         async def leads() -> dict[str, Any] | None:
-            cluster = summary(await self.answers())
+            cluster = summary(await self.query_statuses())
             if cluster["leader"] == name:
                 return cluster
-            await module("raft.inquiry").change_members(transport, addresses, asked, PATIENCE_S)
+            await module("raft.inquiry").change_members(transport, addresses, asked, WAIT_TIMEOUT_S)
             return None
 
         try:
@@ -58,10 +58,10 @@ class MixedCluster(Replaced):
 
     async def equal(self) -> None:
         """Wait until all members know that their states are equal, as of everything that there is now."""
-        end = max(status["last_index"] for status in (await self.answers()).values())
+        end = max(status["last_index"] for status in (await self.query_statuses()).values())
 
         async def checked() -> dict[str, Any] | None:
-            answers = await self.answers()
+            answers = await self.query_statuses()
             return answers if all(each.get("checked_index", 0) >= end for each in answers.values()) else None
 
         await self.wait_until(checked, "the members to find their states equal")
@@ -71,10 +71,10 @@ class Load:
     """Clients that write all the time. Each put returns the value before it: see `copycat.cli.writers`."""
 
     def __init__(self, cluster: MixedCluster, writers: Sequence[Writer]) -> None:
-        self.pace = Pace(batch=10, rest=0.005)
+        self.pace = WriteRate(batch=10, rest=0.005)
         self._cluster = cluster
         self._writers = writers
-        self._tallies = [Tally() for _ in writers]
+        self._tallies = [AckTracker() for _ in writers]
 
     async def run(self) -> None:
         """Write until the pace is over."""
@@ -109,7 +109,7 @@ async def writing(cluster: MixedCluster, releases: Iterable[Release], **options:
                 assert writer.unacknowledged == 0
                 for row in await release.module("cli.writers").read_back(reader.client, writer):
                     assert row.acknowledged > 0
-                    assert Row(row.acknowledged, row.found, row.lost, row.duplicated) == Row(
+                    assert ResultRow(row.acknowledged, row.found, row.lost, row.duplicated) == ResultRow(
                         row.acknowledged, row.acknowledged
                     )
     finally:

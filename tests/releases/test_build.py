@@ -1,7 +1,7 @@
 """What `make release` says and refuses before it builds anything."""
 
 import pytest
-from tools.release.build import ReleaseError, notes_of, require_new
+from tools.release.build import ReleaseError, check_committed_and_untagged, release_notes
 
 CHANGELOG = """\
 # Changelog
@@ -23,14 +23,14 @@ What people notice.
 
 
 def test_the_notes_are_the_latest_section_and_how_to_upgrade_without_links_that_lead_nowhere() -> None:
-    assert notes_of(CHANGELOG, "2.1.0") == (
+    assert release_notes(CHANGELOG, "2.1.0") == (
         "# Copycat 2.1.0\n\n**To upgrade**, restart it.\n\n### Fixed\n\n- A lock is free.\n"
     )
 
 
 def test_a_release_has_one_number() -> None:
     with pytest.raises(ReleaseError, match=r"CHANGELOG.md is 2.1.0, and src/copycat/util/release.py says 2.2.0"):
-        notes_of(CHANGELOG, "2.2.0")
+        release_notes(CHANGELOG, "2.2.0")
 
 
 @pytest.mark.parametrize(
@@ -39,6 +39,6 @@ def test_a_release_has_one_number() -> None:
 )
 def test_what_is_not_committed_and_what_was_released_is_no_release(status: str, tags: str, message: str) -> None:
     with pytest.raises(ReleaseError, match=message):
-        require_new(status, tags, "2.1.0")
+        check_committed_and_untagged(status, tags, "2.1.0")
 
-    require_new("", "v2.0.0", "2.1.0")
+    check_committed_and_untagged("", "v2.0.0", "2.1.0")

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tools.release.keep import STORED
+from tools.release.keep import ARCHIVE_DIRECTORY
 
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap, DistributedSet
@@ -23,7 +23,7 @@ from tests.releases.support import MixedCluster
 
 @pytest.mark.parametrize("commit", COMMITS, ids=COMMITS.values())
 async def test_everything_in_a_released_backup_is_exported_and_imported(commit: str, tmp_path: Path) -> None:
-    with tarfile.open(STORED / f"{commit}.tar.xz") as archive:
+    with tarfile.open(ARCHIVE_DIRECTORY / f"{commit}.tar.xz") as archive:
         archive.extract("backup", tmp_path, filter="data")
     file = tmp_path / "state.jsonl"
     with file.open("wb") as out:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from tools.host_simulator.machine import DIRECTORY, SharedMachine, simulate_machine
-from tools.release.keep import PROGRAM, Kept, run
+from tools.release.keep import PROGRAM, ReleaseArchive, run_python
 
 from copycat.collections import DistributedMap
 from copycat.testing.simulator.disk import FaultyDisk
@@ -35,7 +35,7 @@ def save(disk: FaultyDisk, directory: Path) -> None:
 
 
 def test_after_a_minute_in_which_processes_took_over_the_earlier_release_opens_the_directory(
-    kept: Kept, tmp_path: Path
+    kept: ReleaseArchive, tmp_path: Path
 ) -> None:
     """Each takeover is a start of the member, and no sign that somebody is satisfied with the release."""
 
@@ -55,5 +55,5 @@ def test_after_a_minute_in_which_processes_took_over_the_earlier_release_opens_t
 
     found = simulate_machine(work, resources=[Tally])
 
-    assert found["paths"] == sorted([*kept.told["alone"]["paths"], "since"])
-    assert json.loads(run(released(kept.commit), tmp_path, str(PROGRAM), "read", str(tmp_path))) == found
+    assert found["paths"] == sorted([*kept.expected["alone"]["paths"], "since"])
+    assert json.loads(run_python(released(kept.commit), tmp_path, str(PROGRAM), "read", str(tmp_path))) == found

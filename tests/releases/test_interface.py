@@ -14,7 +14,7 @@ from typing import Any
 
 import griffe
 import pytest
-from tools.release.keep import run
+from tools.release.keep import run_python
 from tools.site.docstrings import DataStructs
 
 from copycat.raft import RaftConfig
@@ -120,7 +120,7 @@ def is_free(fact: str) -> bool:
 
 @cache
 def facts(release: Release) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(run(release, ROOT, interface.__file__))
+    found: dict[str, Any] = json.loads(run_python(release, ROOT, interface.__file__))
     return found
 
 

@@ -13,7 +13,7 @@ from copycat.io.storage.metadata import Levels
 from copycat.raft.machine import sessions as event_queues
 from copycat.raft.machine.snapshot import capture
 from copycat.raft.protocol.entries import ItemKind, pack_types
-from copycat.raft.protocol.levels import OWN
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.raft.protocol.members import ChangeRequest, Hello, encode_hello, parse_members
 from copycat.testing.replicas import Replica, ReplicatedLog
 from copycat.testing.simulator.disk import FaultyDisk
@@ -23,7 +23,7 @@ from copycat.testing.simulator.releases import Release as Runs
 from tests.releases.released import HERE, Release, released
 from tests.releases.simulated import MixedCluster
 
-LEVEL_2 = pack_types([(OWN, 2)])
+LEVEL_2 = pack_types([(CORE_LEVEL_NAME, 2)])
 LEVEL_2_KNOWN = Runs.of(level=2).machines
 
 
@@ -34,7 +34,7 @@ def old() -> Release:
 
 def log_of(which: Release) -> ReplicatedLog[Any]:
     """A log that replicas of this release apply."""
-    machines = LEVEL_2_KNOWN if which is HERE else which.module("replica").machines_for()
+    machines = LEVEL_2_KNOWN if which is HERE else which.module("replica").machine_factory()
     serializer = which.module("io.serializer").Serializer
     context = which.module("raft.machine.host").ReplicaContext
     replica = which.module("testing.replicas").Replica
@@ -75,7 +75,7 @@ def test_while_no_level_is_above_one_members_write_and_say_what_they_always_did(
     assert msgspec.msgpack.decode(said) == {"role": "member", "member_id": "a", "types": [["copycat.map", 1]]}
 
     configuration = old.module("raft.protocol.configuration")
-    asked = ChangeRequest.to_add(parse_members("a=h:1")[0], b"i" * 16, {})
+    asked = ChangeRequest.for_joining(parse_members("a=h:1")[0], b"i" * 16, {})
     asked_before = configuration.ChangeRequest(configuration.Change.ADD, "a=h:1", b"i" * 16)
     assert msgspec.msgpack.encode(asked) == msgspec.msgpack.encode(asked_before)
 
@@ -90,7 +90,7 @@ def test_an_earlier_release_halts_at_a_level_and_takes_neither_its_snapshot_nor_
         old.module("raft.machine.snapshot").restore(log_of(old).make().executor, capture(log.replicas[0].executor))
 
     disk = FaultyDisk()
-    saved(HERE, disk, levels=Levels({OWN: 2}))
+    saved(HERE, disk, levels=Levels({CORE_LEVEL_NAME: 2}))
     with pytest.raises(ForeignDirectoryError, match="format version 2; this release knows 1: start the release that"):
         old.module("io.storage.metadata").MetadataStore(disk, "a").load()
 
@@ -105,7 +105,9 @@ class Upgraded(MixedCluster):
 
     def levels(self) -> list[int]:
         servers = [node.server for node in self.nodes.values()]
-        return [getattr(server.status(), "levels", {}).get(OWN, 1) for server in servers if server is not None]
+        return [
+            getattr(server.status(), "levels", {}).get(CORE_LEVEL_NAME, 1) for server in servers if server is not None
+        ]
 
 
 def test_members_of_an_earlier_release_are_upgraded_one_by_one_and_then_rise(old: Release) -> None:

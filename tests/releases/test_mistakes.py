@@ -4,7 +4,7 @@ import json
 from functools import cache
 
 import pytest
-from tools.release.keep import run
+from tools.release.keep import run_python
 
 from tests.releases import mistakes
 from tests.releases.released import HERE, ROOT
@@ -12,7 +12,7 @@ from tests.releases.released import HERE, ROOT
 
 @cache
 def answers() -> dict[str, str]:
-    found: dict[str, str] = json.loads(run(HERE, ROOT, mistakes.__file__, "--json"))
+    found: dict[str, str] = json.loads(run_python(HERE, ROOT, mistakes.__file__, "--json"))
     return found
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from copycat.errors import AuthenticationError
-from copycat.raft.inquiry import Answers, ask_all
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status
 from tests.certificates import Certificates
 from tests.process.support import client_of, started
 from tests.releases.released import HERE, Release
@@ -26,8 +26,8 @@ class MovingCluster(MixedCluster):
     def command(self, name: str) -> list[str]:
         return [*super().command(name), *self.own[name]]
 
-    async def answers(self) -> Answers:
-        return await ask_all(list(self.members.values()), self._answer_s, self.tls)
+    async def query_statuses(self) -> StatusByMember:
+        return await fetch_cluster_status(list(self.members.values()), self._status_timeout_s, self.tls)
 
     async def restart(self, name: str, *options: str) -> None:
         """Stop the member, and start it as it is at hand, with these options."""
@@ -50,7 +50,7 @@ async def test_a_cluster_moves_to_tls_member_by_member_while_it_is_written_to(ol
         cluster.tls = str(certificates.user("admin"))
 
         async def all_have_moved() -> dict[str, Any] | None:
-            answers = await cluster.answers()
+            answers = await cluster.query_statuses()
             return answers if not any(each["connections_unnamed"] for each in answers.values()) else None
 
         await cluster.wait_until(all_have_moved, "the last connection without TLS to end")

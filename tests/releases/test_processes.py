@@ -68,10 +68,10 @@ async def test_a_member_that_was_away_and_one_that_joins_go_on_from_the_snapshot
         client_at(cluster, "a") as client,
     ):
         await cluster.lead("a")
-        end = (await cluster.answers())["c"]["last_index"]
+        end = (await cluster.query_statuses())["c"]["last_index"]
         cluster.kill(["c"])
         large = await client.create("large", DistributedMap[int, bytes])
-        while (await cluster.answers())["a"]["first_index"] <= end + 1:
+        while (await cluster.query_statuses())["a"]["first_index"] <= end + 1:
             await asyncio.gather(*(large.put(number, bytes(VALUE_BYTES)) for number in range(VALUES)))
 
         cluster.start(["c"])
@@ -127,7 +127,7 @@ async def test_members_restored_by_releases_that_make_other_states_form_no_clust
     try:
 
         async def refused() -> dict[str, Any] | None:
-            answers = await cluster.answers()
+            answers = await cluster.query_statuses()
             said = answers.get("a", {}).get("why_no_leader") or ""
             return answers if "from the same backup, with the same release" in said else None
 

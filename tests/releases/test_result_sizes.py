@@ -14,7 +14,7 @@ from copycat.collections import map_machine
 from copycat.errors import Outcome, TooLargeError
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import (
-    EVERYTHING,
+    UNBOUNDED_RANGE_END,
     DeleteRangeRequest,
     PutRequest,
     RangeRequest,
@@ -23,7 +23,7 @@ from copycat.etcd.messages import (
     TxnRequest,
 )
 from copycat.etcd.store import EtcdStore
-from copycat.raft.protocol.entries import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, RESULTS_TOGETHER_MAX
+from copycat.raft.protocol.entries import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, SPLIT_RESULTS_BYTES_MAX
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.wire import decode_results, encode_operations
@@ -97,7 +97,7 @@ def test_a_batch_exceeds_its_limit_at_the_same_byte() -> None:
     pair = Pair()
     first = pair.new.returning("list", MIB, 12)
     first_size = 1 + 12 * (MIB + 5)
-    largest = RESULTS_TOGETHER_MAX - 1 - 2 * first_size - 5
+    largest = SPLIT_RESULTS_BYTES_MAX - 1 - 2 * first_size - 5
 
     assert pair.run(first, first, pair.new.returning("bytes", largest)) == [False] * 3
     assert pair.run(first, first, pair.new.returning("bytes", largest + 1)) == [True, True, False]
@@ -106,7 +106,7 @@ def test_a_batch_exceeds_its_limit_at_the_same_byte() -> None:
 
 def test_in_a_batch_of_two_one_result_may_exceed_the_limit_of_a_single_result() -> None:
     pair = Pair()
-    largest = RESULTS_TOGETHER_MAX // 2 - 100 - BYTES_IN_ANSWER - 1
+    largest = SPLIT_RESULTS_BYTES_MAX // 2 - 100 - BYTES_IN_ANSWER - 1
     other = pair.new.returning("list", MIB, 17)
 
     assert pair.run(pair.new.returning("list", largest), other) == [False, True]
@@ -144,19 +144,21 @@ def test_batches_of_a_map_are_the_same(level: int) -> None:
     pair.check_states()
 
 
-EVERY_KEY = RangeRequest(EVERYTHING, EVERYTHING)
+EVERY_KEY = RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END)
 RANGES = (
     EVERY_KEY,
     EVERY_KEY,
     RangeRequest(b"k00001"),
     RangeRequest(b"none"),
-    RangeRequest(EVERYTHING, EVERYTHING, limit=3),
-    RangeRequest(EVERYTHING, EVERYTHING, limit=(1 << 64) - 1, keys_only=True),
-    RangeRequest(EVERYTHING, EVERYTHING, count_only=True),
-    RangeRequest(EVERYTHING, EVERYTHING, revision=20),
-    RangeRequest(EVERYTHING, EVERYTHING, limit=17, sort_order=SortOrder.DESCEND, sort_target=SortTarget.MOD),
-    RangeRequest(EVERYTHING, EVERYTHING, limit=2, sort_target=SortTarget.VALUE, keys_only=True),
-    RangeRequest(EVERYTHING, EVERYTHING, min_mod_revision=10, max_create_revision=15),
+    RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, limit=3),
+    RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, limit=(1 << 64) - 1, keys_only=True),
+    RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, count_only=True),
+    RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, revision=20),
+    RangeRequest(
+        UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, limit=17, sort_order=SortOrder.DESCEND, sort_target=SortTarget.MOD
+    ),
+    RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, limit=2, sort_target=SortTarget.VALUE, keys_only=True),
+    RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, min_mod_revision=10, max_create_revision=15),
 )
 
 

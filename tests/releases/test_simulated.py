@@ -9,7 +9,7 @@ import pytest
 from copycat.testing.simulator import cluster
 from copycat_trials.seeds import run
 from copycat_trials.seeds.run import Settings
-from copycat_trials.workload.workload import USUAL_WORKS
+from copycat_trials.workload.workload import STANDARD_WORKLOADS
 from tests.releases.commits import COMMITS
 from tests.releases.released import Release, released
 from tests.releases.simulated import MixedCluster
@@ -23,7 +23,7 @@ def settings_of(seed: int) -> Settings:
     """What the seed draws, but for what d370359 cannot bear by itself: work so much or slow that a leader seems dead,
     narrow links, members that are renewed before there is a cluster, and faults that are never mended."""
     drawn = Settings.draw(Random(f"{seed}/settings"))
-    work = tuple(kind for kind in drawn.work if kind in USUAL_WORKS)
+    work = tuple(kind for kind in drawn.work if kind in STANDARD_WORKLOADS)
     return replace(drawn, work=work, bandwidth=0.0, forming=0.0, former=0, mixed=0, last=())
 
 

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
+from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.resource.loading import machines_of
-from copycat.shipped import SHIPPED
 from copycat.testing.local import ResourceReplica
 from tests.releases.released import HERE, released
 from tests.releases.test_twins import Twin
@@ -46,10 +46,10 @@ def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_oth
     caplog.set_level(logging.CRITICAL)
     old, random = released("8ba5934e"), Random(seed)
     ours, theirs = Twin(HERE), Twin(old)
-    executor = ResourceReplica(machines_of(SHIPPED), {}).executor
+    executor = ResourceReplica(machines_of(BUILTIN_RESOURCES), {}).executor
     types = ["copycat.queue", "copycat.lock", "copycat.semaphore"]
     workload = Workload(random, executor, types, theirs.levels, theirs.levels)
-    bounds = {**draw_bounds(random), "PASSED_OVER_MAX": 1, "TIMERS_A_BLOCK": 1}
+    bounds = {**draw_bounds(random), "EXPIRED_SKIPS_MAX": 1, "TIMERS_PER_BLOCK_MAX": 1}
     old_bounds = {NAMES_IN_0_9.get(name, name): bound for name, bound in bounds.items()}
     pairs = [(ours, theirs)]
 

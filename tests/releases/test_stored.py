@@ -9,7 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tools.release.keep import PROGRAM, RESOURCES, THREADED, THREADED_RESOURCES, Kept, run
+from tools.release.keep import (
+    PROGRAM,
+    RESOURCE_ARGUMENTS,
+    THREADED_PROGRAM,
+    THREADED_RESOURCE_ARGUMENTS,
+    ReleaseArchive,
+    run_python,
+)
 
 import copycat
 from copycat.cli.main import main
@@ -17,7 +24,7 @@ from copycat.collections import DistributedSet
 from copycat.coordination import DistributedLock
 from copycat.errors import ConfigurationError
 from copycat.io.transport import LocalRegistry
-from copycat.opening import ALONE
+from copycat.opening import STANDALONE_MEMBER
 from copycat.portable import export_state, import_state
 from tests.releases import threaded
 from tests.releases.commits import COMMITS
@@ -31,9 +38,11 @@ def formats(directory: Path) -> dict[str, int]:
     return {name: struct.unpack_from("<I", data, 8)[0] for name, data in begins.items() if data[:7] == b"COPYCAT"}
 
 
-async def test_a_member_alone_has_everything_and_writes_what_its_release_could_read(kept: Kept, tmp_path: Path) -> None:
+async def test_a_member_alone_has_everything_and_writes_what_its_release_could_read(
+    kept: ReleaseArchive, tmp_path: Path
+) -> None:
     async with alone(kept.copy(tmp_path, "alone")) as cc:
-        assert await read(cc) == kept.told["alone"]
+        assert await read(cc) == kept.expected["alone"]
         assert await (await cc.get("lock", DistributedLock)).lock() > 0
         await cc.backup(tmp_path / "new")
 
@@ -42,12 +51,14 @@ async def test_a_member_alone_has_everything_and_writes_what_its_release_could_r
     assert set(written.values()) == set(formats(kept.directory / "alone").values())
 
 
-async def test_a_cluster_has_everything_and_holds_what_a_silent_client_held(kept: Kept, tmp_path: Path) -> None:
+async def test_a_cluster_has_everything_and_holds_what_a_silent_client_held(
+    kept: ReleaseArchive, tmp_path: Path
+) -> None:
     registry, members = LocalRegistry(), list(MOVED.values())
     kept.copy(tmp_path, *MOVED)
     cluster = [replica(name, tmp_path, registry, members) for name in MOVED]
     async with copycat.open_all(*cluster):
-        assert await read(cluster[0]) == kept.told["cluster"]
+        assert await read(cluster[0]) == kept.expected["cluster"]
         again = replica("d", tmp_path, registry, [*members, "d=localhost:9"], join=True)
         with pytest.raises(ConfigurationError, match="d was a member"):
             await again.open()
@@ -55,7 +66,9 @@ async def test_a_cluster_has_everything_and_holds_what_a_silent_client_held(kept
     assert list(tmp_path.glob("a/*.torn"))
 
 
-def assert_state(kept: Kept, state: str, members: list[str], to: Path, resources: Sequence[str] = RESOURCES) -> None:
+def assert_state(
+    kept: ReleaseArchive, state: str, members: list[str], to: Path, resources: Sequence[str] = RESOURCE_ARGUMENTS
+) -> None:
     """What the logs of these members come to is what it was for their release, to the byte."""
     directories = [str(kept.directory / name) for name in members]
 
@@ -66,7 +79,7 @@ def assert_state(kept: Kept, state: str, members: list[str], to: Path, resources
 
 @pytest.mark.parametrize(("state", "members"), [("alone.state", ["alone"]), ("cluster.state", ["a", "b", "c"])])
 def test_sessions_timers_and_waiting_events_are_the_same_to_the_byte(
-    state: str, members: list[str], kept: Kept, tmp_path: Path
+    state: str, members: list[str], kept: ReleaseArchive, tmp_path: Path
 ) -> None:
     assert_state(kept, state, members, tmp_path)
 
@@ -77,23 +90,23 @@ since_0_2 = pytest.mark.parametrize("kept", list(COMMITS)[1:], indirect=True, id
 
 @since_0_2
 @pytest.mark.parametrize("directory", ["shared", "etcd"])
-def test_so_are_queues_semaphores_histories_and_leases(directory: str, kept: Kept, tmp_path: Path) -> None:
-    assert_state(kept, f"{directory}.state", [directory], tmp_path, THREADED_RESOURCES)
+def test_so_are_queues_semaphores_histories_and_leases(directory: str, kept: ReleaseArchive, tmp_path: Path) -> None:
+    assert_state(kept, f"{directory}.state", [directory], tmp_path, THREADED_RESOURCE_ARGUMENTS)
 
 
 @pytest.mark.long
 @since_0_2
 def test_a_shared_directory_and_the_keys_of_etcd_s_clients_have_everything_and_the_release_goes_on_with_them(
-    kept: Kept, tmp_path: Path
+    kept: ReleaseArchive, tmp_path: Path
 ) -> None:
-    told = {name: kept.told[name] for name in ("shared", "etcd")}
+    told = {name: kept.expected[name] for name in ("shared", "etcd")}
     kept.copy(tmp_path, *told)
     cc = threaded.shared(tmp_path)
     assert threaded.read(cc) == told["shared"]
     cc.close()
     assert asyncio.run(threaded.read_etcd(tmp_path)) == told["etcd"]
 
-    assert json.loads(run(released(kept.commit), tmp_path, str(THREADED), "read", str(tmp_path))) == told
+    assert json.loads(run_python(released(kept.commit), tmp_path, str(THREADED_PROGRAM), "read", str(tmp_path))) == told
 
 
 def lines(export: Path) -> list[str]:
@@ -104,7 +117,7 @@ def lines(export: Path) -> list[str]:
 
 @since_0_2
 async def test_an_export_is_imported_and_the_same_state_is_exported_in_the_same_lines(
-    kept: Kept, tmp_path: Path
+    kept: ReleaseArchive, tmp_path: Path
 ) -> None:
     kept.copy(tmp_path, "shared")
     before, again, imported = kept.directory / "export.jsonl", tmp_path / "again.jsonl", tmp_path / "imported.jsonl"
@@ -120,25 +133,25 @@ async def test_an_export_is_imported_and_the_same_state_is_exported_in_the_same_
 
 
 @pytest.mark.parametrize("file", ["backup", "a/*.snapshot"])
-async def test_a_backup_and_a_snapshot_make_a_new_cluster(file: str, kept: Kept, tmp_path: Path) -> None:
+async def test_a_backup_and_a_snapshot_make_a_new_cluster(file: str, kept: ReleaseArchive, tmp_path: Path) -> None:
     (source,) = kept.directory.glob(file)
-    member = ["--id", ALONE.id, "--members", str(ALONE), "--data", str(tmp_path / "alone")]
+    member = ["--id", STANDALONE_MEMBER.id, "--members", str(STANDALONE_MEMBER), "--data", str(tmp_path / "alone")]
 
-    assert main(["restore", str(source), *member, *RESOURCES]) == 0
+    assert main(["restore", str(source), *member, *RESOURCE_ARGUMENTS]) == 0
 
     async with alone(tmp_path) as cc:
         found = await read(cc)
     free = {"lock": False, "epoch": 0}  # whoever held them belongs to the old cluster
     assert found | free == found
     for name in ("paths", "values", "set", "tally"):
-        assert found[name] == kept.told["alone"][name]
+        assert found[name] == kept.expected["alone"][name]
 
 
 def test_inspect_says_whatever_it_said(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    kept: ReleaseArchive, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(kept.directory)
-    for arguments, told in kept.told["inspect"]:
+    for arguments, told in kept.expected["inspect"]:
         assert main(["inspect", *arguments, "--json"]) == 0
         assert_said(told, json.loads(capsys.readouterr().out), " ".join(arguments))
 
@@ -166,12 +179,12 @@ def test_a_field_that_is_gone_and_a_value_that_has_changed_are_missed() -> None:
 
 
 @pytest.mark.long
-async def test_the_release_goes_on_with_what_was_opened_here(kept: Kept, tmp_path: Path) -> None:
+async def test_the_release_goes_on_with_what_was_opened_here(kept: ReleaseArchive, tmp_path: Path) -> None:
     old = released(kept.commit)
     async with alone(kept.copy(tmp_path, "alone")) as cc:
         await (await cc.get("set", DistributedSet[str])).clear()
         await cc.backup(tmp_path / "new")
 
-    told = json.loads(run(old, tmp_path, str(PROGRAM), "read", str(tmp_path)))
+    told = json.loads(run_python(old, tmp_path, str(PROGRAM), "read", str(tmp_path)))
 
-    assert told == {**kept.told["alone"], "set": []}
+    assert told == {**kept.expected["alone"], "set": []}

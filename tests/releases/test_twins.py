@@ -11,9 +11,9 @@ import pytest
 
 from copycat.raft.machine.executor import Registered, Results
 from copycat.raft.protocol.entries import ItemKind
-from copycat.raft.protocol.levels import OWN, Level
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.operations import OperationFailure
-from copycat.raft.protocol.rights import Act
+from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.wire import decode_results, encode_msgpack
 from tests.releases.commits import COMMITS
 from tests.releases.released import HERE, Release, released
@@ -29,13 +29,18 @@ ACTS = [
     for act, *arguments in (
         *(
             (act, "ann", path, rights)
-            for act in (Act.GRANT, Act.REVOKE)
+            for act in (AdminCommand.GRANT, AdminCommand.REVOKE)
             for path in ("", "map", "etcd")
             for rights in (1, 2, 6)
         ),
-        *((Act.MODE, mode) for mode in ("watch", "on", "off")),
-        *((Act.END_SESSION, 5), (Act.REVOKE_CERTIFICATE, "ann", "4F"), (Act.SHOW,), (Act.LOG,)),
-        (Act.REVOKE_CERTIFICATE, "bob", "4F"),
+        *((AdminCommand.MODE, mode) for mode in ("watch", "on", "off")),
+        *(
+            (AdminCommand.END_SESSION, 5),
+            (AdminCommand.REVOKE_CERTIFICATE, "ann", "4F"),
+            (AdminCommand.SHOW,),
+            (AdminCommand.LOG,),
+        ),
+        (AdminCommand.REVOKE_CERTIFICATE, "bob", "4F"),
     )
 ]
 """What administrators do."""
@@ -48,8 +53,8 @@ class Twin:
         self._module = release.module
         context = self._module("raft.machine.host").ReplicaContext()
         own = [self._module("etcd.store").EtcdStore] if release.has("etcd") else []
-        place = "shipped" if release.has("shipped") else "replica"  # where it was before
-        machines = self._module(place).machines_for(own)(context, self._module("io.serializer").Serializer())
+        place = "builtin_resources" if release is HERE or release.has("shipped") else "replica"  # where it was before
+        machines = self._module(place).machine_factory(own)(context, self._module("io.serializer").Serializer())
         self.levels: dict[str, int] = getattr(machines, "levels", {})
         self._executor = self._module("testing.replicas").Replica(context, machines).executor
 
@@ -116,7 +121,7 @@ def assert_same(kinds: list[str], old: Release, levels: dict[str, int]) -> None:
     history, random = History(kinds, levels=levels), Random(" ".join(kinds))
     for number, (verb, *arguments) in enumerate(long_plan(random, kinds, STEPS)):
         getattr(history, verb)(*arguments)
-        if number % 20 == 0 and levels.get(OWN, Level.FIRST) >= Level.ACCESS:
+        if number % 20 == 0 and levels.get(CORE_LEVEL_NAME, Level.FIRST) >= Level.ACCESS:
             history.log.append(ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack(random.choice(ACTS)))
     twins = [Twin(HERE), Twin(old)]
 

@@ -82,7 +82,7 @@ async def test_a_bank_is_upgraded_with_its_members_and_an_old_member_does_not_st
             await cluster.wait_for_leader()
 
         async def raised() -> dict[str, Any] | None:
-            answers = await cluster.answers()
+            answers = await cluster.query_statuses()
             return answers if all(each.get("levels", {}).get("acme.bank") == 2 for each in answers.values()) else None
 
         await cluster.wait_until(raised, "the level")

@@ -20,12 +20,13 @@ from typing import Any, Final
 
 import pytest
 
+from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.collections import cache, map_machine
 from copycat.collections import set as set_
-from copycat.coordination.claim_queue import LINE, LineMachine
-from copycat.raft.machine.executor import AdministrationDone, LogExecutor, Registered, Results
+from copycat.coordination.wait_queue import LIST_REQUESTS, WaitQueueMachine
+from copycat.raft.machine.executor import AdminCommandApplied, LogExecutor, Registered, Results
 from copycat.raft.machine.snapshot import capture, capture_in_steps, restore
-from copycat.raft.machine.tables import at_once
+from copycat.raft.machine.tables import run_to_completion
 from copycat.raft.protocol.entries import ItemKind, iterate_items
 from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.rights import Caller
@@ -38,48 +39,47 @@ from copycat.raft.protocol.wire import (
 )
 from copycat.resource import operations as catalog
 from copycat.resource.loading import machines_of
-from copycat.shipped import SHIPPED
 from copycat.testing.local import ResourceReplica
 from copycat.testing.replicas import Block
 from copycat.testing.state_dump import dump_replica, replica_differences
 from tests.resource.equivalence_workload import RESOURCES, Notes, Workload
 
 BLOCKS: Final = 60
-MACHINES: Final = machines_of([*SHIPPED, Notes])
+MACHINES: Final = machines_of([*BUILTIN_RESOURCES, Notes])
 
 BOUNDS: Final = {
-    "ACTS_MAX": (2, 5),
-    "BYTES_MAX": (400,),
+    "ADMIN_HISTORY_MAX": (2, 5),
+    "HISTORY_BYTES_MAX": (400,),
     "CHUNK_KEYS": (1, 2),
-    "COPIED_AT_ONCE": (1, 3),
-    "COUNT_MAX": (2, 6),
+    "ENTRIES_COPIED_PER_STEP": (1, 3),
+    "HISTORY_CHANGES_MAX": (2, 6),
     "DAY_MS": (20, 200),
     "EVENTS_BYTES_MAX": (2_000,),
     "EVENTS_COUNT_MAX": (16, 64),
-    "FEW": (2,),
-    "FREED_AT_ONCE": (1, 3),
-    "GONE_AT_ONCE": (0, 2),
-    "GONE_A_MILLISECOND": (1, 2),
-    "KEPT_MS": (10, 300),
-    "KINDS_MAX": (1, 4),
-    "LOOKED_AT_MAX": (1, 3),
+    "SMALL_STATE_OBJECTS_MAX": (2,),
+    "OBJECTS_FREED_PER_STEP": (1, 3),
+    "REMOVE_AT_ONCE_MAX": (0, 2),
+    "REMOVALS_PER_MS": (1, 2),
+    "RESTORE_WINDOW_MS": (10, 300),
+    "CACHED_KEYS_MAX": (1, 4),
+    "PAGE_SCANNED_KEYS_MAX": (1, 3),
     "PAGE_BYTES": (40,),
     "PAGE_BYTES_MAX": (40,),
-    "PAGE_COUNT": (1, 3),
+    "PAGE_CHANGES_MAX": (1, 3),
     "PAGE_ITEMS_MAX": (1, 3),
     "PAGE_KEYS_MAX": (1, 3),
     "PART_BYTES": (1, 60),
-    "PASSED_OVER_MAX": (1, 2, 3),
+    "EXPIRED_SKIPS_MAX": (1, 2, 3),
     "RESULTS_PART_BYTES": (30,),
-    "RETURNED_AT_ONCE": (1, 2),
-    "RUN_KEYS": (1, 3),
+    "RESTORE_BATCH_SIZE": (1, 2),
+    "SORT_BATCH_KEYS": (1, 3),
     "SESSION_WINDOW": (20,),
-    "SPARE": (1, 3),
-    "TIMERS_A_BLOCK": (1, 2, 5),
-    "TIMERS_IN_TURN": (1, 2),
-    "WEIGHED_AT_ONCE": (1,),
-    "_PART_COUNT": (1,),
-    "_SPARE": (0,),
+    "STALE_HEAP_ENTRIES_ALLOWED": (1, 3),
+    "TIMERS_PER_BLOCK_MAX": (1, 2, 5),
+    "FAIR_SHARE_TIMERS": (1, 2),
+    "RESOURCES_SIZED_PER_STEP": (1,),
+    "_SESSIONS_PER_PART": (1,),
+    "_STALE_TARGETS_MAX": (0,),
 }
 """Tiny values for module constants. A value applies to every constant of that name in the `BOUNDED` packages."""
 
@@ -136,7 +136,7 @@ def check_seed(seed: int) -> set[tuple[str, int | str]]:
     newest = reference.machines.levels
     levels = newest if random.random() < 0.75 else {name: random.randint(1, each) for name, each in newest.items()}
     if levels["copycat.queue"] < 5:
-        bounds.pop("PASSED_OVER_MAX", None)  # at these versions, a snapshot does change what happens at this bound
+        bounds.pop("EXPIRED_SKIPS_MAX", None)  # at these versions, a snapshot does change what happens at this bound
     types = list(dict.fromkeys([RESOURCES[seed % len(RESOURCES)], *random.sample(RESOURCES, 2)]))
     run = _Run(random, reference, Workload(random, reference, types, levels, newest))
     with bounded(bounds):
@@ -155,7 +155,7 @@ class _LazySnapshot:
 
     def __init__(self, executor: LogExecutor, expected: list[list[Any]]) -> None:
         self.expected = expected
-        self.left = encode_chunks(at_once(capture_in_steps(executor)), 1)
+        self.left = encode_chunks(run_to_completion(capture_in_steps(executor)), 1)
         self.chunks: list[bytes] = []
         self.blocks: list[tuple[Block, Any]] = []  # each with its effects on the reference
 
@@ -179,7 +179,7 @@ class _Run:
         self._note_exercised(block, effects[0])
         if self._lazy is not None:
             self._lazy.blocks.append((block, effects))
-            list(islice(self._queried.look_ahead(block), random.randrange(4)))
+            list(islice(self._queried.capture_before_applying(block), random.randrange(4)))
         for executor in (self._queried, *self._restored):
             assert _apply(executor, block) == effects, "results or events differ"
         for _ in range(random.choice([0, 0, 2, 6])):
@@ -261,10 +261,10 @@ class _Run:
             for sequence, operation in enumerate(decode_operations(blob), first):
                 if (session, sequence) in results:
                     self._note_operation(operation, results[session, sequence])
-        acts = [each.act for each in outcomes if isinstance(each, AdministrationDone) and each.refusal is None]
+        acts = [each.act for each in outcomes if isinstance(each, AdminCommandApplied) and each.refusal is None]
         self.exercised.update(("copycat.access", act) for act in acts)
         hosts = self._reference.machines.hosts
-        timers, _ = self._reference.context.timers.view()
+        timers, _ = self._reference.context.timers.capture_pending()
         self.exercised.update((hosts[timer.target].machine.type_name, timer.method) for timer in timers)
 
     def _note_operation(self, operation: list[Any], result: Any) -> None:
@@ -287,7 +287,7 @@ def _apply(executor: LogExecutor, block: Block) -> tuple[list[Any], list[Any]]:
     events: list[Any] = []
     for session_id in executor.take_published():
         session = executor.sessions.get(session_id)
-        batches = [] if session is None or session.events is None else session.events.waiting()
+        batches = [] if session is None or session.events is None else session.events.unacknowledged_batches()
         events.append((session_id, [(batch.index, batch.previous, [*batch.events]) for batch in batches]))
     return outcomes, events
 
@@ -303,7 +303,11 @@ def _whole_answer(executor: LogExecutor, session: int, caller: Caller, operation
     if isinstance(answer, OperationFailure):
         return answer
     host = executor.machines.hosts[operation[0]]
-    if isinstance(host.machine, LineMachine) and operation[2] == LINE and host.version < host.machine._ages_version:
+    if (
+        isinstance(host.machine, WaitQueueMachine)
+        and operation[2] == LIST_REQUESTS
+        and host.version < host.machine._ages_version
+    ):
         return [*answer[:2], [row[:2] + row[3:] for row in answer[2] + answer[3]]]  # without the ages
     place = CURSORS.get((host.machine.type_name, operation[2]))
     if place is None:

@@ -12,21 +12,21 @@ import msgspec
 from copycat.atomic import counter, value
 from copycat.collections import cache, map_machine
 from copycat.collections import set as set_
-from copycat.coordination import claim_queue, locks, queue_machine, semaphore, topic
+from copycat.coordination import locks, queue_machine, semaphore, topic, wait_queue
 from copycat.etcd import machine as etcd
 from copycat.etcd import messages
 from copycat.io.serializer import Serializer, encode_key
-from copycat.raft.machine.access import OWN
+from copycat.raft.machine.access import SET_SESSION_OWNER
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.protocol.entries import CLIENT_LEVEL, KEEP_ALIVE, REGISTER, ItemKind, pack_item, pack_types
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import TypedOperations
-from copycat.raft.protocol.rights import ETCD_PATH, Act, Caller
+from copycat.raft.protocol.rights import ETCD_PATH, AdminCommand, Caller
 from copycat.raft.protocol.wire import encode_msgpack, encode_operations
 from copycat.resource import EventStream, StateMachine, command, query
 from copycat.resource import operations as catalog
-from copycat.testing.replicas import FOR_EVER, Block
+from copycat.testing.replicas import ACK_EVERYTHING, Block
 
 CATALOG: Final = "copycat.catalog"
 ADMIN: Final = Caller("user/admin", "1")
@@ -35,7 +35,7 @@ KEYS: Final = [encode_key(key) for key in ("a", "ab", "abc", "b", "ba", "c", -3,
 PREFIXES: Final = [b"", b"", *KEYS[:4]]
 PARTS: Final = f"parts-{'0' * 32}-b-2"
 PART: Final = encode_key(f"{PARTS}/1")
-REFERENCE: Final = msgspec.msgpack.encode(cache.IN_PARTS + PARTS.encode())
+REFERENCE: Final = msgspec.msgpack.encode(cache.REFERENCE_PREFIX + PARTS.encode())
 
 
 class Notes(StateMachine, name="tests.notes"):
@@ -120,9 +120,9 @@ class Draw:
         self._request += 1
         return [self._request, self.one(0, 0, 4, 30, -1)]
 
-    def request(self) -> int:
-        claims = [*self.machine._line.values(), *self.machine._holders().values()]
-        return int(self.one(0, *(claim.request for claim in claims if claim.session.id == self.session)))
+    def request_id(self) -> int:
+        claims = [*self.machine._wait_queue.values(), *self.machine._holders().values()]
+        return int(self.one(0, *(claim.request_id for claim in claims if claim.session.id == self.session)))
 
     def tokens(self) -> list[int]:
         own = [token for token, claim in self.machine._holders().items() if claim.session.id == self.session]
@@ -132,7 +132,7 @@ class Draw:
         return [*self.tokens(), 0][0]
 
     def dead(self) -> int:
-        return int(self.one(0, *self.machine._dead))
+        return int(self.one(0, *self.machine._dead_items))
 
     def item(self) -> list[Any]:
         return [self.value(), self.one(0, 0, 0, 3), self.ttl(), self.one(None, None, self.key()), self.one(0, 7)]
@@ -147,7 +147,7 @@ class Draw:
         return int(max(0, self.machine._keys.revision - self.random.randrange(6)))
 
     def etcd_range(self) -> messages.RangeRequest:
-        end = self.one(b"", messages.EVERYTHING, self.key())
+        end = self.one(b"", messages.UNBOUNDED_RANGE_END, self.key())
         return messages.RangeRequest(self.key(), end, self.one(0, 2), self.one(0, self.revision()))
 
     def etcd_write(self) -> Any:
@@ -163,15 +163,15 @@ class Draw:
         user = self.one("ann", "bob")
         right = [user, self.one("", "", ETCD_PATH, self.path()), self.one(1, 2, 15, 15)]
         arguments: dict[str, list[Any]] = {
-            Act.GRANT: right,
-            Act.REVOKE: right,
-            Act.REVOKE_CERTIFICATE: [user, self.one("2", "3", "4f", "5a")],
-            Act.MODE: [self.one("off", "watch", "on")],
-            Act.END_SESSION: [self.session],
-            Act.QUOTA: self.one(
+            AdminCommand.GRANT: right,
+            AdminCommand.REVOKE: right,
+            AdminCommand.REVOKE_CERTIFICATE: [user, self.one("2", "3", "4f", "5a")],
+            AdminCommand.MODE: [self.one("off", "watch", "on")],
+            AdminCommand.END_SESSION: [self.session],
+            AdminCommand.QUOTA: self.one(
                 ["user", user, 0, 0, self.one(0, 5), 0], ["path", self.path(), self.one(0, 9), 0, 0, 0]
             ),
-            Act.MEMBERS: ["join", "a"],
+            AdminCommand.MEMBERS: ["join", "a"],
         }
         return arguments.get(act, [])
 
@@ -202,11 +202,11 @@ def _watching(module: Any) -> Operations:
 
 def _claims(terms: Callable[[Draw], list[Any]]) -> Operations:
     return {
-        claim_queue.CLAIM: lambda d: [*d.claim(), *terms(d)],
-        claim_queue.WITHDRAW: lambda d: [d.request()],
-        claim_queue.RELEASE: _token,
-        claim_queue.GUARD: _token,
-        claim_queue.LINE: lambda d: [d.one(1, 100)],
+        wait_queue.ACQUIRE: lambda d: [*d.claim(), *terms(d)],
+        wait_queue.WITHDRAW: lambda d: [d.request_id()],
+        wait_queue.RELEASE: _token,
+        wait_queue.CHECK_TOKEN: _token,
+        wait_queue.LIST_REQUESTS: lambda d: [d.one(1, 100)],
     }
 
 
@@ -216,7 +216,7 @@ def _method(name: str, arguments: Callable[[Draw], list[Any]]) -> Operations:
     return {method.operation_id: lambda d: [typed.encode(method(*arguments(d)))]}
 
 
-_LOCK: Final[Operations] = {**_claims(_nothing), claim_queue.TOKEN: _nothing, claim_queue.HOLDS: _token}
+_LOCK: Final[Operations] = {**_claims(_nothing), wait_queue.GET_HOLDER_TOKEN: _nothing, wait_queue.IS_HOLDER: _token}
 _PERMITS: Final[Operations] = {**_claims(lambda d: [d.one(1, 1, 3), d.one(3, 4)]), semaphore.IN_USE: _nothing}
 
 OPERATIONS: Final[dict[str, Operations]] = {
@@ -233,7 +233,7 @@ OPERATIONS: Final[dict[str, Operations]] = {
         map_machine.LISTEN: lambda d: [d.one(1, 2, 3), d.one(None, d.key())],
         map_machine.UNLISTEN: lambda d: [d.one(1, 2, 3), d.one(None, d.key())],
         map_machine.WRITE: lambda d: [d.some(lambda: [d.key(), d.version()]), d.writes()],
-        map_machine.RETURN: Draw.lost,
+        map_machine.RESTORE_ENTRIES: Draw.lost,
         map_machine.ADD: lambda d: [d.key(), 1, d.ttl()],
         map_machine.TOUCH: lambda d: [d.key(), *d.lifetime()],
         map_machine.GET: _key,
@@ -253,7 +253,7 @@ OPERATIONS: Final[dict[str, Operations]] = {
         set_.LISTEN: lambda d: [d.one(1, 2)],
         set_.UNLISTEN: lambda d: [d.one(1, 2)],
         set_.WRITE: lambda d: [d.one([], [d.key(), 1]), d.writes()],
-        set_.RETURN: Draw.lost,
+        set_.RESTORE_ENTRIES: Draw.lost,
         set_.CONTAINS: _key,
         set_.SIZE: _nothing,
         set_.PAGE: lambda d: [d.prefix(), b""],
@@ -287,7 +287,7 @@ OPERATIONS: Final[dict[str, Operations]] = {
         value.LISTEN: _nothing,
         value.UNLISTEN: _nothing,
         value.WRITE: lambda d: [d.one([], [b"", d.machine._version]), [b"", d.value(), *d.lifetime()]],
-        value.RETURN: Draw.lost,
+        value.RESTORE_ENTRIES: Draw.lost,
         value.GET: _nothing,
         value.ENTRY: _nothing,
     },
@@ -297,8 +297,8 @@ OPERATIONS: Final[dict[str, Operations]] = {
         counter.LISTEN: _nothing,
         counter.UNLISTEN: _nothing,
         counter.WRITE: lambda d: [d.one([], [0], [3]), 1],
-        counter.SET_FOR: lambda d: [3, d.ttl()],
-        counter.ADD_FOR: lambda d: [1, d.ttl()],
+        counter.SET_WITH_TTL: lambda d: [3, d.ttl()],
+        counter.ADD_WITH_TTL: lambda d: [1, d.ttl()],
         counter.GET: _nothing,
     },
     "copycat.lock": _LOCK,
@@ -310,33 +310,33 @@ OPERATIONS: Final[dict[str, Operations]] = {
         topic.PUBLISH: lambda d: [d.value()],
         topic.LISTEN: _nothing,
         topic.UNLISTEN: _nothing,
-        topic.PUBLISH_ABOUT: lambda d: [d.prefix(), d.value()],
-        topic.LISTEN_ABOUT: lambda d: [d.prefix()],
-        topic.UNLISTEN_ABOUT: lambda d: [d.prefix()],
-        topic.LISTENERS: _nothing,
+        topic.PUBLISH_KEYED: lambda d: [d.prefix(), d.value()],
+        topic.LISTEN_TO_KEY: lambda d: [d.prefix()],
+        topic.UNLISTEN_TO_KEY: lambda d: [d.prefix()],
+        topic.COUNT_LISTENERS: _nothing,
     },
     "copycat.queue": {
-        queue_machine.ADD: lambda d: [d.one(0, 0, 0, 9), *d.item()],
+        queue_machine.PUT_WITH_OPTIONS: lambda d: [d.one(0, 0, 0, 9), *d.item()],
         **_claims(lambda d: [d.one(0, 8), d.one(1, 2)]),
         queue_machine.PUT: lambda d: [d.value(), d.one(0, 0, 3), d.one(0, 0, 9)],
         queue_machine.DONE: _token,
         queue_machine.REVIVE: lambda d: [d.dead()],
         queue_machine.DISCARD: lambda d: [d.dead()],
-        queue_machine.START: _token,
+        queue_machine.START_LEASE: _token,
         queue_machine.WRITE: lambda d: [d.token(), d.some(lambda: d.item()[:2])],
         queue_machine.PUT_BACK: lambda d: [d.token(), d.one(0, 4), d.one(False, True), "why"],
         queue_machine.CLEAR: _nothing,
-        queue_machine.PASS_ON: lambda d: [d.token(), d.some(d.item)],
+        queue_machine.DONE_AND_PUT: lambda d: [d.token(), d.some(d.item)],
         queue_machine.DONE_ALL: lambda d: [d.tokens()],
-        queue_machine.PASS_ALL_ON: lambda d: [d.tokens(), d.some(d.item)],
-        queue_machine.LISTEN: lambda d: [d.one(queue_machine.SET_ASIDE, queue_machine.EMPTIED)],
-        queue_machine.UNLISTEN: lambda d: [d.one(queue_machine.SET_ASIDE, queue_machine.EMPTIED)],
+        queue_machine.DONE_ALL_AND_PUT: lambda d: [d.tokens(), d.some(d.item)],
+        queue_machine.LISTEN: lambda d: [d.one(queue_machine.DEAD_LETTERED, queue_machine.EMPTIED)],
+        queue_machine.UNLISTEN: lambda d: [d.one(queue_machine.DEAD_LETTERED, queue_machine.EMPTIED)],
         queue_machine.SIZE: _nothing,
-        queue_machine.DEAD: lambda d: [d.dead()],
-        queue_machine.DEAD_AND_WHY: lambda d: [d.dead()],
-        queue_machine.NEXT: lambda d: [d.one(1, 100)],
-        queue_machine.TAKEN: lambda d: [d.one(1, 100)],
-        queue_machine.UNFINISHED: _nothing,
+        queue_machine.LIST_DEAD: lambda d: [d.dead()],
+        queue_machine.LIST_DEAD_WITH_REASONS: lambda d: [d.dead()],
+        queue_machine.LIST_WAITING: lambda d: [d.one(1, 100)],
+        queue_machine.LIST_TAKEN: lambda d: [d.one(1, 100)],
+        queue_machine.COUNT_UNFINISHED: _nothing,
         queue_machine.LENGTHS: _nothing,
     },
     "copycat.etcd": {
@@ -362,7 +362,7 @@ OPERATIONS: Final[dict[str, Operations]] = {
         catalog.PATHS: lambda d: ["", d.one(None, "copycat.map"), d.path(), 5],
         catalog.LIST: lambda d: ["", d.path(), 5],
         catalog.SESSIONS: lambda d: [0, 5, d.one("", "1")],
-        catalog.SOME_SESSIONS: lambda d: [[d.session, d.ended[-1]]],
+        catalog.SESSIONS_BY_ID: lambda d: [[d.session, d.ended[-1]]],
         catalog.RIGHTS: lambda d: [[d.path()]],
     },
     Notes.type_name: {
@@ -444,12 +444,15 @@ class Workload:
             items.append(_item(ItemKind.LEVEL, pack_types(sorted(self._later_levels.items()))))
         if self._sent and random.random() < 0.1:
             items.append(random.choice(self._sent[-5:]))  # a client that got no answer sends its batch again
-        if self._has_users and self._executor.context.has(Level.ACCESS):
+        if self._has_users and self._executor.context.has_level(Level.ACCESS):
             owners = self._executor.access.owners
             unowned = [session.id for session in self._executor.sessions if session.id not in owners]
-            items += [_item(ItemKind.ACCESS, encode_msgpack([OWN, *random.choice(CALLERS), [id_]])) for id_ in unowned]
+            items += [
+                _item(ItemKind.ACCESS, encode_msgpack([SET_SESSION_OWNER, *random.choice(CALLERS), [id_]]))
+                for id_ in unowned
+            ]
             if random.random() < 0.4:
-                act = random.choice([*Act, Act.GRANT, Act.GRANT, Act.MODE])
+                act = random.choice([*AdminCommand, AdminCommand.GRANT, AdminCommand.GRANT, AdminCommand.MODE])
                 items.append(_item(ItemKind.ACCESS, encode_msgpack([act, *ADMIN, draw.act(act)])))
         return items
 
@@ -457,7 +460,7 @@ class Workload:
         """Register a client, old or new. A nonce that is in use repeats its registration."""
         number = self._random.randrange(12)
         level = min(
-            self._executor.context.level, self._random.choice([Level.FIRST, Level.GAPS_TOLD, *[max(Level)] * 6])
+            self._executor.context.level, self._random.choice([Level.FIRST, Level.GAP_EVENTS, *[max(Level)] * 6])
         )
         blob = REGISTER.pack(number.to_bytes(16, "big"), bytes(16), 5_000) + CLIENT_LEVEL.pack(level)
         return _item(ItemKind.REGISTER, blob + (b"worker %d" % number if number % 2 else b""))
@@ -468,7 +471,7 @@ class Workload:
         choice = random.random()
         if choice < 0.07:
             self._draw.ended.append(session.id)
-            return ItemKind.EXPIRE if choice < 0.05 else ItemKind.UNREGISTER, session.id, 0, FOR_EVER, 1, b""
+            return ItemKind.EXPIRE if choice < 0.05 else ItemKind.UNREGISTER, session.id, 0, ACK_EVERYTHING, 1, b""
         if choice < 0.25:
             event_ack = random.choice([session.event_index, max(0, session.event_index - 9)])
             return _item(ItemKind.KEEP_ALIVE, KEEP_ALIVE.pack(session.id, max(0, session.sequence - 2), event_ack))
@@ -516,7 +519,7 @@ class Workload:
         if host is None:
             return [target, 0, 1]
         ids = sorted(getattr(host.table, kind) or host.table.commands)
-        ids += [claim_queue.CLAIM] * 3 * (kind == "commands" and host.path == "copycat.queue")
+        ids += [wait_queue.ACQUIRE] * 3 * (kind == "commands" and host.path == "copycat.queue")
         first = next(iter(OPERATIONS[host.machine.type_name]))
         operation_id = first if first in ids and random.random() < self._fill_share else random.choice(ids)
         return [target, random.choice([0, 0, 1]), operation_id, *self._arguments(target, operation_id)]

@@ -8,5 +8,5 @@ __all__ = ["LocalClient", "Replica", "Replicas", "connect", "expiring", "local_c
 
 def expiring(replica: Replica) -> int:
     """How many entries go by themselves, each by a timer."""
-    waiting, _ = replica.context.timers.view()
+    waiting, _ = replica.context.timers.capture_pending()
     return sum(timer.method == "_expire" for timer in waiting)

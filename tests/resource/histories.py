@@ -18,14 +18,14 @@ from copycat.coordination import (
     DistributedQueue,
     DistributedSemaphore,
     DistributedTopic,
-    claim_queue,
     queue_machine,
     topic,
+    wait_queue,
 )
-from copycat.coordination.claim_pool import TOKENS_OF_ONE_INDEX
+from copycat.coordination.permit_pool import TOKENS_PER_INDEX
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import (
-    EVERYTHING,
+    UNBOUNDED_RANGE_END,
     Compare,
     DeleteRangeRequest,
     PutRequest,
@@ -61,10 +61,10 @@ KEYS = (b"a", b"b", b"c")
 VALUES = (b"1", b"2")
 LIFETIMES = ((0, 0), (0, 0), (500, 0), (3_000, 0), (0, 1), (2_000, 1))
 INDICES = range(5, 60)
-TOKENS = [index * TOKENS_OF_ONE_INDEX for index in INDICES]  # of pools
+TOKENS = [index * TOKENS_PER_INDEX for index in INDICES]  # of pools
 
 ETCD_PUTS = [PutRequest(key, value, lease, value == b"1") for key in KEYS for value in VALUES for lease in (0, 7)]
-ETCD_ALL = EVERYTHING, EVERYTHING
+ETCD_ALL = UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END
 ETCD_TXN = TxnRequest((Compare(b"a"),), (ETCD_PUTS[0], RangeRequest(*ETCD_ALL)), (DeleteRangeRequest(b"a", b"c"),))
 ETCD_WRITES = tuple(map(encode_message, [*ETCD_PUTS, *[ETCD_TXN] * 4, DeleteRangeRequest(*ETCD_ALL)]))
 
@@ -108,23 +108,23 @@ COMMANDS: dict[str, dict[int, Arguments]] = {
         counter.UNLISTEN: (),
     },
     "lock": {
-        claim_queue.CLAIM: (range(1, 5), (-1, -1, -1, 0, 700, 3_000)),
-        claim_queue.WITHDRAW: (range(1, 5),),
-        claim_queue.RELEASE: (INDICES,),
+        wait_queue.ACQUIRE: (range(1, 5), (-1, -1, -1, 0, 700, 3_000)),
+        wait_queue.WITHDRAW: (range(1, 5),),
+        wait_queue.RELEASE: (INDICES,),
     },
     "permits": {
-        claim_queue.CLAIM: (range(1, 5), (-1, -1, -1, 0, 700, 3_000), ((1, 2), (2, 3), (3, 3), (1, 4), (3, 2))),
-        claim_queue.WITHDRAW: (range(1, 5),),
-        claim_queue.RELEASE: (TOKENS,),
+        wait_queue.ACQUIRE: (range(1, 5), (-1, -1, -1, 0, 700, 3_000), ((1, 2), (2, 3), (3, 3), (1, 4), (3, 2))),
+        wait_queue.WITHDRAW: (range(1, 5),),
+        wait_queue.RELEASE: (TOKENS,),
     },
     "queue": {
         queue_machine.PUT: (VALUES, (0, 0, 500), (0, 0, 2)),
-        claim_queue.CLAIM: (range(1, 5), (-1, -1, 0, 700), (0, 0, 1_000), (1, 2)),
+        wait_queue.ACQUIRE: (range(1, 5), (-1, -1, 0, 700), (0, 0, 1_000), (1, 2)),
         queue_machine.DONE: (TOKENS,),
-        queue_machine.START: (TOKENS,),
+        queue_machine.START_LEASE: (TOKENS,),
         queue_machine.WRITE: ((0, 0, *TOKENS), ([], [b"1", 0], [b"1", 500, b"2", 0])),
-        claim_queue.WITHDRAW: (range(1, 5),),
-        claim_queue.RELEASE: (TOKENS,),
+        wait_queue.WITHDRAW: (range(1, 5),),
+        wait_queue.RELEASE: (TOKENS,),
         queue_machine.REVIVE: ((0, *INDICES),),
         queue_machine.DISCARD: (INDICES,),
     },
@@ -281,7 +281,7 @@ def long_plan(random: Random, kinds: list[str], count: int) -> Iterator[tuple[An
     del rest["create"]
     for _ in range(count):
         if random.random() < 0.1:
-            guard = random.choice(("lock", "election")), [claim_queue.GUARD, random.choice(INDICES)]
+            guard = random.choice(("lock", "election")), [wait_queue.CHECK_TOKEN, random.choice(INDICES)]
             drawn = [(kind, flat(map(random.choice, random.choice(choices(kind))))) for kind in random.sample(kinds, 1)]
             yield "together", random.choice(NUMBERS), random.randrange(2), [guard, *drawn][random.randrange(2) :]
         elif random.random() < 0.7:
@@ -335,17 +335,31 @@ EVENTFUL: dict[str, list[tuple[Any, ...]]] = {
     ],
     "permits": [
         ("open",),
-        ("commands", 0, 0, "permits", [[claim_queue.CLAIM, 1, -1, 2, 2], [claim_queue.CLAIM, 2, 700, 1, 2]], False),
-        ("commands", 1, 0, "permits", [[claim_queue.CLAIM, 1, 3_000, 2, 3], [claim_queue.CLAIM, 2, -1, 1, 3]], False),
+        ("commands", 0, 0, "permits", [[wait_queue.ACQUIRE, 1, -1, 2, 2], [wait_queue.ACQUIRE, 2, 700, 1, 2]], False),
+        (
+            "commands",
+            1,
+            0,
+            "permits",
+            [[wait_queue.ACQUIRE, 1, 3_000, 2, 3], [wait_queue.ACQUIRE, 2, -1, 1, 3]],
+            False,
+        ),
         *LEAVE[:-1],
-        ("commands", 0, 0, "permits", [[claim_queue.CLAIM, 5, 0, 1, 9]], False),
+        ("commands", 0, 0, "permits", [[wait_queue.ACQUIRE, 5, 0, 1, 9]], False),
         ("advance", 5),
     ],
     "queue": [
         ("open",),
         ("commands", 0, 0, "queue", [[queue_machine.PUT, b"1", 0, 0], [queue_machine.PUT, b"2", 500, 0]], False),
-        ("commands", 0, 0, "queue", [[claim_queue.CLAIM, 1, -1, 0, 1], [claim_queue.CLAIM, 2, -1, 1_000, 2]], False),
-        ("commands", 1, 0, "queue", [[claim_queue.CLAIM, 1, 3_000, 0, 2], [queue_machine.PUT, b"1", 0, 0]], False),
+        (
+            "commands",
+            0,
+            0,
+            "queue",
+            [[wait_queue.ACQUIRE, 1, -1, 0, 1], [wait_queue.ACQUIRE, 2, -1, 1_000, 2]],
+            False,
+        ),
+        ("commands", 1, 0, "queue", [[wait_queue.ACQUIRE, 1, 3_000, 0, 2], [queue_machine.PUT, b"1", 0, 0]], False),
         *LEAVE,
     ],
     "etcd": [
@@ -375,12 +389,12 @@ EVENTFUL: dict[str, list[tuple[Any, ...]]] = {
 EVENTFUL["lock"] = EVENTFUL["election"] = [
     ("open",),
     *(
-        ("commands", 0, 0, kind, [[claim_queue.CLAIM, 1, -1], [claim_queue.CLAIM, 2, 700]], False)
+        ("commands", 0, 0, kind, [[wait_queue.ACQUIRE, 1, -1], [wait_queue.ACQUIRE, 2, 700]], False)
         for kind in ("lock", "election")
     ),
-    *(("commands", 1, 0, kind, [[claim_queue.CLAIM, 1, 3_000]], False) for kind in ("lock", "election")),
-    *(("commands", 1, 1, kind, [[claim_queue.CLAIM, 1, -1]], False) for kind in ("lock", "election")),
+    *(("commands", 1, 0, kind, [[wait_queue.ACQUIRE, 1, 3_000]], False) for kind in ("lock", "election")),
+    *(("commands", 1, 1, kind, [[wait_queue.ACQUIRE, 1, -1]], False) for kind in ("lock", "election")),
     *LEAVE[:-1],
-    *(("commands", 0, 0, kind, [[claim_queue.CLAIM, 5, 0]], False) for kind in ("lock", "election")),
+    *(("commands", 0, 0, kind, [[wait_queue.ACQUIRE, 5, 0]], False) for kind in ("lock", "election")),
     ("advance", 5),
 ]

@@ -7,8 +7,8 @@ from typing import Any
 from copycat.collections import map_machine
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import PutRequest, RequestOp, encode_message
-from copycat.raft.protocol.entries import CLIENT_LEVEL, REGISTER, ItemKind, count_of, pack_item, pack_types
-from copycat.raft.protocol.levels import OWN
+from copycat.raft.protocol.entries import CLIENT_LEVEL, REGISTER, ItemKind, count_indices, pack_item, pack_types
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.raft.protocol.wire import encode_operations
 from copycat.resource.operations import CATALOG, CREATE
 from copycat.testing.replicas import Block
@@ -111,10 +111,12 @@ class Member:
             machines = release.module("resource.manager").ResourceManager(
                 context, codec, [*classes, amplifier(release)]
             )
-        self.level = int(level or machines.levels[OWN])
+        self.level = int(level or machines.levels[CORE_LEVEL_NAME])
         self.executor = release.module("testing.replicas").Replica(context, machines).executor
         self._sequences: dict[int, int] = {}
-        self.apply(pack_item(ItemKind.LEVEL, 0, 0, 0, 1, pack_types({**machines.levels, OWN: self.level}.items())))
+        self.apply(
+            pack_item(ItemKind.LEVEL, 0, 0, 0, 1, pack_types({**machines.levels, CORE_LEVEL_NAME: self.level}.items()))
+        )
         self.session = self.register()
         self.amplifier = 0
         if not is_single:
@@ -126,7 +128,7 @@ class Member:
     def apply(self, *items: bytes) -> list[Any]:
         """Apply one block, and return its outcomes."""
         body = b"".join(items)
-        return list(self.executor.apply(Block(self.executor.applied_index + 1, count_of(body), 0, body)))
+        return list(self.executor.apply(Block(self.executor.applied_index + 1, count_indices(body), 0, body)))
 
     def register(self) -> int:
         nonce = self.executor.applied_index.to_bytes(16, "big")

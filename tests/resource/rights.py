@@ -3,11 +3,11 @@
 from typing import Any
 
 from copycat import atomic, collections, coordination
-from copycat.raft.machine.access import OWN
-from copycat.raft.machine.executor import AdministrationDone, Registered, Results
+from copycat.raft.machine.access import SET_SESSION_OWNER
+from copycat.raft.machine.executor import AdminCommandApplied, Registered, Results
 from copycat.raft.protocol.entries import REGISTER, ItemKind, pack_item
 from copycat.raft.protocol.operations import OperationFailure
-from copycat.raft.protocol.rights import Act, Caller, Right
+from copycat.raft.protocol.rights import AdminCommand, Caller, Right
 from copycat.raft.protocol.wire import decode_results, encode_msgpack, encode_operations
 from copycat.resource.loading import resources_in
 from copycat.resource.operations import CATALOG, CREATE
@@ -29,21 +29,21 @@ class Users:
     def executor(self) -> Any:
         return self.log.replicas[0].executor
 
-    def administer(self, act: Act, *arguments: str | int, caller: Caller = ADMIN) -> AdministrationDone:
+    def administer(self, act: AdminCommand, *arguments: str | int, caller: Caller = ADMIN) -> AdminCommandApplied:
         done = self.log.append(ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack([act, *caller, arguments]))
-        assert isinstance(done, AdministrationDone)
+        assert isinstance(done, AdminCommandApplied)
         return done
 
     def allow(self, user: str, path: str, rights: Right) -> None:
-        assert self.administer(Act.GRANT, user, path, rights).refusal is None
+        assert self.administer(AdminCommand.GRANT, user, path, rights).refusal is None
 
     def turn(self, mode: str) -> OperationFailure | None:
-        return self.administer(Act.MODE, mode).refusal
+        return self.administer(AdminCommand.MODE, mode).refusal
 
     def session(self, name: str, serial: str = "2") -> int:
         """A session of this user's, as a leader registers it: in one piece with whose it is."""
         nonce = len(self.sequences).to_bytes(15, "big") + b"u"
-        own = encode_msgpack([OWN, f"user/{name}" if "/" not in name else name, serial, [nonce]])
+        own = encode_msgpack([SET_SESSION_OWNER, f"user/{name}" if "/" not in name else name, serial, [nonce]])
         body = pack_item(ItemKind.REGISTER, 0, 0, 0, 1, REGISTER.pack(nonce, bytes(16), 5000))
         body += pack_item(ItemKind.ACCESS, 0, 0, 0, 1, own)
         (registered,) = self.apply(2, body)

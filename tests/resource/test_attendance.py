@@ -5,8 +5,8 @@ from typing import Any, ClassVar
 import pytest
 
 from copycat.coordination import DistributedLock, DistributedLocks, DistributedQueue, DistributedSemaphore
-from copycat.coordination.claim_queue import CLAIM, WITHDRAW
 from copycat.coordination.lock import LockMachine
+from copycat.coordination.wait_queue import ACQUIRE, WITHDRAW
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.resource import Commit, Executor, Resource, Session, StateMachine, own_sessions
 from tests.resource.harness import Replicas, connect, local_client
@@ -73,7 +73,7 @@ def told() -> list[Any]:
     return Guests.told
 
 
-async def test_a_stranger_is_told_of_to_whoever_did_not_say_otherwise(told: list[Any]) -> None:
+async def test_session_hooks_of_unused_resources_run_unless_machine_opts_out(told: list[Any]) -> None:
     replicas = Replicas(*KINDS)
     cc = await connect(replicas)
     for kind in reversed(KINDS):
@@ -89,7 +89,7 @@ async def test_a_stranger_is_told_of_to_whoever_did_not_say_otherwise(told: list
     ]
 
 
-async def test_who_has_sent_a_command_is_told_of_in_the_order_of_the_resources(told: list[Any]) -> None:
+async def test_session_hooks_of_used_resources_run_in_creation_order(told: list[Any]) -> None:
     replicas = Replicas(*KINDS)
     cc = await connect(replicas)
     own, guests = await cc.create("own", OwnResource), await cc.create("guests", GuestsResource)
@@ -106,7 +106,7 @@ async def test_who_has_sent_a_command_is_told_of_in_the_order_of_the_resources(t
     assert told == [[hook, name, session] for name in names for hook in ("expire", "close")]
 
 
-async def test_whoever_began_before_a_snapshot_may_have_used_everything(told: list[Any]) -> None:
+async def test_session_restored_from_snapshot_is_assumed_to_have_used_every_resource(told: list[Any]) -> None:
     replicas = Replicas(*KINDS)
     cc = await connect(replicas)
     await (await cc.create("own", OwnResource)).command(TOUCH)
@@ -122,16 +122,16 @@ async def test_whoever_began_before_a_snapshot_may_have_used_everything(told: li
 
 
 @pytest.mark.parametrize("kind", [DistributedLock, DistributedSemaphore, DistributedQueue, DistributedLocks])
-async def test_a_session_that_leaves_after_a_restart_calls_only_what_it_has_something_in(kind: Any) -> None:
+async def test_session_end_after_restore_calls_only_machines_holding_its_state(kind: Any) -> None:
     """However many locks there are, and however they were used before."""
     replicas = Replicas(kind)
     cc, other = await connect(replicas), await connect(replicas)
     handles = [await cc.create(f"{number}", kind) for number in range(5)]
     claims = {DistributedSemaphore: (1, 1), DistributedQueue: (0, 1), DistributedLocks: (b"",)}.get(kind, ())
     for handle in handles:
-        await handle.command(CLAIM, 1, 0, *claims)
+        await handle.command(ACQUIRE, 1, 0, *claims)
         await handle.command(WITHDRAW, 1)
-    await (await other.get("3", kind)).command(CLAIM, 1, -1, *claims)
+    await (await other.get("3", kind)).command(ACQUIRE, 1, -1, *claims)
     restored = replicas.make()
     restore(restored.executor, capture(replicas.replicas[0].executor))
     replicas.replicas = [restored]
@@ -145,7 +145,7 @@ async def test_a_session_that_leaves_after_a_restart_calls_only_what_it_has_some
     assert called == [handles[3]._target]
 
 
-async def test_a_session_does_not_remember_for_ever_what_was_deleted() -> None:
+async def test_session_prunes_deleted_resources_from_its_used_set() -> None:
     replicas = Replicas(OwnResource)
     cc = await connect(replicas)
     for _ in range(200):
@@ -155,4 +155,4 @@ async def test_a_session_does_not_remember_for_ever_what_was_deleted() -> None:
     session = replicas.replicas[0].session(local_client(cc).session)
 
     assert session is not None
-    assert len(session.used) < 80
+    assert len(session.used_targets) < 80

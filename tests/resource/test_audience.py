@@ -45,7 +45,7 @@ def told(herald: StateMachineHarness, session: Session) -> list[Any]:
     return [(event.instance, event.id, *event.arguments) for event in herald.events(session)]
 
 
-def test_handles_are_told_of_their_topics_in_the_order_they_came(herald: StateMachineHarness) -> None:
+def test_publish_reaches_topic_subscribers_in_subscription_order(herald: StateMachineHarness) -> None:
     first, second = herald.session(), herald.session()
     herald.apply(LISTEN, "a", session=second, instance=1)
     herald.apply(LISTEN, "a", session=first, instance=2)
@@ -58,7 +58,7 @@ def test_handles_are_told_of_their_topics_in_the_order_they_came(herald: StateMa
     herald.check_replay()
 
 
-def test_a_handle_that_listens_twice_is_told_once_and_leaves_once(herald: StateMachineHarness) -> None:
+def test_subscribe_and_unsubscribe_are_idempotent(herald: StateMachineHarness) -> None:
     session = herald.session()
     for _ in range(2):
         herald.apply(LISTEN, "a", session=session)
@@ -70,7 +70,7 @@ def test_a_handle_that_listens_twice_is_told_once_and_leaves_once(herald: StateM
     assert herald.machine.audience.by_topic == {}
 
 
-def test_who_leaves_leaves_the_others(herald: StateMachineHarness) -> None:
+def test_removing_one_subscriber_keeps_other_subscribers(herald: StateMachineHarness) -> None:
     first, second = herald.session(), herald.session()
     for session in (first, second):
         for instance in (1, 2):
@@ -84,11 +84,11 @@ def test_who_leaves_leaves_the_others(herald: StateMachineHarness) -> None:
     assert (herald.apply(TELL, "a"), herald.apply(TELL, "b")) == (2, 0)
     assert list(herald.machine.audience.by_topic) == ["a"]
     herald.close(second)
-    assert (herald.machine.audience.by_topic, herald.machine.audience._topics) == ({}, {})
+    assert (herald.machine.audience.by_topic, herald.machine.audience._topics_by_session) == ({}, {})
     herald.check_replay()
 
 
-def test_the_end_is_told_to_every_handle_once(herald: StateMachineHarness) -> None:
+def test_end_event_is_sent_once_to_each_handle(herald: StateMachineHarness) -> None:
     first, second = herald.session(), herald.session()
     for topic in ("a", "b"):
         herald.apply(LISTEN, topic, session=first, instance=1)
@@ -100,11 +100,11 @@ def test_the_end_is_told_to_every_handle_once(herald: StateMachineHarness) -> No
     assert told(herald, first) == [(1, 8)]
     assert [(event.instance, event.id) for event in herald.events(second)] == [(3, 8)]
     herald.close(first)  # which is known no longer
-    assert (herald.machine.audience.by_topic, herald.machine.audience._topics) == ({}, {})
+    assert (herald.machine.audience.by_topic, herald.machine.audience._topics_by_session) == ({}, {})
 
 
 @pytest.mark.parametrize("may_miss", [False, True])
-def test_listeners_may_miss_what_is_published_if_the_audience_says_so_but_never_the_end(may_miss: bool) -> None:
+def test_may_miss_applies_to_published_events_but_not_to_end_event(may_miss: bool) -> None:
     audience, executor, session = Audience(may_miss=may_miss), Mock(spec_set=["publish_to"]), Mock(id=1)
     audience.add(Commit(1, 0, session, 2), "a")
 

@@ -23,8 +23,8 @@ from copycat.coordination import (
     DistributedReadWriteLock,
     DistributedSemaphore,
     DistributedTopic,
-    claim_queue,
     queue_machine,
+    wait_queue,
 )
 from copycat.etcd.store import EtcdStore
 from copycat.raft.machine.snapshot import capture, restore
@@ -136,7 +136,7 @@ def a_session_leaves_a_line(others: int) -> int:
     log = Log(DistributedLock, 1)
     sessions = [log.register() for _ in range(others)]
     for session in sessions:
-        log.write(session, log.targets[0], claim_queue.CLAIM, 1, -1)
+        log.write(session, log.targets[0], wait_queue.ACQUIRE, 1, -1)
     return effort(lambda: log.end(sessions[7]))
 
 
@@ -144,7 +144,7 @@ def a_session_leaves_the_line_for_permits(others: int) -> int:
     log = Log(DistributedSemaphore, 1)
     sessions = [log.register() for _ in range(others)]
     for session in sessions:
-        log.write(session, log.targets[0], claim_queue.CLAIM, 1, -1, 1, 3)
+        log.write(session, log.targets[0], wait_queue.ACQUIRE, 1, -1, 1, 3)
     return effort(lambda: log.end(sessions[7]))
 
 
@@ -152,8 +152,8 @@ def permits_come_back_and_are_granted(others: int) -> int:
     log = Log(DistributedSemaphore, 1)
     sessions = [log.register() for _ in range(others)]
     for session in sessions:
-        log.write(session, log.targets[0], claim_queue.CLAIM, 1, -1, 1, others // 2)
-    return effort(lambda: log.write(sessions[0], log.targets[0], claim_queue.WITHDRAW, 1))
+        log.write(session, log.targets[0], wait_queue.ACQUIRE, 1, -1, 1, others // 2)
+    return effort(lambda: log.write(sessions[0], log.targets[0], wait_queue.WITHDRAW, 1))
 
 
 def a_snapshot_is_begun(kind: Any, others: int) -> int:
@@ -166,7 +166,7 @@ def an_item_of_many_is_done(others: int) -> int:
     worker = log.register()
     for number in range(others):
         log.write(worker, log.targets[0], queue_machine.PUT, b"%d" % number, 0, 0)
-    log.write(worker, log.targets[0], claim_queue.CLAIM, 1, -1, 0, 5)
+    log.write(worker, log.targets[0], wait_queue.ACQUIRE, 1, -1, 0, 5)
     token = log.index
     return effort(lambda: log.write(worker, log.targets[0], queue_machine.DONE, token))
 
@@ -174,7 +174,7 @@ def an_item_of_many_is_done(others: int) -> int:
 @pytest.mark.long
 @pytest.mark.parametrize("way", [a_session_begins_and_ends, a_session_of_before_a_snapshot_ends])
 @pytest.mark.parametrize("kind", [*SHIPPED, IdleResource, DiaryResource])
-def test_a_session_costs_nothing_at_resources_it_has_not_used(kind: Any, way: Callable[[Any, int], int]) -> None:
+def test_session_cost_is_independent_of_number_of_unused_resources(kind: Any, way: Callable[[Any, int], int]) -> None:
     assert way(kind, MANY) == way(kind, FEW)
 
 
@@ -189,13 +189,13 @@ WORK = [
 
 @pytest.mark.long
 @pytest.mark.parametrize("work", WORK)
-def test_whoever_goes_is_found_at_once(work: Callable[[int], int]) -> None:
+def test_removing_a_waiter_or_holder_takes_constant_work(work: Callable[[int], int]) -> None:
     assert work(MANY) <= work(FEW) + 10
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", SHIPPED)
-def test_a_snapshot_looks_at_no_resource_before_it_is_its_turn(kind: Any) -> None:
+def test_starting_a_snapshot_takes_constant_work_regardless_of_resource_count(kind: Any) -> None:
     assert a_snapshot_is_begun(kind, MANY) == a_snapshot_is_begun(kind, FEW)
 
 
@@ -229,7 +229,7 @@ class OrdersResource(Resource, machine=Orders):
 
 
 @pytest.mark.parametrize("kind", [*SHIPPED, IdleResource, DiaryResource, OrdersResource])
-def test_what_is_deleted_is_freed_at_once_and_not_when_the_collector_comes(kind: Any) -> None:
+def test_deleted_resource_is_freed_without_garbage_collector(kind: Any) -> None:
     log = Log(kind, 10)
     machines = [weakref.ref(log.replicas[0].machine(target)) for target in log.targets]
     if kind is OrdersResource:
@@ -244,7 +244,7 @@ def test_what_is_deleted_is_freed_at_once_and_not_when_the_collector_comes(kind:
         gc.enable()
 
 
-def test_effort_grows_with_what_is_looked_at() -> None:
+def test_effort_helper_grows_with_executed_lines() -> None:
     def look(count: int) -> int:
         return len([number for number in range(count) if number % 2])
 
@@ -253,7 +253,7 @@ def test_effort_grows_with_what_is_looked_at() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [each for each in SHIPPED if each is not EtcdStore])  # of which a cluster has one
-def test_the_operations_of_a_shipped_class_are_not_registered_again_for_each_resource(kind: Any) -> None:
+def test_built_in_resources_of_one_class_share_an_operation_table(kind: Any) -> None:
     log, machine = Log(kind, 0), kind.machine_class()
     session = log.register()
 
@@ -269,14 +269,14 @@ def test_the_operations_of_a_shipped_class_are_not_registered_again_for_each_res
 
 @pytest.mark.parametrize("odd", [(b"\x01", 5, 0), (b"\x01", 0, 2), (b"\x01", False, 0), ("text", 0, 0), (b"\x01",)])
 @pytest.mark.parametrize("is_awaited", [False, True])
-def test_items_that_are_put_together_are_put_as_one_by_one(odd: tuple[Any, ...], is_awaited: bool) -> None:
+def test_batched_queue_puts_match_individual_puts(odd: tuple[Any, ...], is_awaited: bool) -> None:
     puts = [(b"\x02", 0, 0)] * 3 + [odd, (b"\x03", 0, 0)]
     states = []
     for batches in ([puts], [[each] for each in puts]):
         log = Log(DistributedQueue, 1)
         (target,), session, sequence, results = log.targets, log.register(), 1, []
         if is_awaited:
-            log.write(log.register(), target, claim_queue.CLAIM, 1, -1, 0, 1)
+            log.write(log.register(), target, wait_queue.ACQUIRE, 1, -1, 0, 1)
         for batch in batches:
             blob = encode_operations([[target, 0, queue_machine.PUT, *each] for each in batch])
             outcome: Any = log.append(ItemKind.COMMANDS, session, sequence, 0, len(batch), blob)

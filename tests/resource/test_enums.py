@@ -75,7 +75,7 @@ class Flags(StateMachine, name="test.enums"):
         return self.settings
 
 
-def test_an_annotation_is_enough() -> None:
+def test_annotated_enum_needs_no_registration() -> None:
     flags = StateMachineHarness(Flags)
 
     assert flags.apply(Flags.put("dark", Setting(Kind.BOOL, Level.HIGH), kind=Kind.ROLLOUT)) is Kind.ROLLOUT
@@ -87,7 +87,7 @@ def test_an_annotation_is_enough() -> None:
     flags.check_replay()
 
 
-async def test_programs_and_members_register_nothing(tmp_path: Path) -> None:
+async def test_annotated_enum_works_unregistered_across_restart(tmp_path: Path) -> None:
     for _ in range(2):
         async with copycat.open(tmp_path, resources=[Flags]) as cc:
             flags: Any = await cc.create("flags", Flags)
@@ -96,12 +96,12 @@ async def test_programs_and_members_register_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("call", [lambda: Flags.keep(Kind.BOOL), lambda: Flags.allow(Access.READ | Access.WRITE)])
-def test_what_could_not_be_read_is_refused_before_it_is_sent(call: Any) -> None:
+def test_undecodable_enum_argument_is_rejected_before_sending(call: Any) -> None:
     with pytest.raises(SerializationError):
         StateMachineHarness(Flags).apply(call())
 
 
-def test_a_state_that_could_not_be_read_is_in_no_snapshot() -> None:
+def test_undecodable_flag_combination_in_state_raises_snapshot_error() -> None:
     flags = StateMachineHarness(Flags)
     flags.apply(Flags.allow_all())
 
@@ -109,7 +109,7 @@ def test_a_state_that_could_not_be_read_is_in_no_snapshot() -> None:
         flags.check_replay()
 
 
-async def test_beside_members_of_an_earlier_release_results_are_theirs() -> None:
+async def test_enum_result_needs_registration_while_older_release_is_in_cluster() -> None:
     replicas = Replicas(Flags, count=2)
     replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types(replicas.replicas[0].manager.types))
     flags: Any = await (await connect(replicas)).create("flags", Flags)
@@ -118,7 +118,7 @@ async def test_beside_members_of_an_earlier_release_results_are_theirs() -> None
         await flags.put("dark", Setting(Kind.BOOL), kind=Kind.BOOL)
 
 
-async def test_a_type_argument_is_enough_for_the_values_of_a_map() -> None:
+async def test_enum_as_map_type_argument_needs_no_registration() -> None:
     async with copycat.open() as cc:
         kinds = await cc.create("kinds", DistributedMap[str, Kind])
         await kinds.put("dark", Kind.ROLLOUT)
@@ -130,6 +130,6 @@ async def test_a_type_argument_is_enough_for_the_values_of_a_map() -> None:
 
 
 @pytest.mark.parametrize("value", [Place.ROME, [Place.ROME]])
-def test_values_that_are_no_text_or_number_have_to_be_registered(value: Any) -> None:
+def test_enum_with_non_primitive_values_must_be_registered(value: Any) -> None:
     with pytest.raises(SerializationError, match="register Place"):
-        Serializer().encode_by_type(value, Any)
+        Serializer().encode_with_enum_values(value, Any)

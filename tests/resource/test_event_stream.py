@@ -63,7 +63,7 @@ class Switches(Resource, machine=Flags):
     turned = Flags.turned
 
 
-async def test_a_watch_has_every_event_in_order_and_continues_after_a_restart() -> None:
+async def test_watch_yields_events_in_order_and_resumes_from_version() -> None:
     flags = await (await connect(Replicas(Flags))).create("flags", Flags)
     await flags.turn(name="before")
     async with flags.turned.watch() as watch:
@@ -79,7 +79,7 @@ async def test_a_watch_has_every_event_in_order_and_continues_after_a_restart() 
         assert await anext(everything) == [Flag("before", True)]
 
 
-async def test_a_watch_waits_for_news_and_goes_on_in_another_session() -> None:
+async def test_watch_continues_after_session_loss() -> None:
     cc = await connect(Replicas(Flags, count=3))
     watch = (await cc.create("flags", Switches)).turned.watch()
     flags = await cc.create("flags", Flags)
@@ -91,7 +91,7 @@ async def test_a_watch_waits_for_news_and_goes_on_in_another_session() -> None:
         assert await anext(watch) == [Flag("b", True)]
 
 
-async def test_a_watch_ends_with_its_handle() -> None:
+async def test_watch_raises_closed_error_when_handle_closes() -> None:
     flags = await (await connect(Replicas(Flags))).create("flags", Flags)
     async with flags.turned.watch() as watch:
         await flags.close()
@@ -101,8 +101,8 @@ async def test_a_watch_ends_with_its_handle() -> None:
         flags.turned.watch()
 
 
-async def test_events_that_are_not_kept_any_more_are_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "COUNT_MAX", 2)
+async def test_watch_raises_gap_error_if_history_was_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 2)
     flags = await (await connect(Replicas(Flags))).create("flags", Flags)
     for name in "abc":
         await flags.turn(name=name)
@@ -111,7 +111,7 @@ async def test_events_that_are_not_kept_any_more_are_a_gap(monkeypatch: pytest.M
         await anext(flags.turned.watch(after=0))
 
 
-def test_events_and_who_watches_replay_and_are_in_snapshots() -> None:
+def test_events_and_watchers_survive_replay_and_snapshot() -> None:
     harness = StateMachineHarness(Flags)
     ann, bob = harness.session(), harness.session()
     for session in (ann, bob):
@@ -125,7 +125,7 @@ def test_events_and_who_watches_replay_and_are_in_snapshots() -> None:
     harness.check_replay()
 
 
-def test_wrong_events_and_wrong_places_are_refused() -> None:
+def test_event_stream_rejects_wrong_event_types_and_misuse() -> None:
     harness = StateMachineHarness(Flags)
 
     with pytest.raises(SerializationError, match="is not Flag"):
@@ -145,7 +145,7 @@ def test_wrong_events_and_wrong_places_are_refused() -> None:
             session = EventStream[int]()
 
 
-async def test_who_watched_a_cluster_that_was_restored_learns_of_the_gap() -> None:
+async def test_watch_reports_gap_after_backup_restore() -> None:
     replicas = Replicas(Flags)
     flags = await (await connect(replicas)).create("flags", Flags)
     await flags.turn(name="a")
@@ -170,7 +170,7 @@ class StoredFlags(Stored[Flag]):
     pass
 
 
-def test_a_class_that_fills_in_type_variables_says_what_its_events_are() -> None:
+def test_generic_event_stream_uses_type_argument_of_subclass() -> None:
     harness = StateMachineHarness(StoredFlags)
     harness.apply(StoredFlags.add(Flag("a", True)))
 
@@ -191,7 +191,7 @@ class FlagsBefore(StateMachine, name="test.flags"):
         self.flags[name] = is_on
 
 
-async def test_events_are_the_same_on_members_whose_class_has_a_field_more() -> None:
+async def test_stored_events_are_identical_when_newer_event_class_adds_a_field() -> None:
     @dataclass(frozen=True)
     class NewFlag(Flag):
         percent: int = 100
@@ -213,7 +213,7 @@ async def test_events_are_the_same_on_members_whose_class_has_a_field_more() -> 
     assert (await anext(flags.turned.watch(after=0)))[49] == NewFlag("49", False, 100)
 
 
-async def test_nothing_is_published_until_every_member_has_the_class_with_events() -> None:
+async def test_events_are_not_published_until_every_member_supports_the_stream() -> None:
     cluster = Cluster(FlagsBefore, Flags)
     flags: Any = await (await connect(cluster.replicas)).create("flags", Flags)
     await flags.turn(name="a")
@@ -231,7 +231,7 @@ async def test_nothing_is_published_until_every_member_has_the_class_with_events
     assert [*capture(again.executor)] == [*capture(new.executor)]
 
 
-def test_events_can_be_watched_without_await() -> None:
+def test_blocking_api_can_watch_events() -> None:
     with blocking.open(resources=[Flags]) as cc:
         flags = cc.create("flags", Flags)
         with flags.watch(Flags.turned) as watch:

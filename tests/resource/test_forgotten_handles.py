@@ -56,7 +56,7 @@ async def is_forgotten(handle: "ref[Any]") -> bool:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_handle_that_was_dropped_is_forgotten_by_its_client(kind: type[Resource]) -> None:
+async def test_unreferenced_handle_is_garbage_collected_and_unregistered(kind: type[Resource]) -> None:
     replicas = Replicas(*KINDS)
     cc = await connect(replicas)
     client = local_client(cc)
@@ -68,10 +68,10 @@ async def test_a_handle_that_was_dropped_is_forgotten_by_its_client(kind: type[R
     assert len(client.handlers) == known
     dropped, twin = ref(twin), None  # type: ignore[assignment]  # nothing may refer to it
     assert await is_forgotten(dropped)
-    assert (client.handlers, len(client._losses), len(client._recoveries)) == ({}, 0, 0)
+    assert (client.handlers, len(client._loss_listeners), len(client._recovery_listeners)) == ({}, 0, 0)
 
 
-async def test_what_was_used_and_given_back_keeps_no_handle() -> None:
+async def test_handle_is_collected_after_its_locks_and_listeners_are_released() -> None:
     cc = await connect(Replicas(*KINDS))
     lock, news = await cc.create("lock", DistributedLock), await cc.create("news", DistributedTopic[str])
     users = await cc.create("users", DistributedMap[str, str])
@@ -88,7 +88,7 @@ async def test_what_was_used_and_given_back_keeps_no_handle() -> None:
     assert await is_forgotten(users_)
 
 
-async def test_listeners_hear_though_nobody_refers_to_their_handle() -> None:
+async def test_active_listener_keeps_unreferenced_handle_alive() -> None:
     cc = await connect(Replicas(*KINDS))
     heard: list[Any] = []
     await (await cc.create("news", DistributedTopic[str])).on_message(heard.append)
@@ -100,7 +100,7 @@ async def test_listeners_hear_though_nobody_refers_to_their_handle() -> None:
     assert "hello" in heard
 
 
-async def test_a_lock_stays_held_and_in_line_though_nobody_refers_to_its_handle() -> None:
+async def test_held_or_pending_lock_keeps_unreferenced_handle_alive() -> None:
     cc = await connect(Replicas(*KINDS))
     await (await cc.create("lock", DistributedLock)).lock()
     waiting = (await cc.create("lock", DistributedLock)).lock()
@@ -112,7 +112,7 @@ async def test_a_lock_stays_held_and_in_line_though_nobody_refers_to_its_handle(
     waiting.cancel()
 
 
-async def test_events_that_a_resource_of_one_s_own_takes_keep_its_handle() -> None:
+async def test_custom_event_handler_keeps_unreferenced_handle_alive() -> None:
     """Its author may have told nobody but the handle who is to hear them."""
     cc = await connect(Replicas(*KINDS))
     client = local_client(cc)

@@ -65,7 +65,7 @@ class UserPairs(Pairs[User]):
     pass
 
 
-def test_each_class_gets_what_it_says() -> None:
+def test_generic_machine_decodes_values_as_type_argument_of_subclass() -> None:
     ann = User("ann")
     for kind in (Users, LaterUsers):
         users = StateMachineHarness(kind)
@@ -80,7 +80,7 @@ def test_each_class_gets_what_it_says() -> None:
     pairs.check_replay()
 
 
-def test_a_class_that_fills_in_nothing_takes_plain_values() -> None:
+def test_unparameterized_subclass_accepts_plain_values() -> None:
     class Anything(Store[T]):
         pass
 
@@ -89,7 +89,7 @@ def test_a_class_that_fills_in_nothing_takes_plain_values() -> None:
     anything.check_replay()
 
 
-def test_one_class_does_not_change_another() -> None:
+def test_type_arguments_do_not_leak_between_subclasses() -> None:
     assert Users.add.kinds == (User,)
     assert UserPairs.add.kinds == (tuple[str, User],)
     assert repr(Users.add(User("ann"))) == "Users.add(User(name='ann'))"

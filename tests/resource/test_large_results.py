@@ -10,11 +10,11 @@ import pytest
 from copycat.collections import map_machine
 from copycat.errors import ProtocolError
 from copycat.etcd import machine as etcd
-from copycat.etcd.messages import EVERYTHING, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
-from copycat.raft.machine.snapshot import Kind, capture, restore
+from copycat.etcd.messages import UNBOUNDED_RANGE_END, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, restore
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.wire import (
-    PIECE,
+    FRAGMENT_KIND,
     decode_chunks,
     decode_events,
     decode_results,
@@ -89,7 +89,7 @@ COMMANDS: dict[str, Request] = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", COMMANDS)
-def test_the_result_of_a_command_is_not_built(name: str, member: Member) -> None:
+def test_oversized_command_result_is_refused_without_being_allocated(name: str, member: Member) -> None:
     batch = member.batch(*COMMANDS[name](member))
     with little_memory():
         outcomes = member.apply(batch)
@@ -97,7 +97,7 @@ def test_the_result_of_a_command_is_not_built(name: str, member: Member) -> None
     assert kinds(outcomes) == {RESULT_TOO_LARGE}
 
 
-def test_the_result_of_a_method_is_not_built_and_the_method_runs(member: Member) -> None:
+def test_method_runs_but_its_oversized_result_is_not_allocated(member: Member) -> None:
     with little_memory():
         outcomes = member.run(member.typed("nested", MIB, COUNT))
 
@@ -109,7 +109,7 @@ def test_the_result_of_a_method_is_not_built_and_the_method_runs(member: Member)
 @pytest.mark.parametrize(
     ("shape", "each", "count"), [("nested", COUNT, 1), ("list", 2, COUNT // 2), ("bytes", 1, COUNT)]
 )
-def test_a_machine_without_resources_builds_no_result_either(
+def test_single_machine_server_does_not_allocate_oversized_result(
     shape: str, each: int, count: int, level: int | None
 ) -> None:
     member = Member(HERE, level, is_single=True)
@@ -133,7 +133,7 @@ QUERIES: dict[str, Request] = {
 
 
 @pytest.mark.parametrize("name", QUERIES)
-def test_the_answer_to_a_query_is_not_built(name: str, member: Member) -> None:
+def test_oversized_query_result_is_refused_without_being_allocated(name: str, member: Member) -> None:
     queries = QUERIES[name](member)
     with little_memory():
         answer = member.ask(*queries)
@@ -145,7 +145,7 @@ def test_the_answer_to_a_query_is_not_built(name: str, member: Member) -> None:
     assert decode_results(member.ask([member.map, 0, map_machine.GET, b"large"]) or b"") == [bytes(MIB)]
 
 
-def test_unreadable_queries_do_not_get_millions_of_errors(member: Member) -> None:
+def test_millions_of_malformed_queries_use_little_memory(member: Member) -> None:
     count = 2_000_000
     with little_memory():
         assert member.executor.query(None, bytes(count), count) is None
@@ -153,11 +153,11 @@ def test_unreadable_queries_do_not_get_millions_of_errors(member: Member) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("kept", [0, 100])
-def test_deleting_a_range_does_not_copy_it(kept: int, member: Member) -> None:
+def test_etcd_delete_range_does_not_copy_oversized_previous_values(kept: int, member: Member) -> None:
     member.run([member.etcd, 0, etcd.KEEP, kept])
     member.fill_etcd(80, MIB)
     with little_memory():
-        outcomes = member.run(member.write(DeleteRangeRequest(EVERYTHING, EVERYTHING, prev_kv=True)))
+        outcomes = member.run(member.write(DeleteRangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END, prev_kv=True)))
 
     assert kinds(outcomes) == {RESULT_TOO_LARGE}
     assert len(member.executor.machines.machine(member.etcd)) == 0
@@ -165,7 +165,7 @@ def test_deleting_a_range_does_not_copy_it(kept: int, member: Member) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_one_block", [True, False])
-def test_equal_results_that_wait_for_acknowledgement_share_their_memory(is_one_block: bool, member: Member) -> None:
+def test_equal_unacknowledged_results_share_memory(is_one_block: bool, member: Member) -> None:
     sessions = [member.register() for _ in range(10)]
     put = member.put(b"large", b"", map_machine.PUT_IF_ABSENT)
     batches = [member.batch(put, put, session=each, acknowledges=False) for each in sessions * (COUNT // 20)]
@@ -173,13 +173,13 @@ def test_equal_results_that_wait_for_acknowledgement_share_their_memory(is_one_b
         for block in [batches] if is_one_block else [[each] for each in batches]:
             member.apply(*block)
 
-    runs = [run for each in sessions for run in member.executor.sessions.get(each).runs]
+    runs = [run for each in sessions for run in member.executor.sessions.get(each).stored_results]
     assert len(runs) == COUNT
     assert all(decode_results(run.data) == [bytes(MIB)] for run in runs)
 
 
 @pytest.mark.long
-def test_equal_results_and_events_share_their_memory_after_a_snapshot(member: Member) -> None:
+def test_equal_results_and_events_share_memory_after_restore(member: Member) -> None:
     put = member.put(b"large", b"", map_machine.PUT_IF_ABSENT)
     member.apply(*[member.batch(put, acknowledges=False) for _ in range(COUNT)])
     member.apply(*[member.batch([member.amplifier, 1, LISTEN], session=member.register()) for _ in range(COUNT)])
@@ -189,11 +189,13 @@ def test_equal_results_and_events_share_their_memory_after_a_snapshot(member: Me
     with little_memory():
         restore(restored, decode_chunks(encode_chunks(capture(member.executor))))
 
-    assert [each.runs for each in restored.sessions] == [each.runs for each in member.executor.sessions]
+    assert [each.stored_results for each in restored.sessions] == [
+        each.stored_results for each in member.executor.sessions
+    ]
 
 
 @pytest.mark.long
-def test_an_event_for_many_handles_is_kept_once(member: Member) -> None:
+def test_event_for_many_handles_is_stored_once(member: Member) -> None:
     member.run(*[[member.amplifier, instance, LISTEN] for instance in range(COUNT)])
     with little_memory():
         member.run([member.amplifier, 0, PUBLISH, False, MIB, 1])
@@ -204,7 +206,7 @@ def test_an_event_for_many_handles_is_kept_once(member: Member) -> None:
 
 
 @pytest.mark.long
-def test_an_event_for_many_handles_is_kept_once_after_a_snapshot(member: Member) -> None:
+def test_event_for_many_handles_is_stored_once_after_restore(member: Member) -> None:
     member.run(*[[member.amplifier, instance, LISTEN] for instance in range(100, 100 + COUNT)])
     member.run([member.amplifier, 0, PUBLISH, False, MIB // 4, 1], [member.amplifier, 0, PUBLISH, False, 1000, 1])
     classes = [map_machine.MapMachine, etcd.EtcdMachine, amplifier(HERE)]
@@ -218,12 +220,17 @@ def test_an_event_for_many_handles_is_kept_once_after_a_snapshot(member: Member)
 
 
 @pytest.mark.parametrize("last", [b"", b"short", "no event", [b"nested"]])
-def test_a_record_of_events_is_read_from_pieces_of_any_size(last: Any) -> None:
-    record = [Kind.EVENTS, 70_000, 3, [*(encode_msgpack([5, each, 1, bytes(1100)]) for each in (1, 300, 1)), last]]
+def test_events_record_decodes_from_chunks_of_any_size(last: Any) -> None:
+    record = [
+        SnapshotRecordKind.EVENTS,
+        70_000,
+        3,
+        [*(encode_msgpack([5, each, 1, bytes(1100)]) for each in (1, 300, 1)), last],
+    ]
     data = encode_msgpack(record)
 
     def read(data: bytes, size: int) -> list[list[Any]]:
-        pieces = [[PIECE, data[at : at + size], at + size < len(data)] for at in range(0, len(data), size)]
+        pieces = [[FRAGMENT_KIND, data[at : at + size], at + size < len(data)] for at in range(0, len(data), size)]
         return list(decode_chunks([encode_msgpack(pieces)]))
 
     for size in (1, 7, 1200, len(data)):
@@ -233,18 +240,20 @@ def test_a_record_of_events_is_read_from_pieces_of_any_size(last: Any) -> None:
                 read(damaged, size)
 
 
-def test_each_handle_gets_a_shared_event_under_its_own_number(member: Member) -> None:
+def test_shared_event_is_addressed_to_each_handles_instance_id(member: Member) -> None:
     instances = (300, 1, 70_000)
     member.run(*[[member.amplifier, instance, LISTEN] for instance in instances])
     member.run([member.amplifier, 0, PUBLISH, False, 2000, 1])
 
-    frame = encode_events(member.session, 0, member.executor.sessions.get(member.session).events.waiting())
+    frame = encode_events(
+        member.session, 0, member.executor.sessions.get(member.session).events.unacknowledged_batches()
+    )
     ((_, *events),) = decode_events(frame)
     assert events == [[member.amplifier, instance, 1, bytes(2000)] for instance in instances]
 
 
 @pytest.mark.parametrize("may_miss", [True, False])
-def test_an_event_that_is_too_large_is_not_built(may_miss: bool, member: Member) -> None:
+def test_oversized_event_is_not_allocated(may_miss: bool, member: Member) -> None:
     member.run([member.amplifier, 1, LISTEN], [member.amplifier, 2, LISTEN])
     with little_memory():
         member.run([member.amplifier, 0, PUBLISH, may_miss, MIB, COUNT])

@@ -84,10 +84,10 @@ def timers(shelf: StateMachineHarness) -> int:
 
 def assert_nothing_is_bound(shelf: StateMachineHarness) -> None:
     lifetimes = shelf.machine.lifetimes
-    assert (lifetimes.by_key, lifetimes._owned, timers(shelf)) == ({}, {}, 0)
+    assert (lifetimes.by_key, lifetimes._keys_by_session, timers(shelf)) == ({}, {}, 0)
 
 
-def test_a_key_goes_after_its_time_and_with_its_session(shelf: StateMachineHarness) -> None:
+def test_key_is_removed_on_ttl_expiry_or_session_end(shelf: StateMachineHarness) -> None:
     session = shelf.session()
     shelf.apply(WRITE, b"timed", 1_000, 0, session=session)
     shelf.apply(WRITE, b"mine", 0, EPHEMERAL, session=session)
@@ -103,7 +103,7 @@ def test_a_key_goes_after_its_time_and_with_its_session(shelf: StateMachineHarne
 
 
 @pytest.mark.parametrize("again", [(0, 0), (9_000, 0), (0, EPHEMERAL), (9_000, EPHEMERAL)])
-def test_writing_a_key_again_replaces_whatever_bound_it(shelf: StateMachineHarness, again: tuple[int, int]) -> None:
+def test_rewriting_key_replaces_its_ttl_and_owner(shelf: StateMachineHarness, again: tuple[int, int]) -> None:
     first, second = shelf.session(), shelf.session()
     shelf.apply(WRITE, b"k", 1_000, EPHEMERAL, session=first)
     shelf.apply(WRITE, b"k", *again, session=second)
@@ -117,15 +117,15 @@ def test_writing_a_key_again_replaces_whatever_bound_it(shelf: StateMachineHarne
     shelf.check_replay()
 
 
-def test_a_session_takes_its_keys_in_the_order_they_were_written(shelf: StateMachineHarness) -> None:
+def test_ephemeral_keys_are_tracked_in_write_order(shelf: StateMachineHarness) -> None:
     session = shelf.session()
     for key in (b"b", b"a", b"c", b"b"):
         shelf.apply(WRITE, key, 0, EPHEMERAL, session=session)
 
-    assert list(shelf.machine.lifetimes._owned[session.id]) == [b"a", b"c", b"b"]
+    assert list(shelf.machine.lifetimes._keys_by_session[session.id]) == [b"a", b"c", b"b"]
 
 
-def test_clearing_cancels_everything(shelf: StateMachineHarness) -> None:
+def test_clear_removes_all_timers_and_owners(shelf: StateMachineHarness) -> None:
     shelf.apply(WRITE, b"a", 1_000, EPHEMERAL)
     shelf.apply(WRITE, b"b", 1_000, 0)
     shelf.apply(CLEAR)
@@ -133,7 +133,9 @@ def test_clearing_cancels_everything(shelf: StateMachineHarness) -> None:
 
 
 @pytest.mark.parametrize("wrong", [("1", 0), (1.5, 0), (True, 0), (None, 1), (-1, 0), (1, 2), (1, None), (1, "1")])
-def test_what_makes_no_lifetime_leaves_the_one_there_is(shelf: StateMachineHarness, wrong: tuple[Any, Any]) -> None:
+def test_invalid_lifetime_leaves_existing_lifetime_unchanged(
+    shelf: StateMachineHarness, wrong: tuple[Any, Any]
+) -> None:
     shelf.apply(WRITE, b"k", 1_000, EPHEMERAL)
     with pytest.raises((ApplicationError, ConfigurationError)):
         shelf.apply(WRITE, b"k", *wrong)
@@ -145,6 +147,6 @@ def test_what_makes_no_lifetime_leaves_the_one_there_is(shelf: StateMachineHarne
 
 
 @pytest.mark.parametrize(("ttl", "milliseconds"), [(None, 0), (1, 1_000), (2.5, 2_500), (0.0001, 1), (1.0001, 1_001)])
-def test_a_time_to_live_is_rounded_up(ttl: float | None, milliseconds: int) -> None:
+def test_ttl_is_rounded_up_to_whole_milliseconds(ttl: float | None, milliseconds: int) -> None:
     assert encode_lifetime(ttl, PersistenceMode.PERSISTENT) == (milliseconds, 0)
     assert encode_lifetime(ttl, PersistenceMode.EPHEMERAL) == (milliseconds, 1)

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.collections import DistributedMap
 from copycat.collections.map_machine import MapMachine
 from copycat.errors import ConfigurationError
 from copycat.resource import Resource, StateMachine
 from copycat.resource.loading import load_resources, machines_of, resources_in
-from copycat.shipped import SHIPPED
 from tests.resource.machines import Bank, BankAccount, Counter, CounterMachine
 
 
@@ -27,13 +27,13 @@ class NewerBank(StateMachine, name="test.bank", version=2):
     pass
 
 
-def test_resources_and_state_machines_are_taken_alike_and_once() -> None:
+def test_machines_of_accepts_resources_and_machines_and_removes_duplicates() -> None:
     resources = [DistributedMap, DistributedMap[str, int], MapMachine, Bank, Counter, BankAccount, NewerBank]
 
     assert machines_of(resources) == [MapMachine, Bank, CounterMachine, NewerBank]
 
 
-def test_the_resources_of_a_module_are_the_resource_classes_it_exports() -> None:
+def test_resources_in_returns_exported_resource_classes_of_module() -> None:
     module = ModuleType("company.things")
     vars(module).update(Bank=Bank, Counter=Counter, BankAccount=BankAccount, LIMIT=7, _Hidden=DistributedMap)
     module.__all__ = ["BankAccount", "LIMIT", "Counter", "Bank"]  # type: ignore[attr-defined]  # as in a file
@@ -41,8 +41,8 @@ def test_the_resources_of_a_module_are_the_resource_classes_it_exports() -> None
     assert resources_in(module) == (BankAccount, Counter)
 
 
-def test_every_resource_that_is_shipped_runs_on_every_server() -> None:
-    assert {each.__name__ for each in SHIPPED} == {
+def test_list_of_built_in_resources_is_complete() -> None:
+    assert {each.__name__ for each in BUILTIN_RESOURCES} == {
         "DistributedAtomicValue",
         "DistributedCounter",
         "DistributedCache",
@@ -71,16 +71,16 @@ def test_every_resource_that_is_shipped_runs_on_every_server() -> None:
         ([Resource], "Resource names no state machine"),
     ],
 )
-def test_what_servers_cannot_run_is_named(resources: list[Any], message: str) -> None:
+def test_machines_of_rejects_invalid_resources_with_clear_error(resources: list[Any], message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
         machines_of(resources)
 
 
-def test_a_class_is_loaded_by_module_and_name() -> None:
+def test_load_resources_loads_class_by_module_and_name() -> None:
     assert load_resources("tests.resource.machines:Bank") == [Bank]
 
 
-def test_a_module_lists_its_resources(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_resources_reads_copycat_resources_list_of_module(monkeypatch: pytest.MonkeyPatch) -> None:
     module: Any = ModuleType("acme_resources")
     module.COPYCAT_RESOURCES = (Bank, Counter)
     monkeypatch.setitem(sys.modules, "acme_resources", module)
@@ -102,6 +102,6 @@ def test_a_module_lists_its_resources(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
     ],
 )
-def test_what_cannot_be_loaded_says_how_to_write_it(where: str, message: str) -> None:
+def test_load_resources_error_explains_expected_syntax(where: str, message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
         load_resources(where)

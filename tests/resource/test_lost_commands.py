@@ -12,7 +12,7 @@ import copycat
 from copycat import CopycatReplica, Storage
 from copycat.errors import CopycatError, NotYetSupportedError
 from copycat.io.transport import LocalTransport
-from copycat.raft.protocol.entries import RECORDS, to_record
+from copycat.raft.protocol.entries import COMMAND_RECORDING_MARKER, capabilities_to_record
 from copycat.resource import Commit, Executor, StateMachine, command, query
 
 BONUS = 7
@@ -74,7 +74,7 @@ class Renewed(StateMachine, name="acme.bank", version=2, upgrades=1):
         return self.cents
 
 
-async def test_a_command_that_was_called_cannot_be_lost(tmp_path: Path) -> None:
+async def test_open_fails_if_class_lacks_a_command_in_the_log(tmp_path: Path) -> None:
     async with copycat.open(tmp_path, resources=[Bank]) as cc:
         bank = await cc.create("bank", Bank)
         await bank.deposit(5)
@@ -88,7 +88,7 @@ async def test_a_command_that_was_called_cannot_be_lost(tmp_path: Path) -> None:
         assert await (await cc.create("bank", Bank)).balance() == 1005
 
 
-async def test_a_registered_command_is_known_by_its_number(tmp_path: Path) -> None:
+async def test_error_names_missing_registered_command_by_id(tmp_path: Path) -> None:
     async with copycat.open(tmp_path, resources=[Bank]) as cc:
         handle = await cc.create("bank", Bank)
         await handle.command(BONUS)  # type: ignore[attr-defined]  # a Resource
@@ -98,7 +98,7 @@ async def test_a_registered_command_is_known_by_its_number(tmp_path: Path) -> No
             pass
 
 
-async def test_a_command_that_nobody_called_can_go_and_no_client_can_stop_a_start(tmp_path: Path) -> None:
+async def test_uncalled_or_unknown_command_does_not_block_restart(tmp_path: Path) -> None:
     for release, unknown in ((Bank, 4711), (Poorer, Bank.bonus.operation_id), (Poorer, 4711)):
         async with copycat.open(tmp_path, resources=[release]) as cc:
             bank = await cc.create("bank", release)
@@ -110,7 +110,7 @@ async def test_a_command_that_nobody_called_can_go_and_no_client_can_stop_a_star
         assert await (await cc.create("bank", Poorer)).balance() == 15
 
 
-async def test_a_new_version_ends_a_command(tmp_path: Path) -> None:
+async def test_new_class_version_may_drop_a_command(tmp_path: Path) -> None:
     async with copycat.open(tmp_path, resources=[Bank]) as cc:
         await (await cc.create("bank", Bank)).bonus()
 
@@ -118,18 +118,22 @@ async def test_a_new_version_ends_a_command(tmp_path: Path) -> None:
         assert await (await cc.create("bank", Renewed)).balance() == 1000
 
 
-def test_a_command_is_recorded_once_all_have_it_and_while_any_does() -> None:
+def test_command_stays_recorded_until_no_member_supports_it() -> None:
     bank, deposit, bonus = ("acme.bank", 1), ("acme.bank 1: deposit()", 7), ("acme.bank 1: bonus()", 8)
-    first, second, earlier = sorted([RECORDS, bank, deposit, bonus]), sorted([RECORDS, bank, deposit]), [bank]
+    first, second, earlier = (
+        sorted([COMMAND_RECORDING_MARKER, bank, deposit, bonus]),
+        sorted([COMMAND_RECORDING_MARKER, bank, deposit]),
+        [bank],
+    )
 
-    assert to_record([first, second], []) == second
-    assert to_record([first, first], []) == first
-    assert to_record([first, second], first) == first
-    assert to_record([second, second], first) == second
-    assert to_record([first, earlier], first) == [bank]  # a member that knows nothing of it
+    assert capabilities_to_record([first, second], []) == second
+    assert capabilities_to_record([first, first], []) == first
+    assert capabilities_to_record([first, second], first) == first
+    assert capabilities_to_record([second, second], first) == second
+    assert capabilities_to_record([first, earlier], first) == [bank]  # a member that knows nothing of it
 
 
-async def test_a_member_that_lacks_what_others_do_halts_and_they_go_on(tmp_path: Path) -> None:
+async def test_member_lacking_a_command_halts_while_other_members_continue(tmp_path: Path) -> None:
     """Instead of a state that is not theirs."""
     transport, members = LocalTransport(), "a=127.0.0.1:1,b=127.0.0.1:2,c=127.0.0.1:3"
 

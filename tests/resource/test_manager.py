@@ -30,10 +30,10 @@ from copycat.resource.operations import (
     EXISTS,
     GET,
     LIST,
-    PAGE_MAX,
+    PAGE_ITEMS_MAX,
     PATHS,
     SESSIONS,
-    SOME_SESSIONS,
+    SESSIONS_BY_ID,
 )
 from copycat.testing import local_client
 from copycat.testing.state_dump import dump
@@ -69,7 +69,7 @@ def catalog(cc: Copycat) -> Any:
 # -- the catalog -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_resource_is_known_by_the_index_of_its_creation(cc: Copycat) -> None:
+async def test_resource_id_is_log_index_of_its_creation(cc: Copycat) -> None:
     ask = catalog(cc)
 
     assert await ask(CREATE, "a", *COUNTER) == [3, *COUNTER]
@@ -80,7 +80,7 @@ async def test_a_resource_is_known_by_the_index_of_its_creation(cc: Copycat) -> 
     assert (await ask(EXISTS, "b"), await ask(EXISTS, "c")) == (True, False)
 
 
-async def test_a_path_holds_one_type(cc: Copycat) -> None:
+async def test_create_fails_if_path_holds_different_type_or_version(cc: Copycat) -> None:
     ask = catalog(cc)
     await ask(CREATE, "a", *COUNTER)
 
@@ -90,7 +90,7 @@ async def test_a_path_holds_one_type(cc: Copycat) -> None:
         await ask(CREATE, "a", "test.counter", 2, 1)
 
 
-async def test_a_path_freed_and_taken_again_is_another_resource(cc: Copycat) -> None:
+async def test_recreated_path_is_a_new_resource(cc: Copycat) -> None:
     counter = await cc.create("a", Counter)
     await counter.add(5)
     assert await counter.delete() is True
@@ -104,7 +104,7 @@ async def test_a_path_freed_and_taken_again_is_another_resource(cc: Copycat) -> 
     assert await cc.exists("a")
 
 
-async def test_a_deleted_resource_hears_no_timer_and_no_session(cc: Copycat, replicas: Replicas) -> None:
+async def test_deleted_resource_gets_no_timers_or_session_hooks(cc: Copycat, replicas: Replicas) -> None:
     counter = await cc.create("a", Counter)
     await counter.set_timer(1_000)
     told = replicas.replicas[0].machine(3).told
@@ -116,7 +116,7 @@ async def test_a_deleted_resource_hears_no_timer_and_no_session(cc: Copycat, rep
     assert len(replicas.replicas[0].context.timers) == 0
 
 
-async def test_a_machine_that_fails_to_be_deleted_is_deleted_all_the_same(cc: Copycat) -> None:
+async def test_resource_is_deleted_even_if_its_delete_hook_raises(cc: Copycat) -> None:
     counter = await cc.create("a", Counter)
     await counter.add(13)
 
@@ -125,7 +125,7 @@ async def test_a_machine_that_fails_to_be_deleted_is_deleted_all_the_same(cc: Co
     assert not await cc.exists("a")
 
 
-async def test_paths_come_in_order_and_in_pages(cc: Copycat) -> None:
+async def test_paths_are_sorted_and_paged(cc: Copycat) -> None:
     ask = catalog(cc)
     for path in ["b/2", "a/1", "b/1", "c", "b", "b/10"]:
         await ask(CREATE, path, *COUNTER)
@@ -140,7 +140,7 @@ async def test_paths_come_in_order_and_in_pages(cc: Copycat) -> None:
     assert await ask(PATHS, "", None, "a", 1) == ["a/1"]
 
 
-async def test_paths_are_listed_with_what_they_lead_to(cc: Copycat) -> None:
+async def test_list_returns_paths_with_resource_id_and_type(cc: Copycat) -> None:
     ask = catalog(cc)
     for path in ["b/2", "a", "b/1"]:
         await ask(CREATE, path, *COUNTER)
@@ -159,17 +159,17 @@ async def test_sessions_are_listed_in_pages_and_without_their_secrets(cc: Copyca
     assert await ask(SESSIONS, first[0], 2) == rest[:2]
     assert await ask(SESSIONS, others[-1], 2) == []
     assert await ask(SESSIONS, 0, 2, "billing") == []
-    assert await ask(SOME_SESSIONS, [others[2], 99_999, others[0]]) == [rest[2], rest[0]]
+    assert await ask(SESSIONS_BY_ID, [others[2], 99_999, others[0]]) == [rest[2], rest[0]]
     assert [row[1:] for row in rest] == [[5_000, ""]] * 3
 
 
-async def test_no_answer_holds_more_paths_than_a_page(cc: Copycat) -> None:
+async def test_paths_response_is_limited_to_page_size(cc: Copycat) -> None:
     ask = catalog(cc)
-    for number in range(PAGE_MAX + 1):
+    for number in range(PAGE_ITEMS_MAX + 1):
         await ask(CREATE, f"{number:05}", *COUNTER)
 
-    assert len(await ask(PATHS, "", None, "", 1 << 40)) == PAGE_MAX
-    assert len(await cc.paths()) == PAGE_MAX + 1
+    assert len(await ask(PATHS, "", None, "", 1 << 40)) == PAGE_ITEMS_MAX
+    assert len(await cc.paths()) == PAGE_ITEMS_MAX + 1
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ async def test_no_answer_holds_more_paths_than_a_page(cc: Copycat) -> None:
         ((), ApplicationError),
     ],
 )
-async def test_what_cannot_be_created_is_a_result(
+async def test_invalid_create_returns_error_and_creates_nothing(
     cc: Copycat, replicas: Replicas, arguments: tuple[Any, ...], error: type[Exception]
 ) -> None:
     with pytest.raises(error):
@@ -198,23 +198,23 @@ async def test_what_cannot_be_created_is_a_result(
 # -- types -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_type_that_not_every_member_runs_cannot_be_created(cc: Copycat, replicas: Replicas) -> None:
+async def test_create_fails_unless_every_member_supports_the_type(cc: Copycat, replicas: Replicas) -> None:
     counter = await cc.create("there already", Counter)
     replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types([("test.bank", 1)]))
 
     with pytest.raises(UnknownResourceTypeError, match=r"'test\.counter' version 1 cannot be created"):
         await cc.create("new", Counter)
-    assert replicas.replicas[0].manager.allowed == [("test.bank", 1)]
+    assert replicas.replicas[0].manager.recorded_capabilities == [("test.bank", 1)]
     assert await (await cc.create("there already", Counter)).total() == await counter.total() == 0
 
 
-async def test_nothing_can_be_created_before_the_log_says_what(replicas: Replicas) -> None:
+async def test_no_type_is_allowed_until_log_records_supported_types(replicas: Replicas) -> None:
     manager = ResourceManager(ReplicaContext(), Serializer(), [CounterMachine])
 
-    assert (manager.types, manager.allowed) == ([("test.counter", 1)], [])
+    assert (manager.types, manager.recorded_capabilities) == ([("test.counter", 1)], [])
 
 
-async def test_a_member_halts_at_the_creation_of_a_type_it_lacks(replicas: Replicas) -> None:
+async def test_member_halts_when_log_creates_a_type_it_lacks(replicas: Replicas) -> None:
     session = replicas.register()
     replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types([("acme.other", 3)]))
     blob = encode_operations([[CATALOG, 0, CREATE, "a", "acme.other", 3, 1]])
@@ -223,7 +223,7 @@ async def test_a_member_halts_at_the_creation_of_a_type_it_lacks(replicas: Repli
         replicas.append(ItemKind.COMMANDS, session, 1, 0, 1, blob)
 
 
-def test_a_machine_that_cannot_be_configured_is_found_at_the_start() -> None:
+def test_manager_rejects_misconfigured_machine_at_startup() -> None:
     class Twice(StateMachine, name="test.twice"):
         def configure(self, executor: Executor) -> None:
             executor.register_command(1, print)
@@ -264,7 +264,7 @@ async def test_each_operation_of_a_batch_has_its_own_index_target_and_outcome(cc
     assert (await one.total(), await two.total()) == (11, 20)
 
 
-async def test_a_result_is_what_it_was_when_its_operation_ended(cc: Copycat, replicas: Replicas) -> None:
+async def test_result_is_unaffected_by_later_mutation_in_same_batch(cc: Copycat, replicas: Replicas) -> None:
     """A machine may answer with its own list, and go on changing it in the same batch."""
     await cc.create("a", Counter)
     session = replicas.replicas[0].executor.sessions.get(2)
@@ -277,7 +277,7 @@ async def test_a_result_is_what_it_was_when_its_operation_ended(cc: Copycat, rep
 
 
 @pytest.mark.parametrize("operation_id", [1, 2, 3])
-async def test_a_result_or_an_event_that_is_nested_too_deeply_halts_no_member(operation_id: int) -> None:
+async def test_too_deeply_nested_result_or_event_fails_without_halting_member(operation_id: int) -> None:
     replicas = Replicas(Tree, count=2)
     client = local_client(await connect(replicas))
     tree, *_ = await client.command(CATALOG, 0, CREATE, ("tree", "test.tree", 1, 1))
@@ -289,7 +289,7 @@ async def test_a_result_or_an_event_that_is_nested_too_deeply_halts_no_member(op
             await call(tree, 0, operation_id, (depth,))
 
 
-async def test_an_error_that_cannot_say_what_it_is_stops_nothing(cc: Copycat, replicas: Replicas) -> None:
+async def test_exception_with_broken_str_becomes_operation_failure(cc: Copycat, replicas: Replicas) -> None:
     class MuteError(Exception):
         def __str__(self) -> str:
             raise ValueError("mute")
@@ -310,7 +310,7 @@ async def test_an_error_that_cannot_say_what_it_is_stops_nothing(cc: Copycat, re
 @pytest.mark.parametrize(
     "error", [MemoryError("unwell"), RecursionError("unwell"), ImportError("unwell"), PermissionError(13, "unwell")]
 )
-async def test_what_says_that_the_member_is_unwell_halts_it(
+async def test_fatal_error_in_operation_halts_member(
     cc: Copycat, replicas: Replicas, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     class Unwell(int):
@@ -327,7 +327,7 @@ async def test_what_says_that_the_member_is_unwell_halts_it(
             replicas.replicas[0].manager.execute(session, 100, [[3, 1, 1, Unwell(1)], *others], alike=False)
 
 
-async def test_a_query_without_a_session_is_nobodys(cc: Copycat, replicas: Replicas) -> None:
+async def test_query_runs_without_a_session(cc: Copycat, replicas: Replicas) -> None:
     await cc.create("a", Counter)
 
     assert replicas.replicas[0].manager.query(None, [[3, 1, 2]], alike=False) == [0]
@@ -336,9 +336,7 @@ async def test_a_query_without_a_session_is_nobodys(cc: Copycat, replicas: Repli
 # -- sessions and timers -----------------------------------------------------------------------------------------------
 
 
-async def test_every_resource_hears_of_every_session_and_expire_comes_before_close(
-    cc: Copycat, replicas: Replicas
-) -> None:
+async def test_every_resource_gets_session_hooks_with_expire_before_close(cc: Copycat, replicas: Replicas) -> None:
     one, two = await cc.create("1", Counter), await cc.create("2", Counter)
     session = replicas.register()
     replicas.end(session, expired=True)
@@ -349,7 +347,7 @@ async def test_every_resource_hears_of_every_session_and_expire_comes_before_clo
     assert await one.told() == await two.told() == heard
 
 
-async def test_a_timer_fires_in_its_own_resource(cc: Copycat, replicas: Replicas) -> None:
+async def test_timer_fires_only_in_resource_that_set_it(cc: Copycat, replicas: Replicas) -> None:
     one, two = await cc.create("1", Counter), await cc.create("2", Counter)
     await two.set_timer(1_500)
     replicas.advance(2)
@@ -359,7 +357,7 @@ async def test_a_timer_fires_in_its_own_resource(cc: Copycat, replicas: Replicas
     assert (word, time) == ("timer", 3_000)
 
 
-async def test_a_replay_of_the_log_makes_the_same_state(cc: Copycat, replicas: Replicas) -> None:
+async def test_log_replay_reproduces_same_state(cc: Copycat, replicas: Replicas) -> None:
     counter, bank = await cc.create("1", Counter), await cc.create("2", BankAccount)
     await counter.add(1)
     assert await bank.deposit(5, "first") == Receipt(5, 6)

@@ -122,7 +122,7 @@ def log() -> Log:
     return Log(Notes)
 
 
-def test_commands_that_came_together_are_done_together_each_at_its_own_index(log: Log) -> None:
+def test_bulk_handler_applies_each_command_at_its_own_index(log: Log) -> None:
     first = log.replicas.index + 1
     assert log.note("a", "b", "c") == [first, first + 1, first + 2]
     assert log.machine.notes == [("a", first, 9), ("b", first + 1, 9), ("c", first + 2, 9)]
@@ -130,20 +130,20 @@ def test_commands_that_came_together_are_done_together_each_at_its_own_index(log
 
 
 @pytest.mark.parametrize("word", [STOP, RAISE])
-def test_what_is_not_done_together_and_all_behind_it_is_done_one_by_one(log: Log, word: str) -> None:
+def test_commands_left_by_bulk_handler_are_applied_individually(log: Log, word: str) -> None:
     first = log.replicas.index + 1
     assert log.note("a", word, "c") == [first, first + 1, first + 2]
     assert [each[:2] for each in log.machine.notes] == [("a", first), (word, first + 1), ("c", first + 2)]
     assert log.machine.together == ["a"]
 
 
-def test_a_failure_is_that_of_the_operation_done_by_itself(log: Log) -> None:
+def test_failing_command_in_batch_fails_only_itself(log: Log) -> None:
     first = log.replicas.index + 1
     assert log.note("a", SECRET, "c") == [first, OperationFailure("ValueError", SECRET), first + 2]
     assert [each[0] for each in log.machine.notes] == ["a", "c"]
 
 
-def test_one_alone_and_those_of_several_handles_or_kinds_are_done_one_by_one(log: Log) -> None:
+def test_bulk_handler_is_skipped_for_single_or_mixed_commands(log: Log) -> None:
     log.note("a")
     log.send([log.target, 1, NOTE, "b"], [log.target, 2, NOTE, "c"])
     assert log.send([log.target, 1, NOTE, "d"], [log.target, 1, 77])[1].kind == "UnknownOperation"
@@ -151,7 +151,7 @@ def test_one_alone_and_those_of_several_handles_or_kinds_are_done_one_by_one(log
     assert log.machine.together == []
 
 
-def test_queries_are_done_together_at_the_last_index_and_not_as_commands(log: Log) -> None:
+def test_bulk_queries_run_at_last_index_and_are_refused_as_commands(log: Log) -> None:
     log.note("a", "b")
     index = log.replicas.index
     looks = [[log.target, 9, LOOK, word] for word in ("a", "x")]
@@ -163,21 +163,21 @@ def test_queries_are_done_together_at_the_last_index_and_not_as_commands(log: Lo
     assert len(log.machine.together) == 3
 
 
-def test_operations_of_a_resource_that_is_not_there_fail_each(log: Log) -> None:
+def test_each_operation_on_missing_resource_fails_separately(log: Log) -> None:
     assert [each.kind for each in log.send([99, 9, NOTE, "a"], [99, 9, NOTE, "b"])] == ["UnknownResourceError"] * 2
 
 
-def test_a_result_that_could_change_is_sent_as_it_is_now(log: Log) -> None:
+def test_mutable_bulk_result_is_encoded_immediately(log: Log) -> None:
     first = log.replicas.index + 1
     assert log.note("a", LIST) == [first, [LIST, 1]]
 
 
-def test_more_results_than_operations_stop_the_member(log: Log) -> None:
+def test_bulk_handler_returning_too_many_results_raises_invariant_error(log: Log) -> None:
     with pytest.raises(InvariantError, match="operations have one result each"):
         log.note("a", TWICE)
 
 
-def test_a_machine_without_resources_may_do_many_as_well() -> None:
+def test_single_machine_server_supports_bulk_handlers() -> None:
     context = ReplicaContext()
     machine = NotesMachine()
     single = SingleMachine(machine, context, Serializer())
@@ -266,7 +266,7 @@ odd_operations = st.builds(
 @pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.lists(odd_operations, min_size=2, max_size=6))
-def test_an_operation_comes_out_alone_as_it_does_among_others(operations: list[list[Any]]) -> None:
+def test_operation_behaves_the_same_alone_and_in_a_batch(operations: list[list[Any]]) -> None:
     """Each in a batch of its own, and all in one: results, state, events and index are the same."""
     alone, together = Log(Odd), Log(Odd)
     rows = [[alone.target if target is None else target, *row] for target, *row in operations]
@@ -275,7 +275,9 @@ def test_an_operation_comes_out_alone_as_it_does_among_others(operations: list[l
     assert together.replica.context.index == alone.replica.context.index
     sessions = [log.replica.session(log.session) for log in (alone, together)]
     heard = [
-        session and session.events and [(each.index, each.previous, each.events) for each in session.events.waiting()]
+        session
+        and session.events
+        and [(each.index, each.previous, each.events) for each in session.events.unacknowledged_batches()]
         for session in sessions
     ]
     assert heard[0] == heard[1]
@@ -302,7 +304,7 @@ runs = st.one_of(*(st.lists(kind, min_size=1, max_size=6) for kind in (puts, goo
 @pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.one_of(runs, gets.map(lambda get: [get] * 3), listens.map(lambda row: [row])), max_size=8))
-def test_a_map_does_many_puts_and_gets_as_it_does_them_one_by_one(batches: list[list[list[Any]]]) -> None:
+def test_bulk_map_puts_and_gets_match_individual_operations(batches: list[list[list[Any]]]) -> None:
     """The second of two replicas has forgotten how: the first is compared with it at every block."""
     log = Log(DistributedMap, count=2)
     machines: list[MapMachine] = []
@@ -324,4 +326,4 @@ def test_a_map_does_many_puts_and_gets_as_it_does_them_one_by_one(batches: list[
             log.replicas.advance(0.2)
         parts = [[*machine.snapshot()] for machine in machines]
         assert parts[0] == parts[1]
-        assert len({(machine._order.added, len(machine._lifetimes.by_key)) for machine in machines}) == 1
+        assert len({(machine._key_order.added_count, len(machine._lifetimes.by_key)) for machine in machines}) == 1

@@ -53,7 +53,7 @@ async def bank() -> Bank:
     return await (await connect(Replicas(Bank))).create("bank", Bank)
 
 
-async def test_right_calls_have_the_types_of_the_methods(bank: Bank) -> None:
+async def test_valid_calls_have_return_types_of_the_methods(bank: Bank) -> None:
     assert_type(bank.deposit("ann", 5), Future[int])
     assert_type(await bank.deposit(name="bob"), int)
     assert_type(await bank.end("bob", into="ann"), None)
@@ -63,7 +63,7 @@ async def test_right_calls_have_the_types_of_the_methods(bank: Bank) -> None:
     assert await bank.names() == ["ann"]
 
 
-async def test_wrong_calls_are_refused_before_they_are_sent(bank: Bank) -> None:
+async def test_invalid_calls_are_rejected_before_sending(bank: Bank) -> None:
     with pytest.raises(SerializationError, match="amount is not as annotated: Expected `int`, got `str`"):
         bank.deposit("ann", "5")  # type: ignore[arg-type]  # wrong on purpose
     with pytest.raises(TypeError, match=r"name: str, amount: int = 1\) -> int was given 0 by place"):
@@ -77,7 +77,7 @@ async def test_wrong_calls_are_refused_before_they_are_sent(bank: Bank) -> None:
     assert [text, await bank.names()] == [1, ["ann"]]
 
 
-async def test_a_handle_has_operations_and_no_state() -> None:
+async def test_handle_exposes_operations_but_not_state() -> None:
     bank = await (await connect(Replicas(Bank))).create("bank", Bank)
 
     assert_type(bank, Bank)
@@ -93,7 +93,7 @@ async def test_a_handle_has_operations_and_no_state() -> None:
     assert_type(await bank.close(), None)
 
 
-def test_calls_as_objects_have_the_types_of_the_methods() -> None:
+def test_command_and_query_objects_have_return_types_of_the_methods() -> None:
     harness = StateMachineHarness(Bank)
 
     assert_type(Bank.deposit("ann", 5), Command[int])
@@ -114,7 +114,7 @@ class Caller:
         return await self.handle.submit(method(*arguments, **named))
 
 
-async def test_a_method_can_be_an_argument_with_what_it_takes_behind_it(bank: Bank) -> None:
+async def test_method_passed_as_argument_keeps_its_signature(bank: Bank) -> None:
     call = Caller(bank)
 
     assert assert_type(await call(Bank.deposit, "ann", amount=5), int) == 5
@@ -132,7 +132,7 @@ class Box(StateMachine, Generic[T]):
         return before or content
 
 
-async def test_other_resources_are_found_as_before_and_generic_machines_too() -> None:
+async def test_create_supports_resource_classes_and_generic_machines() -> None:
     cc = await connect(Replicas(Bank, Box, Counter))
 
     assert_type(await cc.create("counter", Counter), Counter)

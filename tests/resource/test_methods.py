@@ -97,7 +97,7 @@ def bank() -> StateMachineHarness:
 # -- on members --------------------------------------------------------------------------------------------------------
 
 
-def test_methods_have_a_commit_and_an_executor_and_replay(bank: StateMachineHarness) -> None:
+def test_methods_can_use_commit_and_executor_and_replay_deterministically(bank: StateMachineHarness) -> None:
     ann = bank.session()
     bank.apply(Bank.watch(60), session=ann, instance=3)
     bank.apply(Bank.deposit("bob", 5))
@@ -112,7 +112,7 @@ def test_methods_have_a_commit_and_an_executor_and_replay(bank: StateMachineHarn
     bank.check_replay()
 
 
-def test_what_a_method_raises_is_its_result_and_leaves_no_commit_behind(bank: StateMachineHarness) -> None:
+def test_method_exception_becomes_application_error_and_clears_commit(bank: StateMachineHarness) -> None:
     with pytest.raises(ApplicationError, match="only 0 left") as caught:
         bank.apply(Bank.deposit("ann", -1))
 
@@ -121,7 +121,7 @@ def test_what_a_method_raises_is_its_result_and_leaves_no_commit_behind(bank: St
         _ = bank.machine.commit
 
 
-def test_a_machine_finds_no_executor_while_it_is_made() -> None:
+def test_executor_is_unavailable_during_init() -> None:
     class Eager(Bank):
         def __init__(self) -> None:
             self.began = self.executor.time
@@ -130,12 +130,12 @@ def test_a_machine_finds_no_executor_while_it_is_made() -> None:
         StateMachineHarness(Eager)
 
 
-def test_within_the_machine_an_operation_cannot_be_called(bank: StateMachineHarness) -> None:
+def test_calling_operation_on_machine_instance_raises_usage_error(bank: StateMachineHarness) -> None:
     with pytest.raises(UsageError, match=r"Bank\.deposit is an operation: .* share a plain method with it"):
         bank.machine.deposit("ann")
 
 
-def test_members_take_what_fits_the_annotations_and_nothing_else(bank: StateMachineHarness) -> None:
+def test_server_rejects_arguments_that_do_not_match_annotations(bank: StateMachineHarness) -> None:
     """A client may be of another version, so the state is not left to what it sends."""
     number, encode = Bank.deposit.operation_id, Serializer().encode_value
 
@@ -147,7 +147,7 @@ def test_members_take_what_fits_the_annotations_and_nothing_else(bank: StateMach
     assert bank.machine.accounts == {"ann": Account("ann", 1)}
 
 
-def test_a_dataclass_can_be_a_machine() -> None:
+def test_dataclass_can_be_a_state_machine() -> None:
     @dataclass
     class Tally(StateMachine):
         counts: dict[str, int] = field(default_factory=dict)
@@ -192,7 +192,7 @@ def edited() -> type[StateMachine]:
     return Bank
 
 
-async def test_a_log_says_all_that_was_called_however_the_class_is_edited() -> None:
+async def test_logged_calls_still_replay_after_class_is_edited() -> None:
     replicas = Replicas(Bank)
     bank = await (await connect(replicas)).create("bank", Bank)
     await bank.deposit("ann", 5)
@@ -204,7 +204,7 @@ async def test_a_log_says_all_that_was_called_however_the_class_is_edited() -> N
     assert host.machine.accounts == {"ann": 6}  # type: ignore[attr-defined]  # the machine is of the class above
 
 
-async def test_a_method_goes_on_with_the_log_and_the_programs_of_an_operation_class() -> None:
+async def test_method_is_compatible_with_log_and_clients_of_operation_class() -> None:
     class Short(StateMachine, name="test.bank"):
         """What `tests.resource.machines.Bank` is, written anew."""
 
@@ -233,13 +233,13 @@ async def test_a_method_goes_on_with_the_log_and_the_programs_of_an_operation_cl
     assert (await made.deposit(7)).balance == 7
 
 
-def test_an_id_comes_from_the_name_and_from_nothing_else() -> None:
+def test_operation_id_depends_only_on_method_name() -> None:
     """These are in logs: they never change."""
     assert [each.operation_id for each in (Bank.deposit, Bank.watch, Bank.account)] == [40249, 18982, 22180]
     assert (Bank.type_name, Bank.type_version) == ("Bank", 1)
 
 
-async def test_a_log_that_the_class_no_longer_fits_is_told_of(caplog: pytest.LogCaptureFixture) -> None:
+async def test_replay_logs_error_if_call_no_longer_matches_signature(caplog: pytest.LogCaptureFixture) -> None:
     class Stricter(StateMachine, name="Bank"):
         @command
         def deposit(self, name: str, amount: int, reason: str) -> None: ...
@@ -258,7 +258,7 @@ async def test_a_log_that_the_class_no_longer_fits_is_told_of(caplog: pytest.Log
 # -- in programs -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_handle_has_the_operations_with_their_words_and_nothing_of_the_state() -> None:
+async def test_handle_exposes_operations_with_docstrings_but_no_state() -> None:
     cc = await connect(Replicas(Bank))
     bank: Any = await cc.create("bank", Bank)
 
@@ -272,7 +272,7 @@ async def test_a_handle_has_the_operations_with_their_words_and_nothing_of_the_s
         bank.adopt(["eve"])
 
 
-async def test_a_query_has_the_level_of_its_handle_or_its_own() -> None:
+async def test_handle_consistency_overrides_default_of_query_method() -> None:
     class Lax(StateMachine):
         @query(consistency=ConsistencyLevel.SERIALIZABLE)
         def one(self) -> int:
@@ -287,7 +287,7 @@ async def test_a_query_has_the_level_of_its_handle_or_its_own() -> None:
     assert asked == [ConsistencyLevel.SERIALIZABLE, level]
 
 
-async def test_servers_without_resources_run_such_a_machine_too() -> None:
+async def test_single_machine_server_supports_method_operations() -> None:
     transport = LocalTransport()
     server = RaftServer("a", "a=a:1", Bank, listen="a:1", transport=transport)
     async with open_all(server), RaftClient("a:1", transport=transport) as client:
@@ -295,7 +295,7 @@ async def test_servers_without_resources_run_such_a_machine_too() -> None:
         assert await client.submit(Bank.account("ann")) == Account("ann", 5)
 
 
-async def test_both_ways_to_write_a_resource_go_together() -> None:
+async def test_methods_and_operation_classes_can_be_mixed_in_one_resource() -> None:
     """For operations of classes, for events, for what `import_state` needs."""
 
     @dataclass
@@ -362,7 +362,7 @@ class Limited(StateMachine, version=2, upgrades=1):
         return "as now"
 
 
-def test_methods_come_and_go_with_the_versions_of_the_class() -> None:
+def test_available_methods_depend_on_class_version() -> None:
     bank = StateMachineHarness(Limited, version=1)
     assert bank.apply(Limited.deposit(500)) == 500
     assert bank.apply(Limited.deposit_all()) == "as before"
@@ -428,17 +428,17 @@ alone: Any = lambda: None  # noqa: E731  # checkers see the mistake in a functio
         ({"pay": command(good), "executor": good}, r"Bank\.executor needs another name"),
     ],
 )
-def test_a_class_that_cannot_work_is_refused_with_what_to_write_instead(body: dict[str, Any], message: str) -> None:
+def test_invalid_class_definition_raises_configuration_error_with_hint(body: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
         machine(**body)
 
 
-def test_a_plain_method_does_not_hide_an_operation() -> None:
+def test_plain_method_overriding_an_operation_is_rejected() -> None:
     with pytest.raises(ConfigurationError, match=r"Sub\.pay hides the operation Bank\.pay: decorate it, too, or give"):
         type("Sub", (machine(pay=command(good)),), {"pay": good})
 
 
-def test_other_machines_may_use_the_names_that_these_need() -> None:
+def test_machine_without_decorated_methods_may_use_reserved_names() -> None:
     kind = machine(commit={"a": 1}, executor=5, with_guard=good)
 
     assert kind.type_name == ""
@@ -464,6 +464,6 @@ def unknown(self: Any, what: "Nowhere") -> None: ...  # type: ignore[name-define
         ),
     ],
 )
-def test_what_only_an_instance_shows_is_refused_when_the_server_starts(body: dict[str, Any], message: str) -> None:
+def test_instance_level_definition_errors_are_rejected_at_server_start(body: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
         Replicas(machine(**body))

@@ -8,7 +8,7 @@ import pytest
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.snapshot import capture
-from copycat.raft.server.machines import machines_given
+from copycat.raft.server.machines import resolve_machine_factory
 from copycat.resource import Commit, Executor, Resource, Session, StateMachine
 from copycat.testing.replicas import Replica, ReplicatedLog
 from tests.resource.harness import Replicas, connect
@@ -57,7 +57,9 @@ def said(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage().partition(" raised ")[0] for record in caplog.records]
 
 
-async def test_what_has_no_caller_is_logged_with_what_and_where(caplog: pytest.LogCaptureFixture) -> None:
+async def test_timer_and_hook_exceptions_are_logged_with_resource_and_traceback(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     replicas = Replicas(Handle)
     await (await (await connect(replicas)).create("one", Handle)).command(START)
 
@@ -70,10 +72,10 @@ async def test_what_has_no_caller_is_logged_with_what_and_where(caplog: pytest.L
     assert "in tick\n    self.fail()" in caplog.text
 
 
-async def test_a_server_of_one_state_machine_logs_it_too(caplog: pytest.LogCaptureFixture) -> None:
+async def test_single_machine_server_logs_hook_exceptions(caplog: pytest.LogCaptureFixture) -> None:
     def make() -> Replica:
         context = ReplicaContext()
-        return Replica(context, machines_given(Clumsy, None)(context, Serializer()))
+        return Replica(context, resolve_machine_factory(Clumsy, None)(context, Serializer()))
 
     log: ReplicatedLog[Any] = ReplicatedLog(make)
     log.replicas[0].executor.machines.hosts[0].machine.starts = 1
@@ -83,7 +85,7 @@ async def test_a_server_of_one_state_machine_logs_it_too(caplog: pytest.LogCaptu
     assert said(caplog) == ["state machine 'test.clumsy' version 1: Clumsy.register"]
 
 
-async def test_of_one_kind_the_first_the_tenth_and_the_hundredth_is_logged_wherever(
+async def test_repeated_exception_is_logged_on_1st_10th_and_100th_occurrence(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     replicas = Replicas(Handle)
@@ -98,7 +100,7 @@ async def test_of_one_kind_the_first_the_tenth_and_the_hundredth_is_logged_where
     assert "; the 100th KeyError there" in caplog.text
 
 
-async def test_what_is_raised_and_logged_is_no_part_of_the_state(caplog: pytest.LogCaptureFixture) -> None:
+async def test_exception_logging_does_not_affect_replicated_state(caplog: pytest.LogCaptureFixture) -> None:
     replicas = Replicas(Handle, count=2)
     await (await (await connect(replicas)).create("one", Handle)).command(START)
 

@@ -9,7 +9,7 @@ import pytest
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import ItemKind, pack_types
-from copycat.raft.server.state_checks import FORMAT, FORMAT_WITHOUT_DEFAULTS, StateHasher
+from copycat.raft.server.state_checks import HASH_FORMAT, HASH_FORMAT_WITHOUT_DEFAULTS, StateHasher
 from copycat.resource import StateMachine, command
 from copycat.testing import Replicas, connect
 from copycat.testing.local import ResourceReplica
@@ -74,28 +74,28 @@ async def members_after(*flags: Flag | FlagWithOwner, recorded: bool = True) -> 
     return [replicas.replicas[0], later]
 
 
-async def test_a_field_that_has_its_default_makes_no_difference() -> None:
+async def test_new_field_with_default_value_does_not_change_state_hash() -> None:
     first, later = await members_after(Flag("dark"), Flag("beta", on=False))
 
     assert hashes(first) == hashes(later)
-    assert hashes(first)[0] == FORMAT_WITHOUT_DEFAULTS
+    assert hashes(first)[0] == HASH_FORMAT_WITHOUT_DEFAULTS
 
 
-async def test_what_else_differs_is_found() -> None:
+async def test_different_field_value_changes_state_hash() -> None:
     first, _ = await members_after(Flag("dark"))
     other, _ = await members_after(Flag("dark", on=False))
 
     assert hashes(first) != hashes(other)
 
 
-async def test_beside_an_earlier_release_all_compare_as_that_does() -> None:
+async def test_state_hash_uses_old_format_while_older_release_is_in_cluster() -> None:
     first, later = await members_after(Flag("dark"), recorded=False)
 
-    assert hashes(first)[0] == FORMAT
+    assert hashes(first)[0] == HASH_FORMAT
     assert hashes(first) != hashes(later)
 
 
-async def test_each_release_goes_on_from_a_snapshot_of_the_other() -> None:
+async def test_old_and_new_class_restore_each_others_snapshots() -> None:
     first, later = await members_after(Flag("dark"), Flag("beta", on=False))
 
     for release, source, kind in ((FlagsWithOwner, first, FlagWithOwner), (Flags, later, Flag)):
@@ -125,7 +125,7 @@ class Point3(Point):
         (Point3(1, z=0), Point3(1, z=0.0), False),  # one is an int, and goes on as one
     ],
 )
-def test_what_is_encoded_to_compare_lacks_defaults_only(first: Any, other: Any, are_alike: bool) -> None:
+def test_encode_comparable_omits_only_default_values(first: Any, other: Any, are_alike: bool) -> None:
     encode = Serializer().encode_comparable
 
     assert (encode(first) == encode(other)) is are_alike

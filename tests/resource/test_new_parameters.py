@@ -6,7 +6,7 @@ import pytest
 
 from copycat.errors import CopycatError, NotYetSupportedError
 from copycat.raft.machine.host import MissingCommandError
-from copycat.raft.protocol.entries import ItemKind, is_call, pack_types, to_record
+from copycat.raft.protocol.entries import ItemKind, capabilities_to_record, is_argument_count, pack_types
 from copycat.resource import StateMachine, command
 from copycat.resource.manager import MissingTypeError
 from copycat.testing import Replicas, connect
@@ -65,7 +65,7 @@ class Cluster:
 
     def record(self) -> None:
         known = [[*each.manager.types, *each.manager.commands] for each in self.replicas.replicas]
-        recorded = to_record(known, self.replicas.replicas[0].manager.allowed)
+        recorded = capabilities_to_record(known, self.replicas.replicas[0].manager.recorded_capabilities)
         self.replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types(recorded))
 
     def upgrade(self, place: int, release: type[StateMachine] = Second) -> None:
@@ -81,7 +81,7 @@ class Cluster:
         return {host.machine.cents for host in hosts}  # type: ignore[attr-defined]  # the machine is of the class above
 
 
-async def test_a_call_that_one_member_could_not_read_changes_nothing_anywhere() -> None:
+async def test_call_with_new_parameter_is_refused_until_all_members_are_upgraded() -> None:
     cluster = Cluster(First, First)
     old, new = await cluster.handle(First), await cluster.handle(Second)
     assert await old.deposit(1) == 1
@@ -98,7 +98,7 @@ async def test_a_call_that_one_member_could_not_read_changes_nothing_anywhere() 
     assert cluster.states() == {13}
 
 
-async def test_a_command_is_refused_until_all_members_are_known_to_have_it() -> None:
+async def test_new_command_is_refused_until_all_members_report_support() -> None:
     cluster = Cluster(First)
     handle = await cluster.handle(Second)
     cluster.replicas.replicas[0] = cluster._started(Second)
@@ -109,7 +109,7 @@ async def test_a_command_is_refused_until_all_members_are_known_to_have_it() -> 
     await handle.empty()
 
 
-async def test_a_member_that_goes_back_halts_at_a_call_that_all_could_read() -> None:
+async def test_downgraded_member_halts_at_call_with_new_parameter() -> None:
     cluster = Cluster(Second, Second)
     new = await cluster.handle(Second)
     await new.deposit(10, tip=1)
@@ -118,16 +118,16 @@ async def test_a_member_that_goes_back_halts_at_a_call_that_all_could_read() -> 
         cluster._started(First)
 
 
-async def test_before_all_members_tell_what_they_take_it_is_as_it_was() -> None:
+async def test_calls_are_not_checked_until_log_records_parameter_counts() -> None:
     cluster = Cluster(Second, Second)
     first = cluster.replicas.replicas[0].manager
-    recorded = [each for each in [*first.types, *first.commands] if not is_call(each)]
+    recorded = [each for each in [*first.types, *first.commands] if not is_argument_count(each)]
     cluster.replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types(recorded))
 
     assert await (await cluster.handle(Second)).deposit(10, tip=1) == 10
 
 
-async def test_a_class_with_another_name_is_told_how_to_go_on_with_the_data() -> None:
+async def test_renamed_class_raises_missing_type_error_suggesting_old_name() -> None:
     cluster = Cluster(First)
     await cluster.handle(First)
 

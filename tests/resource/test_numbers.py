@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from copycat.resource.state import number_in
+from copycat.resource.state import decode_number
 
 
 @pytest.mark.parametrize(
@@ -16,7 +16,7 @@ from copycat.resource.state import number_in
         (b"\xa5ab", msgspec.DecodeError),
     ],
 )
-def test_the_error_for_what_is_no_number_has_one_name(value: bytes, error: type[Exception]) -> None:
+def test_non_integer_value_raises_stable_exception_class(value: bytes, error: type[Exception]) -> None:
     with pytest.raises(Exception) as raised:  # the name of the very class is what members keep
-        number_in(value)
+        decode_number(value)
     assert type(raised.value) is error

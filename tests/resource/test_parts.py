@@ -10,7 +10,7 @@ from copycat.resource.state import PART_BYTES
 
 @pytest.mark.parametrize("size", [0, 1, 100, PART_BYTES, 3 * PART_BYTES])
 @pytest.mark.parametrize("kind", [bytes, str])
-def test_entries_come_back_from_parts_of_some_kilobytes(kind: Any, size: int) -> None:
+def test_entries_round_trip_through_size_limited_parts(kind: Any, size: int) -> None:
     value = b"x" * size if kind is bytes else "x" * size
     entries = [(number, value, None) for number in range(2_000)]
     parts = list(iter_parts(entries))
@@ -20,21 +20,21 @@ def test_entries_come_back_from_parts_of_some_kilobytes(kind: Any, size: int) ->
     assert all(PART_BYTES <= weight < PART_BYTES + size + 16 for weight in weights[:-1])
 
 
-def test_parts_are_made_when_they_are_asked_for() -> None:
+def test_iter_parts_is_lazy() -> None:
     entries = iter([(number, bytes(PART_BYTES)) for number in range(3)])
 
     next(iter_parts(entries))
     assert next(entries)[0] == 1
 
 
-def test_no_entries_are_no_parts() -> None:
+def test_iter_parts_yields_nothing_for_empty_input() -> None:
     assert list(iter_parts([])) == []
 
 
-def test_a_part_that_holds_no_whole_entries_is_an_error() -> None:
+def test_rows_rejects_part_with_incomplete_entry() -> None:
     with pytest.raises(ValueError, match="shorter"):
         list(rows([1, 2, 3], 2))
 
 
-def test_parts_of_several_things_have_names() -> None:
+def test_section_labels_each_part_with_its_name() -> None:
     assert list(section("members", iter([[1], [2]]))) == [("members", [1]), ("members", [2])]

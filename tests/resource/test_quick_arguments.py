@@ -56,7 +56,7 @@ def outcome(function: Any, *arguments: Any) -> Any:
 
 @pytest.mark.long
 @pytest.mark.parametrize("method", METHODS, ids=str)
-def test_every_row_is_read_as_on_the_longer_way(method: Any) -> None:
+def test_fast_argument_decoder_matches_general_decoder(method: Any) -> None:
     serializer = Serializer()
     read = method.reader(serializer)
     for row in ROWS:
@@ -69,7 +69,7 @@ def test_every_row_is_read_as_on_the_longer_way(method: Any) -> None:
             assert outcome(read, damaged) == outcome(method.read, serializer, damaged)
 
 
-def test_what_is_no_row_is_left_to_the_longer_way() -> None:
+def test_fast_decoder_falls_back_on_malformed_rows() -> None:
     serializer, read = Serializer(), Taker.number.reader(Serializer())
     for body in (b"\x91\x01", b"\x91\x01\x02", b"\x01"):
         for code in (1, 2, 3):
@@ -77,8 +77,8 @@ def test_what_is_no_row_is_left_to_the_longer_way() -> None:
             assert outcome(read, data) == outcome(Taker.number.read, serializer, data)
 
 
-def test_every_row_is_written_as_on_the_longer_way() -> None:
+def test_fast_argument_encoder_matches_general_encoder() -> None:
     serializer = Serializer()
     for row in ROWS:
         if isinstance(row, tuple) and all(type(each) in (int, str, bytes, bool, type(None)) for each in row):
-            assert outcome(serializer.encode_row, row) == outcome(serializer.encode_value, row)
+            assert outcome(serializer.encode_scalar_tuple, row) == outcome(serializer.encode_value, row)

@@ -65,7 +65,7 @@ class Jobs(StateMachine, name="test.jobs"):
 
 
 @pytest.mark.parametrize("how", REFUSALS)
-async def test_what_a_method_raises_is_a_result(how: str) -> None:
+async def test_method_exception_reaches_caller_as_application_error(how: str) -> None:
     cc = await connect(Replicas(Jobs, count=2))
     jobs = await cc.create("jobs", Jobs)
 
@@ -76,7 +76,7 @@ async def test_what_a_method_raises_is_a_result(how: str) -> None:
         assert str(caught.value) == str(REFUSALS[how])
 
 
-async def test_a_member_that_was_refused_something_goes_on_and_starts_again(tmp_path: Any) -> None:
+async def test_permission_error_in_method_does_not_halt_member_or_block_restart(tmp_path: Any) -> None:
     for _ in range(2):
         async with copycat.open(tmp_path, resources=[Jobs]) as cc:
             jobs = await cc.create("jobs", Jobs)
@@ -84,7 +84,7 @@ async def test_a_member_that_was_refused_something_goes_on_and_starts_again(tmp_
                 await jobs.finish("PermissionError")
 
 
-async def test_a_check_and_a_timer_that_raise_such_an_error_halt_nobody() -> None:
+async def test_os_error_in_check_or_timer_does_not_halt_members() -> None:
     replicas = Replicas(Jobs, count=2)
     cc = await connect(replicas)
     jobs = await cc.create("jobs", Jobs)
@@ -104,7 +104,7 @@ async def test_a_check_and_a_timer_that_raise_such_an_error_halt_nobody() -> Non
 LINE = "return self.limits[tenant]"
 
 
-async def test_the_log_has_the_line_in_which_an_operation_met_what_nobody_thought_of(
+async def test_unexpected_exception_is_logged_once_with_traceback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     jobs = await (await connect(Replicas(Jobs))).create("jobs", Jobs)
@@ -120,7 +120,7 @@ async def test_the_log_has_the_line_in_which_an_operation_met_what_nobody_though
     assert LINE in caplog.text
 
 
-async def test_a_refusal_that_is_meant_is_only_seen_by_who_looks_for_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_deliberate_exception_is_logged_only_at_debug_level(caplog: pytest.LogCaptureFixture) -> None:
     jobs = await (await connect(Replicas(Jobs))).create("jobs", Jobs)
 
     with caplog.at_level(logging.INFO), pytest.raises(ApplicationError):
@@ -131,7 +131,7 @@ async def test_a_refusal_that_is_meant_is_only_seen_by_who_looks_for_it(caplog: 
     assert "Jobs.finish raised PermissionError('this job is not yours')" in caplog.text
 
 
-def test_the_harness_shows_the_line() -> None:
+def test_harness_chains_original_exception_with_traceback() -> None:
     harness = StateMachineHarness(Jobs)
 
     with pytest.raises(ApplicationError) as caught:
@@ -178,7 +178,7 @@ class Bank(StateMachine, name="test.bank of halves"):
         (Bank.announce(), r"raised ValueError\(.*\), and left behind: events"),
     ],
 )
-def test_the_harness_tells_what_a_failed_command_left_behind(call: Any, left: str) -> None:
+def test_check_replay_detects_state_changed_by_failed_command(call: Any, left: str) -> None:
     bank = StateMachineHarness(Bank)
     with pytest.raises(ApplicationError):
         bank.apply(call)
@@ -188,7 +188,7 @@ def test_the_harness_tells_what_a_failed_command_left_behind(call: Any, left: st
     bank.check_replay(failed_may_change=True)
 
 
-def test_a_command_that_fails_before_it_changes_anything_is_right() -> None:
+def test_check_replay_accepts_failed_command_that_changed_nothing() -> None:
     bank = StateMachineHarness(Bank)
     with pytest.raises(ApplicationError):
         bank.apply(Bank.transfer("ann", "bob", 50))
@@ -248,7 +248,7 @@ class SmallTill(Till, name="test.small till", errors=[KeyError]):
 
 
 @pytest.mark.parametrize("kind", [Till, SmallTill])
-async def test_a_program_gets_errors_that_the_class_names_as_themselves(kind: type[Till]) -> None:
+async def test_declared_errors_are_raised_as_their_own_class(kind: type[Till]) -> None:
     cc = await connect(Replicas(kind, DistributedLock))
     till: Any = await cc.create("till", kind)
     lock = await cc.create("lock", DistributedLock)
@@ -271,7 +271,7 @@ RAISED: dict[int, tuple[type[Exception], str]] = {
 
 
 @pytest.mark.parametrize("cents", RAISED)
-async def test_errors_keep_their_class_and_text_at_every_door(cents: int) -> None:
+async def test_errors_keep_class_and_message_in_direct_calls_and_transactions(cents: int) -> None:
     cc = await connect(Replicas(Till, DistributedMap))
     till, users = await cc.create("till", Till), await cc.create("users", DistributedMap[str, int])
 
@@ -301,7 +301,7 @@ class OtherTill(StateMachine, name="test.other till", errors=[type("OverdrawnErr
         """Change nothing."""
 
 
-async def test_of_two_classes_with_one_name_a_transaction_raises_neither() -> None:
+async def test_transaction_raises_application_error_if_declared_error_name_is_ambiguous() -> None:
     cc = await connect(Replicas(Till, OtherTill))
     till, other = await cc.create("till", Till), await cc.create("other", OtherTill)
 
@@ -313,14 +313,14 @@ async def test_of_two_classes_with_one_name_a_transaction_raises_neither() -> No
         await cc.transaction(run)
 
 
-async def test_clients_of_servers_do_so_too() -> None:
+async def test_declared_errors_keep_their_class_through_a_real_server() -> None:
     async with copycat.open(resources=[Till]) as cc:
         till: Any = await cc.create("till", Till)
         with pytest.raises(OverdrawnError, match="only 5 left"):
             await till.take(7)
 
 
-def test_and_the_harness() -> None:
+def test_harness_raises_declared_errors_as_their_own_class() -> None:
     with pytest.raises(OverdrawnError, match="only 5 left") as caught:
         StateMachineHarness(Till).apply(Till.take(7))
     assert caught.value.__cause__ is not None
@@ -328,6 +328,6 @@ def test_and_the_harness() -> None:
 
 
 @pytest.mark.parametrize("error", [ValueError("an object"), "OverdrawnError", KeyboardInterrupt, StopIteration])
-def test_what_nobody_could_be_told_is_refused(error: Any) -> None:
+def test_errors_option_rejects_invalid_exception_classes(error: Any) -> None:
     with pytest.raises(ConfigurationError, match="takes classes of exceptions"):
         type("Wrong", (StateMachine,), {}, errors=[error])

@@ -53,13 +53,13 @@ def calls(cc: Copycat) -> list[dict[str, Any]]:
 # -- the quick way -----------------------------------------------------------------------------------------------------
 
 
-async def test_two_handles_are_two_participants(cc: Copycat) -> None:
+async def test_each_handle_has_its_own_instance_id(cc: Copycat) -> None:
     first, second = await cc.create("a", Counter), await cc.create("a", Counter)
 
     assert [(await each.add(1))[2] for each in (first, second, first, first.with_timeout(1))] == [1, 2, 1, 1]
 
 
-async def test_what_the_state_machine_raises_is_raised_where_it_is_awaited(cc: Copycat) -> None:
+async def test_state_machine_exception_is_raised_on_await(cc: Copycat) -> None:
     counter = await cc.create("a", Counter)
     refused = counter.add(-1)
 
@@ -78,7 +78,7 @@ async def test_repr_names_path_state_and_leader(cc: Copycat) -> None:
     assert repr(counter) == "<Counter 'a' closed>"
 
 
-async def test_a_closed_handle_refuses_and_the_resource_stays(cc: Copycat) -> None:
+async def test_closed_handle_raises_closed_error_but_resource_remains(cc: Copycat) -> None:
     counter = await cc.create("a", Counter)
     await counter.add(1)
     await counter.close()
@@ -91,7 +91,7 @@ async def test_a_closed_handle_refuses_and_the_resource_stays(cc: Copycat) -> No
     assert await (await cc.get("a", Counter)).total() == 1
 
 
-async def test_a_deleted_resource_is_unknown_to_every_handle(cc: Copycat) -> None:
+async def test_deleted_resource_raises_unknown_resource_error_on_other_handles(cc: Copycat) -> None:
     first, second = await cc.create("a", Counter), await cc.create("a", Counter)
     await first.delete()
 
@@ -102,7 +102,7 @@ async def test_a_deleted_resource_is_unknown_to_every_handle(cc: Copycat) -> Non
 # -- the class way -----------------------------------------------------------------------------------------------------
 
 
-async def test_results_come_back_as_the_type_the_operation_names(bank: BankAccount) -> None:
+async def test_results_are_decoded_as_result_type_of_operation(bank: BankAccount) -> None:
     receipt = await bank.deposit(5, "rent")
 
     assert receipt == Receipt(5, 4)
@@ -110,11 +110,11 @@ async def test_results_come_back_as_the_type_the_operation_names(bank: BankAccou
     assert await bank.submit(Notes()) == ["rent"]
 
 
-async def test_a_result_of_none_is_none(bank: BankAccount) -> None:
+async def test_none_result_is_returned_as_none(bank: BankAccount) -> None:
     assert await bank.submit(Notes()) is None
 
 
-async def test_a_level_is_the_calls_or_the_handles_or_the_querys(cc: Copycat, bank: BankAccount) -> None:
+async def test_consistency_precedence_is_call_then_handle_then_query_class(cc: Copycat, bank: BankAccount) -> None:
     class Lax(Query[int], id=2):
         consistency = ConsistencyLevel.SERIALIZABLE
 
@@ -132,7 +132,7 @@ async def test_a_level_is_the_calls_or_the_handles_or_the_querys(cc: Copycat, ba
     assert await level(bank.submit(Lax(), consistency=lease)) == lease
 
 
-async def test_a_result_of_another_type_names_the_operation(bank: BankAccount) -> None:
+async def test_decode_error_for_wrong_result_type_names_the_operation(bank: BankAccount) -> None:
     with pytest.raises(DecodeError, match="BankAccount 'bank': the result of Broken is no int: ") as caught:
         await bank.submit(Broken())
     assert caught.value.outcome is Outcome.NOT_APPLIED
@@ -149,7 +149,7 @@ async def test_a_result_of_another_type_names_the_operation(bank: BankAccount) -
         (Balance(), {"consistency": 7}, ConfigurationError, "7 is no ConsistencyLevel"),
     ],
 )
-async def test_a_mistake_raises_at_the_call_and_sends_nothing(
+async def test_invalid_argument_raises_before_anything_is_sent(
     cc: Copycat, bank: BankAccount, operation: Any, options: dict[str, Any], error: type[Exception], message: str
 ) -> None:
     before = len(calls(cc))
@@ -168,13 +168,13 @@ class Box(Resource, Generic[T], machine=CounterMachine):
     pass
 
 
-def test_type_arguments_are_found_and_variables_mean_anything() -> None:
+def test_resource_class_extracts_type_arguments_and_maps_type_vars_to_any() -> None:
     assert resource_class(Box) == (Box, ())
     assert resource_class(Box[int]) == (Box, (int,))
     assert resource_class(Box[T]) == (Box, (Any,))  # type: ignore[valid-type]  # as a generic function might say
 
 
-def test_a_subclass_has_the_machine_of_its_base() -> None:
+def test_subclass_inherits_machine_class_of_its_base() -> None:
     class Special(Counter):
         pass
 
@@ -191,17 +191,17 @@ def test_a_subclass_has_the_machine_of_its_base() -> None:
         (Resource, ConfigurationError, r"Resource names no state machine: class X\(Resource, machine=XMachine\)"),
     ],
 )
-def test_what_is_no_resource_class_is_named(wrong: Any, error: type[Exception], message: str) -> None:
+def test_resource_class_rejects_non_resource_with_clear_error(wrong: Any, error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
         resource_class(wrong)
 
 
-async def test_a_handle_is_not_its_class(bank: BankAccount) -> None:
+async def test_resource_class_rejects_handle_instance(bank: BankAccount) -> None:
     with pytest.raises(ResourceTypeError, match="it is a handle; give its class"):
         resource_class(bank)  # type: ignore[call-overload]  # the mistake
 
 
-def test_a_machine_needs_a_name() -> None:
+def test_resource_requires_a_named_state_machine() -> None:
     class Nameless(StateMachine):
         pass
 

@@ -8,10 +8,10 @@ import pytest
 from copycat import PersistenceMode
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap, DistributedSet
-from copycat.collections.map_machine import RETURN
+from copycat.collections.map_machine import RESTORE_ENTRIES
 from copycat.coordination import DistributedLock
 from copycat.raft.machine.snapshot import capture, restore
-from copycat.resource.entries import KEPT_MS
+from copycat.resource.entries import RESTORE_WINDOW_MS
 from copycat.testing.state_dump import dump
 from tests.coordination.support import turns
 from tests.resource.harness import Replicas, connect, local_client
@@ -76,7 +76,7 @@ each_kind = pytest.mark.parametrize("kind", KINDS, ids=lambda each: each.kind.__
 
 
 @each_kind
-async def test_it_returns_each_time_a_session_was_lost_and_goes_with_the_process(kind: Kind) -> None:
+async def test_ephemeral_entry_is_restored_after_session_loss_and_removed_on_close(kind: Kind) -> None:
     world = World(kind)
     mine, others = await world.open(kind)
     await kind.write(mine)
@@ -89,7 +89,9 @@ async def test_it_returns_each_time_a_session_was_lost_and_goes_with_the_process
 
 
 @each_kind
-async def test_what_somebody_removed_or_wrote_meanwhile_stays_so(kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restoring_ephemeral_entry_does_not_undo_other_clients_changes(
+    kind: Kind, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world = World(kind)
     mine, others = await world.open(kind)
     await kind.write(mine)
@@ -111,7 +113,7 @@ async def test_what_somebody_removed_or_wrote_meanwhile_stays_so(kind: Kind, mon
 
 
 @each_kind
-async def test_claims_and_what_depended_on_a_lock_do_not_return(kind: Kind) -> None:
+async def test_conditional_and_guarded_ephemeral_writes_are_not_restored(kind: Kind) -> None:
     world = World(kind)
     mine, others = await world.open(kind)
     if kind.claim is not None:
@@ -126,7 +128,7 @@ async def test_claims_and_what_depended_on_a_lock_do_not_return(kind: Kind) -> N
 
 
 @each_kind
-async def test_nobody_comes_back_for_what_went_with_a_dead_process(kind: Kind) -> None:
+async def test_restore_records_of_dead_client_eventually_expire(kind: Kind) -> None:
     world = World(kind)
     mine, _ = await world.open(kind)
     await kind.write(mine)
@@ -135,11 +137,16 @@ async def test_nobody_comes_back_for_what_went_with_a_dead_process(kind: Kind) -
 
     world.replicas.end(local_client(world.cc).session, expired=True)
     assert len(lifetimes.away) == 1
-    world.replicas.advance(KEPT_MS / 1000)
-    assert (lifetimes.away, lifetimes._departures, lifetimes._marked, len(replica.context.timers)) == ({}, {}, {}, 0)
+    world.replicas.advance(RESTORE_WINDOW_MS / 1000)
+    assert (
+        lifetimes.away,
+        lifetimes._saved_keys_by_session,
+        lifetimes._restorable_keys,
+        len(replica.context.timers),
+    ) == ({}, {}, {}, 0)
 
 
-async def test_a_member_that_joins_meanwhile_puts_the_same_back_in_the_same_order() -> None:
+async def test_joining_member_restores_same_ephemeral_entries_as_other_members() -> None:
     replicas = Replicas(DistributedMap, count=2)
     ccs = [await connect(replicas) for _ in range(2)]
     maps = [await cc.create("users", DistributedMap[str, int]) for cc in ccs]
@@ -154,7 +161,7 @@ async def test_a_member_that_joins_meanwhile_puts_the_same_back_in_the_same_orde
     restore(joined.executor, list(capture(replicas.replicas[0].executor)))
     replicas.replicas.append(joined)
     reader = await (await connect(replicas)).get("users", DistributedMap[str, int])
-    assert [await reader.command(RETURN, session, []) for session in sessions] == [1, 2]
+    assert [await reader.command(RESTORE_ENTRIES, session, []) for session in sessions] == [1, 2]
 
     assert {key: value async for key, value in reader.items()} == {"a": 1, "b": 1, "c": 0}
     first, *others = [dump(replica.manager) for replica in replicas.replicas]

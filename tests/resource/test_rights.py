@@ -11,20 +11,20 @@ import pytest
 from copycat.collections import DistributedMap
 from copycat.collections.map_machine import GET, LISTEN, PUT
 from copycat.coordination import DistributedLock, DistributedTopic
-from copycat.coordination.claim_queue import CLAIM, RELEASE, TOKEN, WAITING
 from copycat.coordination.topic import LISTEN as TOPIC_LISTEN
 from copycat.coordination.topic import PUBLISH
+from copycat.coordination.wait_queue import ACQUIRE, GET_HOLDER_TOKEN, RELEASE, WAITING
 from copycat.errors import Outcome
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.snapshot import capture, restore
-from copycat.raft.protocol.entries import End, ItemKind, pack_item
-from copycat.raft.protocol.levels import OWN, Level
+from copycat.raft.protocol.entries import ItemKind, SessionEndReason, pack_item
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.operations import OperationFailure
-from copycat.raft.protocol.rights import Act, Caller, Right
+from copycat.raft.protocol.rights import AdminCommand, Caller, Right
 from copycat.raft.protocol.state_machine import GAP
 from copycat.raft.protocol.wire import encode_msgpack
 from copycat.resource import Commit, Executor, StateMachine, command, query
-from copycat.resource.operations import CATALOG, CREATE, DELETE, EXISTS, PATHS, RIGHTS, SOME_SESSIONS
+from copycat.resource.operations import CATALOG, CREATE, DELETE, EXISTS, PATHS, RIGHTS, SESSIONS_BY_ID
 from copycat.resource.operations import GET as FIND
 from copycat.testing import StateMachineHarness
 from tests.resource.rights import ADMIN, Users, kinds
@@ -60,19 +60,19 @@ def target(users: Users, path: str) -> int:
     return int(entry[0])
 
 
-def test_a_right_holds_at_a_path_and_below_it_by_whole_segments() -> None:
+def test_permission_covers_path_and_descendants_by_whole_segments() -> None:
     users = Users()
     users.allow("ann", "shop", Right.READ)
     users.turn("on")
     rights = users.executor.access.rights_of(ANN)
 
-    assert [rights.at(path) for path in ("shop", "shop/a", "shop/a/b", "shops", "shop2/a", "", "/shop")] == [
+    assert [rights.rights_at(path) for path in ("shop", "shop/a", "shop/a/b", "shops", "shop2/a", "", "/shop")] == [
         *([Right.READ] * 3),
         *([0] * 4),
     ]
 
 
-def test_what_a_user_lacks_is_refused_and_what_it_may_not_see_is_not_there(users: Users) -> None:
+def test_missing_permission_is_denied_and_hidden_resource_appears_absent(users: Users) -> None:
     ann = users.session("ann")
     prices, carts, bank = (target(users, path) for path in ("shop/prices", "shop/carts", "bank"))
 
@@ -84,7 +84,7 @@ def test_what_a_user_lacks_is_refused_and_what_it_may_not_see_is_not_there(users
     assert users.query(ADMIN, get(prices), get(carts), get(bank)) == [None, b"v", None]
 
 
-def test_what_is_not_there_and_what_is_not_to_be_seen_look_alike(users: Users) -> None:
+def test_hidden_and_missing_resources_give_identical_errors(users: Users) -> None:
     ann, bank = users.session("ann"), target(users, "bank")
 
     hidden, absent = users.commands(ann, put(bank), put(999_999))
@@ -95,7 +95,7 @@ def test_what_is_not_there_and_what_is_not_to_be_seen_look_alike(users: Users) -
     assert new.message.replace("new", "bank") == taken.message
 
 
-def test_the_catalog_shows_and_does_what_the_user_may(users: Users) -> None:
+def test_catalog_operations_respect_user_permissions(users: Users) -> None:
     ann = users.session("ann")
 
     paths, found, hidden, there, gone = users.query(
@@ -117,12 +117,12 @@ def test_the_catalog_shows_and_does_what_the_user_may(users: Users) -> None:
     assert (opened[0], denied.kind, kept.kind, unseen) == (target(users, "shop/prices"), DENIED, DENIED, False)
 
 
-def test_pages_of_paths_are_full_though_some_are_hidden(users: Users) -> None:
+def test_hidden_paths_do_not_count_toward_page_size(users: Users) -> None:
     (page,) = users.query(ANN, [CATALOG, 0, PATHS, "", None, "", 2])
     assert page == ["shop/carts", "shop/prices"]  # `bank` would have been the first
 
 
-def test_guessing_the_number_of_a_resource_of_the_same_batch_gains_nothing(users: Users) -> None:
+def test_guessing_id_of_resource_created_in_same_batch_does_not_bypass_permissions(users: Users) -> None:
     users.allow("ann", "mine", Right.CREATE)
     ann = users.session("ann")
     number = users.log.index + 1  # what the resource will be called
@@ -133,10 +133,10 @@ def test_guessing_the_number_of_a_resource_of_the_same_batch_gains_nothing(users
     assert users.query(ADMIN, get(number)) == [None]
 
 
-def test_a_right_taken_away_within_a_block_counts_from_there(users: Users) -> None:
+def test_revocation_takes_effect_in_the_middle_of_a_block(users: Users) -> None:
     ann, carts = users.session("ann"), target(users, "shop/carts")
     assert kinds(users.commands(ann, put(carts, b"a"))) == [""]
-    revoke = encode_msgpack([Act.REVOKE, *ADMIN, ["ann", "shop/carts", int(Right.WRITE)]])
+    revoke = encode_msgpack([AdminCommand.REVOKE, *ADMIN, ["ann", "shop/carts", int(Right.WRITE)]])
     body = users.batch(ann, put(carts, b"b")) + pack_item(ItemKind.ACCESS, 0, 0, 0, 1, revoke)
 
     users.apply(3, body + users.batch(ann, put(carts, b"c")))
@@ -144,38 +144,38 @@ def test_a_right_taken_away_within_a_block_counts_from_there(users: Users) -> No
     assert users.query(ADMIN, get(carts, b"a"), get(carts, b"b"), get(carts, b"c")) == [b"v", b"v", None]
 
 
-def test_losing_a_right_makes_no_second_holder_of_a_lock(users: Users) -> None:
+def test_revoking_lock_permission_keeps_lock_held_until_session_expires(users: Users) -> None:
     admin, ann = users.session("admin"), users.session("ann")
     lock = users.create(admin, "shop/carts/lock", DistributedLock)
-    (token,) = users.commands(ann, [lock, 1, CLAIM, 1, -1])
+    (token,) = users.commands(ann, [lock, 1, ACQUIRE, 1, -1])
     assert token > 0
-    assert users.commands(admin, [lock, 1, CLAIM, 1, -1]) == [WAITING]
+    assert users.commands(admin, [lock, 1, ACQUIRE, 1, -1]) == [WAITING]
 
-    users.administer(Act.REVOKE, "ann", "shop/carts", Right.LOCK)
+    users.administer(AdminCommand.REVOKE, "ann", "shop/carts", Right.LOCK)
 
-    assert users.query(ADMIN, [lock, 1, TOKEN]) == [token]
-    assert ann in users.executor.access.left  # no leader answers it: it expires
-    assert kinds(users.commands(ann, [lock, 1, CLAIM, 2, -1])) == [DENIED]
+    assert users.query(ADMIN, [lock, 1, GET_HOLDER_TOKEN]) == [token]
+    assert ann in users.executor.access.evicted_sessions  # no leader answers it: it expires
+    assert kinds(users.commands(ann, [lock, 1, ACQUIRE, 2, -1])) == [DENIED]
     users.log.end(ann, expired=True)
-    assert users.query(ADMIN, [lock, 1, TOKEN])[0] > token
-    assert not users.executor.access.left
+    assert users.query(ADMIN, [lock, 1, GET_HOLDER_TOKEN])[0] > token
+    assert not users.executor.access.evicted_sessions
 
 
-def test_turning_permissions_on_takes_no_lock_away_and_giving_back_needs_no_right() -> None:
+def test_enabling_permissions_keeps_held_lock_and_allows_its_release() -> None:
     users = Users()
     users.allow("ann", "elsewhere", Right.READ)
     admin, ann = users.session("admin"), users.session("ann")
     lock = users.create(admin, "lock", DistributedLock)
-    (token,) = users.commands(ann, [lock, 1, CLAIM, 1, -1])
+    (token,) = users.commands(ann, [lock, 1, ACQUIRE, 1, -1])
 
     assert users.turn("on") is None
 
-    assert users.query(ADMIN, [lock, 1, TOKEN]) == [token]
+    assert users.query(ADMIN, [lock, 1, GET_HOLDER_TOKEN]) == [token]
     assert users.commands(ann, [lock, 1, RELEASE, token]) == [True]
-    assert kinds(users.commands(ann, [lock, 1, CLAIM, 2, -1])) == [ABSENT]
+    assert kinds(users.commands(ann, [lock, 1, ACQUIRE, 2, -1])) == [ABSENT]
 
 
-def test_listeners_hear_nothing_behind_the_loss_of_the_right_to_read(users: Users) -> None:
+def test_listener_gets_no_events_after_read_permission_is_revoked(users: Users) -> None:
     admin, ann, carts = users.session("admin"), users.session("ann"), target(users, "shop/carts")
     users.commands(ann, [carts, 1, LISTEN, 1, None])
     session = users.executor.sessions.get(ann)
@@ -183,14 +183,14 @@ def test_listeners_hear_nothing_behind_the_loss_of_the_right_to_read(users: User
     heard = session.event_index
     assert heard > 0
 
-    users.administer(Act.REVOKE, "ann", "shop", Right.READ)
+    users.administer(AdminCommand.REVOKE, "ann", "shop", Right.READ)
     users.commands(admin, put(carts, b"b"))
 
     assert session.event_index == heard
 
 
-@pytest.mark.parametrize("level", [Level.MEMORY_TOLD, Level.LISTENERS_TOLD])
-def test_a_listener_that_may_not_read_since_permissions_are_on_is_told_at_the_next_event(level: Level) -> None:
+@pytest.mark.parametrize("level", [Level.NO_MEMORY_REFUSALS, Level.PERMISSION_GAP_EVENTS])
+def test_unauthorized_listener_gets_gap_event_after_permissions_are_enabled(level: Level) -> None:
     users = Users()
     users.allow("ann", "mine", Right.READ)
     admin, ann = users.session("admin"), users.session("ann")
@@ -203,46 +203,50 @@ def test_a_listener_that_may_not_read_since_permissions_are_on_is_told_at_the_ne
 
     users.commands(admin, [news, 1, PUBLISH, b"secret"])
 
-    told = [] if session.events is None else [each for batch in session.events.after(0, 9999) for each in batch.events]
-    expected = [[news, 1, GAP, True]] if level == Level.LISTENERS_TOLD else []
+    told = (
+        []
+        if session.events is None
+        else [each for batch in session.events.batches_after(0, 9999) for each in batch.events]
+    )
+    expected = [[news, 1, GAP, True]] if level == Level.PERMISSION_GAP_EVENTS else []
     assert [msgspec.msgpack.decode(each) for each in told] == expected
 
 
-@pytest.mark.parametrize("level", [Level.QUOTAS, Level.LEFT_HEAR_NOTHING])
-def test_a_session_that_lost_a_right_hears_nothing_more_when_its_user_has_it_again(level: Level) -> None:
+@pytest.mark.parametrize("level", [Level.QUOTAS, Level.NO_EVENTS_AFTER_EVICTION])
+def test_session_gets_no_events_after_revoked_permission_is_granted_again(level: Level) -> None:
     """It has missed something in between, of which nobody has told it."""
-    users = Users(levels={OWN: level})
+    users = Users(levels={CORE_LEVEL_NAME: level})
     users.allow("ann", "news", Right.READ)
     admin, ann = users.session("admin"), users.session("ann")
     news = users.create(admin, "news", DistributedTopic)
     users.commands(ann, [news, 1, TOPIC_LISTEN])
     assert users.turn("on") is None
-    users.administer(Act.REVOKE, "ann", "news", Right.READ)
+    users.administer(AdminCommand.REVOKE, "ann", "news", Right.READ)
     users.commands(admin, [news, 1, PUBLISH, b"missed"])
     users.allow("ann", "news", Right.READ)
 
     users.commands(admin, [news, 1, PUBLISH, b"heard"])
 
     heard = users.executor.sessions.get(ann).events is not None
-    assert heard == (level < Level.LEFT_HEAR_NOTHING)
+    assert heard == (level < Level.NO_EVENTS_AFTER_EVICTION)
 
 
-def test_a_revoked_certificate_may_do_nothing_whatever_the_mode() -> None:
+def test_revoked_certificate_is_denied_even_with_permissions_off() -> None:
     users = Users()
     admin = users.session("admin")
     bank = users.create(admin, "bank", DistributedMap)
     old, new = users.session("ann", "2"), users.session("ann", "3")
     assert users.executor.access.mode == "off"
 
-    users.administer(Act.REVOKE_CERTIFICATE, "ann", "00:02")
+    users.administer(AdminCommand.REVOKE_CERTIFICATE, "ann", "00:02")
 
-    assert users.executor.access.left == {old}
+    assert users.executor.access.evicted_sessions == {old}
     assert kinds(users.commands(old, put(bank))) == [ABSENT]
     assert kinds(users.commands(new, put(bank))) == [""]
     assert kinds(users.query(ANN, get(bank))) == [ABSENT]
 
 
-def test_watching_refuses_nothing_and_notes_what_it_would() -> None:
+def test_watch_mode_records_denials_without_enforcing_them() -> None:
     users = Users()
     admin, ann = users.session("admin"), users.session("ann")
     bank = users.create(admin, "bank", DistributedMap)
@@ -259,7 +263,7 @@ def refused(users: Users) -> list[tuple[str, int, str]]:
     return [each[:3] for _, each in users.executor.access.refusals.latest()]
 
 
-def test_watching_also_notes_who_finds_what_will_not_be_there() -> None:
+def test_watch_mode_records_lookups_of_resources_that_would_be_hidden() -> None:
     users = Users()
     users.allow("ann", "shop", Right.READ)
     admin, ann = users.session("admin"), users.session("ann")
@@ -273,7 +277,7 @@ def test_watching_also_notes_who_finds_what_will_not_be_there() -> None:
     assert refused(users) == [("user/ann", Right.CREATE, "bank"), ("user/ann", Right.READ, "bank")]
 
 
-def test_watching_also_notes_who_only_listens() -> None:
+def test_watch_mode_records_unauthorized_listeners() -> None:
     users = Users()
     admin, ann = users.session("admin"), users.session("ann")
     news = users.create(admin, "news", DistributedTopic)
@@ -286,7 +290,7 @@ def test_watching_also_notes_who_only_listens() -> None:
     assert refused(users) == [("user/ann", Right.READ, "news")]
 
 
-def test_nobody_pushes_out_what_was_refused_to_others(users: Users) -> None:
+def test_one_user_cannot_evict_other_users_from_denial_log(users: Users) -> None:
     eve, ann = users.session("eve"), users.session("ann")
     users.commands(eve, [CATALOG, 0, CREATE, "secret", *MAP])
     for start in range(0, 1500, 250):
@@ -299,46 +303,48 @@ def test_nobody_pushes_out_what_was_refused_to_others(users: Users) -> None:
 
 
 @pytest.mark.parametrize("mode", ["off", "watch", "on"])
-def test_who_tries_to_administer_is_noted_with_what_was_tried(mode: str) -> None:
+def test_denied_admin_commands_are_recorded_with_attempted_action(mode: str) -> None:
     users = Users()
     assert users.turn(mode) is None
     red = Caller("user/red", "4f2a")
-    users.administer(Act.GRANT, "red", "", Right.ADMINISTER, caller=red)
-    users.administer(Act.BACKUP, caller=red)
+    users.administer(AdminCommand.GRANT, "red", "", Right.ADMINISTER, caller=red)
+    users.administer(AdminCommand.BACKUP, caller=red)
 
     attempts = [each.attempt for _, each in users.executor.access.refusals.latest()]
     assert attempts == ["grant red administer", *([] if mode == "off" else ["backup"])]
 
 
-def test_who_may_take_backups_may_administer_nothing_else(users: Users) -> None:
+def test_backup_permission_allows_no_other_admin_command(users: Users) -> None:
     nightly = Caller("user/nightly", "5")
-    assert users.administer(Act.BACKUP, caller=nightly).refusal is not None
+    assert users.administer(AdminCommand.BACKUP, caller=nightly).refusal is not None
     users.allow("nightly", "", Right.BACKUP)
 
-    assert users.administer(Act.BACKUP, caller=nightly).refusal is None
-    assert users.administer(Act.GRANT, "nightly", "", Right.READ, caller=nightly).refusal is not None
-    assert users.administer(Act.MEMBERS, "remove", "a", caller=nightly).refusal is not None
-    assert "holds for the whole cluster" in str(users.administer(Act.GRANT, "ann", "bank", Right.BACKUP).refusal)
+    assert users.administer(AdminCommand.BACKUP, caller=nightly).refusal is None
+    assert users.administer(AdminCommand.GRANT, "nightly", "", Right.READ, caller=nightly).refusal is not None
+    assert users.administer(AdminCommand.MEMBERS, "remove", "a", caller=nightly).refusal is not None
+    assert "holds for the whole cluster" in str(
+        users.administer(AdminCommand.GRANT, "ann", "bank", Right.BACKUP).refusal
+    )
 
 
-@pytest.mark.parametrize(("level", "may"), [(Level.LISTENERS_TOLD, False), (Level.BACKUP_RIGHT, True)])
-def test_the_right_to_take_backups_begins_on_all_members_at_once(level: Level, may: bool) -> None:
-    users = Users(levels={OWN: level})
-    done = users.administer(Act.GRANT, "nightly", "", Right.BACKUP)
+@pytest.mark.parametrize(("level", "may"), [(Level.PERMISSION_GAP_EVENTS, False), (Level.BACKUP_RIGHT, True)])
+def test_granting_backup_permission_requires_feature_level(level: Level, may: bool) -> None:
+    users = Users(levels={CORE_LEVEL_NAME: level})
+    done = users.administer(AdminCommand.GRANT, "nightly", "", Right.BACKUP)
     assert (done.refusal is None) is may
 
 
-def test_what_rights_there_are_is_no_refusal(users: Users) -> None:
+def test_querying_permissions_records_no_denial(users: Users) -> None:
     rights, names, all_names = (
-        *users.query(ANN, [CATALOG, 0, RIGHTS, ["shop/carts", "bank"]], [CATALOG, 0, SOME_SESSIONS, [1, 2, 3, 4]]),
-        *users.query(ADMIN, [CATALOG, 0, SOME_SESSIONS, [1, 2, 3, 4]]),
+        *users.query(ANN, [CATALOG, 0, RIGHTS, ["shop/carts", "bank"]], [CATALOG, 0, SESSIONS_BY_ID, [1, 2, 3, 4]]),
+        *users.query(ADMIN, [CATALOG, 0, SESSIONS_BY_ID, [1, 2, 3, 4]]),
     )
     assert rights == [Right.READ | Right.WRITE | Right.LOCK, 0]
     assert (names, len(all_names)) == ([], 1)
     assert refused(users) == []
 
 
-def test_permissions_are_not_turned_on_while_a_session_is_nobodys() -> None:
+def test_permissions_cannot_be_enabled_while_a_session_has_no_owner() -> None:
     users = Users()
     stranger = users.log.register()
     users.allow("ann", "bank", Right.READ)
@@ -351,7 +357,7 @@ def test_permissions_are_not_turned_on_while_a_session_is_nobodys() -> None:
     assert users.turn("on") is None
 
 
-def test_a_session_stays_with_its_first_owner(users: Users) -> None:
+def test_session_owner_cannot_be_changed_to_another_user(users: Users) -> None:
     ann = users.session("ann")
 
     users.log.append(ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack(["own", "user/eve", "9", [ann]]))
@@ -365,13 +371,13 @@ def test_a_session_stays_with_its_first_owner(users: Users) -> None:
     ("caller", "may"),
     [("user/admin", True), ("member/a", True), ("user/ops", True), ("user/ann", False), ("", False)],
 )
-def test_who_may_administer_whatever_the_mode(caller: str, may: bool) -> None:
+def test_admin_authorization_is_same_in_every_permission_mode(caller: str, may: bool) -> None:
     users = Users()
     users.allow("ops", "", Right.ADMINISTER)
 
     for mode in ("off", "watch", "on"):
         assert users.turn(mode) is None
-        done = users.administer(Act.GRANT, "eve", "bank", Right.READ, caller=Caller(caller))
+        done = users.administer(AdminCommand.GRANT, "eve", "bank", Right.READ, caller=Caller(caller))
         assert (done.refusal is None) is may
         assert ("user/eve" in users.executor.access.grants) is may
 
@@ -379,21 +385,23 @@ def test_who_may_administer_whatever_the_mode(caller: str, may: bool) -> None:
 @pytest.mark.parametrize(
     ("act", "arguments", "says"),
     [
-        (Act.GRANT, ["ann", "bank", 0], "rights are one or more of READ"),
-        (Act.GRANT, ["ann", "bank", 1 << 20], "rights are one or more of READ"),
-        (Act.GRANT, ["ann", "bank", Right.ADMINISTER], "holds for the whole cluster"),
-        (Act.GRANT, ["ann", "x" * 513, 1], "a path is a text of at most 512 bytes"),
-        (Act.GRANT, ["ann", 7, 1], "a path is a text"),
-        (Act.GRANT, ["", "bank", 1], "a user's name is a text of 1 to 200 bytes"),
-        (Act.GRANT, ["admin", "bank", 1], "user/admin may do everything"),
-        (Act.GRANT, ["member/a", "bank", 1], "member/a may do everything"),
-        (Act.GRANT, ["ann"], "argument"),
-        (Act.REVOKE, ["ann", "bank", 1], "user/ann was not granted read at 'bank'"),
-        (Act.REVOKE_CERTIFICATE, ["ann", "xyz"], "the number of a certificate is in hexadecimal"),
-        (Act.MODE, ["perhaps"], "permissions are off, watch, on"),
+        (AdminCommand.GRANT, ["ann", "bank", 0], "rights are one or more of READ"),
+        (AdminCommand.GRANT, ["ann", "bank", 1 << 20], "rights are one or more of READ"),
+        (AdminCommand.GRANT, ["ann", "bank", Right.ADMINISTER], "holds for the whole cluster"),
+        (AdminCommand.GRANT, ["ann", "x" * 513, 1], "a path is a text of at most 512 bytes"),
+        (AdminCommand.GRANT, ["ann", 7, 1], "a path is a text"),
+        (AdminCommand.GRANT, ["", "bank", 1], "a user's name is a text of 1 to 200 bytes"),
+        (AdminCommand.GRANT, ["admin", "bank", 1], "user/admin may do everything"),
+        (AdminCommand.GRANT, ["member/a", "bank", 1], "member/a may do everything"),
+        (AdminCommand.GRANT, ["ann"], "argument"),
+        (AdminCommand.REVOKE, ["ann", "bank", 1], "user/ann was not granted read at 'bank'"),
+        (AdminCommand.REVOKE_CERTIFICATE, ["ann", "xyz"], "the number of a certificate is in hexadecimal"),
+        (AdminCommand.MODE, ["perhaps"], "permissions are off, watch, on"),
     ],
 )
-def test_acts_that_make_no_sense_change_nothing(act: Act, arguments: list[Any], says: str) -> None:
+def test_invalid_admin_commands_are_refused_and_change_nothing(
+    act: AdminCommand, arguments: list[Any], says: str
+) -> None:
     users = Users()
 
     done = users.administer(act, *arguments)
@@ -403,16 +411,16 @@ def test_acts_that_make_no_sense_change_nothing(act: Act, arguments: list[Any], 
     assert not users.executor.access.is_used
 
 
-def test_the_latest_acts_are_kept_and_repeated_ones_once() -> None:
+def test_audit_log_keeps_latest_1000_admin_commands() -> None:
     users = Users()
     users.allow("ann", "bank", Right.READ)
     for _ in range(3):
-        users.administer(Act.MEMBERS, "promote", "d", caller=Caller("member/d"))
+        users.administer(AdminCommand.MEMBERS, "promote", "d", caller=Caller("member/d"))
 
     for number in range(1000):
         users.allow("ann", f"shelf{number}", Right.READ)
 
-    acts = users.administer(Act.LOG).found["acts"]
+    acts = users.administer(AdminCommand.LOG).found["acts"]
     assert len(acts) == 1000
     assert [act[2:] for act in (acts[0], acts[-1])] == [
         ["user/admin", "1", "grant", ["ann", "shelf0", 1]],
@@ -420,9 +428,9 @@ def test_the_latest_acts_are_kept_and_repeated_ones_once() -> None:
     ]
 
 
-def test_all_of_it_is_in_snapshots_and_nothing_before_the_first_act(users: Users) -> None:
+def test_access_state_is_snapshotted_only_after_first_admin_command(users: Users) -> None:
     ann, prices, carts = users.session("ann"), target(users, "shop/prices"), target(users, "shop/carts")
-    users.administer(Act.REVOKE_CERTIFICATE, "eve", "9")
+    users.administer(AdminCommand.REVOKE_CERTIFICATE, "eve", "9")
     records = list(capture(users.executor))
     copy = users.log.make()
 
@@ -434,7 +442,7 @@ def test_all_of_it_is_in_snapshots_and_nothing_before_the_first_act(users: Users
     assert not [record for record in capture(Users().executor) if "copycat.access" in record]
 
 
-def test_the_end_of_a_session_is_forgotten(users: Users) -> None:
+def test_session_owner_is_removed_when_session_ends(users: Users) -> None:
     ann = users.session("ann")
     users.log.end(ann)
     assert ann not in users.executor.access.owners
@@ -473,7 +481,7 @@ class Till(StateMachine, name="test.till"):
         return self.total
 
 
-def test_state_machines_of_ones_own_say_what_their_operations_need() -> None:
+def test_custom_state_machines_declare_permissions_of_their_operations() -> None:
     users = Users(Till)
     admin = users.session("admin")
     (entry,) = users.commands(admin, [CATALOG, 0, CREATE, "till", "test.till", 1, 1])
@@ -496,7 +504,7 @@ def test_state_machines_of_ones_own_say_what_their_operations_need() -> None:
         done = {name: users.commands(ann, [till, 1, *each])[0] for name, each in operations.items()}
         asked = {name: users.query(ANN, [till, 1, *each])[0] for name, each in queries.items()}
         found = [name for name, result in [*done.items(), *asked.items()] if not isinstance(result, OperationFailure)]
-        users.administer(Act.REVOKE, "ann", "till", rights)
+        users.administer(AdminCommand.REVOKE, "ann", "till", rights)
         return found
 
     assert allowed(Right.WRITE) == ["deposit", "by number"]
@@ -506,10 +514,10 @@ def test_state_machines_of_ones_own_say_what_their_operations_need() -> None:
     assert allowed(Right.CREATE) == ["audit"]
 
 
-def test_a_session_that_ends_for_too_many_events_is_forgotten_too(users: Users) -> None:
+def test_session_owner_is_removed_when_session_ends_by_event_overflow(users: Users) -> None:
     ann = users.session("ann")
     outcomes: list[Any] = []
-    users.executor._end(ann, users.log.index, End.OVERFLOWED, outcomes)
+    users.executor._end_session(ann, users.log.index, SessionEndReason.OVERFLOWED, outcomes)
     assert ann not in users.executor.access.owners
 
 
@@ -527,7 +535,7 @@ class Minutes(StateMachine, name="test.minutes"):
         return self.commit.session.user
 
 
-def test_a_state_machine_knows_who_calls() -> None:
+def test_state_machine_sees_calling_user() -> None:
     minutes = StateMachineHarness(Minutes)
     ann, nobody = minutes.session("user/ann"), minutes.session()
 
@@ -536,7 +544,7 @@ def test_a_state_machine_knows_who_calls() -> None:
     minutes.check_replay()
 
 
-def test_it_knows_so_after_a_snapshot() -> None:
+def test_session_user_survives_snapshot_restore() -> None:
     users = Users()
     ann = users.session("ann")
     copy = Users()

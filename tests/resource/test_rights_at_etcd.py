@@ -5,15 +5,15 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.etcd import why_etcd_open
+from copycat.builtin_resources import machine_factory
+from copycat.cli.etcd import check_etcd_left_open
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.machine.sessions import Sessions
 from copycat.raft.machine.snapshot import capture, restore
-from copycat.raft.protocol.levels import NEWEST, OWN, Level
-from copycat.raft.protocol.rights import Act, Right
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL, Level
+from copycat.raft.protocol.rights import AdminCommand, Right
 from copycat.raft.server.machines import new_executor
-from copycat.shipped import machines_for
 from tests.resource.rights import Users
 
 BOTH = Right.READ | Right.WRITE
@@ -28,92 +28,92 @@ WAYS = {
 """How the last right at etcd can be taken away: who loses which, and where."""
 
 
-def after(way: str, mode: str = "on", level: int = NEWEST) -> Users:
+def after(way: str, mode: str = "on", level: int = NEWEST_LEVEL) -> Users:
     """A cluster in which all this was granted, and then revoked."""
-    users = Users(levels={OWN: level})
+    users = Users(levels={CORE_LEVEL_NAME: level})
     for user, path, rights in WAYS[way]:
         users.allow(user, path, rights)
     assert users.turn(mode) is None
     assert users.executor.access.is_etcd_closed
     for user, path, rights in WAYS[way]:
-        assert users.administer(Act.REVOKE, user, path, int(rights)).refusal is None
+        assert users.administer(AdminCommand.REVOKE, user, path, int(rights)).refusal is None
     assert users.executor.access.grants == {}
     return users
 
 
 @pytest.mark.parametrize("mode", ["off", "watch", "on"])
 @pytest.mark.parametrize("way", WAYS)
-def test_etcd_stays_closed_also_in_snapshots_and_restored_clusters(way: str, mode: str) -> None:
+def test_etcd_access_stays_restricted_after_snapshot_and_backup_restore(way: str, mode: str) -> None:
     users = after(way, mode)
     assert users.executor.access.is_etcd_closed
 
-    copy = new_executor(machines_for(), Serializer())
+    copy = new_executor(machine_factory(), Serializer())
     restore(copy, list(capture(users.executor)))
     assert copy.access.is_etcd_closed
     copy.restart_as_new_cluster(copy.applied_index + 1)
-    copy.access.open_to_all()
+    copy.access.turn_permissions_off()
     assert copy.access.is_etcd_closed
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_below_its_level_the_state_is_that_of_earlier_releases(way: str) -> None:
-    users = after(way, level=Level.SESSIONS_LEARN)
+def test_access_state_keeps_old_format_below_feature_level(way: str) -> None:
+    users = after(way, level=Level.SESSION_LEVEL_UPGRADES)
 
     assert not users.executor.access.is_etcd_closed
     assert len(next(users.executor.access.snapshot())) == 4
 
 
-def test_etcd_is_opened_on_purpose_once_no_user_has_a_right_there() -> None:
+def test_open_etcd_succeeds_only_after_all_etcd_permissions_are_revoked() -> None:
     users = after("at once")
     users.allow("reader", "etcd", Right.READ)
-    refusal = users.administer(Act.OPEN_ETCD).refusal
+    refusal = users.administer(AdminCommand.OPEN_ETCD).refusal
     assert refusal is not None
     assert refusal.message == "user/reader still has rights at 'etcd': revoke them first"
-    assert users.administer(Act.REVOKE, "reader", "etcd", int(Right.READ)).refusal is None
+    assert users.administer(AdminCommand.REVOKE, "reader", "etcd", int(Right.READ)).refusal is None
 
     for _ in range(2):  # who got no answer asks again
-        assert users.administer(Act.OPEN_ETCD).refusal is None
+        assert users.administer(AdminCommand.OPEN_ETCD).refusal is None
         assert not users.executor.access.is_etcd_closed
     users.allow("reader", "etcd", Right.READ)
     assert users.executor.access.is_etcd_closed
 
 
-def test_quotas_and_a_closed_etcd_are_told_apart_in_snapshots() -> None:
+def test_snapshot_stores_quotas_and_etcd_restriction_independently() -> None:
     for is_closed in (False, True):
         for has_quota in (False, True):
             users = after("at once") if is_closed else Users()
             if has_quota:
-                assert users.administer(Act.QUOTA, "user", "ann", 0, 0, 5, 0).refusal is None
+                assert users.administer(AdminCommand.QUOTA, "user", "ann", 0, 0, 5, 0).refusal is None
             restored = AccessMachine(Sessions(), lambda: 0, lambda _level: True)
             restored.restore(users.executor.access.snapshot())
             assert (restored.is_etcd_closed, bool(restored.quotas)) == (is_closed, has_quota)
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_status_tells_of_a_port_that_was_opened_below_that_level(way: str) -> None:
-    users = after(way, level=Level.SESSIONS_LEARN)
+def test_status_warns_if_revocation_left_etcd_unrestricted_on_older_release(way: str) -> None:
+    users = after(way, level=Level.SESSION_LEVEL_UPGRADES)
     health: Any = None
     driver: Any = SimpleNamespace(executor=users.executor)
     told = "etcd open: its clients need no right, since the last one at 'etcd' was revoked"
 
-    assert why_etcd_open(health, driver) == told
+    assert check_etcd_left_open(health, driver) == told
     assert users.turn("watch") is None
-    assert why_etcd_open(health, driver) is None, "nothing is refused anywhere"
+    assert check_etcd_left_open(health, driver) is None, "nothing is refused anywhere"
     assert users.turn("on") is None
     users.allow("ann", "orders", Right.READ)
-    assert why_etcd_open(health, driver) == told
+    assert check_etcd_left_open(health, driver) == told
     users.allow("ann", "etcd", Right.READ)
-    assert why_etcd_open(health, driver) is None, "it is closed"
+    assert check_etcd_left_open(health, driver) is None, "it is closed"
 
 
-def test_status_is_silent_about_a_port_that_never_asked_for_rights_or_was_opened_on_purpose() -> None:
+def test_status_does_not_warn_if_etcd_was_never_restricted_or_opened_explicitly() -> None:
     users = Users()
     health: Any = None
     driver: Any = SimpleNamespace(executor=users.executor)
     users.allow("ann", "orders", Right.READ)
     assert users.turn("on") is None
-    assert why_etcd_open(health, driver) is None
+    assert check_etcd_left_open(health, driver) is None
     users.allow("ann", "etcd", Right.READ)
-    for act, *arguments in ((Act.REVOKE, "ann", "etcd", 1), (Act.OPEN_ETCD,)):
+    for act, *arguments in ((AdminCommand.REVOKE, "ann", "etcd", 1), (AdminCommand.OPEN_ETCD,)):
         assert users.administer(act, *arguments).refusal is None
-        assert why_etcd_open(health, driver) is None
+        assert check_etcd_left_open(health, driver) is None

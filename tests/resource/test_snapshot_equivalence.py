@@ -18,12 +18,12 @@ from copycat.collections import DistributedCache, cache
 from copycat.coordination.queue_machine import QueueMachine
 from copycat.etcd import machine as etcd
 from copycat.etcd.store import EtcdStore
-from copycat.raft.machine.access import OWN, AccessMachine
+from copycat.raft.machine.access import SET_SESSION_OWNER, AccessMachine
 from copycat.raft.machine.executor import Results
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import ItemKind
-from copycat.raft.protocol.rights import Act
-from copycat.raft.protocol.state_machine import is_shipped
+from copycat.raft.protocol.rights import AdminCommand
+from copycat.raft.protocol.state_machine import is_builtin_type
 from copycat.raft.protocol.wire import decode_chunks, decode_results, encode_chunks, encode_msgpack, encode_operations
 from copycat.resource.operations import CATALOG, CREATE, DELETE
 from copycat.resource.state import PART_BYTES
@@ -76,23 +76,23 @@ def built_in_operations() -> Iterator[tuple[str, int]]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(ROUND))
-def test_restored_and_queried_replicas_agree_with_one_that_is_neither(seed: int) -> None:
+def test_snapshot_restore_and_queries_do_not_make_replicas_diverge(seed: int) -> None:
     check_seed(seed)
 
 
-def test_the_workload_has_every_machine_in_the_package_and_all_their_operations() -> None:
+def test_workload_covers_every_built_in_machine_and_operation() -> None:
     sources = (path.read_text(encoding="utf-8") for path in Path(copycat.__file__).parent.rglob("*.py"))
     names = {name for text in sources for name in re.findall(r'\bname="(copycat\.\w+)"', text)}
     listed = {(name, each) for name, operations in OPERATIONS.items() for each in operations}
 
-    assert names == {AccessMachine.type_name, *filter(is_shipped, OPERATIONS)}
+    assert names == {AccessMachine.type_name, *filter(is_builtin_type, OPERATIONS)}
     assert {each for each in set(built_in_operations()) - listed if each[0] != "copycat.catalog"} == set()
 
 
 @pytest.mark.long
-def test_further_seeds_pass_and_exercise_every_operation_timer_and_act() -> None:
+def test_more_seeds_pass_and_cover_every_operation_timer_and_admin_command() -> None:
     timers = {(name, method) for name, methods in test_names.MACHINES.items() for method in methods.split()}
-    acts = {(AccessMachine.type_name, act) for act in Act}
+    acts = {(AccessMachine.type_name, act) for act in AdminCommand}
     missing: set[tuple[str, int | str]] = {*built_in_operations(), *timers, *acts}
 
     for seed in range(ROUND, 20 * ROUND):
@@ -104,9 +104,9 @@ def test_further_seeds_pass_and_exercise_every_operation_timer_and_act() -> None
 
 
 @pytest.mark.long
-def test_the_property_finds_a_bound_that_is_counted_in_derived_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_equivalence_check_detects_injected_queue_divergence(monkeypatch: pytest.MonkeyPatch) -> None:
     """With all items in one heap, the queue behaves as it did before version 5."""
-    monkeypatch.setattr(QueueMachine, "_make_ready", lambda queue, id_, _until: heappush(queue._ready, id_))
+    monkeypatch.setattr(QueueMachine, "_make_ready", lambda queue, id_, _until: heappush(queue._ready_ids, id_))
     seeds = range(RESOURCES.index(QueueMachine.type_name), 30 * ROUND, ROUND)
 
     with pytest.raises(AssertionError, match="differ"):
@@ -116,7 +116,7 @@ def test_the_property_finds_a_bound_that_is_counted_in_derived_state(monkeypatch
 # -- differences that there have been ----------------------------------------------------------------------------------
 
 
-def test_etcd_restores_addresses_that_take_several_parts_of_a_snapshot() -> None:
+def test_etcd_restores_urls_that_span_several_snapshot_parts() -> None:
     log = Log(EtcdStore)
     log.apply(*([log.target, 0, etcd.ANNOUNCE, name, "http://127.0.0.1:2379"] for name in ("a" * PART_BYTES, "b")))
     log.add_restored_replica()
@@ -125,7 +125,7 @@ def test_etcd_restores_addresses_that_take_several_parts_of_a_snapshot() -> None
     assert restored == original
 
 
-def test_a_snapshot_holds_a_timer_that_is_due_beyond_64_bits() -> None:
+def test_snapshot_stores_timer_deadline_beyond_64_bits() -> None:
     log = Log(DistributedCache)
     ttl_ms = (1 << 64) - 1
     log.apply([log.target, 0, cache.PUT, b"\xa1k", b"\x01", ttl_ms])
@@ -137,9 +137,9 @@ def test_a_snapshot_holds_a_timer_that_is_due_beyond_64_bits() -> None:
 def test_cached_permissions_for_a_deleted_resource_do_not_change_results() -> None:
     log = Log(DistributedCounter)
     for act in (
-        [OWN, "user/ann", "2", [log.session]],
-        [Act.GRANT, *ADMIN, ["ann", "", 15]],
-        [Act.MODE, *ADMIN, ["on"]],
+        [SET_SESSION_OWNER, "user/ann", "2", [log.session]],
+        [AdminCommand.GRANT, *ADMIN, ["ann", "", 15]],
+        [AdminCommand.MODE, *ADMIN, ["on"]],
     ):
         log.replicas.append(ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack(act))
     log.apply([log.target, 0, counter.ADD, 1])

@@ -17,8 +17,8 @@ from copycat.errors import SnapshotError
 from copycat.io.serializer import encode_value
 from copycat.raft.machine import host, timers
 from copycat.raft.machine.executor import Results
-from copycat.raft.machine.snapshot import Kind, capture, capture_in_steps, restore
-from copycat.raft.machine.tables import at_once
+from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, capture_in_steps, restore
+from copycat.raft.machine.tables import run_to_completion
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.wire import decode_chunks, decode_results, encode_chunks, encode_operations
 from copycat.resource import Executor, StateMachine
@@ -43,7 +43,7 @@ def check(kinds: list[str], plan: list[tuple[Any, ...]]) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_replica_goes_on_from_any_snapshot_of_a_resource(kind: str) -> None:
+def test_replica_resumes_from_any_snapshot_of_one_resource(kind: str) -> None:
     @settings(max_examples=20, deadline=None)
     @given(st.lists(steps([kind]), max_size=18))
     @example(EVENTFUL[kind])
@@ -57,14 +57,14 @@ def test_a_replica_goes_on_from_any_snapshot_of_a_resource(kind: str) -> None:
 @pytest.mark.slow
 @settings(max_examples=10, deadline=None)
 @given(st.lists(steps(list(KINDS)), max_size=25))
-def test_a_replica_goes_on_from_any_snapshot_of_many_resources(plan: list[tuple[Any, ...]]) -> None:
+def test_replica_resumes_from_any_snapshot_of_many_resources(plan: list[tuple[Any, ...]]) -> None:
     check(list(KINDS), plan)
 
 
 # -- one by one --------------------------------------------------------------------------------------------------------
 
 
-def test_a_restored_map_and_a_restored_set_show_their_pages_in_order() -> None:
+def test_restored_map_and_set_return_sorted_pages() -> None:
     history = History(["map", "set"])
     history.commands(0, 0, "map", [[map_machine.PUT, key, b"1", 0, 0] for key in (b"b", b"a", b"c")], False)
     history.commands(0, 0, "set", [[set_.ADD, key, 0, 0] for key in (b"b", b"a", b"c")], False)
@@ -79,7 +79,7 @@ def test_a_restored_map_and_a_restored_set_show_their_pages_in_order() -> None:
     assert decode_results(data) == [[None, b"a", b"b", b"c"]] * 2
 
 
-def test_large_states_are_in_many_parts() -> None:
+def test_large_state_is_split_into_many_snapshot_parts() -> None:
     history = History(["map", "set"])
     for number in range(40):
         key = b"%03d" % number * 300
@@ -88,11 +88,11 @@ def test_large_states_are_in_many_parts() -> None:
         history.commands(0, 0, "set", [[set_.ADD, key, 0, 0]], True)
     records = list(capture(history.executor))
 
-    assert sum(record[0] == Kind.PART for record in records) > 15
+    assert sum(record[0] == SnapshotRecordKind.PART for record in records) > 15
     check_snapshots(history.log, count=2)
 
 
-def test_a_command_sent_again_is_answered_from_the_snapshot_and_not_executed_again() -> None:
+def test_retried_command_is_deduplicated_after_snapshot_restore() -> None:
     history = History(["counter"])
     history.commands(0, 0, "counter", [[ADD, 2], [ADD, 3]], False)
     restored = again(history)
@@ -104,7 +104,7 @@ def test_a_command_sent_again_is_answered_from_the_snapshot_and_not_executed_aga
     assert restored.machine(history.target("counter")).total == 5
 
 
-def test_a_resource_that_was_deleted_is_not_in_a_snapshot_nor_are_its_timers() -> None:
+def test_snapshot_omits_deleted_resource_and_its_timers() -> None:
     history = History(["counter", "map"])
     history.commands(0, 0, "counter", [[SET_TIMER, 2_000]], False)
     assert len(again(history).context.timers) == 1
@@ -115,7 +115,7 @@ def test_a_resource_that_was_deleted_is_not_in_a_snapshot_nor_are_its_timers() -
     assert len(restored.context.timers) == 0
 
 
-def test_a_member_without_a_type_of_the_snapshot_halts() -> None:
+def test_restore_raises_missing_type_error_for_unknown_resource_type() -> None:
     history = History(["map", "counter"])
     records = list(capture(history.executor))
     other = Replicas(DistributedMap).make()
@@ -124,7 +124,7 @@ def test_a_member_without_a_type_of_the_snapshot_halts() -> None:
         restore(other.executor, records)
 
 
-def test_a_state_that_cannot_be_encoded_is_named_by_path_type_attribute_and_value() -> None:
+def test_snapshot_error_names_path_type_attribute_and_unencodable_value() -> None:
     history = History(["map", "counter"])
     history.log.replicas[0].machine(history.target("counter")).told = [7, NotImplemented]
 
@@ -138,17 +138,17 @@ def test_a_state_that_cannot_be_encoded_is_named_by_path_type_attribute_and_valu
     assert text.endswith("; it is [7, NotImplemented]")
 
 
-def test_what_cannot_be_restored_is_named() -> None:
+def test_restore_error_names_the_affected_resource() -> None:
     history = History(["map"])
     records = list(capture(history.executor))
-    at = records.index([Kind.END]) + 2  # behind the catalog, and the head of the map
-    records.insert(at, [Kind.PART, encode_value(["strange", []])])
+    at = records.index([SnapshotRecordKind.END]) + 2  # behind the catalog, and the head of the map
+    records.insert(at, [SnapshotRecordKind.PART, encode_value(["strange", []])])
 
     with pytest.raises(SnapshotError, match=r"resource 'map' of type .* cannot be restored .*: a copycat.map has no"):
         restore(history.log.make().executor, records)
 
 
-def test_a_type_that_cannot_be_snapshotted_is_warned_of_at_the_start(caplog: pytest.LogCaptureFixture) -> None:
+def test_startup_warns_about_type_that_cannot_be_snapshotted(caplog: pytest.LogCaptureFixture) -> None:
     class Forgetful(StateMachine, name="test.forgetful"):
         def __init__(self) -> None:
             self.notes: list[str] = []
@@ -179,7 +179,7 @@ class Eager(StateMachine, name="test.eager", version=1):
             timer.cancel()
 
 
-def test_what_a_configure_has_set_off_is_not_set_off_again() -> None:
+def test_timers_set_in_configure_are_not_duplicated_on_restore() -> None:
     log = Replicas(Eager)
     session = log.register()
     blob = encode_operations([[CATALOG, 0, CREATE, "eager", Eager.type_name, Eager.type_version, 1]])
@@ -201,7 +201,7 @@ class Failing(StateMachine, name="test.failing", version=1):
             raise ValueError("not with sessions")
 
 
-def test_a_resource_that_fails_to_be_made_leaves_no_timer() -> None:
+def test_failed_resource_creation_leaves_no_timer() -> None:
     log = Replicas(Failing)
     session = log.register()
     blob = encode_operations([[CATALOG, 0, CREATE, "failing", Failing.type_name, Failing.type_version, 1]])
@@ -222,7 +222,7 @@ def again(history: History) -> Replica:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_a_snapshot_is_of_one_moment_whatever_happens_before_it_is_written(seed: int) -> None:
+def test_snapshot_is_point_in_time_despite_changes_before_it_is_written(seed: int) -> None:
     """Commands, timers, ends of sessions, deletions, levels: each state is looked at before it changes."""
     kinds, random = list(KINDS), Random(seed)
     history = History(kinds, levels={})
@@ -240,12 +240,12 @@ def test_a_snapshot_is_of_one_moment_whatever_happens_before_it_is_written(seed:
             assert list(records) == expected
 
     assert all(list(records) == expected for expected, records in taken)
-    assert not executor.context.looks
+    assert not executor.context.running_snapshots
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_a_snapshot_is_of_one_moment_while_it_is_copied_in_steps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_is_point_in_time_while_copied_incrementally(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Here every state is a large one. Some records are made between two changes, and some steps of copies."""
     kinds, random = list(KINDS), Random(seed)
     history, halves = History(kinds), 0
@@ -254,13 +254,13 @@ def test_a_snapshot_is_of_one_moment_while_it_is_copied_in_steps(seed: int, monk
         with monkeypatch.context() as patch:
             expected = list(decode_chunks(encode_chunks(capture(executor))))
             for module in (timers, host):
-                patch.setattr(module, "COPIED_AT_ONCE", 1)
-            records, found = at_once(capture_in_steps(executor)), []
-            (looks,) = executor.context.looks
+                patch.setattr(module, "ENTRIES_COPIED_PER_STEP", 1)
+            records, found = run_to_completion(capture_in_steps(executor)), []
+            (looks,) = executor.context.running_snapshots
             while some := list(islice(records, 8)):
                 found += some
-                for target in sorted(looks.large)[: random.randrange(3)]:
-                    halves += len(list(islice(looks.steps(target), 1)))
+                for target in sorted(looks.large_targets)[: random.randrange(3)]:
+                    halves += len(list(islice(looks.capture_steps(target), 1)))
                 getattr(history, verb)(*arguments)
                 verb, *arguments = next(plan, (verb, *arguments))
         assert list(decode_chunks(filter(None, encode_chunks(found)))) == expected
@@ -269,19 +269,21 @@ def test_a_snapshot_is_of_one_moment_while_it_is_copied_in_steps(seed: int, monk
 
 @pytest.mark.parametrize("steps_before", [0, 1, 9])
 @pytest.mark.parametrize("size", [0, 3, 4, 10])
-def test_a_copy_is_whole_whenever_it_is_read(size: int, steps_before: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_copy_is_complete_if_read_early(
+    size: int, steps_before: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A `snapshot` that returns a list reads it before any step."""
-    monkeypatch.setattr(timers, "COPIED_AT_ONCE", 3)
-    entries, copies = dict(enumerate("abcdefghij"[:size])), timers.Copies()
-    copy = copies.of(entries)
-    list(islice(copies.make(), steps_before))
+    monkeypatch.setattr(timers, "ENTRIES_COPIED_PER_STEP", 3)
+    entries, copies = dict(enumerate("abcdefghij"[:size])), timers.IncrementalCopier()
+    copy = copies.schedule_copy(entries)
+    list(islice(copies.run_steps(), steps_before))
 
     assert list(copy) == list(entries.items())
 
 
-def test_a_snapshot_that_is_given_up_looks_at_nothing_more() -> None:
+def test_abandoned_snapshot_stops_tracking_changes() -> None:
     history = History(["map"])
     records = capture(history.executor)
-    assert len(history.executor.context.looks) == 1
+    assert len(history.executor.context.running_snapshots) == 1
     del records
-    assert not history.executor.context.looks
+    assert not history.executor.context.running_snapshots

@@ -63,7 +63,7 @@ class Ledger(StateMachine, name="test.ledger"):
         return None if found is None else int(found[0])
 
 
-def test_what_is_kept_elsewhere_replays_and_is_in_snapshots() -> None:
+def test_attribute_with_custom_snapshot_survives_replay_and_restore() -> None:
     harness = StateMachineHarness(Ledger)
     harness.apply(Ledger.open_account("ann", 100))
     harness.apply(Ledger.open_account("bob", 5))
@@ -72,7 +72,7 @@ def test_what_is_kept_elsewhere_replays_and_is_in_snapshots() -> None:
     assert harness.query(Ledger.cents("ann")) == 100
 
 
-def test_what_a_failed_command_left_there_is_found() -> None:
+def test_check_replay_detects_custom_state_changed_by_failed_command() -> None:
     harness = StateMachineHarness(Ledger)
     with pytest.raises(ApplicationError, match="UNIQUE"):
         harness.apply(Ledger.open_two("ann", "ann"))
@@ -81,7 +81,7 @@ def test_what_a_failed_command_left_there_is_found() -> None:
         harness.check_replay()
 
 
-def test_listeners_leave_with_their_session_and_come_back_with_a_snapshot() -> None:
+def test_audience_attribute_drops_ended_sessions_and_survives_snapshot() -> None:
     harness = StateMachineHarness(Ledger)
     ann, bob = harness.session(), harness.session()
     for session in (ann, bob):
@@ -95,7 +95,7 @@ def test_listeners_leave_with_their_session_and_come_back_with_a_snapshot() -> N
     harness.check_replay()
 
 
-async def test_a_member_goes_on_from_its_snapshot(tmp_path: Path) -> None:
+async def test_member_restores_custom_state_from_snapshot_on_restart(tmp_path: Path) -> None:
     for round in range(2):
         async with copycat.open(tmp_path, resources=[Ledger]) as cc:
             ledger: Any = await cc.create("ledger", Ledger)
@@ -112,7 +112,7 @@ class Forgetful(Accounts):
         return iter_parts(self.db.execute("select name, cents from account where cents > 0 order by name").fetchall())
 
 
-def test_what_is_missing_in_a_snapshot_is_found() -> None:
+def test_check_replay_detects_incomplete_custom_snapshot() -> None:
     class Lossy(Ledger, name="test.lossy"):
         def __init__(self) -> None:
             super().__init__()
@@ -155,7 +155,7 @@ class Door(StateMachine, name="test.door"):
     def enter(self) -> None: ...
 
 
-async def test_a_part_hears_who_leaves_also_after_a_snapshot() -> None:
+async def test_state_attribute_gets_session_close_hook_after_restore() -> None:
     replicas = Replicas(Door)
     cc = await connect(replicas)
     door: Any = await cc.create("door", Door)

@@ -86,7 +86,7 @@ async def stage() -> Stage:
 # -- one registration --------------------------------------------------------------------------------------------------
 
 
-async def test_the_first_registers_and_the_last_deregisters(stage: Stage) -> None:
+async def test_first_listener_registers_and_last_listener_deregisters(stage: Stage) -> None:
     first, second = stage.subscription.add(print), stage.subscription.add(print)
     assert stage.called == ["listen"]
     assert not first.done()
@@ -102,7 +102,7 @@ async def test_the_first_registers_and_the_last_deregisters(stage: Stage) -> Non
     assert not stage.session.is_watched
 
 
-async def test_a_listener_hears_from_the_call_on(stage: Stage) -> None:
+async def test_listener_receives_events_before_registration_completes(stage: Stage) -> None:
     heard: list[str] = []
     adding = stage.subscription.add(heard.append)
     stage.subscription.notify("one")
@@ -113,7 +113,7 @@ async def test_a_listener_hears_from_the_call_on(stage: Stage) -> None:
     assert heard == ["one"]
 
 
-async def test_a_registration_that_fails_is_everybody_s_failure_and_the_next_one_s_fresh_start(stage: Stage) -> None:
+async def test_failed_registration_fails_all_pending_listeners_and_next_add_retries(stage: Stage) -> None:
     first, second = stage.subscription.add(print), stage.subscription.add(print)
     await stage.answer(UnknownResourceError("deleted"))
 
@@ -126,7 +126,7 @@ async def test_a_registration_that_fails_is_everybody_s_failure_and_the_next_one
 
 
 @pytest.mark.parametrize("error", [IndeterminateError("ended"), SessionExpiredError("ended")])
-async def test_whoever_is_added_while_a_session_is_lost_listens_in_the_next(stage: Stage, error: CopycatError) -> None:
+async def test_listener_added_during_session_loss_registers_in_next_session(stage: Stage, error: CopycatError) -> None:
     first, second = stage.subscription.add(print), stage.subscription.add(print)
     for _ in range(2):
         await stage.answer(error)
@@ -138,7 +138,7 @@ async def test_whoever_is_added_while_a_session_is_lost_listens_in_the_next(stag
     assert not (await second).is_closed
 
 
-async def test_whoever_is_added_while_the_last_session_is_lost_is_told(stage: Stage) -> None:
+async def test_pending_listener_gets_closed_error_if_client_closes_after_session_loss(stage: Stage) -> None:
     adding = stage.subscription.add(print)
     stage.error = ClosedError("the client is closed")
     await stage.answer(SessionExpiredError("ended"))
@@ -148,7 +148,7 @@ async def test_whoever_is_added_while_the_last_session_is_lost_is_told(stage: St
     assert (len(stage.subscription), stage.session.is_watched) == (0, False)
 
 
-async def test_a_registration_that_cannot_begin_leaves_nothing(stage: Stage) -> None:
+async def test_registration_that_cannot_be_sent_leaves_no_listener(stage: Stage) -> None:
     stage.error = ClosedError("the client is closed")
 
     with pytest.raises(ClosedError):
@@ -165,7 +165,7 @@ async def test_cancelling_before_the_registration_is_done_closes_the_listener(st
     assert stage.called == ["listen", "unlisten"]
 
 
-async def test_cancelling_a_task_after_its_listener_was_added_closes_it(stage: Stage) -> None:
+async def test_cancelling_task_right_after_registration_closes_its_listener(stage: Stage) -> None:
     async def add() -> None:
         await adding
 
@@ -180,9 +180,7 @@ async def test_cancelling_a_task_after_its_listener_was_added_closes_it(stage: S
     assert len(stage.subscription) == 0
 
 
-async def test_a_deregistration_that_fails_or_cannot_begin_is_nobody_s_trouble(
-    stage: Stage, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_failed_deregistration_is_silently_ignored(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     (await stage.listener()).close()
     await stage.answer(IndeterminateError("the session ended"))
     listener = await stage.listener()
@@ -196,9 +194,7 @@ async def test_a_deregistration_that_fails_or_cannot_begin_is_nobody_s_trouble(
 # -- sessions ----------------------------------------------------------------------------------------------------------
 
 
-async def test_the_next_session_registers_again_and_tells_of_the_gap(
-    stage: Stage, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_new_session_reregisters_and_calls_on_gap(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     gaps: list[str] = []
     await stage.listener(print, lambda: gaps.append("gap"))
     await stage.subscription.add(print)
@@ -209,7 +205,7 @@ async def test_the_next_session_registers_again_and_tells_of_the_gap(
     assert "may have missed events" in caplog.text  # the one that takes no notice
 
 
-async def test_an_on_gap_that_raises_keeps_nobody_from_hearing(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_on_gap_exception_does_not_affect_other_listeners(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     gaps: list[str] = []
 
     def broken() -> None:
@@ -223,7 +219,7 @@ async def test_an_on_gap_that_raises_keeps_nobody_from_hearing(stage: Stage, cap
     assert "RuntimeError: of on_gap" in caplog.text
 
 
-async def test_a_listener_closed_by_another_s_gap_is_not_told(stage: Stage) -> None:
+async def test_listener_closed_by_another_on_gap_callback_is_not_notified(stage: Stage) -> None:
     told: list[str] = []
     later: list[Listener[str]] = []
     await stage.listener(print, lambda: later[0].close())
@@ -234,7 +230,7 @@ async def test_a_listener_closed_by_another_s_gap_is_not_told(stage: Stage) -> N
 
 
 @pytest.mark.parametrize("attempts", [1, 3])
-async def test_registering_again_is_tried_until_it_is_sent(stage: Stage, attempts: int) -> None:
+async def test_reregistration_is_retried_until_sent(stage: Stage, attempts: int) -> None:
     gaps: list[str] = []
     await stage.listener(print, lambda: gaps.append("gap"))
     stage.session.recoveries.notify(2)
@@ -247,7 +243,7 @@ async def test_registering_again_is_tried_until_it_is_sent(stage: Stage, attempt
     assert gaps == ["gap", "gap"]  # for whoever has read again between the two has missed what came then
 
 
-async def test_registering_again_that_is_sent_and_unanswered_is_waited_for(stage: Stage) -> None:
+async def test_timed_out_reregistration_is_awaited_instead_of_resent(stage: Stage) -> None:
     await stage.listener()
     stage.session.recoveries.notify(2)
     operation: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -262,7 +258,7 @@ async def test_registering_again_that_is_sent_and_unanswered_is_waited_for(stage
 
 
 @pytest.mark.parametrize("error", [IndeterminateError("ended"), SessionExpiredError("ended")])
-async def test_registering_again_in_a_session_that_ends_is_left_to_the_next(
+async def test_reregistration_interrupted_by_session_end_is_retried_in_next_session(
     stage: Stage, error: CopycatError, caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = await stage.listener(print, print)
@@ -276,7 +272,7 @@ async def test_registering_again_in_a_session_that_ends_is_left_to_the_next(
     assert not caplog.records
 
 
-async def test_registering_again_that_fails_for_good_ends_the_listeners(
+async def test_permanent_reregistration_failure_closes_listeners(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     ends: list[CopycatError] = []
@@ -291,10 +287,10 @@ async def test_registering_again_that_fails_for_good_ends_the_listeners(
 
 @pytest.mark.parametrize("error", [PermissionDeniedError("no right to read"), UnknownResourceError("it is not there")])
 @pytest.mark.parametrize("begins", ["another session", "what was held back"])
-async def test_who_may_not_read_any_more_is_told_and_hears_again_with_the_right(
+async def test_listener_reports_gap_and_resumes_when_read_permission_is_restored(
     stage: Stage, error: CopycatError, begins: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscription, "RETRY_SECONDS", 1e-6)
+    monkeypatch.setattr(subscription, "PERMISSION_RETRY_SECONDS", 1e-6)
     gaps: list[str] = []
     heard: list[str] = []
     ends: list[CopycatError] = []
@@ -321,11 +317,11 @@ async def test_who_may_not_read_any_more_is_told_and_hears_again_with_the_right(
     listener.close()
 
 
-async def test_what_comes_before_a_listener_is_deregistered_hides_no_later_gap(
+async def test_event_before_deregistration_does_not_suppress_later_gap(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The right was back before the cluster knew that the client had given up."""
-    monkeypatch.setattr(subscription, "RETRY_SECONDS", 1e-6)
+    monkeypatch.setattr(subscription, "PERMISSION_RETRY_SECONDS", 1e-6)
     told: list[str] = []
     await stage.listener(told.append, lambda: told.append("gap"))
     stage.subscription.ask_again()
@@ -339,8 +335,10 @@ async def test_what_comes_before_a_listener_is_deregistered_hides_no_later_gap(
     assert told == ["gap", "gap", "news", "gap"]
 
 
-async def test_who_may_not_read_and_stops_listening_asks_no_more(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscription, "RETRY_SECONDS", 1e-6)
+async def test_closing_denied_listener_stops_registration_retries(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subscription, "PERMISSION_RETRY_SECONDS", 1e-6)
     listener = await stage.listener(print, print)
     stage.subscription.ask_again()
     stage.futures[-1].set_exception(PermissionDeniedError("no right to read"))
@@ -352,11 +350,11 @@ async def test_who_may_not_read_and_stops_listening_asks_no_more(stage: Stage, m
 
 
 @pytest.mark.parametrize("occasion", ["pause", "refusal", "recovery", "gap"])
-async def test_to_register_again_while_the_client_closes_ends_the_listeners(
+async def test_reregistration_while_client_closes_closes_listeners(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, occasion: str
 ) -> None:
     """A client takes no more calls a second before it reports the end of its session."""
-    monkeypatch.setattr(subscription, "RETRY_SECONDS", 1e-6)
+    monkeypatch.setattr(subscription, "PERMISSION_RETRY_SECONDS", 1e-6)
     listener = await stage.listener(print, print)
     if occasion in ("pause", "refusal"):
         stage.subscription.ask_again()
@@ -373,7 +371,7 @@ async def test_to_register_again_while_the_client_closes_ends_the_listeners(
     assert not stage.session.is_watched
 
 
-async def test_an_answer_of_an_earlier_session_changes_nothing(stage: Stage) -> None:
+async def test_response_from_earlier_session_is_ignored(stage: Stage) -> None:
     await stage.listener(print, print)
     stage.session.recoveries.notify(2)
     old = stage.futures[-1]
@@ -384,7 +382,7 @@ async def test_an_answer_of_an_earlier_session_changes_nothing(stage: Stage) -> 
     assert stage.called == ["listen", "listen", "listen"]
 
 
-async def test_the_last_loss_ends_every_listener_and_earlier_ones_none(stage: Stage) -> None:
+async def test_only_final_session_loss_closes_listeners(stage: Stage) -> None:
     ends: list[CopycatError] = []
     listener = await stage.listener(print, None, ends.append)
     for loss in (Loss("in doubt", is_over=False), Loss("expired", is_over=True)):
@@ -400,7 +398,7 @@ async def test_the_last_loss_ends_every_listener_and_earlier_ones_none(stage: St
 # -- the end -----------------------------------------------------------------------------------------------------------
 
 
-async def test_whoever_waits_to_be_added_when_all_ends_is_told(stage: Stage) -> None:
+async def test_pending_listener_gets_closed_error_when_subscription_ends(stage: Stage) -> None:
     adding = stage.subscription.add(print)
     stage.subscription.end(ClosedError("the handle was closed"))
     stage.futures[0].set_result(None)
@@ -409,7 +407,7 @@ async def test_whoever_waits_to_be_added_when_all_ends_is_told(stage: Stage) -> 
         await adding
 
 
-async def test_an_end_that_nobody_asked_for_is_logged_where_nobody_is_told(
+async def test_unexpected_end_is_logged_if_listener_has_no_on_end_callback(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     def broken(error: CopycatError) -> None:

@@ -75,14 +75,14 @@ async def waiting(request: pytest.FixtureRequest) -> Any:
         yield handles[0], wait
 
 
-async def test_a_wait_ends_when_its_handle_says(waiting: tuple[Any, Wait]) -> None:
+async def test_wait_uses_timeout_from_with_timeout(waiting: tuple[Any, Wait]) -> None:
     handle, wait = waiting
 
     with pytest.raises((LockTimeoutError, QueryTimeoutError)):
         await wait(handle.with_timeout(0.01))
 
 
-async def test_a_wait_of_no_time_gives_up_with_the_first_answer(waiting: tuple[Any, Wait]) -> None:
+async def test_wait_with_zero_timeout_fails_after_first_response(waiting: tuple[Any, Wait]) -> None:
     handle, wait = waiting
     giving_up = asyncio.ensure_future(wait(handle, timeout=0))
 
@@ -91,7 +91,7 @@ async def test_a_wait_of_no_time_gives_up_with_the_first_answer(waiting: tuple[A
     assert isinstance(giving_up.exception(), LockTimeoutError | QueryTimeoutError)
 
 
-async def test_so_do_several_locks_and_a_copy() -> None:
+async def test_hold_all_and_mirror_wait_for_support_zero_timeout() -> None:
     ours, theirs = [await connect(replicas) for replicas in [Replicas(*KINDS)] for _ in range(2)]
     one, two = await ours.create("one", DistributedLock), await ours.create("two", DistributedLock)
     users = await ours.create("users", DistributedMap[str, int])
@@ -115,7 +115,7 @@ async def test_so_do_several_locks_and_a_copy() -> None:
     assert not await two.is_locked()
 
 
-async def test_a_wait_that_names_no_time_has_no_limit_nor_has_one_that_says_so(waiting: tuple[Any, Wait]) -> None:
+async def test_wait_is_unlimited_by_default_or_with_timeout_none(waiting: tuple[Any, Wait]) -> None:
     """What `open(timeout=)` says is for answers of the cluster."""
     handle, wait = waiting
     handle._timeout = 0.01
@@ -130,7 +130,7 @@ async def test_a_wait_that_names_no_time_has_no_limit_nor_has_one_that_says_so(w
 
 
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "5", True, 1e12])
-async def test_every_wait_refuses_the_same_times(waiting: tuple[Any, Wait], timeout: Any) -> None:
+async def test_every_wait_rejects_invalid_timeouts(waiting: tuple[Any, Wait], timeout: Any) -> None:
     handle, wait = waiting
 
     with pytest.raises(
@@ -140,7 +140,7 @@ async def test_every_wait_refuses_the_same_times(waiting: tuple[Any, Wait], time
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), "5", True, 1e12])
-async def test_a_call_and_a_handle_refuse_what_is_no_time(timeout: Any) -> None:
+async def test_calls_and_handles_reject_invalid_timeouts(timeout: Any) -> None:
     cc = await connect(Replicas(*KINDS))
     lock = await cc.create("the one", DistributedLock)
     calls: list[Callable[[], Any]] = [
@@ -158,7 +158,7 @@ async def test_a_call_and_a_handle_refuse_what_is_no_time(timeout: Any) -> None:
     assert await cc.paths() == ["the one"]
 
 
-async def test_a_worker_and_a_candidate_of_a_hurried_handle_go_on() -> None:
+async def test_queue_and_election_run_ignore_handle_timeout() -> None:
     """`with_timeout` is for calls: these are there until they are stopped."""
     cc = await connect(Replicas(*KINDS))
     queue = (await cc.create("jobs", DistributedQueue[str])).with_timeout(0.01)

@@ -11,11 +11,11 @@ import pytest
 from copycat.collections import DistributedMap
 from copycat.collections.map_machine import GET, LISTEN, PUT
 from copycat.coordination import DistributedLock
-from copycat.coordination.claim_queue import CLAIM, GUARD
+from copycat.coordination.wait_queue import ACQUIRE, CHECK_TOKEN
 from copycat.errors import Outcome
 from copycat.io.serializer import Serializer
 from copycat.raft.protocol.entries import ItemKind, pack_types
-from copycat.raft.protocol.levels import OWN, Level
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.rights import Right
 from copycat.raft.protocol.wire import encode_operations
@@ -92,13 +92,13 @@ def put(target: int) -> list[Any]:
     return [target, 1, PUT, b"k", b"v", 0, 0]
 
 
-def test_all_are_done_and_answered_in_their_order(shop: Shop) -> None:
+def test_atomic_batch_applies_all_operations_and_returns_results_in_order(shop: Shop) -> None:
     assert shop.together([shop.mine, 1, TAKE, 4], put(shop.map), [shop.yours, 1, TAKE, 1]) == [6, None, 9]
     assert shop.coins == [6, 9]
     assert shop.users.query(ADMIN, [shop.map, 1, GET, b"k"]) == [b"v"]
 
 
-def test_one_check_that_disagrees_keeps_all_from_being_done_and_its_reasons_are_told_by_place(shop: Shop) -> None:
+def test_failed_check_aborts_batch_and_reports_reasons_by_position(shop: Shop) -> None:
     assert shop.together(put(shop.map), [shop.mine, 1, TAKE, 4], [shop.yours, 1, TAKE, 11]) == {2: 10}
     assert shop.together([shop.mine, 1, TAKE, 12], [shop.yours, 1, TAKE, 11]) == {0: 10, 1: 10}
     refusal = shop.together([shop.yours, 1, TAKE, 1], [shop.mine, 1, TAKE, -1])
@@ -107,21 +107,21 @@ def test_one_check_that_disagrees_keeps_all_from_being_done_and_its_reasons_are_
     assert shop.users.query(ADMIN, [shop.map, 1, GET, b"k"]) == [None]
 
 
-def test_what_has_no_check_goes_first_and_its_failure_keeps_the_others_from_being_done(shop: Shop) -> None:
+def test_unchecked_operation_runs_first_and_its_failure_aborts_batch(shop: Shop) -> None:
     refusal = shop.together([shop.mine, 1, TAKE, 4], [shop.yours, 1, TEAR])
 
     assert (refusal.kind, refusal.outcome) == ("ValueError", Outcome.APPLIED)
     assert shop.coins == [10, 10]
 
 
-def test_the_others_are_done_although_a_check_was_wrong_to_agree(shop: Shop) -> None:
+def test_other_operations_apply_if_operation_fails_after_passing_its_check(shop: Shop) -> None:
     refusal = shop.together([shop.mine, 1, TAKE, 7], [shop.yours, 1, TAKE, 2])
 
     assert (refusal.kind, refusal.outcome) == ("ArithmeticError", Outcome.APPLIED)
     assert shop.coins == [3, 8]
 
 
-def test_what_cannot_be_done_together_is_refused_whole(shop: Shop) -> None:
+def test_invalid_atomic_batch_is_refused_entirely(shop: Shop) -> None:
     take = [shop.mine, 1, TAKE, 1]
     refusals = [
         shop.together(take, [shop.mine, 2, TAKE, 1]),
@@ -148,7 +148,7 @@ def test_what_cannot_be_done_together_is_refused_whole(shop: Shop) -> None:
     assert shop.coins == [10, 10]
 
 
-def test_each_needs_its_own_right_before_any_is_done(shop: Shop) -> None:
+def test_permissions_are_checked_before_any_operation_is_applied(shop: Shop) -> None:
     shop.users.allow("ann", "mine", Right.WRITE)
     shop.users.allow("ann", "map", Right.READ)
     shop.users.turn("on")
@@ -157,11 +157,11 @@ def test_each_needs_its_own_right_before_any_is_done(shop: Shop) -> None:
     assert shop.together([shop.mine, 1, TAKE, 1], session=ann) == [9]
     assert shop.together([shop.mine, 1, TAKE, 1], put(shop.map), session=ann).kind == "PermissionDeniedError"
     assert shop.together([shop.mine, 1, TAKE, 1], [shop.yours, 1, TAKE, 1], session=ann) == {1: None}
-    assert shop.together([shop.lock, 0, GUARD, 5], [shop.mine, 1, TAKE, 1], session=ann) == {0: None}
+    assert shop.together([shop.lock, 0, CHECK_TOKEN, 5], [shop.mine, 1, TAKE, 1], session=ann) == {0: None}
     assert shop.coins == [9, 10]
 
 
-def test_a_resource_hears_of_the_end_of_a_session_that_used_it_only_together_with_others(shop: Shop) -> None:
+def test_resource_used_only_in_atomic_batch_gets_session_end_hook(shop: Shop) -> None:
     session = shop.users.session("admin")
     assert shop.together([shop.map, 1, LISTEN, 1, None], session=session) == [None]
     shop.users.log.end(session, expired=True)
@@ -170,28 +170,28 @@ def test_a_resource_hears_of_the_end_of_a_session_that_used_it_only_together_wit
     assert not machine._audience.by_topic
 
 
-def test_a_guard_agrees_while_its_token_is_that_of_who_holds(shop: Shop) -> None:
+def test_guard_passes_only_with_current_holders_fencing_token(shop: Shop) -> None:
     take = [shop.mine, 1, TAKE, 1]
-    assert shop.together([shop.lock, 0, GUARD, 0], take) == {0: 0}  # nobody holds
+    assert shop.together([shop.lock, 0, CHECK_TOKEN, 0], take) == {0: 0}  # nobody holds
     other = shop.users.session("admin")
-    (token,) = shop.users.commands(other, [shop.lock, 1, CLAIM, 1, -1])
+    (token,) = shop.users.commands(other, [shop.lock, 1, ACQUIRE, 1, -1])
 
-    assert shop.together([shop.lock, 0, GUARD, token], take) == [None, 9]  # whoever has the token
-    assert shop.together([shop.lock, 0, GUARD, token - 1], take) == {0: token}
+    assert shop.together([shop.lock, 0, CHECK_TOKEN, token], take) == [None, 9]  # whoever has the token
+    assert shop.together([shop.lock, 0, CHECK_TOKEN, token - 1], take) == {0: token}
     shop.users.log.end(other)
-    assert shop.together([shop.lock, 0, GUARD, token], take) == {0: 0}
+    assert shop.together([shop.lock, 0, CHECK_TOKEN, token], take) == {0: 0}
     assert shop.coins == [9, 10]
 
 
-def test_a_guard_is_no_command_of_its_own(shop: Shop) -> None:
-    (refusal,) = shop.users.commands(shop.admin, [shop.lock, 1, GUARD, 5])
+def test_guard_cannot_be_sent_as_standalone_command(shop: Shop) -> None:
+    (refusal,) = shop.users.commands(shop.admin, [shop.lock, 1, CHECK_TOKEN, 5])
     assert (refusal.kind, refusal.outcome) == ("UnknownOperation", Outcome.NOT_APPLIED)
 
 
-def test_the_catalog_has_no_such_command_until_every_member_knows_it() -> None:
+def test_atomic_batch_is_refused_below_its_feature_level() -> None:
     shop = Shop()
     for replica in shop.users.log.replicas:
-        replica.context.levels = {OWN: Level.ACCESS}
+        replica.context.levels = {CORE_LEVEL_NAME: Level.ACCESS}
     take = [shop.mine, 1, TAKE, 1]
 
     refusal = shop.together(take)
@@ -202,7 +202,7 @@ def test_the_catalog_has_no_such_command_until_every_member_knows_it() -> None:
     )
     assert refusal.message.replace("3", "99") == unknown.message
 
-    shop.users.log.append(ItemKind.LEVEL, 0, 0, 0, 1, pack_types([(OWN, Level.TOGETHER)]))
+    shop.users.log.append(ItemKind.LEVEL, 0, 0, 0, 1, pack_types([(CORE_LEVEL_NAME, Level.TRANSACTIONS)]))
     assert shop.together(take) == [9]
 
 
@@ -235,7 +235,7 @@ class Till(Resource, machine=TillMachine):
     """What programs would hold."""
 
 
-def test_the_check_of_an_operation_that_is_an_object_raises_to_refuse() -> None:
+def test_check_of_operation_class_must_raise_to_refuse() -> None:
     users = Users(Till)
     admin = users.session("admin")
     till = users.create(admin, "till", Till)

@@ -23,23 +23,23 @@ from copycat.collections import (
 from copycat.collections import set as set_
 from copycat.collections.cache import PAGE
 from copycat.collections.map_machine import KEYS, RANGE
-from copycat.collections.watching import walk
+from copycat.collections.watching import paginate
 from copycat.coordination import DistributedLock, DistributedQueue
-from copycat.coordination.claim_queue import CLAIM, RELEASE
-from copycat.coordination.queue_machine import DEAD
+from copycat.coordination.queue_machine import LIST_DEAD
+from copycat.coordination.wait_queue import ACQUIRE, RELEASE
 from copycat.errors import LockTimeoutError
 from copycat.io.serializer import encode_key
 from copycat.raft.machine import timers
 from copycat.raft.machine.snapshot import capture, restore
-from copycat.raft.machine.timers import TIMERS_A_BLOCK, Remains
+from copycat.raft.machine.timers import TIMERS_PER_BLOCK_MAX, DeferredFree
 from copycat.raft.protocol.levels import Level
 from copycat.resource import entries
-from copycat.resource.entries import GONE_A_MILLISECOND, KEPT_MS, MORE, RETURNED_AT_ONCE
+from copycat.resource.entries import MORE_TO_RESTORE, REMOVALS_PER_MS, RESTORE_BATCH_SIZE, RESTORE_WINDOW_MS
 from tests.coordination.support import turns
 from tests.resource.harness import Replicas, connect, local_client
 from tests.resource.test_effort import effort
 
-FEW, MANY = 2 * TIMERS_A_BLOCK, 20 * TIMERS_A_BLOCK
+FEW, MANY = 2 * TIMERS_PER_BLOCK_MAX, 20 * TIMERS_PER_BLOCK_MAX
 WATCHES = {DistributedMap: map_machine.WATCH, DistributedSet: set_.WATCH, DistributedCache: cache.WATCH}
 KINDS = (DistributedMap, DistributedSet, DistributedCache, DistributedQueue)
 
@@ -69,19 +69,19 @@ async def read_all(handle: Any) -> list[Any]:
     if isinstance(handle, DistributedSet):
         return [each async for each in handle.members()]
     if isinstance(handle, DistributedCache):
-        return [each async for each in walk(lambda after: handle.query(PAGE, b"", after, what="read"), iter)]
+        return [each async for each in paginate(lambda after: handle.query(PAGE, b"", after, what="read"), iter)]
     return [each async for each in handle.items()]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-async def test_of_entries_that_end_together_each_block_removes_as_many(kind: Any) -> None:
+async def test_mass_expiry_does_bounded_work_per_block(kind: Any) -> None:
     async def most(count: int) -> int:
         replicas, _ = await some_with_entries_that_end(kind, count)
         efforts = [effort(replicas.tick)]
-        while replicas.replicas[0].executor.is_late:
+        while replicas.replicas[0].executor.has_overdue_timers:
             efforts.append(effort(replicas.tick))
-        assert len(efforts) == count // TIMERS_A_BLOCK
+        assert len(efforts) == count // TIMERS_PER_BLOCK_MAX
         assert len(replicas.replicas[0].context.timers) == 0
         return max(efforts)
 
@@ -89,10 +89,10 @@ async def test_of_entries_that_end_together_each_block_removes_as_many(kind: Any
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_none_of_them_is_counted_read_or_listed_from_then_on(kind: Any) -> None:
+async def test_expired_entries_are_invisible_to_reads_before_removal(kind: Any) -> None:
     replicas, handle = await some_with_entries_that_end(kind, FEW, others=2)
     replicas.tick()
-    assert replicas.replicas[0].executor.is_late
+    assert replicas.replicas[0].executor.has_overdue_timers
 
     assert await handle.size() == 2
     if kind is DistributedQueue:
@@ -109,7 +109,7 @@ async def test_none_of_them_is_counted_read_or_listed_from_then_on(kind: Any) ->
 
 
 @pytest.mark.long
-async def test_a_command_finds_none_of_them() -> None:
+async def test_expired_entries_are_invisible_to_commands_before_removal() -> None:
     replicas, users = await some_with_entries_that_end(DistributedMap, MANY)
     replicas.tick()
     last = iter(range(MANY - 1, 0, -1))
@@ -123,12 +123,12 @@ async def test_a_command_finds_none_of_them() -> None:
     assert not await users.contains_key(next(last))
     assert not await users.contains_value(next(last))
     assert await users.size() == 3
-    assert replicas.replicas[0].executor.is_late
+    assert replicas.replicas[0].executor.has_overdue_timers
     replicas.advance(0)
     assert await users.size() == 3
 
 
-async def test_an_id_of_one_of_them_is_free() -> None:
+async def test_id_of_expired_queue_item_is_reusable_before_removal() -> None:
     replicas, jobs = await some_with_entries_that_end(DistributedQueue, FEW)
     replicas.tick()
 
@@ -140,29 +140,29 @@ async def test_an_id_of_one_of_them_is_free() -> None:
 
 
 @pytest.mark.long
-async def test_a_worker_gets_an_item_behind_very_many_of_them_with_the_same_effort() -> None:
+async def test_take_does_constant_work_regardless_of_expired_backlog() -> None:
     async def taking(count: int) -> int:
         replicas, jobs = await some_with_entries_that_end(DistributedQueue, count, others=1)
-        lines = effort(lambda: jobs.command(CLAIM, 1, 0, 0, 1, what="take"))
+        lines = effort(lambda: jobs.command(ACQUIRE, 1, 0, 0, 1, what="take"))
         assert [each.item for each in await jobs.taken()] == [count]
-        assert replicas.replicas[0].executor.is_late
+        assert replicas.replicas[0].executor.has_overdue_timers
         return lines
 
     assert await taking(MANY) < 1.3 * await taking(FEW)
 
 
 @pytest.mark.parametrize(("kind", "after"), [(DistributedAtomicValue, None), (DistributedCounter, 0)])
-async def test_many_values_end_together(kind: Any, after: object) -> None:
+async def test_values_appear_expired_while_their_timers_are_backlogged(kind: Any, after: object) -> None:
     replicas = Replicas(kind, count=2)
     cc = await connect(replicas)
-    handles: list[Any] = [await cc.create(f"{number}", kind) for number in range(TIMERS_A_BLOCK + 3)]
+    handles: list[Any] = [await cc.create(f"{number}", kind) for number in range(TIMERS_PER_BLOCK_MAX + 3)]
     for handle in handles:
         await handle.set(5, ttl=10)
     replicas.time += 10_000
 
     replicas.tick()
 
-    assert replicas.replicas[0].executor.is_late
+    assert replicas.replicas[0].executor.has_overdue_timers
     assert [await handle.get() for handle in handles[-3:]] == [after] * 3
     if kind is DistributedCounter:
         assert await handles[-1].add(2) == 2
@@ -173,7 +173,7 @@ async def test_many_values_end_together(kind: Any, after: object) -> None:
 
 
 @pytest.mark.long
-async def test_what_else_is_due_does_not_wait_for_them() -> None:
+async def test_lock_timeout_is_not_delayed_by_expiry_backlog() -> None:
     replicas, _ = await some_with_entries_that_end(DistributedMap, MANY)
     cc = await connect(replicas)
     lock, mine = await cc.create("lock", DistributedLock), await cc.get("lock", DistributedLock)
@@ -183,11 +183,11 @@ async def test_what_else_is_due_does_not_wait_for_them() -> None:
         replicas.tick()
         with pytest.raises(LockTimeoutError):
             await claim
-    assert replicas.replicas[0].executor.is_late
+    assert replicas.replicas[0].executor.has_overdue_timers
 
 
 @pytest.mark.long
-async def test_a_member_that_joins_meanwhile_removes_the_same_with_each_block() -> None:
+async def test_member_joining_during_mass_expiry_stays_consistent() -> None:
     replicas, _ = await some_with_entries_that_end(DistributedMap, MANY)
     replicas.tick()
     joined = replicas.make()
@@ -195,7 +195,7 @@ async def test_a_member_that_joins_meanwhile_removes_the_same_with_each_block() 
     restore(joined.executor, capture(replicas.replicas[0].executor))
     replicas.replicas.append(joined)
 
-    while replicas.replicas[0].executor.is_late:
+    while replicas.replicas[0].executor.has_overdue_timers:
         replicas.tick()  # raises if they differ
         assert len(joined.context.timers) == len(replicas.replicas[0].context.timers)
     assert list(capture(joined.executor)) == list(capture(replicas.replicas[0].executor))
@@ -205,7 +205,7 @@ async def test_a_member_that_joins_meanwhile_removes_the_same_with_each_block() 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("ttl", [None, 10])
 @pytest.mark.parametrize("way", ["clear", "delete"])
-async def test_all_entries_are_removed_at_once(kind: Any, ttl: int | None, way: str) -> None:
+async def test_clear_and_delete_take_constant_work(kind: Any, ttl: int | None, way: str) -> None:
     async def one(count: int) -> int:
         replicas = Replicas(kind)
         handle: Any = await (await connect(replicas)).create("x", kind)
@@ -221,7 +221,7 @@ async def test_all_entries_are_removed_at_once(kind: Any, ttl: int | None, way: 
     assert await one(MANY) <= await one(FEW) + 50
 
 
-async def test_a_queue_is_cleared_at_once_while_an_item_is_taken() -> None:
+async def test_queue_clear_takes_constant_work_while_an_item_is_taken() -> None:
     async def one(count: int) -> int:
         jobs = await (await connect(Replicas(DistributedQueue))).create("jobs", DistributedQueue)
         await fill(jobs, count)
@@ -236,7 +236,7 @@ async def test_a_queue_is_cleared_at_once_while_an_item_is_taken() -> None:
 
 # -- very many entries of one session ----------------------------------------------------------------------------------
 
-RETURNS = {DistributedMap: map_machine.RETURN, DistributedSet: set_.RETURN}
+RETURNS = {DistributedMap: map_machine.RESTORE_ENTRIES, DistributedSet: set_.RESTORE_ENTRIES}
 each_with_sessions = pytest.mark.parametrize("kind", RETURNS)
 
 
@@ -248,7 +248,7 @@ async def of_this_release(replicas: Replicas, kind: Any) -> tuple[Any, int]:
     """A handle of a new client that says what it knows, and its session."""
     cc = await connect(replicas)
     for replica in replicas.replicas:
-        replica.executor.sessions.get(local_client(cc).session).learn(Level.TIMERS_IN_PARTS)  # type: ignore[union-attr]  # it is open
+        replica.executor.sessions.get(local_client(cc).session).raise_level(Level.TIMERS_IN_PARTS)  # type: ignore[union-attr]  # it is open
     return await cc.create("x", kind), local_client(cc).session
 
 
@@ -263,17 +263,19 @@ async def with_entries_of_a_session(kind: Any, count: int) -> tuple[Replicas, in
 @pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("is_lost", [False, True])
-async def test_the_entries_of_a_session_are_gone_at_once_and_leave_memory_in_parts(kind: Any, is_lost: bool) -> None:
+async def test_entries_of_ended_session_vanish_immediately_and_are_freed_incrementally(
+    kind: Any, is_lost: bool
+) -> None:
     async def most(count: int) -> int:
         replicas, session, others = await with_entries_of_a_session(kind, count)
         efforts = [effort(lambda: replicas.end(session, expired=is_lost))]
         assert (await others.size(), await read_all(others)) == (0, [])
         machine, waiting = replicas.replicas[0].machine(others._target), replicas.replicas[0].context.timers
-        for _ in range(count // GONE_A_MILLISECOND // 50):
+        for _ in range(count // REMOVALS_PER_MS // 50):
             replicas.time += 50
             efforts.append(effort(replicas.tick))
         assert len(machine) == 0
-        replicas.time += KEPT_MS
+        replicas.time += RESTORE_WINDOW_MS
         while waiting:
             replicas.time += 1
             efforts.append(effort(replicas.tick))
@@ -286,27 +288,27 @@ async def test_the_entries_of_a_session_are_gone_at_once_and_leave_memory_in_par
 @pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("seconds", [0, 0.1, 10])
-async def test_they_return_in_parts_whether_they_have_left_or_not(kind: Any, seconds: float) -> None:
+async def test_ephemeral_entries_are_restored_with_bounded_work_per_command(kind: Any, seconds: float) -> None:
     async def most(count: int) -> int:
         replicas, session, others = await with_entries_of_a_session(kind, count)
         replicas.end(session, expired=True)
         replicas.advance(seconds)
         asked: list[Any] = []
         efforts: list[int] = []
-        while not asked or await asked[-1] == MORE:
+        while not asked or await asked[-1] == MORE_TO_RESTORE:
             efforts.append(effort(lambda: asked.append(others.command(RETURNS[kind], session, []))))
         replicas.advance(10)
         assert await others.size() == count
         return max(efforts)
 
-    assert await most(4 * RETURNED_AT_ONCE) < 1.1 * await most(2 * RETURNED_AT_ONCE)
+    assert await most(4 * RESTORE_BATCH_SIZE) < 1.1 * await most(2 * RESTORE_BATCH_SIZE)
 
 
 @pytest.mark.long
 @each_with_sessions
-@pytest.mark.parametrize("level", [Level.SESSIONS_LEARN, Level.TIMERS_IN_PARTS])
-async def test_a_client_of_any_release_has_them_all_back(kind: Any, level: Level) -> None:
-    replicas, count = Replicas(kind), 2 * RETURNED_AT_ONCE + 1
+@pytest.mark.parametrize("level", [Level.SESSION_LEVEL_UPGRADES, Level.TIMERS_IN_PARTS])
+async def test_all_ephemeral_entries_are_restored_for_clients_of_any_release(kind: Any, level: Level) -> None:
+    replicas, count = Replicas(kind), 2 * RESTORE_BATCH_SIZE + 1
     cc = await connect(replicas)
     handle: Any = await cc.create("x", kind)
     await asyncio.gather(*(write(handle, number, mode=PersistenceMode.EPHEMERAL) for number in range(count)))
@@ -314,7 +316,7 @@ async def test_a_client_of_any_release_has_them_all_back(kind: Any, level: Level
     ask, client.returning.ask = client.returning.ask, lambda _: None  # type: ignore[method-assign,assignment]  # later
     client.expire()
     for session in replicas.replicas[0].executor.sessions:
-        session.learn(level)
+        session.raise_level(level)
 
     ask(client.session)
     await turns(10 if level >= Level.TIMERS_IN_PARTS else 0)
@@ -341,7 +343,7 @@ async def what_users_see(kind: Any, seed: int) -> list[Any]:
             clients[place] = await of_this_release(replicas, kind)
         elif chance < 0.75 and lost:
             back = lost.pop(chooser.randrange(len(lost)))
-            while await handle.command(RETURNS[kind], back, [encode_key(key)]) == MORE:
+            while await handle.command(RETURNS[kind], back, [encode_key(key)]) == MORE_TO_RESTORE:
                 pass
         elif chance < 0.755:
             await handle.clear()
@@ -360,23 +362,21 @@ async def what_users_see(kind: Any, seed: int) -> list[Any]:
 @pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_users_see_the_same_as_if_they_went_and_returned_at_once(
+async def test_incremental_removal_and_restoration_is_invisible_to_clients(
     kind: Any, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at_once = await what_users_see(kind, seed)
-    for name, few in {"GONE_AT_ONCE": 2, "GONE_A_MILLISECOND": 1, "RETURNED_AT_ONCE": 2}.items():
+    for name, few in {"REMOVE_AT_ONCE_MAX": 2, "REMOVALS_PER_MS": 1, "RESTORE_BATCH_SIZE": 2}.items():
         monkeypatch.setattr(entries, name, few)
-    monkeypatch.setattr(timers, "TIMERS_A_BLOCK", 1)
+    monkeypatch.setattr(timers, "TIMERS_PER_BLOCK_MAX", 1)
 
     assert await what_users_see(kind, seed) == at_once
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [DistributedMap, DistributedSet, DistributedCache])
-async def test_listeners_and_watchers_miss_it_when_very_much_is_cleared(
-    kind: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(watched_machine, "COUNT_MAX", 100)
+async def test_large_clear_sends_gap_instead_of_remove_events(kind: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watched_machine, "HISTORY_CHANGES_MAX", 100)
 
     async def one(count: int) -> int:
         replicas, heard = Replicas(kind), list[str]()
@@ -387,7 +387,7 @@ async def test_listeners_and_watchers_miss_it_when_very_much_is_cleared(
         await fill(handle, count)
         await handle.command(WATCHES[kind], b"")
         for session in replicas.replicas[0].executor.sessions:
-            session.learn(Level.GAPS_TOLD)
+            session.raise_level(Level.GAP_EVENTS)
         taken = effort(handle.clear)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -401,10 +401,10 @@ async def test_listeners_and_watchers_miss_it_when_very_much_is_cleared(
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_ranged", [False, True])
-async def test_the_first_page_after_many_removals_is_found_in_parts(
+async def test_first_page_after_many_removals_takes_bounded_work(
     is_ranged: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watching, "LOOKED_AT_MAX", 100)
+    monkeypatch.setattr(watching, "PAGE_SCANNED_KEYS_MAX", 100)
 
     async def one(count: int) -> int:
         users = await (await connect(Replicas(DistributedMap))).create("users", DistributedMap)
@@ -422,23 +422,23 @@ async def test_the_first_page_after_many_removals_is_found_in_parts(
 
 
 @pytest.mark.long
-async def test_items_that_are_set_aside_are_listed_a_page_at_a_time() -> None:
+async def test_dead_letter_page_takes_bounded_work() -> None:
     async def one(count: int) -> int:
         replicas = Replicas(DistributedQueue)
         jobs = await (await connect(replicas)).create("jobs", DistributedQueue)
         await fill(jobs, count)
         for request in range(count):
-            token, *_ = await jobs.command(CLAIM, request, 0, 0, 1)
+            token, *_ = await jobs.command(ACQUIRE, request, 0, 0, 1)
             await jobs.command(RELEASE, token)
         listed = [each.item async for each in jobs.dead()]
         assert listed == list(range(count))
-        return effort(lambda: jobs.query(DEAD, 0, what="dead"))
+        return effort(lambda: jobs.query(LIST_DEAD, 0, what="dead"))
 
     assert await one(3_000) <= await one(1_000) + 50
 
 
-def test_what_very_much_has_left_is_freed_little_by_little() -> None:
-    remains = Remains()
+def test_large_discarded_containers_are_freed_incrementally() -> None:
+    remains = DeferredFree()
     left: tuple[dict[int, int], list[int]] = dict.fromkeys(range(25_000), 0), [0] * 15_000
     for each in left:
         remains.add(each)
@@ -451,7 +451,7 @@ def test_what_very_much_has_left_is_freed_little_by_little() -> None:
     assert left == ({}, [])
 
 
-async def test_a_snapshot_of_a_cache_has_the_order_in_which_entries_were_used() -> None:
+async def test_cache_snapshot_preserves_lru_order() -> None:
     replicas = Replicas(DistributedCache)
     pages = await (await connect(replicas)).create("pages", DistributedCache)
     await fill(pages, 4)

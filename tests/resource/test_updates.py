@@ -37,19 +37,19 @@ async def count_calls(kind: Any, processes: int) -> int:
 
 @pytest.mark.parametrize("kind", [DistributedMap, DistributedAtomicValue])
 @virtual
-async def test_within_a_process_no_function_is_called_in_vain(kind: Any) -> None:
+async def test_concurrent_updates_in_one_process_never_retry(kind: Any) -> None:
     assert await count_calls(kind, 1) == TASKS
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [DistributedMap, DistributedAtomicValue])
 @virtual
-async def test_between_processes_a_function_is_called_about_as_often_as_there_are_updates(kind: Any) -> None:
+async def test_concurrent_updates_across_processes_rarely_retry(kind: Any) -> None:
     assert await count_calls(kind, PROCESSES) <= 1.2 * PROCESSES * TASKS
 
 
 @virtual
-async def test_one_update_that_is_given_up_or_fails_holds_up_no_other() -> None:
+async def test_cancelled_or_failed_update_does_not_block_other_updates() -> None:
     users = await (await connect(Replicas(DistributedMap))).create("users", DistributedMap[str, int])
 
     def fail(_: int | None) -> int:
@@ -67,7 +67,7 @@ async def test_one_update_that_is_given_up_or_fails_holds_up_no_other() -> None:
 
 
 @virtual
-async def test_an_update_that_waits_for_another_until_time_is_up_continues_without() -> None:
+async def test_update_proceeds_without_local_lock_after_timeout() -> None:
     users = await (await connect(Replicas(DistributedMap))).create("users", DistributedMap[str, int])
     stuck = users._update_lock(users.serializer.encode_key("ann"), None)
     await stuck.acquire()
@@ -79,7 +79,7 @@ async def test_an_update_that_waits_for_another_until_time_is_up_continues_witho
 
 
 @virtual
-async def test_updates_are_made_beside_clients_of_release_0_8_that_line_up_for_theirs() -> None:
+async def test_update_ignores_cluster_lock_held_by_release_0_8_client() -> None:
     """These hold a lock in the cluster meanwhile, which no program has made."""
     replicas = Replicas(DistributedMap, DistributedLocks)
     earlier, cc = await connect(replicas), await connect(replicas)

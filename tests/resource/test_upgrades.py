@@ -76,7 +76,7 @@ class Log:
         return notes
 
 
-def test_a_resource_is_upgraded_once_be_it_there_before_or_made_after() -> None:
+def test_existing_and_new_resources_are_upgraded_exactly_once() -> None:
     log = Log()
     first = log.create("first")
     step = log.rise()
@@ -87,7 +87,7 @@ def test_a_resource_is_upgraded_once_be_it_there_before_or_made_after() -> None:
     assert log.notes(second) == ["configured as 1", f"became 2 at {second}"]
 
 
-def test_a_state_that_is_restored_is_of_its_version_and_is_not_upgraded_again() -> None:
+def test_restored_resource_keeps_its_version_and_is_not_upgraded_again() -> None:
     log = Log()
     first = log.create("first")
     log.rise()
@@ -101,7 +101,7 @@ def test_a_state_that_is_restored_is_of_its_version_and_is_not_upgraded_again() 
     assert list(capture(restored.executor)) == records
 
 
-def test_a_resource_that_fails_to_be_upgraded_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_upgrade_of_one_resource_does_not_affect_others(caplog: pytest.LogCaptureFixture) -> None:
     log = Log()
     first, second = log.create("first"), log.create("second")
     log.call(first, 0, FAIL)
@@ -114,7 +114,7 @@ def test_a_resource_that_fails_to_be_upgraded_stops_no_other(caplog: pytest.LogC
     assert "resource 'first' of type 'test.diary' version 1 failed to become version 2: ValueError('no')" in caplog.text
 
 
-def test_a_type_that_is_upgraded_has_one_class() -> None:
+def test_upgradable_type_rejects_second_class_with_same_name() -> None:
     class Another(StateMachine, name="test.diary", version=3):
         pass
 

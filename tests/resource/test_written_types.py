@@ -29,7 +29,7 @@ WRITES: dict[str, tuple[Any, Callable[[Any, Any], Any]]] = {
 
 
 @pytest.mark.parametrize("name", WRITES)
-async def test_what_could_not_be_read_is_refused_at_the_call_and_an_int_is_a_good_float(name: str) -> None:
+async def test_typed_handle_rejects_wrong_type_but_accepts_int_for_float(name: str) -> None:
     kind, write = WRITES[name]
     replicas = Replicas(kind.__origin__)
     handle = await (await connect(replicas)).create("shared", kind)
@@ -43,7 +43,7 @@ async def test_what_could_not_be_read_is_refused_at_the_call_and_an_int_is_a_goo
     assert replicas.index == index + 1
 
 
-async def test_a_handle_without_a_type_writes_whatever_can_be_a_value() -> None:
+async def test_untyped_handle_accepts_any_serializable_value() -> None:
     users = await (await connect(Replicas(DistributedMap))).create("users", DistributedMap)
 
     await users.put(1, "forty")

@@ -8,17 +8,19 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from tools.search.cores import CoreNode, FakeBlock, append_of, list_of, read_list
+from tools.search.cores import CoreNode, FakeBlock, build_append, decode_configuration, encode_configuration
 
 from copycat.errors import InvariantError
 from copycat.raft.core import leader
 from copycat.raft.core.candidate import Candidate
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import (
+    AppendReceivedBlocks,
+    AppendToLog,
     ChangeRefused,
-    ClearFault,
+    ClearFaultMarker,
     Committed,
-    Discard,
+    CompactLog,
     InstallSnapshot,
     MembershipChanged,
     Persist,
@@ -29,9 +31,7 @@ from copycat.raft.core.effects import (
     RoleChanged,
     Send,
     SendSnapshot,
-    Store,
     StoreChunk,
-    StoreReceived,
     Truncate,
 )
 from copycat.raft.core.events import (
@@ -40,25 +40,25 @@ from copycat.raft.core.events import (
     ChunkStored,
     CommitAwaited,
     Event,
-    FaultCleared,
+    FaultMarkerCleared,
     Flushed,
-    LeaseWanted,
-    Outdated,
+    LeadershipTransferRequested,
+    LeaseRequested,
     Persisted,
     Proposed,
     Reachable,
     ReadRequested,
     Received,
+    RollbackDetected,
     SnapshotReceived,
-    SnapshotSpoiled,
-    TransferRequested,
+    SnapshotReceiveFailed,
     Unreachable,
 )
 from copycat.raft.core.follower import Follower
 from copycat.raft.core.leader import Leader
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.messages import Message
-from copycat.testing.simulator.invariants import ClusterWatch, MembershipWatch, Watch
+from copycat.testing.simulator.invariants import ClusterChecker, MembershipChecker, StepChecker
 from tests.raft.core.member import START, blocks_of
 from tests.scenarios.words import log_of, members_of, message_in_words, positions
 
@@ -74,7 +74,7 @@ SETTINGS = {
 STORED: dict[type, str] = {
     ChunkStored: "has put it aside",
     SnapshotReceived: "has a whole snapshot",
-    SnapshotSpoiled: "has a snapshot that is of no use",
+    SnapshotReceiveFailed: "has a snapshot that is of no use",
 }
 ENOUGH = 1_000  # deliveries in one command: more is an endless conversation
 
@@ -110,8 +110,8 @@ class Stage:
         self.actors: dict[str, Actor] = {}
         self.flying: list[Flight] = []
         self.cuts: set[tuple[str, str]] = set()
-        self.watch = ClusterWatch()
-        self.members_watch = MembershipWatch(self.watch)
+        self.watch = ClusterChecker()
+        self.members_watch = MembershipChecker(self.watch)
         self.lines: list[str] = []
         self.told_time = START
 
@@ -139,10 +139,14 @@ class Stage:
             term = int(facts.get("term", blocks[-1].term if blocks else 0))
             random = float(facts.get("random", position / 5))
             self.actors[name] = Actor(
-                name=name, blocks=blocks, durable=len(blocks), metadata=(term, facts.get("vote", "")), random=random
+                name=name,
+                blocks=blocks,
+                durable_block_count=len(blocks),
+                metadata=(term, facts.get("vote", "")),
+                random=random,
             )
         for name in given:
-            self.actors[name].formed = list_of(given)
+            self.actors[name].initial_configuration = encode_configuration(given)
             self.do_restart(name)
 
     def do_restart(self, name: str) -> None:
@@ -150,8 +154,8 @@ class Stage:
         log = actor.open()
         actor.raft = Raft(
             member_id=name,
-            memberships=actor.lists(),
-            read_membership=read_list,
+            memberships=actor.configurations(),
+            read_membership=decode_configuration,
             config=self.config,
             log=log,
             term=actor.metadata[0],
@@ -159,10 +163,10 @@ class Stage:
             log_time=0,
             random=lambda: actor.random,
             now_ms=self.now,
-            snapshot=actor.newest,
-            voting=not actor.faulty,
+            snapshot=actor.newest_snapshot,
+            is_log_intact=not actor.faulty,
         )
-        actor.watch, actor.paused, actor.disk = Watch(), None, []
+        actor.checker, actor.paused_events, actor.disk = StepChecker(), None, []
 
     def do_random(self, name: str, value: str) -> None:
         self.actors[name].random = float(value)
@@ -173,20 +177,20 @@ class Stage:
 
     def do_damage(self, name: str, kept: str) -> None:
         actor = self.actors[name]
-        actor.durable, actor.faulty = int(kept), True
-        del actor.blocks[actor.durable :]
+        actor.durable_block_count, actor.faulty = int(kept), True
+        del actor.blocks[actor.durable_block_count :]
 
     def do_copy(self, name: str, kept: str, term: str) -> None:
         actor = self.actors[name]
-        actor.durable, actor.metadata = int(kept), (int(term), "")
-        del actor.blocks[actor.durable :]
+        actor.durable_block_count, actor.metadata = int(kept), (int(term), "")
+        del actor.blocks[actor.durable_block_count :]
 
     def do_pause(self, name: str) -> None:
-        self.actors[name].paused = []
+        self.actors[name].paused_events = []
 
     def do_resume(self, name: str) -> None:
         actor = self.actors[name]
-        events, actor.paused = actor.paused or [], None
+        events, actor.paused_events = actor.paused_events or [], None
         self.step(actor, *events)
 
     def do_state(self, *names: str) -> None:
@@ -205,12 +209,12 @@ class Stage:
             raft = self.live(name)
             words = [f"{name} at {self.now - START}: wakes at {raft.deadline_ms - START}"]
             if isinstance(raft.role, Leader):
-                until = leader.lease_until(raft, raft.role)
+                until = leader.leader_lease_deadline(raft, raft.role)
                 words.append(f"lease until {until - START}" if until else "no lease")
             else:
-                words.append(f"promised until {raft.promised_until - START}")
-            if isinstance(raft.role, Follower) and raft.role.fresh_until:
-                words.append(f"fresh until {raft.role.fresh_until - START} with {raft.role.fresh_commit}")
+                words.append(f"promised until {raft.vote_lockout_until_ms - START}")
+            if isinstance(raft.role, Follower) and raft.role.fresh_until_ms:
+                words.append(f"fresh until {raft.role.fresh_until_ms - START} with {raft.role.fresh_commit_index}")
             self.lines.append(", ".join(words))
 
     # -- time --------------------------------------------------------------------------------------------------------
@@ -232,7 +236,7 @@ class Stage:
             due = [
                 (max(actor.raft.deadline_ms, self.now), name)
                 for name, actor in self.actors.items()
-                if actor.raft is not None and actor.paused is None and actor.raft.deadline_ms <= end
+                if actor.raft is not None and actor.paused_events is None and actor.raft.deadline_ms <= end
             ]
             if not due:
                 break
@@ -318,7 +322,7 @@ class Stage:
         self.step(self.actors[name], *(ReadRequested(token) for token in tokens))
 
     def do_leased(self, name: str) -> None:
-        self.step(self.actors[name], LeaseWanted())
+        self.step(self.actors[name], LeaseRequested())
 
     def do_awaited(self, name: str) -> None:
         self.step(self.actors[name], CommitAwaited())
@@ -328,19 +332,19 @@ class Stage:
         active = [member for member in ids if not member.startswith("+")]
         passive = [member.removeprefix("+") for member in ids if member.startswith("+")]
         places = " ".join(member for member in members if "@" in member)
-        self.step(self.actors[name], ChangeProposed(list_of(active, passive, places)))
+        self.step(self.actors[name], ChangeProposed(encode_configuration(active, passive, places)))
 
     def do_outdated(self, name: str, term: str) -> None:
-        self.step(self.actors[name], Outdated(int(term)))
+        self.step(self.actors[name], RollbackDetected(int(term)))
 
     def do_join(self, *members: str) -> None:
         for name in members:
-            formed = next(iter(self.actors.values())).formed
-            self.actors[name] = Actor(name=name, formed=formed, random=len(self.actors) / 5)
+            formed = next(iter(self.actors.values())).initial_configuration
+            self.actors[name] = Actor(name=name, initial_configuration=formed, random=len(self.actors) / 5)
             self.do_restart(name)
 
     def do_transfer(self, name: str, successor: str | None = None) -> None:
-        self.step(self.actors[name], TransferRequested(successor))
+        self.step(self.actors[name], LeadershipTransferRequested(successor))
 
     def do_snapshot(self, name: str, keep: str = "0") -> None:
         event = self.actors[name].take_snapshot(self.live(name).memberships, int(keep))
@@ -348,9 +352,9 @@ class Stage:
         self.step(self.actors[name], event)
 
     def do_spoil(self, name: str) -> None:
-        aside = self.actors[name].aside
+        aside = self.actors[name].partial_snapshot
         assert aside, f"nothing is aside at {name}"
-        self.actors[name].aside = aside[:-1] + bytes([aside[-1] ^ 1])
+        self.actors[name].partial_snapshot = aside[:-1] + bytes([aside[-1] ^ 1])
 
     def do_slow(self, *names: str) -> None:
         for name in names:
@@ -366,10 +370,10 @@ class Stage:
         event = actor.disk.pop(0)
         if isinstance(event, Persisted):
             actor.metadata = (event.term, event.vote)
-        elif isinstance(event, FaultCleared):
+        elif isinstance(event, FaultMarkerCleared):
             actor.faulty = False
         elif isinstance(event, Flushed):
-            actor.flushed(event.index, event.term)
+            actor.mark_durable(event.index, event.term)
         elif isinstance(event, StoreChunk):
             event = actor.store_chunk(event)
             self.say(actor, STORED[type(event)])
@@ -385,12 +389,12 @@ class Stage:
     def step(self, actor: Actor, *events: Event) -> None:
         if actor.raft is None:
             return
-        if actor.paused is not None:
-            actor.paused += events
+        if actor.paused_events is not None:
+            actor.paused_events += events
             return
         try:
             effects = actor.raft.step(self.now, events)
-            actor.watch.check(actor.raft, effects)
+            actor.checker.check(actor.raft, effects)
             self.watch.check(actor.raft, effects)
             self.members_watch.check(actor.raft, effects)
         except InvariantError as error:
@@ -411,23 +415,23 @@ class Stage:
                 self.send(actor, member, message)
             case Replicate(member=member, first_index=first, last_index=last):
                 blocks = [block for block in actor.blocks if first <= block.first_index <= last]
-                self.send(actor, member, append_of(effect, blocks))
-            case Store():
+                self.send(actor, member, build_append(effect, blocks))
+            case AppendToLog():
                 self.store(actor, [FakeBlock(*(getattr(effect, name) for name in FakeBlock.__slots__))])
-            case StoreReceived(blocks=received):
+            case AppendReceivedBlocks(blocks=received):
                 self.store(actor, [block for block in received if isinstance(block, FakeBlock)])
             case Truncate(index=index):
                 self.say(actor, f"drops what is after {index}")
                 actor.blocks = [block for block in actor.blocks if block.last_index <= index]
-                actor.durable = min(actor.durable, len(actor.blocks))
+                actor.durable_block_count = min(actor.durable_block_count, len(actor.blocks))
             case Persist(term=term, vote=vote, lease_ms=lease):
                 self.say(actor, f"writes term {term}, vote {vote or '-'}")
                 actor.disk.append(Persisted(term, vote, lease))
-            case ClearFault():
+            case ClearFaultMarker():
                 self.say(actor, "holds everything again")
-                actor.disk.append(FaultCleared())
+                actor.disk.append(FaultMarkerCleared())
             case SendSnapshot(member=member):
-                if (piece := actor.piece(effect)) is not None:
+                if (piece := actor.chunk_message(effect)) is not None:
                     self.send(actor, member, piece)
             case StoreChunk(offset=offset, data=data):
                 self.say(actor, f"puts aside bytes {offset} to {offset + len(data)}")
@@ -435,14 +439,14 @@ class Stage:
             case InstallSnapshot(snapshot=snapshot):
                 self.say(actor, f"goes on from the snapshot at {snapshot.index}/{snapshot.term}")
                 actor.install(snapshot)
-            case Discard(index=index):
+            case CompactLog(index=index):
                 self.say(actor, f"lets go of what is up to {index}")
                 actor.discard(index)
             case Committed(index=index):
                 actor.apply(index)
                 self.say(actor, f"commits up to {index}")
             case RoleChanged(role=role, term=term, leader=known):
-                polls = isinstance(raft.role, Candidate) and (raft.role.polling or term < raft.term)
+                polls = isinstance(raft.role, Candidate) and (raft.role.is_pre_vote or term < raft.term)
                 if polls:
                     self.say(actor, f"asks whether it would be elected in term {term + 1}")
                 else:

@@ -27,7 +27,7 @@ def performed(script: str) -> str:
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_what_the_scenario_says_is_what_happens(path: Path, rewrite: bool) -> None:
+def test_scenario_script_matches_its_recorded_output(path: Path, rewrite: bool) -> None:
     script = path.read_text(encoding="utf-8")
     happened = performed(script)
     if rewrite:
@@ -36,25 +36,25 @@ def test_what_the_scenario_says_is_what_happens(path: Path, rewrite: bool) -> No
         assert happened.splitlines() == script.splitlines()
 
 
-def test_there_are_enough_of_them() -> None:
+def test_at_least_25_scenario_scripts_exist() -> None:
     assert len(SCRIPTS) >= 25
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_a_scenario_says_first_what_it_shows_and_whence_the_rule_comes(path: Path) -> None:
+def test_scenario_script_starts_with_comment_citing_its_source(path: Path) -> None:
     lines = path.read_text(encoding="utf-8").splitlines()
     comment = [line for line in lines[: lines.index("")] if line.startswith("# ")]
     assert 2 <= len(comment) == lines.index("") <= 4
     assert re.search(r"(dissertation|protocol|reliability|paper) ", " ".join(comment))
 
 
-def test_a_script_that_says_something_else_is_told_apart() -> None:
+def test_wrong_recorded_output_is_detected_and_rewrite_is_stable() -> None:
     script = "cluster\na\n----\nok\n\nwait 500\n----\nnothing happens\n"
     assert performed(script) != script
     assert performed(performed(script)) == performed(script)
 
 
-def test_the_page_names_every_command() -> None:
+def test_readme_documents_every_scenario_command() -> None:
     page = (Path(__file__).parent / "README.md").read_text(encoding="utf-8")
     commands = [name.removeprefix("do_") for name in vars(Stage) if name.startswith("do_")]
     assert len(commands) > 15

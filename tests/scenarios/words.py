@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from tools.search.cores import FakeDisk
 
-from copycat.raft.core.leader import ROUNDS
-from copycat.raft.core.member_lists import Membership
+from copycat.raft.core.leader import ROUNDS_PER_TERM
+from copycat.raft.core.membership_log import Membership
 from copycat.raft.protocol.messages import (
     Append,
     AppendResponse,
@@ -13,8 +13,8 @@ from copycat.raft.protocol.messages import (
     Install,
     InstallResponse,
     Message,
-    PollRequest,
-    PollResponse,
+    PreVoteRequest,
+    PreVoteResponse,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
@@ -35,7 +35,7 @@ def log_of(disk: FakeDisk) -> str:
 def members_of(membership: Membership) -> str:
     """Who takes part; a plus for those without a vote; and who is elsewhere than at first, and where."""
     places = membership.body.decode().split(";")[2:]
-    return " ".join([*membership.active, *(f"+{member}" for member in membership.passive), *places])
+    return " ".join([*membership.voters, *(f"+{member}" for member in membership.learners), *places])
 
 
 def positions(blocks: Sequence[BlockHead]) -> str:
@@ -48,12 +48,12 @@ def positions(blocks: Sequence[BlockHead]) -> str:
 def message_in_words(message: Message) -> str:
     """One line that says what a message says."""
     match message:
-        case PollRequest(term=term, last_index=index, last_term=last_term):
+        case PreVoteRequest(term=term, last_index=index, last_term=last_term):
             return f"poll for term {term}, my log ends at {index}/{last_term}"
-        case PollResponse(granted=granted, proposed=proposed, term=term):
+        case PreVoteResponse(granted=granted, proposed_term=proposed, term=term):
             return f"poll for term {proposed}: {'yes' if granted else f'no, my term is {term}'}"
         case VoteRequest(term=term, last_index=index, last_term=last_term):
-            asked = ", the leader asked for it" if message.transfer else ""
+            asked = ", the leader asked for it" if message.is_leadership_transfer else ""
             return f"vote in term {term}, my log ends at {index}/{last_term}{asked}"
         case TimeoutNow(term=term):
             return f"you lead next after term {term}"
@@ -63,8 +63,8 @@ def message_in_words(message: Message) -> str:
             held = positions(message.blocks) or "nothing"
             asks = ", confirm" if message.confirm else ""
             return (
-                f"append in term {message.term}, round {message.round % ROUNDS}: after {message.previous_index}/"
-                f"{message.previous_term} {held}, committed {message.commit_index}{asks}"
+                f"append in term {message.term}, round {message.round % ROUNDS_PER_TERM}: after "
+                f"{message.previous_index}/{message.previous_term} {held}, committed {message.commit_index}{asks}"
             )
         case Install(data=data, offset=offset):
             what = f"bytes {offset} to {offset + len(data)}" if data else "how much have you"
@@ -78,5 +78,5 @@ def message_in_words(message: Message) -> str:
             held = (
                 f"durable up to {message.match_index}" if message.accepted else f"no, go back to {message.hint_index}"
             )
-            refilling = ", being refilled" if message.refilling else ""
-            return f"answer in term {message.term} to round {message.round % ROUNDS}: {held}{refilling}"
+            refilling = ", being refilled" if message.is_recovering else ""
+            return f"answer in term {message.term} to round {message.round % ROUNDS_PER_TERM}: {held}{refilling}"

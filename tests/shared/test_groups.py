@@ -16,7 +16,7 @@ import copycat
 from copycat.errors import ConfigurationError
 from copycat.io.storage import locks
 from copycat.io.storage.disk import OsDisk
-from copycat.util.open_files import give_socket
+from copycat.util.open_files import set_socket_owner
 
 GROUP = 12346 if os.geteuid() == 0 else os.getegid()
 NAMES = ("lock", "metadata-a", "copycat-00000001-00000000000000000001.log", "copycat-07-1.snapshot.bad", "clients/one")
@@ -32,15 +32,15 @@ def umask(request: pytest.FixtureRequest) -> Iterator[None]:
 def fill(data: Path, group: int | None = None, names: tuple[str, ...] = NAMES) -> None:
     """Make one of each kind there, as a holder does."""
     disk = OsDisk(group)
-    disk.enter(str(data))
+    disk.pin_directory(str(data))
     disk.make_directory(f"{data}/clients")
     for name in names:
         disk.open(f"{data}/{name}", create=True).close()
     if not (data / "socket").exists():
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(f"{data}/socket")
-        give_socket(f"{data}/socket")
-    disk.leave()
+        set_socket_owner(f"{data}/socket")
+    disk.unpin_directory()
 
 
 def modes(data: Path) -> set[int]:
@@ -48,7 +48,7 @@ def modes(data: Path) -> set[int]:
 
 
 @pytest.mark.parametrize("before", ["missing", "below what is missing", "empty", "private data", "the group's"])
-def test_everything_is_the_groups_whatever_was_there_and_whoever_makes_it_later(before: str, tmp_path: Path) -> None:
+def test_all_existing_and_new_files_get_the_group_and_its_permissions(before: str, tmp_path: Path) -> None:
     data = tmp_path / "a" / "b" if before == "below what is missing" else tmp_path / "data"
     if before == "empty":
         data.mkdir(0o700)
@@ -58,23 +58,23 @@ def test_everything_is_the_groups_whatever_was_there_and_whoever_makes_it_later(
     fill(data, None, ("next", "clients/two"))
     assert modes(data) == {0o2770, 0o660}
     assert {path.stat().st_gid for path in (data, *data.rglob("*"))} == {GROUP}
-    assert not list(tmp_path.rglob(f"{locks.UNNAMED}*"))
+    assert not list(tmp_path.rglob(f"{locks.TEMPORARY_NAME_PREFIX}*"))
 
 
-def test_without_it_files_are_private_though_a_group_may_write_the_directory(tmp_path: Path) -> None:
+def test_files_are_private_without_the_group_option_in_a_group_writable_directory(tmp_path: Path) -> None:
     tmp_path.chmod(0o2770)  # as Kubernetes gives a volume
     fill(tmp_path)
     assert {mode & 0o077 for path in tmp_path.iterdir() for mode in modes(path)} == {0}
 
 
-def test_new_files_are_private_again_once_the_directory_is(tmp_path: Path) -> None:
+def test_new_files_are_private_after_the_directory_is_made_private(tmp_path: Path) -> None:
     fill(tmp_path, GROUP)
     tmp_path.chmod(0o700)
     fill(tmp_path, None, ("next",))
     assert modes(tmp_path / "next") == {0o600}
 
 
-def test_nothing_is_given_away_that_is_not_copycats(tmp_path: Path) -> None:
+def test_group_permissions_are_not_applied_to_links_or_unrelated_files(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
     for secret in (tmp_path / "linked", tmp_path / "named twice", data / "settings"):
@@ -86,11 +86,11 @@ def test_nothing_is_given_away_that_is_not_copycats(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["next", "clients"])
-def test_a_file_has_no_name_before_it_has_its_rights(
+def test_file_gets_its_permissions_before_its_final_name(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk, change, seen = OsDisk(GROUP), os.fchmod, list[bool]()
-    disk.enter(str(tmp_path))
+    disk.pin_directory(str(tmp_path))
 
     def look(file: int, mode: int) -> None:
         seen.append((tmp_path / name).exists())
@@ -101,12 +101,12 @@ def test_a_file_has_no_name_before_it_has_its_rights(
         disk.make_directory(f"{tmp_path}/{name}")
     else:
         disk.open(f"{tmp_path}/{name}", create=True).close()
-    disk.leave()
+    disk.unpin_directory()
     assert seen == [False]
     assert (tmp_path / name).exists()
 
 
-def test_of_two_that_make_it_at_once_both_use_the_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_creators_end_up_using_the_same_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def after_another(*names: str, **within: Any) -> None:
         monkeypatch.undo()
         fill(tmp_path / "data", GROUP, ("lock",))
@@ -118,17 +118,19 @@ def test_of_two_that_make_it_at_once_both_use_the_first(tmp_path: Path, monkeypa
     assert {"lock", "next"} < set(os.listdir(tmp_path / "data"))
 
 
-def test_what_a_killed_process_left_without_a_name_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    left = tmp_path / f"{locks.UNNAMED}1"
+def test_temporary_file_of_a_killed_process_is_removed_when_old(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    left = tmp_path / f"{locks.TEMPORARY_NAME_PREFIX}1"
     left.touch()
     fill(tmp_path, GROUP)
     assert left.exists()  # its maker may live
-    monkeypatch.setattr(locks, "UNNAMED_SECONDS", -60)
+    monkeypatch.setattr(locks, "TEMPORARY_FILE_EXPIRY_SECONDS", -60)
     fill(tmp_path, GROUP)
     assert not left.exists()
 
 
-def test_a_directory_for_all_users_is_refused_and_stays_as_it_is(tmp_path: Path) -> None:
+def test_sticky_world_writable_directory_is_rejected_and_left_unchanged(tmp_path: Path) -> None:
     tmp_path.chmod(0o1777)
     with pytest.raises(ConfigurationError, match="only their owners may remove files there"):
         fill(tmp_path, GROUP)
@@ -143,12 +145,12 @@ def test_the_directory_of_another_group_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("group", ["", "no such group", "a\0b", -1, 1 << 32, True, 1.0, b"shop"])
-def test_what_names_no_group_is_refused(group: Any) -> None:
+def test_invalid_group_is_rejected(group: Any) -> None:
     with pytest.raises(ConfigurationError if type(group) in (str, int) else TypeError, match="group"):
         OsDisk(group)
 
 
 @pytest.mark.parametrize("target", ["data", "copycat://127.0.0.1:1"])
-def test_it_is_refused_where_no_directory_is_shared(target: str) -> None:
+def test_group_option_is_rejected_without_a_shared_directory(target: str) -> None:
     with pytest.raises(ConfigurationError, match="group= is for a"):
         copycat.open(target, group=GROUP)

@@ -28,7 +28,7 @@ def losses(machine: SharedMachine, name: str) -> list[Any]:
     return told
 
 
-def test_when_the_directory_is_exchanged_all_who_had_it_lose_their_locks_within_a_second_and_are_told_why() -> None:
+def test_replacing_the_directory_makes_all_processes_lose_their_locks_promptly() -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
             await machine.client(name)
@@ -46,12 +46,12 @@ def test_when_the_directory_is_exchanged_all_who_had_it_lose_their_locks_within_
             assert "moved or exchanged" in reason
         with pytest.raises(LockLostError):
             await work
-        assert machine.holder() == "new"
+        assert machine.serving_process() == "new"
 
     simulate_machine(scenario)
 
 
-def test_nobody_who_had_the_directory_begins_it_again_from_nothing() -> None:
+def test_existing_processes_do_not_recreate_a_moved_directory() -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
             await machine.client(name)
@@ -60,9 +60,9 @@ def test_nobody_who_had_the_directory_begins_it_again_from_nothing() -> None:
         machine.kill("a")
         reading = asyncio.create_task(got(machine, "b", "x"))
         await asyncio.sleep(20)
-        assert machine.directories.named is None
+        assert machine.shared_path.current is None
         assert not reading.done()
-        machine.put_back(moved)
+        machine.restore_directory(moved)
         assert await reading == 1
         await put(machine, "c", "x", 2)
         assert await got(machine, "b", "x") == 2
@@ -70,7 +70,7 @@ def test_nobody_who_had_the_directory_begins_it_again_from_nothing() -> None:
     simulate_machine(scenario)
 
 
-def test_who_comes_while_the_directory_is_away_begins_a_new_one_and_the_others_say_so() -> None:
+def test_new_process_creates_a_fresh_directory_and_old_processes_raise_directory_gone_error() -> None:
     async def scenario(machine: SharedMachine) -> None:
         old = await machine.client("a")
         await put(machine, "a", "x", 1)
@@ -78,14 +78,14 @@ def test_who_comes_while_the_directory_is_away_begins_a_new_one_and_the_others_s
         await asyncio.sleep(NOTICED)
         await machine.client("b")
         assert await got(machine, "b", "x") is None
-        assert machine.holder() == "b"
+        assert machine.serving_process() == "b"
         with pytest.raises(DirectoryGoneError, match="put it back, or close this and open what is there now"):
-            old._holder.require_place()
+            old._replica_host.require_same_directory()
 
     simulate_machine(scenario)
 
 
-def test_a_lock_file_that_somebody_removes_is_there_again_and_nobody_else_can_hold_meanwhile() -> None:
+def test_deleted_lock_file_is_recreated_without_a_takeover() -> None:
     async def scenario(machine: SharedMachine) -> None:
         await machine.client("a")
         await put(machine, "a", "x", 1)
@@ -94,6 +94,6 @@ def test_a_lock_file_that_somebody_removes_is_there_again_and_nobody_else_can_ho
         assert await got(machine, "b", "x") == 1
         await asyncio.sleep(NOTICED)
         assert machine.disk.exists(f"{DIRECTORY}/lock")
-        assert machine.holder() == "a"
+        assert machine.serving_process() == "a"
 
     simulate_machine(scenario)

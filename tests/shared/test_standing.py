@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tools.host_simulator.machine import SameLoop, SharedMachine, simulate_machine
+from tools.host_simulator.machine import SameLoopRunner, SharedMachine, simulate_machine
 
+from copycat.builtin_resources import make_server
 from copycat.coordination import DistributedLock, HeldLock
 from copycat.errors import LostError
 from copycat.io.storage.disk import OsDisk
@@ -17,8 +18,14 @@ from copycat.io.storage.storage import Storage
 from copycat.io.transport import LocalRegistry, LocalTransport
 from copycat.raft.protocol.wire import HEADER_UNREGISTER, Tag
 from copycat.raft.server.server import RaftServer
-from copycat.shared.files import WILLS_COUNT, ProofOfLife, Will, WillRegistry, WillWitness, add_note
-from copycat.shipped import make_server
+from copycat.shared.files import (
+    LAST_WILLS_HONOURED_NOTE,
+    LastWillFile,
+    LastWillPublisher,
+    LastWillRegistry,
+    SessionLivenessCheck,
+    add_note,
+)
 from tests.shared.test_takeovers import lock, put
 
 TIMEOUT = 5.0  # of a session
@@ -40,7 +47,7 @@ async def hold(machine: SharedMachine, name: str) -> HeldLock:
     return await taken
 
 
-def test_a_lock_stays_however_long_the_holder_stands_still() -> None:
+def test_lock_survives_a_long_pause_of_the_serving_process() -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
             await machine.client(name)
@@ -60,10 +67,10 @@ def test_a_lock_stays_however_long_the_holder_stands_still() -> None:
 
 
 @pytest.mark.long
-def test_a_lock_stays_however_long_the_next_holder_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = SameLoop.run
+def test_lock_survives_a_slow_startup_of_the_next_serving_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = SameLoopRunner.run
 
-    async def read_first(runner: SameLoop, work: Coroutine[Any, Any, Any]) -> Any:
+    async def read_first(runner: SameLoopRunner, work: Coroutine[Any, Any, Any]) -> Any:
         await asyncio.sleep(12 * TIMEOUT)
         return await run(runner, work)
 
@@ -71,14 +78,14 @@ def test_a_lock_stays_however_long_the_next_holder_reads(monkeypatch: pytest.Mon
         for name in "abc":
             await machine.client(name)
         held = await hold(machine, "b")
-        monkeypatch.setattr(SameLoop, "run", read_first)
+        monkeypatch.setattr(SameLoopRunner, "run", read_first)
         machine.kill("a")
         await asyncio.sleep(11 * TIMEOUT)
-        assert machine.holder() is None
+        assert machine.serving_process() is None
         assert not held.lost
         waiting = lock(machine, "c")
         await asyncio.sleep(4 * TIMEOUT)
-        assert machine.holder() is not None
+        assert machine.serving_process() is not None
         assert not held.lost
         assert not waiting.done()
 
@@ -86,7 +93,7 @@ def test_a_lock_stays_however_long_the_next_holder_reads(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("holder_ends", [False, True])
-def test_who_stands_still_itself_finds_its_lock_lost_before_it_does_anything(holder_ends: bool) -> None:
+def test_paused_process_sees_its_lock_as_lost_before_it_resumes_work(holder_ends: bool) -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
             await machine.client(name)
@@ -98,21 +105,21 @@ def test_who_stands_still_itself_finds_its_lock_lost_before_it_does_anything(hol
             await asyncio.sleep(TIMEOUT / 2)
             machine.kill("a")
         await waiting
-        machine.kill(machine.holder() or "nobody")  # the next holder has to know it, too
+        machine.kill(machine.serving_process() or "nobody")  # the next holder has to know it, too
         assert machine.hosts["b"].call(lambda: held.lost)
         machine.resume("b")
 
     simulate_machine(scenario)
 
 
-def test_no_session_ends_whose_client_could_not_see_that(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_is_not_expired_until_its_client_can_detect_the_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
             await machine.client(name)
         held = await hold(machine, "b")
         waiting = lock(machine, "c")
         await asyncio.sleep(1)
-        monkeypatch.setattr(WillWitness, "_remove", _fail)
+        monkeypatch.setattr(LastWillPublisher, "_remove_last_wills", _fail)
         machine.pause("b")
         await asyncio.sleep(5 * TIMEOUT)
         assert not waiting.done()
@@ -129,15 +136,15 @@ def _fail(*_: object) -> None:
     raise OSError("no")
 
 
-def test_a_will_that_somebody_removed_is_written_again_once_the_session_is_certain() -> None:
+def test_deleted_last_will_file_is_rewritten_once_the_session_is_confirmed() -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
             await machine.client(name)
-        will: Any = machine.clients["b"]._will
+        will: Any = machine.clients["b"]._last_will
         machine.disk.remove(will._path)
         machine.kill("a")
         await put(machine, "b", "x", 1)
-        assert will.stands
+        assert will.is_still_present
 
     simulate_machine(scenario)
 
@@ -150,18 +157,20 @@ class Client:
 
     def __init__(self, directory: Path) -> None:
         self.disk = OsDisk()
-        self.disk.enter(str(directory))
+        self.disk.pin_directory(str(directory))
         self.storage = Storage(directory)
-        self.registry = WillRegistry(disk=self.disk, directory=f"{directory}/clients", boot="boot")
-        self.will = Will(self.registry, lambda: os.urandom(4).hex())
+        self.registry = LastWillRegistry(disk=self.disk, directory=f"{directory}/clients", boot_id="boot")
+        self.will = LastWillFile(self.registry, lambda: os.urandom(4).hex())
         self.will.write(HEADER_UNREGISTER.pack(Tag.UNREGISTER, 7, b"s" * 16))
-        self._proof = ProofOfLife(self.disk, f"{directory}/lock", self.will)
+        self._proof = SessionLivenessCheck(self.disk, f"{directory}/lock", self.will)
 
     def certain_until(self, now: float) -> float:
-        return self._proof.certain_until(now, 100)
+        return self._proof.alive_until(now, 100)
 
-    def witness(self) -> WillWitness:
-        return WillWitness(self.registry, lambda there: self.storage.note(WILLS_COUNT, there=there))
+    def witness(self) -> LastWillPublisher:
+        return LastWillPublisher(
+            self.registry, lambda there: self.storage.set_lock_file_line(LAST_WILLS_HONOURED_NOTE, present=there)
+        )
 
 
 @pytest.fixture
@@ -169,28 +178,28 @@ def client(tmp_path: Path) -> Any:
     client = Client(tmp_path / "data")
     yield client
     client.storage.close()
-    client.disk.leave()
+    client.disk.unpin_directory()
 
 
-def test_a_will_counts_from_when_a_holder_leads_that_knows_all_sessions(client: Client) -> None:
-    client.storage.lock(inherited=[WILLS_COUNT])
+def test_last_will_file_confirms_a_session_only_after_the_serving_process_leads(client: Client) -> None:
+    client.storage.lock(inherited=[LAST_WILLS_HONOURED_NOTE])
     assert client.certain_until(1000) == -inf
-    client.witness().leads([7, 8])
+    client.witness().publish_live_sessions([7, 8])
     assert client.certain_until(1000) == 1005
     client.storage.close()
-    client.storage.lock(inherited=[WILLS_COUNT])  # while it reads, nobody ends a session
+    client.storage.lock(inherited=[LAST_WILLS_HONOURED_NOTE])  # while it reads, nobody ends a session
     assert client.certain_until(2000) == 2005
 
 
-def test_a_session_that_ended_under_an_earlier_release_has_no_will_afterwards(client: Client) -> None:
-    client.storage.lock(inherited=[WILLS_COUNT])
-    client.witness().leads([8])
+def test_last_will_file_does_not_confirm_a_session_ended_under_an_older_release(client: Client) -> None:
+    client.storage.lock(inherited=[LAST_WILLS_HONOURED_NOTE])
+    client.witness().publish_live_sessions([8])
     assert client.certain_until(1000) == -inf
 
 
-def test_while_a_holder_of_an_earlier_release_is_there_the_clock_decides(client: Client, tmp_path: Path) -> None:
+def test_session_validity_falls_back_to_the_clock_while_an_older_release_serves(client: Client, tmp_path: Path) -> None:
     client.storage.lock()
-    client.witness().leads([7])
+    client.witness().publish_live_sessions([7])
     assert client.certain_until(1000) == 1005
     client.storage.close()
     earlier = OsDisk().lock(f"{tmp_path}/data/lock")
@@ -198,54 +207,54 @@ def test_while_a_holder_of_an_earlier_release_is_there_the_clock_decides(client:
     for now in (1001, 1500):
         assert client.certain_until(now) == 1095  # it began to lead after 1000
     earlier.close()
-    client.storage.lock(inherited=[WILLS_COUNT])
+    client.storage.lock(inherited=[LAST_WILLS_HONOURED_NOTE])
     assert client.certain_until(1500) == 1095  # it may have ended the session
 
 
-def test_a_will_counts_no_more_once_its_session_is_to_end_or_others_may_lead(client: Client, tmp_path: Path) -> None:
+def test_last_will_file_stops_confirming_a_session_on_expiry_or_resignation(client: Client, tmp_path: Path) -> None:
     client.storage.lock()
     witness = client.witness()
-    witness.leads([7])
-    witness.resigns()
+    witness.publish_live_sessions([7])
+    witness.stop_publishing()
     assert client.certain_until(1000) == -inf
-    witness.leads([7])
+    witness.publish_live_sessions([7])
     assert client.certain_until(1000) == 1005
-    assert witness.ends([7])
+    assert witness.publish_expiry([7])
     assert client.certain_until(1001) == -inf
 
 
-def test_a_will_in_a_directory_that_is_no_longer_there_proves_nothing(client: Client, tmp_path: Path) -> None:
+def test_last_will_file_in_a_moved_directory_does_not_confirm_the_session(client: Client, tmp_path: Path) -> None:
     client.storage.lock()
-    client.witness().leads([7])
+    client.witness().publish_live_sessions([7])
     (tmp_path / "data").rename(tmp_path / "moved")
     assert client.certain_until(1000) == -inf
 
 
 class Told:
-    """A SessionWitness that remembers what it was told."""
+    """A SessionLivenessPublisher that remembers what it was told."""
 
     def __init__(self) -> None:
         self.told: list[str] = []
 
-    def leads(self, living: Collection[int]) -> None:
+    def publish_live_sessions(self, living: Collection[int]) -> None:
         self.told.append("leads")
 
-    def resigns(self) -> None:
+    def stop_publishing(self) -> None:
         self.told.append("resigns")
 
-    def ends(self, sessions: Collection[int]) -> bool:
+    def publish_expiry(self, sessions: Collection[int]) -> bool:
         self.told.append("ends")
         return True
 
 
-async def test_a_member_that_is_joined_by_another_vouches_for_no_session_any_more() -> None:
+async def test_server_stops_vouching_for_sessions_when_a_second_member_joins() -> None:
     registry = LocalRegistry()
 
     def server(name: str, members: str, **options: Any) -> RaftServer:
         return make_server(name, members, transport=LocalTransport(registry), **options)
 
     first, witness = server("a", "a=127.0.0.1:1"), Told()
-    first.witness = witness
+    first.session_publisher = witness
     await first.open()
     try:
         assert witness.told == ["leads"]

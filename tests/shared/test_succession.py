@@ -9,10 +9,10 @@ from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 from copycat.raft.machine.snapshot import restore
 from copycat.raft.server import directory as beginning
-from copycat.raft.server.memory import MemoryWatch
+from copycat.raft.server.memory import MemoryMonitor
 from copycat.raft.server.server import RaftServer
 from copycat.resource import StateMachine, command
-from copycat.shared.holder import NEXT_FILE, WAIT_SECONDS
+from copycat.shared.holder import NEXT_FILE, SUCCESSOR_GRACE_SECONDS
 from tests.shared.test_standing import hold
 from tests.shared.test_takeovers import got, lock, put, took
 
@@ -38,14 +38,14 @@ class Ledger(StateMachine):
         return self.total
 
 
-def test_a_new_release_uses_its_new_class_while_the_old_one_runs() -> None:
+def test_new_release_uses_its_new_resource_class_while_the_old_release_runs() -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "ab":
             await machine.client(name, resources=[Old])
         held = await hold(machine, "b")
         await put(machine, "a", "x", 1)
         new = await machine.client("new", resources=[Old, Ledger])
-        assert machine.holder() == "new"
+        assert machine.serving_process() == "new"
 
         async def book() -> int:
             ledger: Any = await new.create("ledger", Ledger)
@@ -60,26 +60,26 @@ def test_a_new_release_uses_its_new_class_while_the_old_one_runs() -> None:
     simulate_machine(scenario)
 
 
-def test_it_reads_the_state_before_the_other_lets_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_process_preloads_the_state_before_taking_over(monkeypatch: pytest.MonkeyPatch) -> None:
     holders: list[str | None] = []
-    watches: list[MemoryWatch] = []
+    watches: list[MemoryMonitor] = []
 
     async def scenario(machine: SharedMachine) -> None:
         def reading(*arguments: Any) -> None:
-            holders.append(machine.holder())
+            holders.append(machine.serving_process())
             restore(*arguments)
 
-        async def foresee(server: RaftServer) -> beginning.Foresight | None:
+        async def foresee(server: RaftServer) -> beginning.PreloadedSnapshot | None:
             watches.append(server.memory)
             return await read_ahead(server)
 
-        read_ahead = RaftServer.foresee
+        read_ahead = RaftServer.preload_snapshot
         await machine.client("old", resources=[Old])
         await put(machine, "old", "x", 1)
         monkeypatch.setattr(beginning, "restore", reading)
-        monkeypatch.setattr(RaftServer, "foresee", foresee)
+        monkeypatch.setattr(RaftServer, "preload_snapshot", foresee)
         new = await machine.client("new", resources=[Old, Ledger])
-        assert (holders, machine.holder()) == (["old"], "new")
+        assert (holders, machine.serving_process()) == (["old"], "new")
         assert new.server is not None
         assert watches == [new.server.memory]  # which knows how much there was before the state
         assert await got(machine, "new", "x") == 1
@@ -87,43 +87,43 @@ def test_it_reads_the_state_before_the_other_lets_go(monkeypatch: pytest.MonkeyP
     simulate_machine(scenario)
 
 
-def test_it_does_not_where_there_is_no_memory_for_two_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_is_not_preloaded_without_memory_for_two_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(machine: SharedMachine) -> None:
         await machine.client("old", resources=[Old])
         await put(machine, "old", "x", 1)
-        monkeypatch.setattr(beginning, "usual_limit", lambda: 1000)
-        monkeypatch.setattr(beginning, "Foresight", None)
+        monkeypatch.setattr(beginning, "default_memory_limit", lambda: 1000)
+        monkeypatch.setattr(beginning, "PreloadedSnapshot", None)
         await machine.client("new", resources=[Old, Ledger])
-        assert machine.holder() == "new"
+        assert machine.serving_process() == "new"
         assert await got(machine, "new", "x") == 1
 
     simulate_machine(scenario)
 
 
 @pytest.mark.parametrize("classes", [[Old], [], [Ledger]], ids=["the same", "fewer", "others"])
-def test_who_cannot_run_all_that_the_holder_can_and_more_leaves_it_there(classes: list[type[StateMachine]]) -> None:
+def test_process_takes_over_only_with_a_strict_superset_of_resource_classes(classes: list[type[StateMachine]]) -> None:
     async def scenario(machine: SharedMachine) -> None:
         await machine.client("a", resources=[Old])
         await machine.client("b", resources=classes)
-        assert machine.holder() == "a"
+        assert machine.serving_process() == "a"
 
     simulate_machine(scenario)
 
 
 @pytest.mark.parametrize("how", ["kill", "pause"])
-def test_who_is_next_and_does_not_come_keeps_nobody_waiting_for_long(how: str) -> None:
+def test_dead_or_paused_successor_delays_other_processes_only_briefly(how: str) -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "ab":
             await machine.client(name, resources=[Old])
-        machine.run_on("new", machine.process("new", resources=[Old, Ledger]).open())
+        machine.run_on("new", machine.create_process("new", resources=[Old, Ledger]).open())
         while not machine.disk.exists(f"{DIRECTORY}/{NEXT_FILE}"):  # noqa: ASYNC110  # a disk tells nobody
             await asyncio.sleep(0.0001)
         (machine.kill if how == "kill" else machine.pause)("new")
-        assert await took(machine, put(machine, "b", "x", 1)) < WAIT_SECONDS + BLINK
+        assert await took(machine, put(machine, "b", "x", 1)) < SUCCESSOR_GRACE_SECONDS + BLINK
         if how == "pause":
             machine.resume("new")
             await asyncio.sleep(1)
-            assert machine.holder() == "new"
+            assert machine.serving_process() == "new"
         assert await lock(machine, "a")
 
     simulate_machine(scenario)

@@ -25,8 +25,8 @@ Opener = Callable[[Path], AbstractAsyncContextManager[Any]]
 @pytest.fixture
 def unshared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fcntl, "flock", lambda *_: None)
-    monkeypatch.setattr(locks, "doubtful_file_system", lambda _path: "nfs4")
-    monkeypatch.setattr(locks, "CHECK_SECONDS", 0.1)
+    monkeypatch.setattr(locks, "detect_unreliable_file_system", lambda _path: "nfs4")
+    monkeypatch.setattr(locks, "LOCK_CHECK_INTERVAL_SECONDS", 0.1)
 
 
 def server_of_two(directory: Path) -> RaftServer:
@@ -85,10 +85,10 @@ async def test_later_openers_are_refused_before_they_open_any_data(
 
 
 @pytest.mark.usefixtures("unshared")
-async def test_the_event_loop_runs_during_the_wait_and_the_server_can_be_closed(
+async def test_server_can_be_closed_while_it_waits_for_the_lock_check(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(locks, "CHECK_SECONDS", 3600)
+    monkeypatch.setattr(locks, "LOCK_CHECK_INTERVAL_SECONDS", 3600)
     server = server_of_two(tmp_path)
     opening = asyncio.create_task(server.open())
     await wait_until((tmp_path / "lock").exists)
@@ -100,22 +100,22 @@ async def test_the_event_loop_runs_during_the_wait_and_the_server_can_be_closed(
     assert [path.name for path in tmp_path.iterdir()] == ["lock"]
 
 
-def test_a_series_of_newcomers_does_not_displace_the_first(tmp_path: Path) -> None:
+def test_repeated_later_openers_do_not_displace_the_lock_owner(tmp_path: Path) -> None:
     storage = Storage(tmp_path)
     storage.lock()
     text = (tmp_path / "lock").read_text()
-    for _ in range(locks.LOOKS_OF_A_NEWCOMER):
-        storage.check_place()
+    for _ in range(locks.CHECKS_TO_CONFIRM_LOCK):
+        storage.check_directory_lock()
     for pid in range(3):
         (tmp_path / "lock").write_text(f"pid {pid} (far), started today\n")
-        storage.check_place()
+        storage.check_directory_lock()
         assert (tmp_path / "lock").read_text() == text
     storage.close()
 
 
-def test_a_local_file_system_needs_no_wait_and_no_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "doubtful_file_system", lambda _path: None)
-    monkeypatch.setattr(locks, "CHECK_SECONDS", 3600)
+def test_local_file_system_needs_no_lock_check_wait_or_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "detect_unreliable_file_system", lambda _path: None)
+    monkeypatch.setattr(locks, "LOCK_CHECK_INTERVAL_SECONDS", 3600)
     storage = Storage(tmp_path)
     threads = NewThreads()
 
@@ -125,16 +125,18 @@ def test_a_local_file_system_needs_no_wait_and_no_thread(tmp_path: Path, monkeyp
     storage.close()
 
 
-def test_a_newcomer_that_writes_during_a_check_does_not_displace_the_first(
+def test_opener_writing_during_a_lock_check_does_not_displace_the_owner(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Locks work within this host, as on NFS with `nolock`, so the first process cannot lock its own file again."""
-    monkeypatch.setattr(locks, "doubtful_file_system", lambda _path: None)  # no thread: the test makes the checks
+    monkeypatch.setattr(
+        locks, "detect_unreliable_file_system", lambda _path: None
+    )  # no thread: the test makes the checks
     storage = Storage(tmp_path)
     storage.lock()
     text = (tmp_path / "lock").read_text()
-    for _ in range(locks.LOOKS_OF_A_NEWCOMER):
-        storage.check_place()
+    for _ in range(locks.CHECKS_TO_CONFIRM_LOCK):
+        storage.check_directory_lock()
     newcomer = "pid 1 (far)\n"
     read = locks.FileLock.read
 
@@ -145,7 +147,7 @@ def test_a_newcomer_that_writes_during_a_check_does_not_displace_the_first(
     (tmp_path / "lock").write_text(newcomer + text[len(newcomer) :])
     monkeypatch.setattr(locks.FileLock, "read", truncate_and_read)
     try:
-        storage.check_place()
+        storage.check_directory_lock()
     finally:
         storage.close()
 

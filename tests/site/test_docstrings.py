@@ -15,7 +15,7 @@ ROOT = Path(__file__).parent.parent.parent
 
 
 @pytest.mark.long
-def test_a_constructor_that_takes_options_is_shown_with_each_and_its_explanation() -> None:
+def test_api_docs_list_constructor_options_with_their_descriptions() -> None:
     package = griffe.load(
         "copycat",
         search_paths=[ROOT / "src"],
@@ -33,7 +33,7 @@ def test_a_constructor_that_takes_options_is_shown_with_each_and_its_explanation
 
 
 @pytest.mark.long
-def test_what_a_struct_is_made_of_is_shown_as_that_of_a_dataclass() -> None:
+def test_api_docs_show_struct_fields_as_constructor_parameters() -> None:
     package = griffe.load(
         "copycat",
         search_paths=[ROOT / "src"],

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from tools.site.search import arranged
+from tools.site.search import filter_and_sort
 
 from tests.web.browser import ENTER, MISSING, Browser
 
@@ -80,7 +80,7 @@ needs_site = pytest.mark.skipif(not is_current(), reason="needs the site: make d
 
 @needs_site
 @pytest.mark.skipif(NODE is None, reason="needs node")
-def test_the_search_shows_the_right_page_among_the_first_three() -> None:
+def test_site_search_ranks_the_expected_page_in_the_top_three() -> None:
     asked = subprocess.run(
         [str(NODE), str(HERE / "search.js"), str(SITE), *PAGES], capture_output=True, text=True, timeout=150, check=True
     )
@@ -92,7 +92,7 @@ def test_the_search_shows_the_right_page_among_the_first_three() -> None:
 @needs_site
 @pytest.mark.long
 @pytest.mark.skipif(bool(MISSING), reason=f"needs {' and '.join(MISSING)}")
-def test_the_search_of_a_site_in_a_folder_takes_what_is_typed() -> None:
+def test_search_works_in_a_site_opened_from_a_file_url() -> None:
     with Browser() as browser:
         browser.open((SITE / "tutorial.html").as_uri())
         browser.run("document.querySelector('.md-search__button').click()")
@@ -104,7 +104,7 @@ def test_the_search_of_a_site_in_a_folder_takes_what_is_typed() -> None:
         assert browser.wait_for("location.pathname.endsWith('/resources/election.html')")
 
 
-def test_the_search_finds_no_internals_and_the_api_after_the_pages() -> None:
+def test_search_index_omits_internals_and_lists_api_entries_last() -> None:
     places = (
         "api/copycat.html#copycat.Transaction.use",
         "files/examples/workers.py.html",
@@ -113,7 +113,7 @@ def test_the_search_finds_no_internals_and_the_api_after_the_pages() -> None:
         "index.html",
     )
 
-    found = arranged([{"location": place, "title": "title"} for place in places])
+    found = filter_and_sort([{"location": place, "title": "title"} for place in places])
 
     assert [(each["location"], each["title"]) for each in found] == [
         ("index.html", "title"),

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 from tools.site import look
-from tools.site.build import LINK, ROOT, Site
-from tools.site.menu import MENU, MOVED
+from tools.site.build import LINK, ROOT, SiteSources
+from tools.site.menu import MENU, MOVED_PAGES
 
 from tests.site.test_search import needs_site
 from tests.test_project import anchors
@@ -14,8 +14,8 @@ from tests.web.browser import MISSING, Browser
 needs_browser = pytest.mark.skipif(bool(MISSING), reason=f"needs {' and '.join(MISSING)}")
 
 
-def test_every_link_leads_to_a_page_or_a_picture_that_is_there(tmp_path: Path) -> None:
-    Site(tmp_path).write()
+def test_every_link_points_to_an_existing_page_or_image(tmp_path: Path) -> None:
+    SiteSources(tmp_path).write()
     pages = [each for each in (tmp_path / "pages").rglob("*.md") if each.parent.name != "api"]
     assert len(pages) > 70
     missing = {
@@ -27,7 +27,7 @@ def test_every_link_leads_to_a_page_or_a_picture_that_is_there(tmp_path: Path) -
     assert missing == set()
 
 
-def test_the_menu_has_five_groups_and_so_has_the_list_of_pages() -> None:
+def test_menu_and_docs_index_have_the_same_five_groups() -> None:
     listed = (ROOT / "docs" / "README.md").read_text(encoding="utf-8").splitlines()
     groups = [title for each in MENU for title in each]
 
@@ -35,9 +35,9 @@ def test_the_menu_has_five_groups_and_so_has_the_list_of_pages() -> None:
     assert [line.removeprefix("## ") for line in listed if line.startswith("## ")] == groups
 
 
-@pytest.mark.parametrize("old", MOVED)
-def test_a_page_that_has_moved_is_at_its_new_address_only(old: str) -> None:
-    page, _, section = MOVED[old].partition("#")
+@pytest.mark.parametrize("old", MOVED_PAGES)
+def test_moved_page_exists_only_at_its_new_path(old: str) -> None:
+    page, _, section = MOVED_PAGES[old].partition("#")
 
     assert not (ROOT / "docs" / old).exists()
     assert section in {"", *anchors(ROOT / "docs" / page)}
@@ -46,7 +46,7 @@ def test_a_page_that_has_moved_is_at_its_new_address_only(old: str) -> None:
 @needs_site
 @needs_browser
 @pytest.mark.long
-def test_in_a_browser_old_addresses_lead_to_new_ones_and_pictures_fit() -> None:
+def test_old_urls_redirect_and_images_fit_in_a_browser() -> None:
     """`python -m tools.site.look` looks at all pages."""
     with Browser() as browser:
         for old, new in (
@@ -56,4 +56,4 @@ def test_in_a_browser_old_addresses_lead_to_new_ones_and_pictures_fit() -> None:
             browser.open(f"{look.SITE.as_uri()}/{old}")
             assert browser.wait_for("location.href.endsWith(arguments[0])", new)
 
-        assert [*look.faults(browser, look.SITE / "how-to" / "deploy.html")] == []
+        assert [*look.find_page_problems(browser, look.SITE / "how-to" / "deploy.html")] == []

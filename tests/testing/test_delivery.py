@@ -61,7 +61,7 @@ def history(*steps: str) -> History:
     ],
     ids=" / ".join,
 )
-def test_what_a_topic_may_do_passes(steps: list[str]) -> None:
+def test_valid_topic_history_has_no_violations(steps: list[str]) -> None:
     assert check_delivery(history(*steps)) == []
 
 
@@ -91,7 +91,7 @@ def test_what_a_topic_may_do_passes(steps: list[str]) -> None:
         ),
     ],
 )
-def test_what_a_listener_did_and_should_not_have_is_found(steps: list[str], violation: str) -> None:
+def test_check_delivery_reports_violations_by_a_listener(steps: list[str], violation: str) -> None:
     assert check_delivery(history(*steps)) == [violation]
 
 
@@ -114,13 +114,13 @@ def test_what_a_listener_did_and_should_not_have_is_found(steps: list[str], viol
     ],
     ids=["against time", "before its cause", "two orders", "after another had it"],
 )
-def test_what_no_one_order_explains_is_found(steps: list[str]) -> None:
+def test_check_delivery_detects_inconsistent_message_order(steps: list[str]) -> None:
     (violation,) = [each for each in check_delivery(history(*steps)) if "never" not in each]
 
     assert violation.startswith("no order of publishing explains what was received when: see 'a'") or "'b'" in violation
 
 
-def test_what_may_still_come_is_not_missed_in_a_history_that_is_not_settled() -> None:
+def test_unsettled_history_may_lack_trailing_messages() -> None:
     steps = ["1 listen", "0 publish a", "0 publish b", "0 publish c", "1 receive b"]
 
     assert check_delivery(history(*steps), settled=False) == [
@@ -128,7 +128,7 @@ def test_what_may_still_come_is_not_missed_in_a_history_that_is_not_settled() ->
     ]
 
 
-def test_topics_are_told_apart() -> None:
+def test_each_topic_is_checked_separately() -> None:
     events = [
         Event(time=0, process=0, type=INVOKE, f="publish", resource="news", value="a"),
         Event(time=0, process=1, type=INVOKE, f="receive", resource="news"),
@@ -148,6 +148,6 @@ def test_topics_are_told_apart() -> None:
         (["0 put a"], r"line 2: a topic knows no operation 'put'"),
     ],
 )
-def test_a_history_that_is_none_of_a_topic_is_refused(steps: list[str], message: str) -> None:
+def test_invalid_topic_history_raises_history_error(steps: list[str], message: str) -> None:
     with pytest.raises(HistoryError, match=message):
         check_delivery(history(*steps))

@@ -27,13 +27,13 @@ NAMES = {
 
 
 @pytest.mark.parametrize("module", NAMES)
-def test_a_documented_module_has_its_names(module: str) -> None:
+def test_documented_modules_export_their_documented_names(module: str) -> None:
     loaded = import_module(f"copycat.testing.{module}")
 
     assert [name for name in NAMES[module] if not hasattr(loaded, name)] == []
 
 
-def test_no_page_names_another_module() -> None:
+def test_docs_and_examples_mention_only_documented_testing_modules() -> None:
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.py")]
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
 

@@ -12,13 +12,13 @@ from typing import TypeVar
 
 import pytest
 
+from copycat.builtin_resources import make_server
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedTopic
 from copycat.errors import CopycatError
 from copycat.handle import Copycat
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.resource import Resource
-from copycat.shipped import make_server
 from copycat.testing.delivery import check_delivery
 from copycat.testing.history import OK
 from copycat.testing.linearizability import check
@@ -154,7 +154,7 @@ async def read_map(caller: Caller, users: DistributedMap[str, int], chooser: ran
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
-async def test_a_map_is_linearizable_while_leaders_stop_and_links_are_cut(seed: int) -> None:
+async def test_map_is_linearizable_under_leader_stops_and_partitions(seed: int) -> None:
     async with new_cluster() as cluster:
         scene = Scene(cluster, seed)
         users = [await scene.handle(DistributedMap[str, int]) for _ in range(CLIENTS)]
@@ -182,7 +182,7 @@ async def use_lock(caller: Caller, lock: DistributedLock) -> None:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1))
-async def test_a_lock_has_one_holder_and_growing_tokens_while_leaders_stop_and_links_are_cut(seed: int) -> None:
+async def test_lock_is_exclusive_with_increasing_tokens_under_leader_stops_and_partitions(seed: int) -> None:
     async with new_cluster() as cluster:
         scene = Scene(cluster, seed, calls_behind=0)  # one that is cut off may hold it
         locks = [await scene.handle(DistributedLock) for _ in range(CLIENTS)]
@@ -193,7 +193,7 @@ async def test_a_lock_has_one_holder_and_growing_tokens_while_leaders_stop_and_l
     assert scene.recorder.history.counts()[OK] >= CALLS_BETWEEN * len(FAULTS)
 
 
-async def test_a_read_of_a_member_that_was_cut_off_is_stale_and_the_checker_says_so() -> None:
+async def test_checker_detects_a_stale_read_from_a_partitioned_member() -> None:
     async with new_cluster() as cluster:
         scene = Scene(cluster, seed=0)
         old = (await cluster.elected(), *cluster.others(await cluster.elected()))[-1]
@@ -239,7 +239,7 @@ async def listen(caller: Caller, topic: DistributedTopic[str], is_ready: asyncio
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1))
-async def test_a_topic_reaches_all_once_and_in_one_order_while_leaders_stop_and_links_are_cut(seed: int) -> None:
+async def test_topic_delivers_exactly_once_in_order_under_leader_stops_and_partitions(seed: int) -> None:
     async with new_cluster() as cluster, asyncio.TaskGroup() as listeners:
         scene = Scene(cluster, seed)
         for _ in range(2):

@@ -78,7 +78,7 @@ def room() -> StateMachineHarness:
 # -- operations --------------------------------------------------------------------------------------------------------
 
 
-def test_operations_are_objects_of_their_classes_and_results_what_these_promise() -> None:
+def test_harness_applies_operation_objects_and_returns_typed_results() -> None:
     bank = StateMachineHarness(Bank)
 
     assert bank.apply(Deposit(5)) == Receipt(5, index=2)
@@ -87,20 +87,20 @@ def test_operations_are_objects_of_their_classes_and_results_what_these_promise(
     assert bank.machine.balance == 11
 
 
-def test_operations_are_ids_with_arguments() -> None:
+def test_harness_applies_operations_given_as_id_and_arguments() -> None:
     counter = StateMachineHarness(CounterMachine)
 
     assert counter.apply(ADD, 5, instance=3) == [5, counter.index, 3]
     assert counter.query(TELL) == [["register", 1]]
 
 
-def test_what_the_machine_raises_is_raised_as_programs_see_it() -> None:
+def test_state_machine_exception_is_raised_as_application_error() -> None:
     with pytest.raises(ApplicationError, match="must be positive") as caught:
         StateMachineHarness(Bank).apply(Deposit(-1))
     assert caught.value.kind == "ValueError"
 
 
-def test_a_result_that_is_not_what_its_class_promises_is_an_error() -> None:
+def test_result_of_the_wrong_type_raises_decode_error() -> None:
     with pytest.raises(DecodeError, match="the result of Broken"):
         StateMachineHarness(Bank).query(Broken())
 
@@ -108,24 +108,24 @@ def test_a_result_that_is_not_what_its_class_promises_is_an_error() -> None:
 @pytest.mark.parametrize(
     ("method", "operation"), [("apply", Balance()), ("query", Deposit(5)), ("apply", "deposit"), ("apply", True)]
 )
-def test_what_is_no_operation_of_that_kind_is_refused(method: str, operation: Any) -> None:
+def test_harness_rejects_an_operation_of_the_wrong_kind(method: str, operation: Any) -> None:
     bank = StateMachineHarness(Bank)
     with pytest.raises(ConfigurationError, match="an operation is a"):
         getattr(bank, method)(operation)
 
 
-def test_an_operation_object_takes_no_arguments() -> None:
+def test_harness_rejects_extra_arguments_with_an_operation_object() -> None:
     bank: Any = StateMachineHarness(Bank)
     with pytest.raises(ConfigurationError):
         bank.apply(Deposit(5), 6)
 
 
-def test_a_query_does_not_add_to_the_log(room: StateMachineHarness) -> None:
+def test_query_does_not_append_to_the_log(room: StateMachineHarness) -> None:
     assert room.query(Count()) == 0
     assert room.index == 0
 
 
-def test_a_query_that_changes_the_machine_is_found() -> None:
+def test_harness_detects_a_query_that_mutates_state() -> None:
     class Careless(StateMachine):
         asked = 0
 
@@ -143,7 +143,7 @@ def test_a_query_that_changes_the_machine_is_found() -> None:
 # -- sessions, time, events --------------------------------------------------------------------------------------------
 
 
-def test_the_machine_hears_of_sessions(room: StateMachineHarness) -> None:
+def test_harness_calls_the_session_hooks_of_the_state_machine(room: StateMachineHarness) -> None:
     ann, bob = room.session(), room.session()
     room.close(ann)
     room.expire(bob)
@@ -153,7 +153,7 @@ def test_the_machine_hears_of_sessions(room: StateMachineHarness) -> None:
     assert (ann.is_open, bob.is_open) == (False, False)
 
 
-def test_a_session_that_has_ended_does_nothing_more(room: StateMachineHarness) -> None:
+def test_using_a_closed_session_raises_configuration_error(room: StateMachineHarness) -> None:
     ann = room.session()
     room.close(ann)
 
@@ -162,7 +162,7 @@ def test_a_session_that_has_ended_does_nothing_more(room: StateMachineHarness) -
             use(ann)
 
 
-def test_timers_fire_when_log_time_has_passed_and_never_before(room: StateMachineHarness) -> None:
+def test_timers_fire_exactly_when_log_time_reaches_their_deadline(room: StateMachineHarness) -> None:
     ann = room.session()
     room.apply(Enter("ann"), session=ann)
     due = room.time + 10_000
@@ -175,7 +175,7 @@ def test_timers_fire_when_log_time_has_passed_and_never_before(room: StateMachin
         room.advance(0)
 
 
-def test_events_are_those_published_to_the_session_in_order(room: StateMachineHarness) -> None:
+def test_events_returns_the_published_events_of_a_session_in_order(room: StateMachineHarness) -> None:
     ann, bob = room.session(), room.session()
     room.apply(Enter("ann"), session=ann, instance=2)
     room.apply(Enter("bob"), session=bob)
@@ -188,7 +188,7 @@ def test_events_are_those_published_to_the_session_in_order(room: StateMachineHa
     assert len(room.events(ann)) == 2
 
 
-def test_what_hooks_and_timers_raise_is_raised() -> None:
+def test_exceptions_from_hooks_and_timers_propagate() -> None:
     class Clumsy(StateMachine):
         def configure(self, executor: Executor) -> None:
             self.executor = executor
@@ -216,7 +216,7 @@ def test_what_hooks_and_timers_raise_is_raised() -> None:
 # -- replays -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_machine_that_goes_by_its_log_replays(room: StateMachineHarness) -> None:
+def test_deterministic_state_machine_passes_check_replay(room: StateMachineHarness) -> None:
     ann, bob = room.session(), room.session()
     for session in (ann, bob, ann):
         room.apply(Enter("somebody"), session=session)
@@ -271,7 +271,7 @@ WHIMS = {
 
 
 @pytest.mark.parametrize("whim", WHIMS)
-def test_a_machine_that_goes_by_anything_else_is_found(whim: str) -> None:
+def test_check_replay_detects_a_nondeterministic_state_machine(whim: str) -> None:
     harness = StateMachineHarness(Whim)
     harness.apply(list(WHIMS).index(whim))
 
@@ -353,7 +353,7 @@ class Hides(Fragile):
         (Hides, SnapshotError, "attribute 'hidden' of Hides is not annotated"),
     ],
 )
-def test_a_snapshot_that_is_not_the_state_is_found(
+def test_check_replay_detects_a_snapshot_that_does_not_match_the_state(
     make: type[StateMachine], error: type[Exception], message: str
 ) -> None:
     harness = StateMachineHarness(make)
@@ -364,7 +364,7 @@ def test_a_snapshot_that_is_not_the_state_is_found(
         harness.check_replay()
 
 
-def test_a_machine_with_its_state_in_its_snapshots_replays_also_with_types_of_its_own() -> None:
+def test_check_replay_supports_state_with_registered_custom_types() -> None:
     @dataclass
     class Account:
         owner: str
@@ -426,13 +426,13 @@ MAKERS: list[Callable[[Any], Any]] = [
 DIFFERENT: list[Any] = [None, 0, 1, True, 1.0, "1", b"1", -0.0, 0.0, Decimal(1), UUID(int=1), (), frozenset()]
 
 
-def test_what_follows_from_the_rest_is_no_part_of_a_dump() -> None:
+def test_state_dump_excludes_derived_data() -> None:
     assert dump(Plain(Order(1))) == dump(Plain(Order(2)))
     assert dump(Order(1)) != dump(Plain(1))
 
 
 @pytest.mark.parametrize("make", MAKERS)
-def test_dumps_are_equal_for_what_was_made_alike_and_for_nothing_else(make: Callable[[Any], Any]) -> None:
+def test_state_dumps_are_equal_only_for_identically_built_values(make: Callable[[Any], Any]) -> None:
     dumps = [dump(make(value)) for value in DIFFERENT]
 
     assert dumps == [dump(make(value)) for value in DIFFERENT]
@@ -440,18 +440,18 @@ def test_dumps_are_equal_for_what_was_made_alike_and_for_nothing_else(make: Call
         assert all(first != second for second in dumps[number + 1 :])
 
 
-def test_the_order_of_a_dict_is_part_of_it_and_that_of_a_set_is_not() -> None:
+def test_state_dump_depends_on_dict_order_but_not_set_order() -> None:
     assert dump({"a": 1, "b": 2}) != dump({"b": 2, "a": 1})
     assert dump({"a", "b", "c"}) == dump({"c", "b", "a"})
 
 
-def test_kinds_of_collections_differ_and_one_nan_is_another() -> None:
+def test_state_dump_distinguishes_collection_types_and_treats_nans_as_equal() -> None:
     kinds = [dump(kind([1])) for kind in (list, tuple, deque, set, frozenset)]
     assert len(set(kinds)) == 5
     assert dump(float("nan")) == dump(float("nan"))
 
 
-def test_a_difference_is_told_by_where_it_is() -> None:
+def test_differences_reports_the_path_of_the_differing_value() -> None:
     first, second = Plain(Slotted([1, {"a": b"x"}])), Plain(Slotted([1, {"a": b"y"}]))
 
     assert differences(dump(first), dump(second)) == "value.value: [1, {'a': b'x'}] and [1, {'a': b'y'}]"

@@ -18,10 +18,10 @@ from copycat.testing.history import (
     Event,
     History,
     HistoryError,
-    frozen,
     join,
     parse,
     read,
+    to_hashable,
 )
 
 HEADER = json.dumps({"format": FORMAT})
@@ -42,7 +42,7 @@ def event(time: int, process: int | str, kind: str, f: str = "get", **facts: Any
 # -- the file ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_file_is_lines_of_json_with_what_is_known_and_nothing_else(tmp_path: Path) -> None:
+def test_history_is_written_as_json_lines_without_unset_fields(tmp_path: Path) -> None:
     history = History(
         (
             event(1, 0, INVOKE, "put", resource="m", key="ann", value=41),
@@ -77,10 +77,10 @@ ANYTHING = JSON | st.binary() | st.tuples(st.integers(), st.binary()) | st.sets(
 
 @pytest.mark.long
 @given(key=ANYTHING, value=ANYTHING, answer=ANYTHING | st.just(UNSTATED), facts=st.dictionaries(st.text(), JSON))
-def test_what_is_written_is_read(key: Any, value: Any, answer: Any, facts: dict[str, Any]) -> None:
+def test_history_round_trips_through_json(key: Any, value: Any, answer: Any, facts: dict[str, Any]) -> None:
     facts = json.loads(json.dumps(facts, allow_nan=True).replace("NaN", "0").replace("Infinity", "0"))
     facts.pop("format", None)
-    key, value, answer = frozen(key), frozen(value), frozen(answer)
+    key, value, answer = to_hashable(key), to_hashable(value), to_hashable(answer)
     about = {"f": "put", "resource": "r", "key": key}
     history = History(
         (
@@ -93,10 +93,10 @@ def test_what_is_written_is_read(key: Any, value: Any, answer: Any, facts: dict[
     text = "\n".join([json.dumps({"format": FORMAT, **facts}), *(each.to_json() for each in history.events)])
 
     assert parse(text.encode()) == history
-    assert hash((key, value)) == hash((frozen(key), frozen(value)))
+    assert hash((key, value)) == hash((to_hashable(key), to_hashable(value)))
 
 
-def test_a_value_that_is_left_out_of_an_answer_is_not_known_and_null_is_a_value() -> None:
+def test_omitted_result_is_unstated_but_null_is_a_value() -> None:
     (unknown,) = parsed(line(1), line(2, kind=OK)).operations()
     (known,) = parsed(line(1), line(2, kind=OK, value=None)).operations()
 
@@ -104,11 +104,11 @@ def test_a_value_that_is_left_out_of_an_answer_is_not_known_and_null_is_a_value(
     assert known.result is None
 
 
-def test_members_with_other_names_are_passed_over() -> None:
+def test_unknown_json_fields_are_ignored() -> None:
     assert parsed(line(1, node="a"), line(2, kind=OK, node="a")) == parsed(line(1), line(2, kind=OK))
 
 
-def test_a_last_line_that_was_cut_short_is_as_if_not_begun() -> None:
+def test_truncated_last_line_is_ignored() -> None:
     whole = f"{HEADER}\n{line(1)}\n{line(2, kind=OK)}"
     for length in range(len(f"{HEADER}\n{line(1)}\n"), len(whole)):
         assert len(parse(whole[:length].encode())) == 1
@@ -150,7 +150,7 @@ def test_a_last_line_that_was_cut_short_is_as_if_not_begun() -> None:
         ([line(1, "nemesis")], "line 2: the nemesis has lines of type info only, not invoke"),
     ],
 )
-def test_what_cannot_be_is_refused_by_its_line(lines: list[str], message: str) -> None:
+def test_invalid_event_is_rejected_with_its_line_number(lines: list[str], message: str) -> None:
     with pytest.raises(HistoryError) as caught:
         parsed(*lines)
 
@@ -170,14 +170,14 @@ def test_what_cannot_be_is_refused_by_its_line(lines: list[str], message: str) -
         (b'{"format": "caf\xe9"}\n', "not JSON: 'utf-8' codec"),
     ],
 )
-def test_a_file_that_is_no_history_is_refused(data: bytes, message: str) -> None:
+def test_file_without_a_valid_history_header_is_rejected(data: bytes, message: str) -> None:
     with pytest.raises(HistoryError, match=message) as caught:
         parse(data)
 
     assert caught.value.line == 1
 
 
-def test_a_history_made_by_hand_keeps_the_same_rules() -> None:
+def test_history_constructor_validates_its_events() -> None:
     with pytest.raises(HistoryError, match=r"line 3: time goes back"):
         History((event(2, 0, INVOKE), event(1, 0, OK)))
 
@@ -185,7 +185,7 @@ def test_a_history_made_by_hand_keeps_the_same_rules() -> None:
 # -- what it says ------------------------------------------------------------------------------------------------------
 
 
-def test_operations_are_what_took_effect_or_may_have_in_the_order_of_invocation() -> None:
+def test_operations_excludes_failed_calls_and_is_ordered_by_invocation() -> None:
     history = parsed(
         line(10, 0, INVOKE, "put", key="x", value=[1, 2]),
         line(11, 1, INVOKE, "get"),
@@ -216,7 +216,7 @@ def test_operations_are_what_took_effect_or_may_have_in_the_order_of_invocation(
     assert history.counts() == {OK: 2, FAIL: 1, INFO: 2}
 
 
-def test_an_operation_says_itself_in_words() -> None:
+def test_operation_str_shows_process_call_and_result() -> None:
     put, get, open_ = parsed(
         line(1, 0, INVOKE, "cas", key="x", value=[1, 2]),
         line(2, 1, INVOKE, "get"),
@@ -232,7 +232,7 @@ def test_an_operation_says_itself_in_words() -> None:
     ]
 
 
-def test_a_history_of_some_resources_keeps_the_faults() -> None:
+def test_filtering_a_history_by_resource_keeps_fault_events() -> None:
     history = parsed(
         line(1, 0, resource="a"),
         line(2, 1, resource="b"),
@@ -245,7 +245,7 @@ def test_a_history_of_some_resources_keeps_the_faults() -> None:
     assert [each.time for each in history.only().events] == [3]
 
 
-def test_histories_of_one_time_are_joined_and_what_touches_overlaps() -> None:
+def test_join_merges_histories_by_time_and_treats_ties_as_overlapping() -> None:
     first = History((event(1, 0, INVOKE), event(5, 0, OK), event(5, 0, INVOKE)), {"seed": 7})
     second = History((event(5, 1, INVOKE), event(6, 1, OK), event(6, "nemesis", INFO)), {"host": "b"})
 
@@ -262,7 +262,7 @@ def test_histories_of_one_time_are_joined_and_what_touches_overlaps() -> None:
     assert joined.facts == {"seed": 7, "host": "b"}
 
 
-def test_histories_with_a_process_in_common_are_not_joined() -> None:
+def test_join_rejects_histories_that_share_a_process() -> None:
     one = History((event(1, 4, INVOKE),))
     with pytest.raises(HistoryError, match=r"process 4 is in two of the histories"):
         join(one, one)

@@ -62,7 +62,7 @@ MODELS: list[tuple[Any, Model[Any]]] = [
 @pytest.mark.parametrize(("calls", "model"), MODELS, ids=["value", "map", "whole map", "counter", "lock"])
 @settings(max_examples=80, deadline=None)
 @given(data=st.data())
-def test_the_verdict_is_that_of_trying_every_order(calls: Any, model: Model[Any], data: st.DataObject) -> None:
+def test_checker_agrees_with_brute_force_search(calls: Any, model: Model[Any], data: st.DataObject) -> None:
     operations = data.draw(overlapping(calls))
 
     verdict = check(operations, model)
@@ -74,7 +74,7 @@ def test_the_verdict_is_that_of_trying_every_order(calls: Any, model: Model[Any]
 @pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(overlapping(GROUP))
-def test_joining_early_and_leaving_late_is_never_worse(operations: list[Operation]) -> None:
+def test_checker_agrees_with_brute_force_search_for_the_group_model(operations: list[Operation]) -> None:
     """So the checker tries no other order of these. What somebody says of itself is said once."""
     said = [(each.f, each.argument) for each in operations if each.f != "members"]
     assume(len(set(said)) == len(said))
@@ -84,7 +84,7 @@ def test_joining_early_and_leaving_late_is_never_worse(operations: list[Operatio
 
 @settings(max_examples=80, deadline=None)
 @given(overlapping(REGISTER))
-def test_the_order_of_a_failure_is_allowed_and_none_of_the_stuck_can_be_next(operations: list[Operation]) -> None:
+def test_failure_reports_a_valid_prefix_that_no_stuck_operation_can_extend(operations: list[Operation]) -> None:
     for failure in check(operations, ValueModel()).failures:
         model, state = ValueModel(), ValueModel().initial()
         for each in failure.order:
@@ -99,7 +99,7 @@ def test_the_order_of_a_failure_is_allowed_and_none_of_the_stuck_can_be_next(ope
 # -- written out -------------------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_linearizable_and_says_how_little_that_is() -> None:
+def test_empty_history_is_linearizable_with_zero_operations() -> None:
     verdict = check(History(()), ValueModel())
 
     assert verdict
@@ -111,28 +111,28 @@ def test_overlapping_operations_may_take_effect_in_either_order() -> None:
         assert check([op("set", 0, 3, 1), op("set", 1, 2, 2), op("get", 4, 5, result=seen)], ValueModel())
 
 
-def test_a_stale_read_is_found() -> None:
+def test_checker_detects_a_stale_read() -> None:
     assert not check([op("set", 0, 1, 1), op("set", 2, 3, 2), op("get", 4, 5, result=1)], ValueModel())
 
 
-def test_a_read_of_what_a_later_read_does_not_see_is_found() -> None:
+def test_checker_detects_a_value_that_disappears_between_reads() -> None:
     writing = op("set", 0, 9, 1)
     assert check([writing, op("get", 1, 2), op("get", 3, 4, result=1)], ValueModel())
     assert not check([writing, op("get", 1, 2, result=1), op("get", 3, 4, result=None)], ValueModel())
 
 
-def test_a_lost_update_is_found() -> None:
+def test_checker_detects_a_lost_update() -> None:
     assert not check([op("increment", 0, 3, result=1), op("increment", 1, 2, result=1)], CounterModel())
 
 
-def test_an_operation_without_an_end_may_take_effect_late_or_never_but_not_before_it_began() -> None:
+def test_unfinished_operation_may_apply_late_or_never_but_not_before_invocation() -> None:
     lost = op("set", 2, None, 1)
     assert check([lost, op("get", 3, 4, result=None), op("get", 5, 6, result=1)], ValueModel())
     assert check([lost, op("get", 3, 4, result=None), op("get", 5, 6, result=None)], ValueModel())
     assert not check([op("get", 0, 1, result=1), lost], ValueModel())
 
 
-def test_which_of_those_without_an_end_took_effect_may_show_late() -> None:
+def test_checker_backtracks_over_which_unfinished_operation_took_effect() -> None:
     """Both explain the first read, but the later one only the set: to have come to 1 by it is to fail at the end."""
     lost = [op("set", 0, None, 1), op("cas", 1, None, (None, 1))]
     seen = [op("get", 2, 3, result=1), op("set", 4, 5, 2), op("get", 6, 7, result=1)]
@@ -140,22 +140,22 @@ def test_which_of_those_without_an_end_took_effect_may_show_late() -> None:
     assert not check([*lost, *seen, op("set", 8, 9, 2), op("get", 10, 11, result=1)], ValueModel())
 
 
-def test_an_operation_without_an_end_takes_effect_once() -> None:
+def test_unfinished_operation_takes_effect_at_most_once() -> None:
     lost = op("increment", 0, None)
     assert check([lost, op("get", 1, 2, result=0), op("get", 3, 4, result=1)], CounterModel())
     assert not check([lost, op("get", 1, 2, result=2)], CounterModel())
 
 
-def test_an_operation_that_took_effect_with_an_unknown_answer_did_so_before_its_end() -> None:
+def test_completed_operation_with_an_unknown_result_takes_effect_before_its_end() -> None:
     assert check([op("set", 0, 1, 1, UNSTATED), op("get", 2, 3, result=1)], ValueModel())
     assert not check([op("set", 0, 1, 1, UNSTATED), op("get", 2, 3, result=None)], ValueModel())
 
 
-def test_reads_without_an_end_are_left_out() -> None:
+def test_unfinished_reads_are_ignored() -> None:
     assert check([op("get", 0, None), op("set", 1, 2, 1)], ValueModel()).operations == 1
 
 
-def test_keys_and_resources_are_checked_each_by_itself_and_any_may_fail() -> None:
+def test_keys_and_resources_are_checked_independently() -> None:
     operations = [
         op("put", 0, 1, 1, None, key="x", resource="a"),
         op("get", 2, 3, None, 1, key="x", resource="a"),
@@ -169,7 +169,7 @@ def test_keys_and_resources_are_checked_each_by_itself_and_any_may_fail() -> Non
     assert [failure.part for failure in verdict.failures] == [("b", "x")]
 
 
-def test_an_operation_on_all_keys_has_its_resource_checked_in_one_piece() -> None:
+def test_whole_map_operation_disables_per_key_partitioning() -> None:
     puts = [op("put", 0, 1, 1, None, key="x"), op("put", 2, 3, 1, None, key="y")]
     elsewhere = op("put", 4, 5, 1, None, key="x", resource="other")
     verdict = check([*puts, op("size", 6, 7, result=1), elsewhere], MapModel())
@@ -183,7 +183,7 @@ def test_operations_may_be_given_in_any_order() -> None:
     assert check([op("get", 2, 3, result=1), op("set", 0, 1, 1)], ValueModel())
 
 
-def test_an_operation_that_the_model_does_not_know_is_no_pass() -> None:
+def test_unknown_operation_raises_history_error() -> None:
     with pytest.raises(HistoryError, match=r"ValueModel knows no operation 'frobnicate'"):
         check([op("frobnicate", 0, 1)], ValueModel())
 
@@ -191,7 +191,7 @@ def test_an_operation_that_the_model_does_not_know_is_no_pass() -> None:
 # -- what it says ------------------------------------------------------------------------------------------------------
 
 
-def test_an_explanation_shows_the_order_so_far_and_what_would_have_been_possible() -> None:
+def test_explanation_shows_the_longest_valid_order_and_the_expected_result() -> None:
     operations = [
         op("put", 0, 1, 41, None, key="ann", resource="users", process=2),
         op("put", 2, 9, 42, 41, key="ann", resource="users", process=3),
@@ -213,20 +213,20 @@ def test_an_explanation_shows_the_order_so_far_and_what_would_have_been_possible
     )
 
 
-def test_what_cannot_be_next_is_named_by_its_end() -> None:
+def test_stuck_operations_are_sorted_by_end_time() -> None:
     (failure,) = check([op("get", 0, 9, result=7), op("get", 1, 2, result=8)], ValueModel()).failures
 
     assert [each.result for each in failure.stuck] == [8, 7]
 
 
-def test_an_explanation_without_any_order_says_what_there_is_at_first() -> None:
+def test_explanation_shows_the_initial_state_if_no_operation_can_be_first() -> None:
     explanation = check([op("get", 0, 1, result=1)], ValueModel()).explanation
 
     assert "At first there is None. What would have to be first, and cannot be:" in explanation
     assert "process 0: get() → 1: it would have to answer None" in explanation
 
 
-def test_a_pass_says_what_was_checked() -> None:
+def test_passing_verdict_reports_operation_and_partition_counts() -> None:
     assert check([op("set", 0, 1, 1)], ValueModel()).explanation == "1 operations in 1 parts are linearizable"
 
 
@@ -240,7 +240,7 @@ def simulated(seed: int, count: int = 300, clients: int = 5, unknown: float = 0.
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("unknown", [0.0, 0.1])
-def test_what_keeps_to_the_model_is_linearizable(seed: int, unknown: float) -> None:
+def test_history_generated_from_the_model_is_linearizable(seed: int, unknown: float) -> None:
     verdict = check(simulated(seed, unknown=unknown), ValueModel())
 
     assert verdict, verdict.explanation
@@ -249,7 +249,7 @@ def test_what_keeps_to_the_model_is_linearizable(seed: int, unknown: float) -> N
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("unknown", [0.0, 0.03])
-def test_one_value_that_nobody_wrote_is_found_and_named(seed: int, unknown: float) -> None:
+def test_checker_identifies_a_read_of_a_value_that_was_never_written(seed: int, unknown: float) -> None:
     history = simulated(seed, unknown=unknown)
     reads = [place for place, event in enumerate(history.events) if (event.f, event.type) == ("get", OK)]
     place = random.Random(seed).choice(reads)
@@ -263,7 +263,7 @@ def test_one_value_that_nobody_wrote_is_found_and_named(seed: int, unknown: floa
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_one_count_that_is_off_by_one_is_found(seed: int) -> None:
+def test_checker_detects_an_off_by_one_counter_result(seed: int) -> None:
     chooser = random.Random(seed)
     simulation = Simulation(CounterModel(), chooser, clients=5)
     history = simulation.run(iter(lambda: ("increment", None, None), None), 200)
@@ -282,7 +282,7 @@ def with_value(history: History, place: int, value: Any) -> History:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_thousand_operations_of_five_clients_take_a_few_steps_each(seed: int) -> None:
+def test_checking_a_thousand_operations_takes_few_steps_per_operation(seed: int) -> None:
     verdict = check(simulated(seed, count=1000), ValueModel(), steps_max=10_000)
 
     assert verdict, verdict.explanation
@@ -291,11 +291,11 @@ def test_a_thousand_operations_of_five_clients_take_a_few_steps_each(seed: int) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_ten_thousand_operations_do_not_take_more_steps_each_than_a_thousand(seed: int) -> None:
+def test_step_count_grows_linearly_up_to_ten_thousand_operations(seed: int) -> None:
     assert check(simulated(seed, count=10_000), ValueModel(), steps_max=100_000)
 
 
-def test_steps_that_run_out_are_a_verdict_of_their_own_and_no_pass() -> None:
+def test_exceeding_the_step_limit_gives_an_unknown_verdict() -> None:
     history = simulated(1)
     needed = check(history, ValueModel()).steps
 
@@ -307,7 +307,7 @@ def test_steps_that_run_out_are_a_verdict_of_their_own_and_no_pass() -> None:
     assert verdict.explanation == "the history: undecided, because the steps have run out"
 
 
-def test_one_part_that_fails_decides_whatever_the_steps_of_another() -> None:
+def test_failing_partition_decides_the_verdict_even_if_another_is_undecided() -> None:
     long = [op("put", 10 * n, 10 * n + 1, n, key="long") for n in range(20)]
 
     verdict = check([*long, op("get", 1000, 1001, result=7, key="wrong")], MapModel(), steps_max=10)
@@ -317,7 +317,7 @@ def test_one_part_that_fails_decides_whatever_the_steps_of_another() -> None:
     assert verdict.undecided == (("", "long"),)
 
 
-def test_operations_without_an_end_that_are_the_same_are_as_one() -> None:
+def test_identical_unfinished_operations_do_not_blow_up_the_search() -> None:
     lost = [op("increment", n, None) for n in range(60)]
     seen = [op("get", 100 + 2 * n, 101 + 2 * n, result=n // 2) for n in range(121)]
 
@@ -325,7 +325,7 @@ def test_operations_without_an_end_that_are_the_same_are_as_one() -> None:
     assert check([*lost, *seen, op("get", 999, 1000, result=61)], CounterModel(), steps_max=10_000).failures
 
 
-def test_many_operations_without_an_end_cost_nothing_while_nobody_sees_them() -> None:
+def test_unobserved_unfinished_operations_do_not_blow_up_the_search() -> None:
     lost = [op("set", n, None, 100 + n) for n in range(100)]
     seen = [
         each

@@ -42,7 +42,7 @@ def assert_only(model: Model[Any], *calls: Operation) -> None:
                 assert not verdict, f"{spoiled} passes"
 
 
-def test_a_map() -> None:
+def test_map_model_accepts_only_correct_single_key_results() -> None:
     assert_only(
         MapModel(),
         call("get", key="k", gives=None),
@@ -67,7 +67,7 @@ def test_a_map() -> None:
     )
 
 
-def test_a_map_as_a_whole() -> None:
+def test_map_model_checks_whole_map_operations() -> None:
     assert check(
         one_after_another(
             call("is_empty", gives=True),
@@ -87,7 +87,7 @@ def test_a_map_as_a_whole() -> None:
         assert not check(one_after_another(call("put", 7, key="k", gives=None), wrong), MapModel())
 
 
-def test_a_value() -> None:
+def test_value_model_accepts_only_correct_results() -> None:
     assert_only(
         ValueModel("first"),
         call("get", gives="first"),
@@ -103,7 +103,7 @@ def test_a_value() -> None:
     )
 
 
-def test_a_counter() -> None:
+def test_counter_model_accepts_only_correct_results() -> None:
     assert check(
         one_after_another(
             call("get", gives=0),
@@ -121,7 +121,7 @@ def test_a_counter() -> None:
         assert not check([call(f, 3, gives=99)], CounterModel())
 
 
-def test_a_set() -> None:
+def test_set_model_accepts_only_correct_results() -> None:
     calls = (
         call("contains", "e", gives=False),
         call("add", "e", gives=True),
@@ -147,7 +147,7 @@ def test_a_set() -> None:
 
 
 @pytest.mark.parametrize("model", [MapModel(), ValueModel(), CounterModel(), SetModel(), LockModel()])
-def test_what_a_model_says_it_only_reads_leaves_the_state(model: Model[Any]) -> None:
+def test_read_only_operations_leave_the_model_state_unchanged(model: Model[Any]) -> None:
     assert model.reads
     for f in model.reads:
         assert model.step(model.initial(), op(f, 0, None)) == model.initial()
@@ -155,7 +155,7 @@ def test_what_a_model_says_it_only_reads_leaves_the_state(model: Model[Any]) -> 
 
 @pytest.mark.parametrize("model", [MapModel(), ValueModel()])
 @pytest.mark.parametrize("argument", [None, 1, (1,), (1, 2, 3)])
-def test_a_compare_and_set_without_two_values_is_told_so(model: Model[Any], argument: Any) -> None:
+def test_compare_and_set_without_two_values_raises_history_error(model: Model[Any], argument: Any) -> None:
     with pytest.raises(HistoryError, match=r"cas\(.*its value must be a list of the expected and the new value"):
         check([call("cas", argument, gives=True)], model)
 
@@ -174,7 +174,7 @@ def test_a_compare_and_set_without_two_values_is_told_so(model: Model[Any], argu
         EtcdModel(),
     ],
 )
-def test_a_stranger_is_refused_by_name(model: Model[Any]) -> None:
+def test_model_rejects_an_unknown_operation_by_name(model: Model[Any]) -> None:
     with pytest.raises(HistoryError, match=rf"{type(model).__name__} knows no operation 'frobnicate'"):
         model.step(model.initial(), op("frobnicate", 0, 1))
 
@@ -190,7 +190,7 @@ def unlocked(token: int, gives: Any = None) -> Operation:
     return call("unlock", token, gives=gives)
 
 
-def test_a_lock_has_one_holder_and_tokens_that_grow() -> None:
+def test_lock_model_accepts_sequential_holders_with_increasing_tokens() -> None:
     assert check(one_after_another(locked(4), unlocked(4), locked(9), unlocked(9, True)), LockModel())
 
 
@@ -210,24 +210,24 @@ def test_a_lock_has_one_holder_and_tokens_that_grow() -> None:
         ((locked(4), call("is_locked", gives=False)), "the lock is held by token 4"),
     ],
 )
-def test_a_lock_that_breaks_its_promise_is_found(calls: tuple[Operation, ...], reason: str) -> None:
+def test_lock_model_rejects_invalid_histories_with_a_reason(calls: tuple[Operation, ...], reason: str) -> None:
     verdict = check(one_after_another(*calls), LockModel())
 
     assert not verdict
     assert reason in verdict.explanation
 
 
-def test_a_lock_whose_holder_is_lost_goes_to_the_next() -> None:
+def test_lock_model_allows_a_new_grant_after_the_holder_is_lost() -> None:
     assert check(one_after_another(locked(4), call("lost", 4), unlocked(4, False), locked(9)), LockModel())
 
 
-def test_a_holder_that_was_killed_may_have_lost_the_lock_from_then_on_but_not_before() -> None:
+def test_killed_holder_may_lose_the_lock_only_after_the_kill() -> None:
     killed = op("lost", 2, None, 4)
     assert check([op("lock", 0, 1, result=4), killed, op("lock", 3, 4, result=9)], LockModel())
     assert not check([op("lock", 0, 1, result=4), op("lock", 2, 3, result=9), op("lost", 4, None, 4)], LockModel())
 
 
-def test_a_grant_of_which_nobody_knows_leaves_a_lock_that_may_be_held() -> None:
+def test_indeterminate_lock_call_may_leave_the_lock_held() -> None:
     lost = op("lock", 0, None)
     for then in (op("try_lock", 1, 2, result=None), op("is_locked", 1, 2, result=True), op("lock", 1, 2, result=4)):
         assert check([lost, then], LockModel())
@@ -237,13 +237,13 @@ def test_a_grant_of_which_nobody_knows_leaves_a_lock_that_may_be_held() -> None:
 
 
 @pytest.mark.parametrize("f", ["unlock", "lost"])
-def test_a_grant_of_which_nobody_knows_has_a_token_above_those_before(f: str) -> None:
+def test_indeterminate_grant_must_have_a_higher_token_than_earlier_grants(f: str) -> None:
     before = [op("lock", 0, 1, result=4), op("unlock", 2, 3, 4, None), op("lock", 4, None)]
     assert check([*before, op(f, 5, 6, 5, None)], LockModel())
     assert not check([*before, op(f, 5, 6, 3, None)], LockModel())
 
 
-def test_an_attempt_of_which_nobody_knows_may_have_found_the_lock_held() -> None:
+def test_indeterminate_try_lock_may_have_found_the_lock_held() -> None:
     assert check(one_after_another(locked(4), call("try_lock"), unlocked(4)), LockModel())
     assert not check(one_after_another(locked(4), call("lock"), unlocked(4)), LockModel())
 
@@ -252,18 +252,18 @@ def locked_at(begun: int, token: int) -> Operation:
     return op("lock", begun, begun + 1, result=token)
 
 
-def test_a_release_of_which_nobody_knows_may_have_happened() -> None:
+def test_indeterminate_unlock_may_or_may_not_have_taken_effect() -> None:
     released = op("unlock", 2, None, 4)
     assert check([op("lock", 0, 1, result=4), released, op("lock", 3, 4, result=9)], LockModel())
     assert check([op("lock", 0, 1, result=4), released, op("is_locked", 3, 4, result=True)], LockModel())
 
 
-def test_a_grant_without_a_token_is_told_so() -> None:
+def test_grant_without_a_token_raises_history_error() -> None:
     with pytest.raises(HistoryError, match=r"the result of a grant is its token"):
         check([call("lock", gives=None)], LockModel())
 
 
-def test_what_cannot_be_says_impossible() -> None:
+def test_model_step_returns_impossible_for_an_invalid_result() -> None:
     assert LockModel().step((4, 4), locked(9)) is IMPOSSIBLE
     assert ValueModel().step(1, call("get", gives=2)) is IMPOSSIBLE
 
@@ -275,7 +275,7 @@ def taken(token: int, permits: int = 1, limit: int = 3) -> Operation:
     return call("lock", (permits, limit), gives=token)
 
 
-def test_permits_within_the_limit_are_held_at_a_time() -> None:
+def test_semaphore_model_accepts_concurrent_holders_within_the_limit() -> None:
     calls = taken(4), taken(5, 2), unlocked(4, True), taken(6), call("lost", 5), unlocked(5, False), taken(9, 1, 2)
 
     assert check(one_after_another(*calls), SemaphoreModel())
@@ -292,14 +292,14 @@ def test_permits_within_the_limit_are_held_at_a_time() -> None:
         ((taken(4), call("lost", 5)), "that token holds none"),
     ],
 )
-def test_a_semaphore_that_breaks_its_promise_is_found(calls: tuple[Operation, ...], reason: str) -> None:
+def test_semaphore_model_rejects_invalid_histories_with_a_reason(calls: tuple[Operation, ...], reason: str) -> None:
     verdict = check(one_after_another(*calls), SemaphoreModel())
 
     assert not verdict
     assert reason in verdict.explanation
 
 
-def test_permits_of_which_nobody_knows_are_in_nobody_s_way() -> None:
+def test_indeterminate_acquire_does_not_block_other_semaphore_holders() -> None:
     lost = op("lock", 0, None, (3, 3))
 
     assert check([lost, op("lock", 1, 2, (3, 3), 7)], SemaphoreModel())
@@ -316,7 +316,7 @@ def got(token: int, item: str) -> Operation:
 PUT_TWO = call("put", "a"), call("put", "b")
 
 
-def test_items_are_held_by_one_and_done_once() -> None:
+def test_queue_model_accepts_redelivery_and_single_completion_of_items() -> None:
     calls = (
         got(4, "a"),
         call("back", 4, gives=True),
@@ -346,19 +346,19 @@ def test_items_are_held_by_one_and_done_once() -> None:
         ((got(4, "a"), call("hand_on", (4, ("c",))), got(5, "a")), "it would have to bring one that waits"),
     ],
 )
-def test_a_queue_that_breaks_its_promise_is_found(calls: tuple[Operation, ...], reason: str) -> None:
+def test_queue_model_rejects_invalid_histories_with_a_reason(calls: tuple[Operation, ...], reason: str) -> None:
     verdict = check(one_after_another(*PUT_TWO, *calls), QueueModel())
 
     assert not verdict
     assert reason in verdict.explanation
 
 
-def test_what_a_queue_brings_is_a_token_and_an_item() -> None:
+def test_queue_take_result_must_be_a_token_and_an_item() -> None:
     with pytest.raises(HistoryError, match="its result must be a list of the token and the item"):
         check([*one_after_another(*PUT_TWO), op("take", 9, 10, None, 5)], QueueModel())
 
 
-def test_a_store_of_etcd() -> None:
+def test_etcd_model_accepts_only_correct_results_and_revisions() -> None:
     model = EtcdModel()
 
     assert_only(
@@ -374,7 +374,7 @@ def test_a_store_of_etcd() -> None:
     )
 
 
-def test_a_lease_of_etcd_takes_its_keys_along_and_no_others() -> None:
+def test_etcd_lease_expiry_removes_only_the_attached_keys() -> None:
     def after(*calls: Operation) -> bool:
         puts = [call("put", ("1", lease), key=key, gives=(at, True)) for key, lease, at in records]
         return bool(check(one_after_another(*puts, *calls), EtcdModel()))
@@ -389,7 +389,7 @@ def test_a_lease_of_etcd_takes_its_keys_along_and_no_others() -> None:
 # -- the group ---------------------------------------------------------------------------------------------------------
 
 
-def test_members_may_be_away_but_nobody_is_there_who_has_left_or_has_yet_to_join() -> None:
+def test_group_model_allows_absent_members_but_not_departed_or_unknown_members() -> None:
     joined = call("join", "ann"), call("members", gives=["ann"]), call("join", "bob"), call("members", gives=["bob"])
     assert check(one_after_another(*joined, call("leave", "bob"), call("members", gives=["ann"])), GroupModel())
 

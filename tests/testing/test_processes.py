@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from copycat.testing import processes
-from copycat.testing.processes import LOOPBACK, PORTS, PORTS_EACH, ClusterError, free_ports
+from copycat.testing.processes import LOOPBACK, PORTS, PORTS_PER_PROCESS, ClusterError, free_ports
 
 UNUSED = range(18_000, 20_000)
 """Ports that no test connects to."""
@@ -25,30 +25,30 @@ def test_no_two_processes_are_given_the_same_ports() -> None:
     assert set(given[0]).isdisjoint(given[1] + given[2])  # the others may have ended one before the other
 
 
-def test_a_port_is_given_again_only_after_all_others_and_not_while_somebody_listens(
+def test_port_is_reused_only_after_all_other_ports_and_never_while_in_use(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(processes, "PORTS", UNUSED)  # of the usual ones some rest, for a minute after a connection
-    ports = processes._OwnPorts()
+    ports = processes._ReservedPortRange()
 
-    first, *rest = ports.take(PORTS_EACH // 2)
+    first, *rest = ports.take(PORTS_PER_PROCESS // 2)
     with socket.create_server((LOOPBACK, first)):
-        again = ports.take(PORTS_EACH // 2) + ports.take(PORTS_EACH // 2 - 1)
+        again = ports.take(PORTS_PER_PROCESS // 2) + ports.take(PORTS_PER_PROCESS // 2 - 1)
 
     assert first not in again
-    assert set(again[: PORTS_EACH // 2]).isdisjoint(rest)
+    assert set(again[: PORTS_PER_PROCESS // 2]).isdisjoint(rest)
     assert ports.take(1) != [again[-1]]
 
 
-def test_too_many_ports_and_too_many_processes_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ClusterError, match=f"there are no {PORTS_EACH + 1} free ports"):
-        free_ports(PORTS_EACH + 1)
+def test_port_allocator_raises_when_ports_or_process_slots_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ClusterError, match=f"there are no {PORTS_PER_PROCESS + 1} free ports"):
+        free_ports(PORTS_PER_PROCESS + 1)
 
-    monkeypatch.setattr(processes, "PORTS", range(PORTS.start, PORTS.start + PORTS_EACH))
+    monkeypatch.setattr(processes, "PORTS", range(PORTS.start, PORTS.start + PORTS_PER_PROCESS))
     with socket.socket(type=socket.SOCK_DGRAM) as other:
         try:
             other.bind((LOOPBACK, PORTS.start))
         except OSError:
             pass  # another process has that
         with pytest.raises(ClusterError, match="1 processes use the ports"):
-            processes._OwnPorts()
+            processes._ReservedPortRange()

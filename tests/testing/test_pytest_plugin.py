@@ -49,7 +49,7 @@ def told(pytester: pytest.Pytester, text: str, *arguments: str) -> str:
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
-def test_an_async_test_runs_in_virtual_time_on_a_cluster_that_has_begun(way: str, pytester: pytest.Pytester) -> None:
+def test_cluster_fixture_provides_a_started_cluster_in_virtual_time(way: str, pytester: pytest.Pytester) -> None:
     result = run(
         pytester,
         """
@@ -77,7 +77,7 @@ class TestIt:
     result.assert_outcomes(passed=2)
 
 
-def test_other_async_tests_are_still_pytest_asyncio_s(pytester: pytest.Pytester) -> None:
+def test_other_async_tests_still_run_under_pytest_asyncio(pytester: pytest.Pytester) -> None:
     result = run(
         pytester,
         """
@@ -102,7 +102,7 @@ def test_not_async():
 
 
 @pytest.mark.long
-def test_the_marker_says_what_the_cluster_is_and_runs_once_for_each_seed(pytester: pytest.Pytester) -> None:
+def test_marker_configures_the_cluster_and_runs_the_test_once_per_seed(pytester: pytest.Pytester) -> None:
     result = run(
         pytester,
         """
@@ -155,7 +155,7 @@ class TestIt:
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
-def test_a_failure_tells_the_seed_and_how_to_run_it_again(way: str, pytester: pytest.Pytester) -> None:
+def test_failure_reports_the_seed_and_the_command_to_rerun(way: str, pytester: pytest.Pytester) -> None:
     text = """
 @pytest.mark.copycat(seeds=[1, 2])
 async def test_it(copycat_cluster):
@@ -172,7 +172,7 @@ async def test_it(copycat_cluster):
     run(pytester, text, *WAYS[way], again).assert_outcomes(failed=1)
 
 
-def test_what_the_cluster_did_wrong_fails_the_test(pytester: pytest.Pytester) -> None:
+def test_simulation_error_fails_the_test(pytester: pytest.Pytester) -> None:
     shown = told(
         pytester,
         """
@@ -189,7 +189,7 @@ async def test_it(copycat_cluster):
 
 
 @pytest.mark.long
-def test_the_command_line_can_ask_for_more_seeds_than_the_marker(pytester: pytest.Pytester) -> None:
+def test_copycat_seeds_option_overrides_the_seeds_of_the_marker(pytester: pytest.Pytester) -> None:
     text = """
 @pytest.mark.copycat(seeds=[77])
 async def test_it(copycat_cluster):
@@ -219,7 +219,7 @@ async def test_it(copycat_cluster):
         ("(members=9)", "a simulated cluster has 1 to 7 members, not 9"),
     ],
 )
-def test_a_marker_that_cannot_be_is_told(marker: str, message: str, pytester: pytest.Pytester) -> None:
+def test_invalid_marker_arguments_are_reported(marker: str, message: str, pytester: pytest.Pytester) -> None:
     assert message in told(
         pytester,
         f"""
@@ -231,7 +231,7 @@ async def test_it(copycat_cluster):
 
 
 @pytest.mark.long
-def test_a_marked_test_without_a_cluster_and_a_cluster_in_a_plain_test_are_told(pytester: pytest.Pytester) -> None:
+def test_marker_without_the_fixture_or_fixture_in_a_sync_test_is_reported(pytester: pytest.Pytester) -> None:
     assert "test_it is marked with copycat and does not take copycat_cluster" in told(
         pytester, "@pytest.mark.copycat(members=5)\nasync def test_it(): pass"
     )
@@ -240,7 +240,7 @@ def test_a_marked_test_without_a_cluster_and_a_cluster_in_a_plain_test_are_told(
     )
 
 
-def test_the_plugin_is_found_by_pytest_when_the_package_is_installed() -> None:
+def test_plugin_is_registered_as_a_pytest_entry_point() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 
     assert project["entry-points"]["pytest11"] == {"copycat": MODULE}
@@ -248,7 +248,7 @@ def test_the_plugin_is_found_by_pytest_when_the_package_is_installed() -> None:
 
 
 @pytest.mark.long
-def test_pytest_loads_the_package_as_it_is_where_it_was_installed_with_the_plugin(tmp_path: Path) -> None:
+def test_pytest_does_not_apply_assertion_rewriting_to_the_installed_package(tmp_path: Path) -> None:
     installed = tmp_path / "site" / "copycat_raft-0.dist-info"
     installed.mkdir(parents=True)
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: copycat-raft\nVersion: 0\n")
@@ -269,7 +269,7 @@ def test_it():
     subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=environment, check=True)
 
 
-def test_pytest_starts_as_fast_in_a_project_that_does_not_use_the_plugin() -> None:
+def test_importing_the_plugin_loads_no_other_modules() -> None:
     program = f"""
 import sys, pytest
 before = set(sys.modules)
@@ -281,7 +281,7 @@ assert set(sys.modules) - before == {{{MODULE!r}}}, set(sys.modules) - before
 
 
 @pytest.mark.long
-def test_the_plugin_asks_nothing_of_pytest_that_older_versions_have_not() -> None:
+def test_plugin_loads_with_the_api_of_older_pytest_versions() -> None:
     """Goal: it loads with pytest 6 and pluggy 1.0, whose hooks know no `wrapper` and which name fewer types."""
     program = f"""
 import pytest
@@ -301,7 +301,7 @@ import {MODULE}
 
 @pytest.mark.long
 @pytest.mark.parametrize("module", [MODULE, "copycat.testing.pytest_plugin"])
-def test_the_plugin_can_be_named_where_pytest_does_not_find_it(module: str, tmp_path: Path) -> None:
+def test_plugin_can_be_loaded_explicitly_when_autoload_is_disabled(module: str, tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text("async def test_it(copycat_cluster): pass")
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT / "src")}
 
@@ -309,7 +309,7 @@ def test_the_plugin_can_be_named_where_pytest_does_not_find_it(module: str, tmp_
 
 
 @pytest.mark.long
-def test_copycat_testing_does_without_pytest() -> None:
+def test_simulator_can_be_imported_without_pytest() -> None:
     program = "import sys; sys.modules['pytest'] = None; import copycat_trials.seeds.shrink"
 
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -49,14 +49,14 @@ def caller(recorder: Recorder) -> Caller:
     return recorder.caller("users")
 
 
-async def test_a_call_is_written_before_it_is_made_and_after_its_answer_is_here() -> None:
+async def test_recorder_logs_the_invocation_before_the_call_and_the_result_after() -> None:
     clock = SimulatedClock(lambda: 0.0)
     recorder = Recorder(clock=clock, seed=7)
     caller = recorder.caller("users")
 
     async def put() -> int:
         assert [each.type for each in recorder.history.events] == [INVOKE]
-        clock.be_busy(0.5)
+        clock.add_busy_time(0.5)
         return 40
 
     assert await caller.record("put", put, key="ann", value=41) == 40
@@ -89,7 +89,7 @@ async def test_a_call_is_written_before_it_is_made_and_after_its_answer_is_here(
         (KeyboardInterrupt(), INFO, "KeyboardInterrupt"),
     ],
 )
-async def test_an_error_ends_an_operation_by_its_outcome(
+async def test_error_type_determines_the_recorded_outcome(
     recorder: Recorder, caller: Caller, error: BaseException, kind: str, words: str
 ) -> None:
     with pytest.raises(type(error)):
@@ -100,7 +100,7 @@ async def test_an_error_ends_an_operation_by_its_outcome(
     assert ended.value is (UNSTATED if kind == OK else None)
 
 
-async def test_an_error_at_the_call_ends_the_operation_too(recorder: Recorder, caller: Caller) -> None:
+async def test_synchronous_error_is_recorded_as_a_failure(recorder: Recorder, caller: Caller) -> None:
     def start() -> Awaitable[Any]:
         raise SerializationError("a float is no key")
 
@@ -110,7 +110,7 @@ async def test_an_error_at_the_call_ends_the_operation_too(recorder: Recorder, c
     assert [each.type for each in recorder.history.events] == [INVOKE, FAIL]
 
 
-async def test_a_caller_goes_on_with_a_number_of_its_own_after_an_unknown_outcome_only(recorder: Recorder) -> None:
+async def test_caller_gets_a_new_process_number_only_after_an_unknown_outcome(recorder: Recorder) -> None:
     first, second = recorder.caller(), recorder.caller()
     await first.record("get", lambda: answering(1))
     await second.record("get", lambda: answering(1))
@@ -122,7 +122,7 @@ async def test_a_caller_goes_on_with_a_number_of_its_own_after_an_unknown_outcom
     assert [each.process for each in recorder.history.events if each.type == INVOKE] == [0, 1, 0, 0, 0, 2, 1]
 
 
-async def test_a_caller_does_one_thing_at_a_time(recorder: Recorder, caller: Caller) -> None:
+async def test_caller_rejects_a_second_concurrent_operation(recorder: Recorder, caller: Caller) -> None:
     caller.invoke("get")
     with pytest.raises(HistoryError, match=r"process 0 invokes put while its get is open"):
         await caller.record("put", lambda: answering(1))
@@ -132,12 +132,12 @@ async def test_a_caller_does_one_thing_at_a_time(recorder: Recorder, caller: Cal
 
 
 @pytest.mark.parametrize("end", [Caller.ok, Caller.fail, Caller.info])
-def test_nothing_ends_that_is_not_open(caller: Caller, end: Callable[[Caller], None]) -> None:
+def test_ending_an_operation_raises_if_none_is_open(caller: Caller, end: Callable[[Caller], None]) -> None:
     with pytest.raises(HistoryError, match=r"ends an operation, and this caller has none open"):
         end(caller)
 
 
-def test_what_does_not_await_records_by_itself(recorder: Recorder, caller: Caller) -> None:
+def test_invoke_and_ok_record_an_operation_synchronously(recorder: Recorder, caller: Caller) -> None:
     caller.invoke("put", key="ann", value=41, resource="others")
     caller.ok(40, index=7)
 
@@ -145,7 +145,7 @@ def test_what_does_not_await_records_by_itself(recorder: Recorder, caller: Calle
     assert (begun.resource, ended.resource, ended.value, ended.index) == ("others", "others", 40, 7)
 
 
-async def test_an_answer_is_written_as_json_has_it_or_as_is_wanted(recorder: Recorder, caller: Caller) -> None:
+async def test_result_is_converted_to_json_form_or_by_a_custom_function(recorder: Recorder, caller: Caller) -> None:
     await caller.record("get", lambda: answering([1, {"b": b"x"}]), key=b"k")
     await caller.record("get", lambda: answering({"age": 41}), result=lambda user: user["age"])
 
@@ -153,7 +153,7 @@ async def test_an_answer_is_written_as_json_has_it_or_as_is_wanted(recorder: Rec
     assert recorder.history.events[0].key == "b'k'"
 
 
-def test_faults_are_lines_of_the_nemesis(recorder: Recorder) -> None:
+def test_faults_are_recorded_as_nemesis_events(recorder: Recorder) -> None:
     recorder.fault("cut", ["a", "b"])
     recorder.fault("heal")
 
@@ -163,7 +163,7 @@ def test_faults_are_lines_of_the_nemesis(recorder: Recorder) -> None:
     ]
 
 
-async def test_a_file_has_every_line_as_soon_as_it_is_written(tmp_path: Path) -> None:
+async def test_each_event_is_flushed_to_the_file_immediately(tmp_path: Path) -> None:
     path = tmp_path / "run.jsonl"
     with Recorder(path, seed=7) as recorder:
         caller = recorder.caller()
@@ -177,7 +177,7 @@ async def test_a_file_has_every_line_as_soon_as_it_is_written(tmp_path: Path) ->
     assert len(read(path)) == 2
 
 
-def test_a_file_replaces_what_was_there(tmp_path: Path) -> None:
+def test_recorder_overwrites_an_existing_file(tmp_path: Path) -> None:
     path = tmp_path / "run.jsonl"
     path.write_text("of yesterday\n" * 9, encoding="utf-8")
     with Recorder(path):
@@ -186,13 +186,13 @@ def test_a_file_replaces_what_was_there(tmp_path: Path) -> None:
     assert json.loads(path.read_text(encoding="utf-8")) == {"format": "copycat-history/1"}
 
 
-def test_the_format_is_no_fact_to_give_and_nothing_is_opened_for_it(tmp_path: Path) -> None:
+def test_recorder_rejects_format_as_a_metadata_key_without_creating_a_file(tmp_path: Path) -> None:
     with pytest.raises(HistoryError, match=r"cannot be passed as metadata"):
         Recorder(tmp_path / "run.jsonl", format="mine")
     assert not list(tmp_path.iterdir())
 
 
-async def test_several_recorders_count_without_meeting() -> None:
+async def test_several_recorders_use_disjoint_process_numbers() -> None:
     recorders = [Recorder(clock=SimulatedClock(lambda: 0.0), first=number, step=2) for number in range(2)]
     for recorder in recorders:
         caller = recorder.caller()
@@ -205,7 +205,7 @@ async def test_several_recorders_count_without_meeting() -> None:
     ]  # fmt: skip
 
 
-async def test_a_map_used_at_once_by_many_is_recorded_and_linearizable(recorder: Recorder) -> None:
+async def test_recorded_history_of_concurrent_map_use_is_linearizable(recorder: Recorder) -> None:
     users = await (await connect(Replicas(DistributedMap))).create("users", DistributedMap[str, int])
 
     async def use(caller: Caller, number: int) -> None:

@@ -19,14 +19,14 @@ class Herald(StateMachine, name="test.herald", version=1):
         executor.publish(commit.session, 0, 1, text)
 
 
-def test_a_member_that_has_sent_its_events_is_in_the_same_state_as_one_that_has_yet_to() -> None:
+def test_replica_dump_ignores_events_that_are_waiting_to_be_sent() -> None:
     log = log_of(Herald)
     log.replicas.append(log.make())
     session = log.register()
     log.append(ItemKind.COMMANDS, session, 1, 0, 1, encode_operations([[0, 0, TELL, "hello"]]))
     one, other = (replica.executor for replica in log.replicas)
-    one.context.published[session] = None  # as it is until its driver asks; the log has asked both
+    one.context.sessions_with_new_events[session] = None  # as it is until its driver asks; the log has asked both
 
-    assert one.context.published != other.context.published
+    assert one.context.sessions_with_new_events != other.context.sessions_with_new_events
     assert replica_differences(dump_replica(one), dump_replica(other)) == ""
     assert dump_replica(one) == dump_replica(other)

@@ -34,7 +34,7 @@ class Others(Whims, name="test.other whims"):
         self.seen.append([random.random(), str(uuid4()), datetime.now().isoformat()])
 
 
-def test_a_difference_comes_with_the_lines_that_may_make_it() -> None:
+def test_replay_mismatch_lists_the_lines_with_nondeterministic_calls() -> None:
     whims = StateMachineHarness(Others)
     whims.apply(Others.note())
 
@@ -45,7 +45,7 @@ def test_a_difference_comes_with_the_lines_that_may_make_it() -> None:
     assert "test_suspects.py:28 calls time.time_ns()" in str(caught.value)
 
 
-def test_a_warning_names_what_goes_over_a_set_in_no_order() -> None:
+def test_check_replay_warns_about_unordered_set_iteration() -> None:
     class Tags(Whims, name="test.tags"):
         @command
         def first(self) -> str:
@@ -70,13 +70,13 @@ def test_a_warning_names_what_goes_over_a_set_in_no_order() -> None:
     assert len(caught) == 3
 
 
-def test_a_sound_class_is_not_warned_of() -> None:
+def test_check_replay_does_not_warn_about_a_correct_class() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         StateMachineHarness(Whims).check_replay()
 
 
-def test_a_default_that_all_calls_share_is_refused_with_its_place() -> None:
+def test_mutable_default_argument_of_a_command_is_rejected_with_its_location() -> None:
     with pytest.raises(ConfigurationError, match=r"Lists.add has one default of items .* at test_suspects\.py:\d+"):
 
         class Lists(StateMachine):
@@ -92,7 +92,7 @@ def refusal(harness: StateMachineHarness) -> str:
     return str(caught.value)
 
 
-def test_a_default_that_changes_is_named_by_its_line_in_plain_methods_and_in_the_class() -> None:
+def test_mutated_default_argument_or_class_attribute_is_reported_with_its_line() -> None:
     class Counts(StateMachine):
         @command
         def count(self) -> int:
@@ -117,7 +117,7 @@ def test_a_default_that_changes_is_named_by_its_line_in_plain_methods_and_in_the
     assert re.search(r"test_suspects\.py:\d+ makes one notes for all machines: make it in __init__", refusal(shares))
 
 
-def test_an_argument_that_is_kept_and_changed_later_is_named_by_its_line() -> None:
+def test_argument_stored_without_a_copy_is_reported_with_its_line() -> None:
     class Teams(StateMachine):
         teams: dict[str, list[str]]
         last: list[str]
@@ -143,7 +143,7 @@ def test_an_argument_that_is_kept_and_changed_later_is_named_by_its_line() -> No
     assert re.search(r"test_suspects\.py:\d+ stores people without copying it", refusal(harness))
 
 
-def test_a_set_that_is_an_argument_or_made_on_the_way_is_warned_of_too() -> None:
+def test_check_replay_warns_about_iteration_over_set_arguments_and_temporary_sets() -> None:
     class Draws(StateMachine):
         drawn: list[str]
 

@@ -78,7 +78,7 @@ class Bank(StateMachine, name="acme.bank", version=3, upgrades=1):
         self.balance -= 1
 
 
-def test_a_machine_becomes_each_later_version_in_turn_and_has_its_operations() -> None:
+def test_state_machine_upgrades_through_each_version_and_gains_its_operations() -> None:
     bank = StateMachineHarness(Bank, version=1)
     session = bank.session()
     assert bank.apply(Deposit(500)) == 500
@@ -100,7 +100,7 @@ def test_a_machine_becomes_each_later_version_in_turn_and_has_its_operations() -
     bank.check_replay()
 
 
-def test_the_harness_begins_with_the_latest_version_and_goes_nowhere_from_there() -> None:
+def test_harness_starts_at_the_latest_version_and_cannot_upgrade_further() -> None:
     bank = StateMachineHarness(Bank)
 
     assert bank.machine.told == [2, 3]
@@ -110,7 +110,7 @@ def test_the_harness_begins_with_the_latest_version_and_goes_nowhere_from_there(
         StateMachineHarness(Bank, version=4)
 
 
-def test_before_the_step_a_snapshot_is_that_of_the_old_class() -> None:
+def test_snapshot_before_the_upgrade_matches_the_old_class() -> None:
     banks = [StateMachineHarness(OldBank), StateMachineHarness(Bank, version=1)]
     for bank in banks:
         bank.apply(Deposit(3))
@@ -154,7 +154,7 @@ def nothing(commit: Commit) -> None: ...
         ),
     ],
 )
-def test_operations_that_cannot_be_are_refused_at_the_start_whatever_version_they_are_of(
+def test_invalid_operations_of_any_version_are_rejected_at_startup(
     configure: Callable[[Executor], object], message: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=message):
@@ -162,6 +162,6 @@ def test_operations_that_cannot_be_are_refused_at_the_start_whatever_version_the
 
 
 @pytest.mark.parametrize("options", [{"version": 2, "upgrades": 2}, {"upgrades": 1}, {"version": 2, "upgrades": 0}])
-def test_a_class_upgrades_an_earlier_version(options: dict[str, int]) -> None:
+def test_upgrades_option_must_name_an_earlier_version(options: dict[str, int]) -> None:
     with pytest.raises(ConfigurationError, match="upgrades= an earlier version than"):
         machine(lambda executor: None, **options)

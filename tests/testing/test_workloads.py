@@ -11,8 +11,8 @@ from copycat.testing.history import read
 from copycat.testing.recorder import Recorder
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat_trials.workload.rights import open_guest
-from copycat_trials.workload.work import Site
-from copycat_trials.workload.workload import MACHINES, Workload, judge
+from copycat_trials.workload.work import WorkloadContext
+from copycat_trials.workload.workload import MACHINES, WorkloadRunner, run_checkers
 
 pytestmark = pytest.mark.simulation
 
@@ -20,30 +20,30 @@ KINDS = ("ledger", "value", "lock", "topic", "reads", "watch")
 """Some that make notes of every sort."""
 
 
-def test_a_history_that_was_in_a_file_gets_the_same_verdict(tmp_path: Path) -> None:
+def test_history_read_from_a_file_gets_the_same_verdict(tmp_path: Path) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        site = Site(cluster, Recorder(clock=SimulatedClock(lambda: cluster.now)), pace=0.3)
-        workload = Workload(site, KINDS)
+        site = WorkloadContext(cluster, Recorder(clock=SimulatedClock(lambda: cluster.now)), pace=0.3)
+        workload = WorkloadRunner(site, KINDS)
         for name in ("ann", "bob"):
-            await workload.begin(name)
+            await workload.start_client(name)
         await cluster.until(lambda: cluster.now > 1.5, 10, "some work")
         workload.stop()
-        await cluster.until(lambda: not workload.living, 60, "calls to end")
+        await cluster.until(lambda: not workload.active_clients, 60, "calls to end")
         judges = await cluster.client()
-        await workload.say_last(judges)
-        await workload.conclude(judges)
+        await workload.send_final_messages(judges)
+        await workload.read_final_state(judges)
         await cluster.until(workload.is_settled, 60, "events to be heard")
 
-        found = workload.checks()
+        found = workload.run_checks()
         site.recorder.history.write(tmp_path / "history.jsonl")
 
-        assert judge(read(tmp_path / "history.jsonl"), KINDS) == found
-        assert [check.name for check in found if not check.is_kept] == []
+        assert run_checkers(read(tmp_path / "history.jsonl"), KINDS) == found
+        assert [check.name for check in found if not check.has_passed] == []
 
     simulate(scenario, members=1, resources=MACHINES)
 
 
-def test_a_guest_that_finds_no_cluster_is_opened_again() -> None:
+def test_open_guest_retries_until_the_cluster_is_available() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.client("ann")
         cluster.crash(*cluster.nodes)

@@ -17,7 +17,7 @@ from copycat.util.address import Address
         ("[::1]:5001", Address("::1", 5001)),
     ],
 )
-def test_an_address_is_read_and_written_alike(text: str, address: Address) -> None:
+def test_address_round_trips_through_parse_and_str(text: str, address: Address) -> None:
     assert Address.parse(text) == address
     assert str(address) == text.strip()
 
@@ -25,25 +25,25 @@ def test_an_address_is_read_and_written_alike(text: str, address: Address) -> No
 @pytest.mark.parametrize(
     "text", ["", "h", "h:", ":1", "h:x", "h:-1", "h:65536", "::1:5", "[::1]", "h:1:2", "a b:1", "h:\u0661", "h/:1"]
 )
-def test_a_bad_address_is_a_configuration_error_that_quotes_it(text: str) -> None:
+def test_invalid_address_raises_configuration_error(text: str) -> None:
     with pytest.raises(ConfigurationError):
         Address.parse(text)
 
 
 @given(st.text())
-def test_any_text_is_an_address_or_a_configuration_error(text: str) -> None:
+def test_arbitrary_text_parses_or_raises_configuration_error(text: str) -> None:
     try:
         assert Address.parse(str(Address.parse(text))) == Address.parse(text)
     except ConfigurationError:
         pass
 
 
-def test_ports_are_integers_in_range() -> None:
+def test_port_must_be_an_integer_in_range() -> None:
     for port in (-1, 65_536, True):
         with pytest.raises(ConfigurationError):
             Address("h", port)
 
 
-def test_loopback_is_told_without_looking_anything_up() -> None:
+def test_loopback_is_detected_without_a_dns_lookup() -> None:
     assert all(Address(host, 1).is_loopback for host in ("localhost", "LocalHost.", "127.9.9.9", "::1"))
     assert not any(Address(host, 1).is_loopback for host in ("h1", "0.0.0.0", "::", "10.0.0.1", "localhost.evil"))

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from copycat.util.clock import Clock, SystemClock, clock_that_counts_sleep
+from copycat.util.clock import Clock, SystemClock, find_boottime_clock
 
 
 def test_the_system_clock_moves_forward() -> None:
@@ -16,10 +16,10 @@ def test_the_system_clock_moves_forward() -> None:
     assert one[2] > 1_600_000_000_000
 
 
-def test_the_time_asleep_counts_by_the_clock_that_each_system_has_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suspend_aware_clock_is_chosen_per_platform(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "clock_gettime_ns", lambda clock: clock)
     for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):  # Linux; macOS, where time.monotonic() stands still
         monkeypatch.setattr(time, name, 77, raising=False)
-        assert clock_that_counts_sleep()() == 77
+        assert find_boottime_clock()() == 77
         monkeypatch.delattr(time, name)
-    assert clock_that_counts_sleep() is time.monotonic_ns
+    assert find_boottime_clock() is time.monotonic_ns

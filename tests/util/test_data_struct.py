@@ -19,7 +19,7 @@ from copycat.resource import Entry
 from copycat.util.address import Address
 
 
-def test_the_functions_of_dataclasses_take_it() -> None:
+def test_dataclasses_functions_accept_a_data_struct() -> None:
     address = Address("h1", 5001)
 
     assert dataclasses.is_dataclass(Address)
@@ -28,7 +28,7 @@ def test_the_functions_of_dataclasses_take_it() -> None:
     assert dataclasses.astuple(address) == ("h1", 5001)
 
 
-def test_what_is_inside_becomes_dicts_too() -> None:
+def test_asdict_converts_a_nested_data_struct() -> None:
     @dataclasses.dataclass
     class Team:
         first: Address
@@ -36,7 +36,7 @@ def test_what_is_inside_becomes_dicts_too() -> None:
     assert dataclasses.asdict(Team(Address("h1", 5001))) == {"first": {"host": "h1", "port": 5001}}
 
 
-def test_it_behaves_as_a_frozen_dataclass_does() -> None:
+def test_data_struct_behaves_like_a_frozen_dataclass() -> None:
     address = Address("h1", 5001)
 
     with pytest.raises(AttributeError):
@@ -55,7 +55,7 @@ def test_it_behaves_as_a_frozen_dataclass_does() -> None:
         *(MapChange, Member, Problem, Retry, SetChange, ValueChange),
     ],
 )
-def test_what_programs_are_given_is_a_dataclass(kind: type) -> None:
+def test_public_result_types_are_real_dataclasses(kind: type) -> None:
     """Some web frameworks make such an object again from a dict, without its constructor. No Struct lets them."""
     assert dataclasses.is_dataclass(kind)
     assert type(object.__new__(kind)) is kind

@@ -41,7 +41,7 @@ def thing() -> Any:
     )
 
 
-def test_without_an_event_loop_the_object_is_built_at_once() -> None:
+def test_object_is_built_immediately_without_an_event_loop() -> None:
     assert type(thing()).__name__ == "Thing"
 
 

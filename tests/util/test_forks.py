@@ -21,7 +21,7 @@ from copycat.testing.processes import free_ports
 from copycat.util import open_files
 from copycat.util import open_files as forks
 from copycat.util.lazy_import import paused_collector
-from copycat.util.open_files import forget, keep_from_children, stop_listening
+from copycat.util.open_files import protect_from_forks, stop_listening, unprotect_descriptor
 from tests import forked
 
 
@@ -47,32 +47,32 @@ def child() -> Iterator[None]:
         os.waitpid(process, 0)
 
 
-def test_a_file_that_is_closed_and_not_forgotten_yet_lets_a_child_keep_no_other() -> None:
+def test_child_drops_registered_descriptors_even_if_one_is_already_closed() -> None:
     early = os.open(os.devnull, os.O_RDONLY)  # the lowest free number, which the child gets for its own use
     ours, theirs = socket.socketpair()
     descriptors = early, theirs.fileno()
     with ours, theirs:
         for descriptor in descriptors:
-            keep_from_children(descriptor)
+            protect_from_forks(descriptor)
         os.close(early)
         process = os.fork()
         if not process:
-            os._exit(stat.S_ISSOCK(os.fstat(theirs.fileno()).st_mode) or bool(open_files._own))
+            os._exit(stat.S_ISSOCK(os.fstat(theirs.fileno()).st_mode) or bool(open_files._protected_descriptors))
         for descriptor in descriptors:
-            forget(descriptor)
+            unprotect_descriptor(descriptor)
 
     assert os.waitpid(process, 0)[1] == 0
 
 
 @pytest.mark.parametrize("is_kept", [True, False])
-def test_a_child_holds_the_other_end_open_only_of_what_was_not_kept_from_it(is_kept: bool) -> None:
+def test_child_inherits_only_descriptors_that_are_not_registered(is_kept: bool) -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        keep_from_children(theirs.fileno())
+        protect_from_forks(theirs.fileno())
         if not is_kept:
-            forget(theirs.fileno())
+            unprotect_descriptor(theirs.fileno())
         with child():
-            forget(theirs.fileno())
+            unprotect_descriptor(theirs.fileno())
             theirs.close()
             ours.setblocking(False)
             if is_kept:
@@ -82,17 +82,17 @@ def test_a_child_holds_the_other_end_open_only_of_what_was_not_kept_from_it(is_k
                     ours.recv(1)
 
 
-def test_a_lock_is_free_when_it_is_closed_though_a_child_has_yet_to_let_go(tmp_path: Path) -> None:
-    disk, path, others = OsDisk(), f"{tmp_path}/lock", set(forks._own)
+def test_closed_lock_is_free_even_if_a_child_still_has_the_descriptor(tmp_path: Path) -> None:
+    disk, path, others = OsDisk(), f"{tmp_path}/lock", set(forks._protected_descriptors)
     lock = disk.lock(path)
-    (ours,) = forks._own - others
+    (ours,) = forks._protected_descriptors - others
     childs = os.dup(ours)  # as a fork makes it
     lock.close()
     disk.lock(path).close()
     os.close(childs)
 
 
-def test_a_port_is_free_though_a_child_has_its_listener() -> None:
+def test_port_is_free_even_if_a_child_inherited_the_listener() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, child():
         address = listener.getsockname()
         stop_listening(listener.fileno())
@@ -100,7 +100,7 @@ def test_a_port_is_free_though_a_child_has_its_listener() -> None:
         socket.create_server(address).close()
 
 
-def test_a_child_that_another_thread_makes_during_the_opening_holds_nothing(
+def test_child_forked_while_a_file_is_being_opened_does_not_inherit_its_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     children = child()
@@ -116,10 +116,10 @@ def test_a_child_that_another_thread_makes_during_the_opening_holds_nothing(
 
     monkeypatch.setattr(os, "open", open_slowly)
     path = f"{tmp_path}/lock"
-    descriptor = forks.kept_from_children(lambda: os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
+    descriptor = forks.open_protected_from_forks(lambda: os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
     forking.join()
     fcntl.flock(descriptor, fcntl.LOCK_EX)
-    forget(descriptor)
+    unprotect_descriptor(descriptor)
     os.close(descriptor)  # as when the process is killed
     try:
         OsDisk().lock(path).close()
@@ -128,7 +128,7 @@ def test_a_child_that_another_thread_makes_during_the_opening_holds_nothing(
 
 
 @pytest.mark.parametrize("thread", [True, False])
-async def test_a_replica_is_opened_again_while_a_child_of_its_process_lives(tmp_path: Path, thread: bool) -> None:
+async def test_replica_can_be_reopened_while_a_forked_child_lives(tmp_path: Path, thread: bool) -> None:
     members = f"a=127.0.0.1:{free_ports(1)[0]}"
 
     def replica() -> CopycatReplica:
@@ -191,18 +191,16 @@ def fork_during_import(folder: Path, module: str, thread: str) -> set[str]:
 @pytest.mark.parametrize(
     ("module", "thread"), [("slow", "copycat-loading"), ("copycat.slow", "program"), ("uvloop", "program")]
 )
-def test_a_fork_waits_for_an_import_of_copycat_which_would_stay_locked_in_the_child(
-    tmp_path: Path, module: str, thread: str
-) -> None:
+def test_fork_waits_for_a_copycat_import_in_another_thread(tmp_path: Path, module: str, thread: str) -> None:
     assert fork_during_import(tmp_path, module, thread) == {"waits", "42"}
 
 
 @pytest.mark.parametrize("thread", ["program", "copycat-listeners", "copycat-function_0"])
-def test_a_fork_does_not_wait_for_an_import_of_the_program(tmp_path: Path, thread: str) -> None:
+def test_fork_does_not_wait_for_an_application_import(tmp_path: Path, thread: str) -> None:
     assert fork_during_import(tmp_path, "slow", thread) == {"0"}
 
 
-def test_a_child_collects_garbage_though_another_thread_has_paused_that() -> None:
+def test_child_enables_gc_even_if_another_thread_paused_it() -> None:
     has_paused, is_over = threading.Event(), threading.Event()
 
     def pause() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from copycat.util import large_pages
-from copycat.util.large_pages import PAGE_BYTES, PIECE_BYTES, REGIONS, ask, full_pieces
+from copycat.util.large_pages import PAGE_BYTES, REQUEST_BYTES, SMAPS_PATH, eligible_ranges, request_huge_pages
 
 FACTS = "Size: {size} kB\nRss: {used} kB\nVmFlags: rd wr mr\n"
 
@@ -29,35 +29,35 @@ def region(start: int, pages: float, used: float = 1, rights: str = "rw-p", path
         (region(8 * PAGE_BYTES, 3, used=0.9), []),  # what is not in use would take memory
         (region(8 * PAGE_BYTES, 3, rights="r--p"), []),
         (region(8 * PAGE_BYTES, 3, path="/usr/lib/python"), []),
-        (region(0, 20), [(0, PIECE_BYTES), (PIECE_BYTES, 4 * PAGE_BYTES)]),
+        (region(0, 20), [(0, REQUEST_BYTES), (REQUEST_BYTES, 4 * PAGE_BYTES)]),
         (region(0, 3, used=0.5) + region(4 * PAGE_BYTES, 1), [(4 * PAGE_BYTES, PAGE_BYTES)]),
     ],
 )
-def test_only_full_regions_of_data_can_be_on_large_pages(said: str, pieces: list[tuple[int, int]]) -> None:
-    assert list(full_pieces(said.splitlines(keepends=True))) == pieces
+def test_only_fully_resident_data_regions_qualify_for_large_pages(said: str, pieces: list[tuple[int, int]]) -> None:
+    assert list(eligible_ranges(said.splitlines(keepends=True))) == pieces
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not REGIONS.exists(), reason="needs Linux")
-def test_what_is_in_memory_stays_as_it_is() -> None:
+@pytest.mark.skipif(not SMAPS_PATH.exists(), reason="needs Linux")
+def test_requesting_large_pages_preserves_memory_contents() -> None:
     with mmap.mmap(-1, 4 * PAGE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) as memory:
         memory.write(bytes(range(256)) * (len(memory) // 256))
-        with REGIONS.open() as lines:
-            pieces = list(full_pieces(lines))
+        with SMAPS_PATH.open() as lines:
+            pieces = list(eligible_ranges(lines))
         assert pieces
         for start, size in pieces:
-            ask(start, size)  # the answer depends on the system, and on what earlier tests have mapped
+            request_huge_pages(start, size)  # the answer depends on the system, and on what earlier tests have mapped
         assert memory[:] == bytes(range(256)) * (len(memory) // 256)
 
 
-@pytest.mark.parametrize("missing", ["USED", "REGIONS"])
-def test_a_host_that_does_not_tell_is_asked_no_more(
+@pytest.mark.parametrize("missing", ["STATM_PATH", "SMAPS_PATH"])
+def test_large_page_scan_stops_when_proc_files_are_missing(
     missing: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "statm").write_text("2 1 0 0 0 0 0")
-    monkeypatch.setattr(large_pages, "USED", tmp_path / "statm")
+    monkeypatch.setattr(large_pages, "STATM_PATH", tmp_path / "statm")
     monkeypatch.setattr(large_pages, missing, tmp_path / "missing")
-    monkeypatch.setattr(large_pages, "LARGE_BYTES", 0)
-    monkeypatch.setattr(large_pages, "REST_SECONDS", 0.0)
+    monkeypatch.setattr(large_pages, "RESIDENT_BYTES_MIN", 0)
+    monkeypatch.setattr(large_pages, "POLL_INTERVAL_SECONDS", 0.0)
 
-    large_pages.look(threading.Event())  # returns, and raises nothing
+    large_pages.monitor_memory_growth(threading.Event())  # returns, and raises nothing

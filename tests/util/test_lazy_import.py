@@ -20,7 +20,7 @@ def run(program: str) -> str:
     return subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, text=True).stdout
 
 
-def test_whoever_imports_copycat_and_opens_a_client_loads_no_server() -> None:
+def test_opening_a_client_imports_no_server_modules() -> None:
     loaded = run(
         "import sys, copycat; copycat.open('copycat://127.0.0.1:5001'); from copycat.raft import RaftClient; "
         "print(*sorted(sys.modules))"
@@ -40,15 +40,25 @@ copycat.open("data", shared=True)  # which only `await` opens
 """
 GET = """
 import sys
-import copycat, copycat.cli.main as cli, copycat.cli.guest
-from copycat.kinds.kind import KINDS
+import copycat, copycat.cli.main as cli, copycat.cli.shared_directory
+from copycat.adapters.base import KINDS
 cli.make_parsers([cli.load("get")])
 copycat.open("data", shared=True, resources=[])
 KINDS["copycat.map"]
 """
 LOADED = 'print(*(name.removeprefix("copycat.") for name in sys.modules if name.startswith("copycat.")))'
-SERVERS = ("raft.core", "raft.machine", "raft.server", "replica", "shipped", "access", "backups", "web", "etcd")
-KINDS = ("atomic", "collections", "coordination", "group", "kinds")
+SERVERS = (
+    "raft.core",
+    "raft.machine",
+    "raft.server",
+    "replica",
+    "builtin_resources",
+    "access",
+    "backups",
+    "web",
+    "etcd",
+)
+KINDS = ("atomic", "collections", "coordination", "group", "adapters")
 
 
 def loaded(program: str, *rooms: str) -> set[str]:
@@ -57,8 +67,8 @@ def loaded(program: str, *rooms: str) -> set[str]:
 
 
 @pytest.mark.long
-def test_programs_that_end_soon_load_no_server_where_others_hold_the_directory() -> None:
-    """It would take twice as long. Who stays loads the rest a moment later: see `ReplicaHolder.get_ready_soon`."""
+def test_short_lived_shared_directory_client_imports_no_server_modules() -> None:
+    """It would take twice as long. Who stays loads the rest a moment later: see `ReplicaHost.schedule_code_preload`."""
     for program in (SHORT, GET):
         assert loaded(program, "shared.copycat", *SERVERS) == {"shared.copycat"}
         assert loaded(program, "io.storage") == {
@@ -67,15 +77,15 @@ def test_programs_that_end_soon_load_no_server_where_others_hold_the_directory()
 
 
 @pytest.mark.long
-def test_a_command_that_reads_a_map_loads_no_other_kind_of_resource() -> None:
+def test_map_command_imports_no_other_resource_types() -> None:
     assert loaded(GET, *KINDS) == {
         *("collections", "collections.map", "collections.map_machine", "collections.watching"),
-        *("collections.watched_machine", "kinds", "kinds.kind", "kinds.map", "kinds.notation"),
+        *("collections.watched_machine", "adapters", "adapters.base", "adapters.map", "adapters.json_form"),
     }
 
 
 @pytest.mark.long
-def test_what_is_loaded_later_is_what_its_module_has() -> None:
+def test_lazy_names_resolve_to_the_real_objects() -> None:
     assert copycat.CopycatReplica is CopycatReplica
     assert raft.RaftServer is RaftServer
     assert copycat.Storage is Storage
@@ -85,14 +95,14 @@ def test_what_is_loaded_later_is_what_its_module_has() -> None:
     ) == ("CopycatReplica Status\n")
 
 
-def test_a_name_that_is_nowhere_is_told_as_of_any_module() -> None:
+def test_unknown_name_raises_the_standard_attribute_or_import_error() -> None:
     with pytest.raises(AttributeError, match=r"^module 'copycat' has no attribute 'CopycatReplicant'$"):
         _ = copycat.CopycatReplicant  # type: ignore[attr-defined]  # just that
     with pytest.raises(ImportError, match=r"cannot import name 'Servant' from 'copycat\.raft'"):
         from copycat.raft import Servant  # type: ignore[attr-defined]  # noqa: F401  # likewise
 
 
-def test_all_names_are_listed_before_they_are_loaded() -> None:
+def test_dir_lists_lazy_names_before_they_are_loaded() -> None:
     assert run("import copycat; print('CopycatReplica' in dir(copycat), 'CopycatReplica' in vars(copycat))") == (
         "True False\n"
     )
@@ -108,7 +118,7 @@ def fail_while_paused() -> None:
 
 
 @pytest.mark.parametrize("runs", [True, False])
-def test_after_a_pause_the_collector_is_as_it_was_also_after_an_error(runs: bool) -> None:
+def test_gc_state_is_restored_after_a_pause_even_on_error(runs: bool) -> None:
     was_enabled = gc.isenabled()
     try:
         (gc.enable if runs else gc.disable)()

@@ -10,7 +10,7 @@ from copycat.util.listeners import Listener, Listeners
 from copycat.util.tasks import TaskOwner
 
 
-def test_listeners_hear_in_order_until_closed() -> None:
+def test_listeners_are_called_in_order_until_closed() -> None:
     heard: list[tuple[str, int]] = []
     listeners: Listeners[int] = Listeners()
     first = listeners.add(lambda value: heard.append(("a", value)))
@@ -26,7 +26,7 @@ def test_listeners_hear_in_order_until_closed() -> None:
     assert first.is_closed
 
 
-def test_a_failing_listener_is_logged_and_the_others_hear(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_listener_is_logged_and_other_listeners_still_run(caplog: pytest.LogCaptureFixture) -> None:
     heard: list[int] = []
     listeners: Listeners[int] = Listeners("states")
     listeners.add(lambda value: 1 // value)
@@ -36,7 +36,7 @@ def test_a_failing_listener_is_logged_and_the_others_hear(caplog: pytest.LogCapt
     assert "a listener of states failed" in caplog.text
 
 
-def test_a_listener_closed_by_another_is_skipped_and_one_added_waits() -> None:
+def test_listeners_closed_or_added_during_notify_are_not_called() -> None:
     heard: list[str] = []
     listeners: Listeners[int] = Listeners()
     later: list[Listener[int]] = []
@@ -70,7 +70,7 @@ async def test_coroutine_listeners_start_in_order_and_are_not_awaited() -> None:
     assert heard == ["a", "b"]
 
 
-async def test_coroutine_listeners_run_in_the_given_owner_and_end_with_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_closing_the_task_owner_cancels_coroutine_listeners(caplog: pytest.LogCaptureFixture) -> None:
     owner = TaskOwner("owner")
     listeners: Listeners[int] = Listeners("l", tasks=owner)
 
@@ -85,7 +85,7 @@ async def test_coroutine_listeners_run_in_the_given_owner_and_end_with_it(caplog
     assert (len(owner), caplog.records) == (0, [])
 
 
-async def test_an_owner_ends_the_tasks_of_those_within_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_closing_a_task_owner_cancels_the_tasks_of_nested_owners(caplog: pytest.LogCaptureFixture) -> None:
     outer = TaskOwner("outer")
     inner = TaskOwner("inner", within=outer)
 
@@ -97,7 +97,7 @@ async def test_an_owner_ends_the_tasks_of_those_within_it(caplog: pytest.LogCapt
             await asyncio.Event().wait()
         await asyncio.Event().wait()
 
-    outer.expect_the_end()
+    outer.announce_shutdown()
     inner.start(uses_what_is_closed())
     stubborn = inner.start(goes_on(), name="stubborn")
     await outer.wait_for_all(0)
@@ -111,12 +111,12 @@ async def test_an_owner_ends_the_tasks_of_those_within_it(caplog: pytest.LogCapt
     assert (len(inner), len(outer)) == (0, 0)
 
 
-def test_only_callables_listen() -> None:
+def test_adding_a_non_callable_listener_raises_type_error() -> None:
     with pytest.raises(TypeError):
         Listeners[int]().add(5)  # type: ignore[arg-type]  # the point
 
 
-def test_log_records_carry_their_facts(caplog: pytest.LogCaptureFixture) -> None:
+def test_failure_log_record_includes_the_listeners_name(caplog: pytest.LogCaptureFixture) -> None:
     listeners: Listeners[int] = Listeners("states")
     listeners.add(lambda _: 1 // 0)
     with caplog.at_level(logging.ERROR):

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from copycat.errors import ClosedError, ForkedError, ThreadError
-from copycat.util.loop_thread import Context, Gate, LoopThread, on_own_thread
+from copycat.util.loop_thread import Context, Gate, LoopThread, run_in_new_thread
 
 NAME = "the thread of this test"
 
@@ -32,7 +32,7 @@ async def answer() -> int:
     return 42
 
 
-async def test_work_runs_there_until_it_is_closed(thread: LoopThread) -> None:
+async def test_loop_thread_runs_coroutines_until_closed(thread: LoopThread) -> None:
     assert await thread.run(answer()) == 42
     await thread.close()
     assert not is_running()
@@ -40,7 +40,7 @@ async def test_work_runs_there_until_it_is_closed(thread: LoopThread) -> None:
         await thread.run(answer())
 
 
-def test_one_that_cannot_begin_says_so_and_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_thread_start_leaks_no_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -51,7 +51,7 @@ def test_one_that_cannot_begin_says_so_and_leaves_nothing_open(monkeypatch: pyte
     assert os.listdir("/dev/fd") == descriptors
 
 
-def test_without_files_it_raises_instead_of_ending_the_process() -> None:
+def test_descriptor_exhaustion_raises_os_error_instead_of_aborting() -> None:
     program = """
 import os, resource, sys
 from copycat.util.loop_thread import LoopThread
@@ -72,7 +72,7 @@ for room in range(12):
     assert set(done.stdout.splitlines()) == {"Too many open files"}
 
 
-async def test_closing_runs_the_last_work_and_raises_what_that_raises(thread: LoopThread) -> None:
+async def test_close_runs_the_final_coroutine_and_propagates_its_error(thread: LoopThread) -> None:
     async def last() -> None:
         await asyncio.sleep(0)
         raise KeyError("of the last work")
@@ -84,9 +84,7 @@ async def test_closing_runs_the_last_work_and_raises_what_that_raises(thread: Lo
 
 
 @pytest.mark.parametrize("times", [1, 2, 1000])
-async def test_a_closing_that_is_cancelled_hurries_the_last_work_and_waits_for_its_end(
-    thread: LoopThread, times: int
-) -> None:
+async def test_cancelled_close_cancels_the_final_coroutine_and_waits_for_it(thread: LoopThread, times: int) -> None:
     steps: list[str] = []
 
     async def last() -> None:
@@ -111,7 +109,7 @@ async def test_a_closing_that_is_cancelled_hurries_the_last_work_and_waits_for_i
     assert not is_running()
 
 
-def test_a_thread_without_a_loop_waits_for_the_last_work_and_hears_what_that_raises(thread: LoopThread) -> None:
+def test_blocking_close_runs_the_final_coroutine_and_propagates_its_error(thread: LoopThread) -> None:
     async def last() -> None:
         await asyncio.sleep(0)
         raise KeyError("of the last work")
@@ -122,7 +120,7 @@ def test_a_thread_without_a_loop_waits_for_the_last_work_and_hears_what_that_rai
     thread.close_and_wait(answer())
 
 
-def test_who_has_no_patience_hurries_the_last_work(thread: LoopThread) -> None:
+def test_blocking_close_cancels_the_final_coroutine_after_its_timeout(thread: LoopThread) -> None:
     steps: list[str] = []
 
     async def last() -> None:
@@ -130,7 +128,7 @@ def test_who_has_no_patience_hurries_the_last_work(thread: LoopThread) -> None:
             await asyncio.get_running_loop().create_future()
         steps.append("hurried")
 
-    thread.close_and_wait(last(), patience=0.001)
+    thread.close_and_wait(last(), timeout=0.001)
 
     assert steps == ["hurried"]
     assert not is_running()
@@ -139,7 +137,7 @@ def test_who_has_no_patience_hurries_the_last_work(thread: LoopThread) -> None:
 # -- a gate is waited for by any number of threads ---------------------------------------------------------------------
 
 
-def test_whoever_waits_goes_on_when_it_is_opened_and_nobody_waits_afterwards() -> None:
+def test_opening_a_gate_releases_current_and_future_waiters() -> None:
     gate, begun = Gate(), threading.Barrier(5)
 
     def wait(seconds: float | None) -> bool:
@@ -157,7 +155,7 @@ def test_whoever_waits_goes_on_when_it_is_opened_and_nobody_waits_afterwards() -
     assert gate.wait()
 
 
-def test_one_that_stays_closed_says_so_when_time_is_up() -> None:
+def test_gate_wait_returns_false_on_timeout() -> None:
     gate = Gate()
 
     assert not gate.wait(0)
@@ -165,7 +163,7 @@ def test_one_that_stays_closed_says_so_when_time_is_up() -> None:
     assert not gate.is_open
 
 
-def test_a_child_waits_for_none_that_only_its_parent_can_open() -> None:
+def test_waiting_on_a_closed_gate_in_a_forked_child_raises_forked_error() -> None:
     closed, opened = Gate(), Gate()
     opened.open()
     child = os.fork()
@@ -182,19 +180,19 @@ def test_a_child_waits_for_none_that_only_its_parent_can_open() -> None:
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
-async def test_a_context_is_of_the_running_loop() -> None:
+async def test_current_context_is_bound_to_the_running_loop() -> None:
     context = Context.current()
     assert context.loop is asyncio.get_running_loop()
     context.check_thread()
     context.check_process()
 
 
-def test_there_is_no_context_without_a_loop() -> None:
+def test_current_context_requires_a_running_loop() -> None:
     with pytest.raises(RuntimeError):
         Context.current()
 
 
-async def test_another_thread_is_refused_by_name() -> None:
+async def test_context_check_from_another_thread_names_both_threads() -> None:
     context = Context.current()
     caught: list[ThreadError] = []
 
@@ -211,17 +209,17 @@ async def test_another_thread_is_refused_by_name() -> None:
     assert repr(threading.current_thread().name) in str(caught[0])
 
 
-async def test_a_child_process_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_context_check_in_a_child_process_raises_forked_error(monkeypatch: pytest.MonkeyPatch) -> None:
     context = Context.current()
     monkeypatch.setattr(os, "getpid", lambda: -5)
     with pytest.raises(ForkedError, match="-5"):
         context.check_process()
 
 
-async def test_a_job_on_its_own_thread_gives_what_comes_of_it_and_outlives_who_waits() -> None:
-    assert await on_own_thread(lambda: threading.current_thread().name, "errand") == "errand"
+async def test_job_on_its_own_thread_returns_its_outcome_and_survives_cancellation() -> None:
+    assert await run_in_new_thread(lambda: threading.current_thread().name, "errand") == "errand"
     with pytest.raises(ZeroDivisionError):
-        await on_own_thread(lambda: 1 // 0, "errand")
+        await run_in_new_thread(lambda: 1 // 0, "errand")
 
     is_over, ended = threading.Event(), threading.Event()
 
@@ -229,7 +227,7 @@ async def test_a_job_on_its_own_thread_gives_what_comes_of_it_and_outlives_who_w
         is_over.wait()
         ended.set()
 
-    future = on_own_thread(job, "errand")
+    future = run_in_new_thread(job, "errand")
     future.cancel()
     with pytest.raises(asyncio.CancelledError):
         await future

@@ -15,7 +15,7 @@ import pytest
 
 from copycat.io.storage.disk import OsDisk
 from copycat.util import open_files as hidden_files
-from copycat.util.open_files import OPEN_MAX, HiddenFile, open_as_many_as_allowed
+from copycat.util.open_files import OPEN_MAX, ThreadPrivateFile, raise_open_file_limit
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ from copycat.util.open_files import OPEN_MAX, HiddenFile, open_as_many_as_allowe
         (100, 50, 4096, 50),
     ],
 )
-def test_a_server_may_open_as_many_files_as_the_system_allows(
+def test_open_file_limit_is_raised_to_the_system_maximum(
     monkeypatch: pytest.MonkeyPatch, allowed: int, soft: int, hard: int, expected: int
 ) -> None:
     limits = [(soft, hard)]
@@ -39,7 +39,7 @@ def test_a_server_may_open_as_many_files_as_the_system_allows(
 
     monkeypatch.setattr(resource, "getrlimit", lambda _which: limits[-1])
     monkeypatch.setattr(resource, "setrlimit", limit)
-    open_as_many_as_allowed()
+    raise_open_file_limit()
     assert limits[-1] == (expected, hard)
 
 
@@ -77,20 +77,20 @@ def is_free(path: Path) -> bool:
 
 
 @pytest.fixture
-def hidden(tmp_path: Path) -> Iterator[HiddenFile]:
+def hidden(tmp_path: Path) -> Iterator[ThreadPrivateFile]:
     """The directory of the test, locked."""
     descriptor = lock(tmp_path)
     assert descriptor is not None
-    hidden = HiddenFile(descriptor)
+    hidden = ThreadPrivateFile(descriptor)
     os.close(descriptor)
     yield hidden
     hidden.close()
 
 
-def test_the_thread_takes_no_signals_for_it_could_not_wake_the_event_loop(tmp_path: Path) -> None:
+def test_hidden_file_thread_blocks_signals(tmp_path: Path) -> None:
     threads = set(os.listdir("/proc/self/task"))
     descriptor = os.open(tmp_path, os.O_RDONLY)
-    hidden = HiddenFile(descriptor)
+    hidden = ThreadPrivateFile(descriptor)
     try:
         (own,) = set(os.listdir("/proc/self/task")) - threads
         (mask,) = re.findall(r"^SigBlk:\s*(\w+)$", Path(f"/proc/self/task/{own}/status").read_text(), re.MULTILINE)
@@ -100,7 +100,7 @@ def test_the_thread_takes_no_signals_for_it_could_not_wake_the_event_loop(tmp_pa
         os.close(descriptor)
 
 
-def test_a_child_that_python_has_not_forked_keeps_no_lock(hidden: HiddenFile, tmp_path: Path) -> None:
+def test_child_forked_from_c_does_not_inherit_a_hidden_lock(hidden: ThreadPrivateFile, tmp_path: Path) -> None:
     system = ctypes.PyDLL(None)
     child = system.fork()
     if not child:
@@ -115,7 +115,7 @@ def test_a_child_that_python_has_not_forked_keeps_no_lock(hidden: HiddenFile, tm
         os.waitpid(child, 0)
 
 
-def test_other_files_stay_open_and_their_numbers_are_free(hidden: HiddenFile, tmp_path: Path) -> None:
+def test_hidden_file_thread_does_not_keep_other_descriptors_open(hidden: ThreadPrivateFile, tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(writing)
 
@@ -124,7 +124,7 @@ def test_other_files_stay_open_and_their_numbers_are_free(hidden: HiddenFile, tm
     assert not is_free(tmp_path)
 
 
-def test_a_directory_is_free_once_its_owner_is_killed_though_a_child_lives(tmp_path: Path) -> None:
+def test_directory_lock_is_freed_when_its_owner_is_killed_despite_a_living_child(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", OWNER, str(tmp_path)], stdout=subprocess.PIPE, text=True) as owner:
         assert owner.stdout is not None
         child = int(owner.stdout.readline())
@@ -136,12 +136,12 @@ def test_a_directory_is_free_once_its_owner_is_killed_though_a_child_lives(tmp_p
             os.kill(child, signal.SIGKILL)
 
 
-def test_where_threads_cannot_have_files_of_their_own_a_directory_is_locked_as_ever(
+def test_directory_locking_works_without_per_thread_descriptor_tables(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hidden_files, "CLOSE_RANGE", -1)  # which no system has
+    monkeypatch.setattr(hidden_files, "SYS_CLOSE_RANGE", -1)  # which no system has
     with pytest.raises(OSError, match="gives no thread a table"):
-        HiddenFile(os.open(tmp_path, os.O_RDONLY))
+        ThreadPrivateFile(os.open(tmp_path, os.O_RDONLY))
     locked = OsDisk().lock_directory(str(tmp_path))
 
     assert not is_free(tmp_path)

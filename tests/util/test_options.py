@@ -11,25 +11,25 @@ class Server(Buildable):
         self.facts = (name, port, host)
 
 
-def test_a_builder_sets_options_and_builds_again_and_again() -> None:
+def test_builder_sets_options_and_is_reusable() -> None:
     builder = Server.builder("a").set(port=2).set(host="x", port=3)
     assert builder.build().facts == ("a", 3, "x")
     assert builder.build() is not builder.build()
 
 
-def test_an_unknown_option_is_refused_naming_the_known() -> None:
+def test_unknown_option_error_lists_the_valid_options() -> None:
     with pytest.raises(ConfigurationError, match=r"Server has no option prot; it takes name, port, host"):
         Server.builder("a").set(prot=1)
 
 
-def test_a_missing_or_doubled_argument_is_a_configuration_error() -> None:
+def test_missing_or_duplicate_argument_raises_configuration_error() -> None:
     with pytest.raises(ConfigurationError, match="missing a required argument: 'name'"):
         Server.builder().build()
     with pytest.raises(ConfigurationError, match="multiple values"):
         Server.builder("a").set(name="b").build()
 
 
-def test_a_factory_that_takes_anything_is_given_anything() -> None:
+def test_builder_passes_any_option_to_a_factory_with_kwargs() -> None:
     def collect(**options: int) -> dict[str, int]:
         return options
 

@@ -8,7 +8,7 @@ from copycat.util.statistics import Histogram, Latencies
 
 
 @given(st.lists(st.integers(0, 2**63), min_size=1), st.floats(0, 1))
-def test_a_quantile_bounds_the_true_one_within_a_factor_of_two(durations: list[int], q: float) -> None:
+def test_quantile_estimate_is_within_a_factor_of_two(durations: list[int], q: float) -> None:
     histogram = Histogram()
     for duration in durations:
         histogram.record(duration)
@@ -22,14 +22,14 @@ def test_an_empty_histogram_is_all_zero() -> None:
         Histogram().quantile(1.1)
 
 
-def test_odd_durations_are_counted_in_the_outer_buckets() -> None:
+def test_out_of_range_durations_are_counted_in_the_outer_buckets() -> None:
     histogram = Histogram()
     histogram.record(-5)
     histogram.record(2**80)
     assert (histogram.count, histogram.quantile(0.5), histogram.maximum_ns) == (2, 0, 2**80)
 
 
-def test_a_snapshot_does_not_change_with_its_source() -> None:
+def test_histogram_snapshot_is_unaffected_by_later_records() -> None:
     histogram = Histogram()
     histogram.record(100)
     before = histogram.snapshot()

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from copycat.errors import ClosedError
-from copycat.util.tasks import HEAD_START_SECONDS, TaskOwner, shielded, side_by_side
+from copycat.util.tasks import HEAD_START_SECONDS, TaskOwner, shielded, staggered_race
 from tests.raft.client.loops import now, virtual
 
 
-async def test_a_shielded_future_has_the_outcome_of_the_inner_one() -> None:
+async def test_shielded_future_mirrors_the_outcome_of_the_inner_future() -> None:
     inner = [asyncio.get_running_loop().create_future() for _ in range(3)]
     outer = [shielded(each) for each in inner]
     inner[0].set_result(7)
@@ -60,7 +60,7 @@ async def test_close_cancels_and_awaits_every_task() -> None:
     assert owner.is_closed
 
 
-async def test_a_failure_is_logged_and_told(caplog: pytest.LogCaptureFixture) -> None:
+async def test_task_failure_is_logged_and_passed_to_on_failure(caplog: pytest.LogCaptureFixture) -> None:
     failures: list[BaseException] = []
     owner = TaskOwner("room", on_failure=failures.append)
 
@@ -73,7 +73,7 @@ async def test_a_failure_is_logged_and_told(caplog: pytest.LogCaptureFixture) ->
     assert "task room-x failed: ValueError('boom')" in caplog.text
 
 
-async def test_a_failure_while_closing_is_logged_too(caplog: pytest.LogCaptureFixture) -> None:
+async def test_task_failure_during_close_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     owner = TaskOwner("room")
 
     async def fail_late() -> None:
@@ -88,7 +88,7 @@ async def test_a_failure_while_closing_is_logged_too(caplog: pytest.LogCaptureFi
     assert "late" in caplog.text
 
 
-async def test_nothing_starts_after_close() -> None:
+async def test_starting_a_task_after_close_raises_closed_error() -> None:
     owner = TaskOwner("room")
     await owner.close()
     with pytest.raises(ClosedError, match="room"):
@@ -103,7 +103,7 @@ async def test_a_task_may_close_its_own_owner() -> None:
     assert len(owner) == 0
 
 
-def test_starting_without_a_loop_is_an_error_and_leaves_nothing_unawaited() -> None:
+def test_starting_a_task_without_a_loop_raises_runtime_error() -> None:
     with pytest.raises(RuntimeError):
         TaskOwner("room").start(asyncio.sleep(0))
 
@@ -124,29 +124,29 @@ def way(name: str, seconds: float, *, works: bool = True, log: list[str] | None 
 
 
 @virtual
-async def test_the_first_way_alone_is_tried_if_it_works_at_once() -> None:
+async def test_fast_first_attempt_prevents_later_attempts() -> None:
     log: list[str] = []
-    assert await side_by_side(deque([way("a", 0.1, log=log), way("b", 0, log=log)])) == "a"
+    assert await staggered_race(deque([way("a", 0.1, log=log), way("b", 0, log=log)])) == "a"
     assert log == ["a at 0"]
 
 
 @virtual
-async def test_a_silent_way_costs_a_moment_and_one_that_fails_nothing() -> None:
+async def test_next_attempt_starts_after_a_delay_or_immediately_on_failure() -> None:
     log: list[str] = []
     ways = [way("a", 60, log=log), way("b", 0, works=False, log=log), way("c", 0.1, log=log)]
-    assert await side_by_side(deque(ways)) == "c"
+    assert await staggered_race(deque(ways)) == "c"
     assert log == ["a at 0", f"b at {HEAD_START_SECONDS}", f"c at {HEAD_START_SECONDS}"]
     assert now() == pytest.approx(HEAD_START_SECONDS + 0.1)
 
 
 @virtual
-async def test_a_slow_way_may_still_be_the_first() -> None:
-    assert await side_by_side(deque([way("a", 1), way("b", 1)])) == "a"
+async def test_slow_first_attempt_can_still_win() -> None:
+    assert await staggered_race(deque([way("a", 1), way("b", 1)])) == "a"
     assert now() == 1
 
 
 @virtual
-async def test_a_way_may_be_tried_again_later() -> None:
+async def test_attempt_can_queue_another_attempt() -> None:
     ways: deque[Way] = deque()
 
     async def later() -> str | None:
@@ -154,18 +154,18 @@ async def test_a_way_may_be_tried_again_later() -> None:
         return None
 
     ways.append(later)
-    assert await side_by_side(ways) == "a"
+    assert await staggered_race(ways) == "a"
     assert now() == 1
 
 
 @virtual
-async def test_when_no_way_works_there_is_nothing() -> None:
-    assert await side_by_side(deque([way("a", 1, works=False), way("b", 2, works=False)])) is None
-    assert await side_by_side(deque()) is None
+async def test_result_is_none_when_all_attempts_fail() -> None:
+    assert await staggered_race(deque([way("a", 1, works=False), way("b", 2, works=False)])) is None
+    assert await staggered_race(deque()) is None
 
 
 @virtual
-async def test_what_the_others_have_found_is_discarded_and_what_one_raises_is_raised() -> None:
+async def test_losing_results_are_discarded_and_attempt_errors_propagate() -> None:
     discarded: list[str] = []
 
     async def stubborn() -> str | None:
@@ -175,7 +175,7 @@ async def test_what_the_others_have_found_is_discarded_and_what_one_raises_is_ra
             return "late"
         return None
 
-    attempt = partial(side_by_side, discard=discarded.append)
+    attempt = partial(staggered_race, discard=discarded.append)
     assert await attempt(deque([stubborn, way("b", 0)])) == "b"
     assert discarded == ["late"]
 

@@ -9,8 +9,8 @@ import pytest
 
 import copycat
 from copycat.errors import InvariantError
-from copycat.io.http import Receive, Scope, Send, answer
-from copycat.raft.server.health import STILL_S
+from copycat.io.http import Receive, Scope, Send, send_response
+from copycat.raft.server.health import LOOP_HUNG_SECONDS
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
@@ -34,7 +34,7 @@ class Watcher:
         return (await self.ask("/livez")).status, (await self.ask("/readyz")).status
 
 
-def test_a_member_is_ready_while_it_leads_or_follows() -> None:
+def test_leader_and_followers_report_ready() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         await asyncio.sleep(1)
@@ -46,7 +46,7 @@ def test_a_member_is_ready_while_it_leads_or_follows() -> None:
     simulate(scenario)
 
 
-def test_every_alert_links_to_a_runbook_that_members_serve_to_everybody() -> None:
+def test_members_serve_a_runbook_for_every_problem() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         watcher = Watcher(cluster, "a")
@@ -62,7 +62,7 @@ def test_every_alert_links_to_a_runbook_that_members_serve_to_everybody() -> Non
     simulate(scenario)
 
 
-def test_a_browser_gets_a_runbook_as_a_page_whose_links_lead_to_others() -> None:
+def test_runbook_is_served_to_browsers_as_html_with_links() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         watcher = Watcher(cluster, "a")
@@ -84,7 +84,7 @@ def test_a_browser_gets_a_runbook_as_a_page_whose_links_lead_to_others() -> None
 
 
 @pytest.mark.long
-def test_a_member_without_a_majority_is_left_alone_and_not_asked() -> None:
+def test_member_without_quorum_is_live_but_not_ready() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         watcher = Watcher(cluster, leader)
@@ -101,7 +101,7 @@ def test_a_member_without_a_majority_is_left_alone_and_not_asked() -> None:
     simulate(scenario)
 
 
-def test_a_member_whose_cluster_has_not_formed_is_left_alone() -> None:
+def test_member_is_live_but_not_ready_before_the_cluster_forms() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.start("a")
         await asyncio.sleep(100)
@@ -115,7 +115,7 @@ def test_a_member_whose_cluster_has_not_formed_is_left_alone() -> None:
     simulate(scenario, late="abc")
 
 
-def test_a_halted_member_had_better_be_restarted() -> None:
+def test_halted_member_fails_the_liveness_check() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         watcher = Watcher(cluster, await cluster.elected())
         watcher.server.failure = InvariantError("a truth does not hold")
@@ -126,13 +126,13 @@ def test_a_halted_member_had_better_be_restarted() -> None:
     simulate(scenario)
 
 
-def test_a_member_whose_loop_does_not_turn_had_better_be_restarted() -> None:
+def test_stalled_event_loop_fails_the_liveness_check() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         watcher = Watcher(cluster, leader)
         await asyncio.sleep(1)
         cluster.pause(leader)
-        await asyncio.sleep(STILL_S - 1)
+        await asyncio.sleep(LOOP_HUNG_SECONDS - 1)
         assert (await watcher.ask("/livez")).status == 200
         await asyncio.sleep(2)
         assert (await watcher.ask("/livez")).status == 503
@@ -143,18 +143,18 @@ def test_a_member_whose_loop_does_not_turn_had_better_be_restarted() -> None:
     simulate(scenario)
 
 
-def test_a_member_that_has_closed_does_not_stand_still() -> None:
+def test_closed_member_is_not_reported_as_stalled() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         watcher = Watcher(cluster, leader)
         cluster.stop(leader)
-        await asyncio.sleep(2 * STILL_S)
+        await asyncio.sleep(2 * LOOP_HUNG_SECONDS)
         assert (await watcher.ask("/livez")).text == "live: not open\n"
 
     simulate(scenario)
 
 
-async def test_a_member_that_has_not_begun_is_starting() -> None:
+async def test_unopened_member_is_live_but_not_ready() -> None:
     server = RaftServer("a", "a=127.0.0.1:5001", machines=lambda *_: pytest.fail("nothing is made"))  # type: ignore[arg-type]  # never called
     application = MemberApplication(server)
     assert (await ask(application, "/livez")).text == "live: not open\n"
@@ -163,9 +163,9 @@ async def test_a_member_that_has_not_begun_is_starting() -> None:
         assert (response.status, response.text) == (503, "not ready: a is starting, or has closed\n")
 
 
-async def test_other_paths_are_those_of_others() -> None:
+async def test_unknown_paths_are_passed_to_the_wrapped_application() -> None:
     async def greet(scope: Scope, receive: Receive, send: Send) -> None:
-        await answer(send, f"hello from {scope['path']}")
+        await send_response(send, f"hello from {scope['path']}")
 
     server = RaftServer("a", "a=127.0.0.1:5001", machines=lambda *_: pytest.fail("nothing is made"))  # type: ignore[arg-type]  # never called
     assert (await ask(MemberApplication(server, greet), "/")).text == "hello from /"
@@ -173,7 +173,7 @@ async def test_other_paths_are_those_of_others() -> None:
     assert (await ask(MemberApplication(server), "/livez", method="POST")).status == 405
 
 
-async def test_a_shared_directory_answers_wherever_its_member_runs(tmp_path: Path) -> None:
+async def test_health_endpoints_work_in_every_process_sharing_a_directory(tmp_path: Path) -> None:
     first, second = copycat.open(tmp_path, shared=True), copycat.open(tmp_path, shared=True)
     here, there = MemberApplication(first), MemberApplication(second)  # type: ignore[arg-type]  # both are SharedCopycats
     assert (await ask(there, "/readyz")).text == "not ready: it is starting, or has closed\n"

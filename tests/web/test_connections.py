@@ -17,7 +17,17 @@ import pytest
 import uvicorn.config
 
 from copycat.etcd.grpc import PREFACE, GrpcRefusal
-from copycat.io.http import HEADER_BYTES_MAX, PROGRESS_BYTES, HttpError, Receive, Scope, Send, answer, begin, read_body
+from copycat.io.http import (
+    HEADER_BYTES_MAX,
+    REQUEST_PROGRESS_BYTES,
+    HttpError,
+    Receive,
+    Scope,
+    Send,
+    read_body,
+    response_start_message,
+    send_response,
+)
 from copycat.web import connections
 from copycat.web.serving import HttpServer
 from tests.certificates import Certificates
@@ -56,23 +66,23 @@ class Port:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] == "/body":
             with suppress(HttpError):
-                await answer(send, f"{len(await read_body(receive))} bytes.")
+                await send_response(send, f"{len(await read_body(receive))} bytes.")
         elif scope["path"] == "/watch":
             self.watches += 1
-            await send(begin(200, "text/plain"))
+            await send(response_start_message(200, "text/plain"))
             while (message := await receive())["type"] == "http.request":
                 await send({"type": "http.response.body", "body": message["body"], "more_body": True})
             self.watches -= 1
         elif scope["path"] == "/events":
-            await send(begin(200, "text/plain"))
+            await send(response_start_message(200, "text/plain"))
             for _ in range(16):
                 await send({"type": "http.response.body", "body": bytes(1 << 20), "more_body": True})
             await send({"type": "http.response.body", "body": b"done."})
         elif scope["path"] == "/large":
             self.large_answers += 1
-            await answer(send, bytes(1 << 20))
+            await send_response(send, bytes(1 << 20))
         else:
-            await answer(send, "done.")
+            await send_response(send, "done.")
 
     def connect(self, data: bytes = b"", *, shakes_hands: bool = True) -> socket.socket:
         client = self.sockets.enter_context(socket.create_connection(("127.0.0.1", self.server.address.port), 60))
@@ -118,7 +128,7 @@ async def port(
     pytest.importorskip(parser)
     monkeypatch.setitem(uvicorn.config.HTTP_PROTOCOLS, "auto", uvicorn.config.HTTP_PROTOCOLS[parser])
     monkeypatch.setattr("copycat.util.loop_thread.new_event_loop", pytest.importorskip(loop).new_event_loop)
-    monkeypatch.setattr(connections, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(connections, "TIMEOUT_CHECK_SECONDS", 0.01)
     port = Port(tls if security == "tls" else None)
     with port.sockets:
         yield port
@@ -134,7 +144,7 @@ def shorten(monkeypatch: pytest.MonkeyPatch) -> Shorten:
     return lambda name: monkeypatch.setattr(connections, name, 0.05)
 
 
-async def test_headers_are_accepted_up_to_the_limit_and_no_part_of_a_request_grows_beyond_it(port: Port) -> None:
+async def test_headers_are_accepted_up_to_the_limit_and_refused_beyond_it(port: Port) -> None:
     port.start()
     start = GET.removesuffix(b"\r\n") + b"X: "
     largest = start + b"a" * (HEADER_BYTES_MAX - len(start) - 4) + b"\r\n\r\n"
@@ -142,7 +152,7 @@ async def test_headers_are_accepted_up_to_the_limit_and_no_part_of_a_request_gro
     for _ in range(2):
         client.sendall(largest)
         read_until(client, b"done.")
-    too_much = b"a" * (HEADER_BYTES_MAX + connections.PIECE_BYTES)
+    too_much = b"a" * (HEADER_BYTES_MAX + connections.PARSE_CHUNK_BYTES)
     for request in (
         largest.replace(b"X: ", b"X: a"),
         b"GET /" + too_much,
@@ -154,7 +164,7 @@ async def test_headers_are_accepted_up_to_the_limit_and_no_part_of_a_request_gro
         assert b"have more than 64 KiB" in read_to_end(port.connect(request)), request[:100]
 
 
-async def test_a_large_body_is_no_header_even_if_the_application_does_not_read_it(port: Port) -> None:
+async def test_large_body_does_not_count_toward_the_header_limit(port: Port) -> None:
     port.start()
     size = 1 << 20
     chunks = b"1000\r\n" + bytes(0x1000) + b"\r\n"
@@ -170,7 +180,7 @@ async def test_a_client_that_does_not_finish_its_request_is_disconnected(port: P
     silent.append(port.connect(post(10, b"/") + b"a"))  # it has its response
     unfinished = [port.connect(each) for each in (GET[:-2], post(10) + b"a", CHUNKED, GET + GET[:5])]
     await wait_until(lambda: sum(each._is_in_request for each in port.connections) == 5)
-    shorten("REQUEST_SECONDS")
+    shorten("REQUEST_TIMEOUT_SECONDS")
     for client in silent:
         assert b" 408 " not in read_to_end(client)
     for client in unfinished:
@@ -178,7 +188,7 @@ async def test_a_client_that_does_not_finish_its_request_is_disconnected(port: P
     await wait_until(lambda: not port.connections or port.tls)  # TLS waits for the client's goodbye
 
 
-async def test_only_progress_in_the_body_gives_a_request_more_time(port: Port) -> None:
+async def test_only_sufficient_body_progress_extends_the_request_deadline(port: Port) -> None:
     port.start()
     client = port.connect(post(1 << 20))
     await wait_until(lambda: any(each._is_in_body for each in port.connections))
@@ -188,18 +198,18 @@ async def test_only_progress_in_the_body_gives_a_request_more_time(port: Port) -
     await wait_until(lambda: connection._body_bytes == 1)
     assert connection.waiting_since() == since
     await asyncio.sleep(0.002)  # uvloop counts milliseconds
-    client.sendall(bytes(PROGRESS_BYTES))
+    client.sendall(bytes(REQUEST_PROGRESS_BYTES))
     await wait_until(lambda: connection.waiting_since() > since)
 
 
-async def test_a_watch_and_an_idle_connection_outlast_the_time_for_a_request(port: Port, shorten: Shorten) -> None:
+async def test_request_timeout_does_not_close_watches_or_idle_connections(port: Port, shorten: Shorten) -> None:
     port.start()
     watch = port.connect(WATCH)
     read_until(watch, b"200 OK")
     idle = port.connect(GET)
     read_until(idle, b"done.")
-    shorten("REQUEST_SECONDS")
-    shorten("UNREAD_SECONDS")
+    shorten("REQUEST_TIMEOUT_SECONDS")
+    shorten("SEND_TIMEOUT_SECONDS")
     read_to_end(port.connect(shakes_hands=False))
     watch.sendall(b"5\r\nhello\r\n")
     read_until(watch, b"hello")
@@ -207,7 +217,7 @@ async def test_a_watch_and_an_idle_connection_outlast_the_time_for_a_request(por
     read_until(idle, b"done.")
 
 
-async def test_an_idle_connection_is_closed_also_if_its_response_came_before_its_body(port: Port) -> None:
+async def test_idle_timeout_applies_when_the_response_precedes_the_request_body(port: Port) -> None:
     port.start(idle_seconds=0.05)
     client = port.connect(post(1, b"/"))
     read_until(client, b"done.")
@@ -222,32 +232,32 @@ async def test_pipelined_requests_are_all_answered(port: Port) -> None:
     read_until(client, b"done.", count)
 
 
-async def test_a_client_that_never_reads_holds_little_and_is_disconnected(port: Port, shorten: Shorten) -> None:
+async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(port: Port, shorten: Shorten) -> None:
     port.start()
     port.connect(LARGE * 2000)
-    await wait_until(lambda: any(each.waiting_since() < inf for each in port.connections if each._is_paused))
+    await wait_until(lambda: any(each.waiting_since() < inf for each in port.connections if each._is_reading_paused))
     (connection,) = port.connections
     assert port.large_answers < 50
-    assert len(connection._cycles) <= connections.PIECE_BYTES // len(LARGE) + 1
-    shorten("UNREAD_SECONDS")
+    assert len(connection._request_cycles) <= connections.PARSE_CHUNK_BYTES // len(LARGE) + 1
+    shorten("SEND_TIMEOUT_SECONDS")
     await wait_until(lambda: not port.connections)
 
 
 @pytest.mark.long
-async def test_a_watch_may_fall_behind_for_longer_than_that(
+async def test_slow_watch_client_is_exempt_from_the_unread_response_timeout(
     port: Port, shorten: Shorten, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port.start()
-    shorten("UNREAD_SECONDS")
+    shorten("SEND_TIMEOUT_SECONDS")
     client = port.connect(b"GET /events HTTP/1.0\r\n\r\n")
     await wait_until(lambda: any(each._stalled_since < inf for each in port.connections))
     port.connect(LARGE * 16)
     await wait_until(lambda: port.large_answers and len(port.connections) == 1)
-    monkeypatch.setattr(connections, "UNREAD_SECONDS", 1000)  # for the last part, which ends the stream
+    monkeypatch.setattr(connections, "SEND_TIMEOUT_SECONDS", 1000)  # for the last part, which ends the stream
     assert b"done." in read_to_end(client)
 
 
-async def test_a_watch_ends_with_its_client_although_requests_wait_behind_it(port: Port) -> None:
+async def test_watch_ends_on_disconnect_despite_pipelined_requests(port: Port) -> None:
     port.start()
     client = port.connect(post(0, b"/watch") + GET * 200)
     read_until(client, b"200 OK")
@@ -255,7 +265,7 @@ async def test_a_watch_ends_with_its_client_although_requests_wait_behind_it(por
     await wait_until(lambda: port.watches == 0)
 
 
-async def test_a_new_connection_replaces_the_longest_idle_one_but_never_a_watch(port: Port) -> None:
+async def test_connection_limit_evicts_the_longest_idle_connection_but_never_a_watch(port: Port) -> None:
     port.start(connections_max=3)
     watches = [port.connect(WATCH)]
     read_until(watches[0], b"200 OK")
@@ -290,7 +300,9 @@ async def test_the_open_file_limit_lowers_the_number_of_connections(
     assert len(port.connections) == 32 // 8
 
 
-async def test_a_port_takes_no_descriptors_that_are_kept_for_files(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_http_port_does_not_use_descriptors_reserved_for_files(
+    port: Port, monkeypatch: pytest.MonkeyPatch
+) -> None:
     port.start()
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (6, 6))  # as if other ports had taken all the rest
     for _ in range(20):

@@ -12,6 +12,7 @@ import pytest
 import copycat
 from copycat import CopycatReplica, blocking
 from copycat.access import Right
+from copycat.adapters.base import PREVIEW_TEXT_LENGTH_MAX, PREVIEW_VALUE_BYTES_MAX, PageReader
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import (
@@ -26,12 +27,11 @@ from copycat.etcd.messages import PutRequest
 from copycat.etcd.store import EtcdStore
 from copycat.handle import Copycat
 from copycat.io.transport.local import LocalTransport
-from copycat.kinds.kind import TEXT_LENGTH_MAX, VALUE_BYTES_MAX, PageReader
 from copycat.raft.client.options import ClientState
 from copycat.raft.server.status import KINDS
 from copycat.resource import StateMachine, command
-from copycat.web.console import POLICY, Console
-from copycat.web.overview import TITLES
+from copycat.web.console import CONTENT_SECURITY_POLICY, Console
+from copycat.web.overview import PROBLEM_TITLES
 from tests.io.transport.support import wait_until
 from tests.raft.server.users import ClusterOfUsers
 from tests.web.support import HOST, Response, ask
@@ -89,14 +89,14 @@ async def read(console: Console, name: str, /, **asked: str) -> Any:
         {"headers": {"x-forwarded-for": "10.0.0.9"}},
     ],
 )
-async def test_whoever_calls_from_elsewhere_sees_nothing(path: str, foreign: dict[str, Any]) -> None:
+async def test_console_refuses_remote_clients_by_default(path: str, foreign: dict[str, Any]) -> None:
     response = await ask(Console(UNOPENED), path, **foreign)
 
     assert response.status == 403
     assert "of this host only" in response.text
 
 
-async def test_the_program_may_decide_who_looks(cluster: Cluster) -> None:
+async def test_allow_callback_controls_console_access(cluster: Cluster) -> None:
     asked: list[tuple[str, str | None]] = []
 
     async def is_admin(scope: dict[str, Any], action: str | None) -> bool:
@@ -111,7 +111,7 @@ async def test_the_program_may_decide_who_looks(cluster: Cluster) -> None:
     assert (await ask(Console(cluster[0], allow=lambda scope, action: True), "/")).status == 200
 
 
-async def test_nothing_is_read_but_with_get(cluster: Cluster) -> None:
+async def test_data_endpoints_reject_post_requests(cluster: Cluster) -> None:
     assert (await ask(Console(cluster[0]), "/cluster.json", post={})).status == 405
 
 
@@ -120,7 +120,7 @@ async def test_nothing_is_read_but_with_get(cluster: Cluster) -> None:
 OWN_PAGE = {"origin": f"http://{HOST}"}
 
 
-async def test_nobody_acts_unless_that_was_said(cluster: Cluster) -> None:
+async def test_console_actions_are_disabled_by_default(cluster: Cluster) -> None:
     end = {"action": "end session", "of": cluster[1]._client.session_id}  # type: ignore[attr-defined]  # a test may look
 
     assert (await ask(Console(cluster[0]), "/actions.json")).json == []
@@ -129,14 +129,14 @@ async def test_nobody_acts_unless_that_was_said(cluster: Cluster) -> None:
     assert (await ask(Console(cluster[0], acts=True), "/act", post=end, headers=OWN_PAGE)).status == 200
 
 
-async def test_only_a_member_can_lead(cluster: Cluster) -> None:
+async def test_leadership_transfer_to_an_unknown_member_is_refused(cluster: Cluster) -> None:
     asked = {"action": "hand over", "of": "nobody"}
     response = await ask(Console(cluster[0], acts=True), "/act", post=asked, headers=OWN_PAGE)
 
     assert (response.status, response.text) == (400, "nobody cannot lead: members with a vote are a\n")
 
 
-async def test_the_program_may_let_some_act(cluster: Cluster) -> None:
+async def test_allow_callback_can_permit_individual_actions(cluster: Cluster) -> None:
     console = Console(cluster[0], allow=lambda scope, action: action in (None, "snapshot"))
 
     assert (await ask(console, "/actions.json")).json == ["snapshot"]
@@ -160,7 +160,7 @@ async def test_the_program_may_let_some_act(cluster: Cluster) -> None:
         ({"post": {"action": "snapshot", "of": "x" * 5_000}, "headers": OWN_PAGE}, 413),
     ],
 )
-async def test_only_the_page_itself_can_ask_for_an_action_and_only_for_one_that_there_is(
+async def test_cross_origin_or_invalid_action_requests_are_refused(
     changed: dict[str, Any], status: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     response = await ask(Console(UNOPENED, acts=True), "/act", **{"post": {"action": "snapshot"}, **changed})
@@ -169,13 +169,13 @@ async def test_only_the_page_itself_can_ask_for_an_action_and_only_for_one_that_
     assert not caplog.records
 
 
-async def test_a_stuck_lock_is_free_when_its_holder_has_stopped(
+async def test_ending_a_session_releases_its_lock_after_the_holder_stops(
     console: Console, cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Without certificates, as in most clusters."""
     diary: list[str] = []
     held = asyncio.Event()
-    acting = Console(cluster[0] if console._source.__class__.__name__ == "MemberSource" else cluster[1], acts=True)
+    acting = Console(cluster[0] if console._backend.__class__.__name__ == "MemberBackend" else cluster[1], acts=True)
     stuck = copycat.open("copycat://127.0.0.1:1", transport=cluster[1]._session._given_transport, session_timeout=3)
 
     async def hold(lock: DistributedLock) -> None:
@@ -198,7 +198,7 @@ async def test_a_stuck_lock_is_free_when_its_holder_has_stopped(
         with pytest.raises(LockLostError):
             await holding
 
-        cluster[0].server.health.look()
+        cluster[0].server.health.run_checks()
         happened = [each["title"] for each in (await read(console, "cluster"))["incidents"]]
         assert f"{holder['name']} had its session ended" in [each.partition(" by ")[0] for each in happened]
 
@@ -209,7 +209,7 @@ async def test_a_stuck_lock_is_free_when_its_holder_has_stopped(
 # -- the page ----------------------------------------------------------------------------------------------------------
 
 
-async def test_every_process_that_shares_a_directory_has_the_console(tmp_path: Path) -> None:
+async def test_console_works_in_every_process_sharing_a_directory(tmp_path: Path) -> None:
     """Such as the workers of a web server, of which one holds the replica."""
     async with (
         copycat.open(tmp_path, shared=True, name="worker-1") as one,
@@ -227,7 +227,7 @@ async def test_every_process_that_shares_a_directory_has_the_console(tmp_path: P
             assert (await read(console, "cluster"))["leader"] == "node-1"
 
 
-async def test_a_client_without_a_leader_shows_what_one_member_has() -> None:
+async def test_client_console_shows_resources_when_there_is_no_leader() -> None:
     async with ClusterOfUsers(2) as cluster:
         leader = await cluster.elected()
         client = await cluster.user("ann")
@@ -241,12 +241,12 @@ async def test_a_client_without_a_leader_shows_what_one_member_has() -> None:
         assert [each["path"] for each in (await read(console, "resources"))["resources"]] == ["users"]
 
 
-async def test_every_answer_lets_no_foreign_script_run(cluster: Cluster) -> None:
+async def test_responses_include_content_security_policy_and_nosniff_headers(cluster: Cluster) -> None:
     console = Console(cluster[0])
     kinds = {}
     for path in ("/", "/style.css", "/script.js", "/icon.svg", "/cluster.json", "/sessions.json"):
         response = await ask(console, path)
-        assert (response.status, response.headers["content-security-policy"]) == (200, POLICY)
+        assert (response.status, response.headers["content-security-policy"]) == (200, CONTENT_SECURITY_POLICY)
         assert response.headers["x-content-type-options"] == "nosniff"
         kinds[path] = response.headers["content-type"].partition(";")[0]
 
@@ -256,7 +256,7 @@ async def test_every_answer_lets_no_foreign_script_run(cluster: Cluster) -> None
 
 
 @pytest.mark.parametrize("leaves_root", [True, False], ids=["path with root", "path without"])
-async def test_it_can_be_mounted_anywhere(cluster: Cluster, leaves_root: bool) -> None:
+async def test_console_can_be_mounted_under_a_path_prefix(cluster: Cluster, leaves_root: bool) -> None:
     """Starlette leaves the place in the path, others take it away."""
 
     async def call(path: str) -> Response:
@@ -274,7 +274,7 @@ async def test_it_can_be_mounted_anywhere(cluster: Cluster, leaves_root: bool) -
 # -- the cluster -------------------------------------------------------------------------------------------------------
 
 
-async def test_the_members_are_shown_with_how_they_are(console: Console) -> None:
+async def test_cluster_view_shows_member_role_and_lag(console: Console) -> None:
     shown = await read(console, "cluster")
 
     (member,) = shown["members"]
@@ -282,11 +282,11 @@ async def test_the_members_are_shown_with_how_they_are(console: Console) -> None
     assert (member["id"], member["role"], member["lag"]) == ("a", "leader", 0)
 
 
-def test_every_problem_has_a_title() -> None:
-    assert KINDS.keys() <= TITLES.keys()
+def test_every_problem_type_has_a_console_title() -> None:
+    assert KINDS.keys() <= PROBLEM_TITLES.keys()
 
 
-async def test_one_that_is_not_open_says_so() -> None:
+async def test_console_returns_503_when_copycat_is_not_open() -> None:
     for cc in (CopycatReplica("a", "a=127.0.0.1:1", thread=False), copycat.open("copycat://127.0.0.1:1")):
         for name in ("cluster", "resources"):
             response = await ask(Console(cc), f"/{name}.json")
@@ -294,7 +294,7 @@ async def test_one_that_is_not_open_says_so() -> None:
             assert "not open" in response.text
 
 
-def test_a_console_is_of_a_copycat() -> None:
+def test_console_rejects_an_argument_that_is_not_a_copycat_instance() -> None:
     with pytest.raises(ConfigurationError, match="not 'data/'"):
         Console("data/")
 
@@ -302,7 +302,7 @@ def test_a_console_is_of_a_copycat() -> None:
 # -- resources ---------------------------------------------------------------------------------------------------------
 
 
-async def test_resources_are_listed_with_a_word_on_each(console: Console, cluster: Cluster) -> None:
+async def test_resource_list_shows_the_type_and_summary_of_each_resource(console: Console, cluster: Cluster) -> None:
     _, cc = cluster
     assert await read(console, "resources") == {"resources": [], "more": False, "hidden": False}
 
@@ -331,14 +331,18 @@ async def test_resources_are_listed_with_a_word_on_each(console: Console, cluste
     assert [each["path"] for each in eu["resources"]] == ["eu/rate", "eu/tally"]
 
 
-async def test_a_map_is_read_by_pages_and_by_how_keys_begin(console: Console, cluster: Cluster) -> None:
+async def test_map_view_supports_pagination_and_prefix_search(console: Console, cluster: Cluster) -> None:
     users = await cluster[1].create("users", DistributedMap[Any, Any])
-    await asyncio.gather(*(users.put(f"user-{number:02}", number) for number in range(PageReader.rows + 2)))
+    await asyncio.gather(*(users.put(f"user-{number:02}", number) for number in range(PageReader.rows_per_page + 2)))
     await users.put("ann", {"city": "Ulm"})
     await users.put("carol", "<img src=x onerror=alert(1)>")
 
     first = await read(console, "resource", path="users")
-    assert (first["type"], first["size"], len(first["entries"])) == ("map", PageReader.rows + 4, PageReader.rows)
+    assert (first["type"], first["size"], len(first["entries"])) == (
+        "map",
+        PageReader.rows_per_page + 4,
+        PageReader.rows_per_page,
+    )
     assert first["entries"][:2] == [
         {"key": "ann", "text": '{"city": "Ulm"}', "size": 10},
         {"key": "carol", "text": '"<img src=x onerror=alert(1)>"', "size": 29},
@@ -346,25 +350,25 @@ async def test_a_map_is_read_by_pages_and_by_how_keys_begin(console: Console, cl
     second = await read(console, "resource", path="users", after=first["after"])
     keys = [entry["key"] for entry in (*first["entries"], *second["entries"])]
     assert keys == sorted(keys)
-    assert (len(keys), second["after"]) == (PageReader.rows + 4, None)
+    assert (len(keys), second["after"]) == (PageReader.rows_per_page + 4, None)
     some = await read(console, "resource", path="users", prefix="user-1")
     assert [entry["key"] for entry in some["entries"]] == [f"user-{number}" for number in range(10, 20)]
 
 
-async def test_keys_and_values_that_are_no_text_are_shown_as_json(console: Console, cluster: Cluster) -> None:
+async def test_non_string_keys_and_values_are_shown_as_json(console: Console, cluster: Cluster) -> None:
     anything = await cluster[1].create("anything", DistributedMap[Any, Any])
-    for key, value in {7: None, ("eu", 1): b"\xff", "long": "x" * 5_000, "huge": "x" * VALUE_BYTES_MAX}.items():
+    for key, value in {7: None, ("eu", 1): b"\xff", "long": "x" * 5_000, "huge": "x" * PREVIEW_VALUE_BYTES_MAX}.items():
         await anything.put(key, value if value is not None else [1.5, True])
 
     shown = await read(console, "resource", path="anything")
     texts = {entry["key"]: entry["text"] for entry in shown["entries"]}
     assert texts["7"] == "[1.5, true]"
     assert texts['{"$tuple": ["eu", 1]}'] == '{"$bytes": "/w=="}'
-    assert len(texts["long"]) == TEXT_LENGTH_MAX + 1
+    assert len(texts["long"]) == PREVIEW_TEXT_LENGTH_MAX + 1
     assert texts["huge"] is None
 
 
-async def test_sets_values_counters_and_topics_show_what_they_hold(console: Console, cluster: Cluster) -> None:
+async def test_console_shows_contents_of_sets_values_counters_and_topics(console: Console, cluster: Cluster) -> None:
     _, cc = cluster
     tags = await cc.create("tags", DistributedSet[str])
     await asyncio.gather(tags.add("new"), tags.add("hot"))
@@ -382,15 +386,15 @@ async def test_sets_values_counters_and_topics_show_what_they_hold(console: Cons
     assert await read(console, "resource", path="tally") == {"path": "tally", "type": "test.tally", "version": 1}
 
 
-async def test_keys_of_etcd_are_read_as_those_of_a_map(console: Console, cluster: Cluster) -> None:
+async def test_etcd_store_view_supports_pagination_and_prefix_search(console: Console, cluster: Cluster) -> None:
     etcd = await cluster[1].create("etcd", EtcdStore)
-    for number in range(PageReader.rows + 2):
+    for number in range(PageReader.rows_per_page + 2):
         await etcd.put(PutRequest(b"/service/pg/members/%02d" % number, b'{"state": "running"}'))
     await etcd.put(PutRequest(b"/a", b"\xff"))
 
     first = await read(console, "resource", path="etcd")
     second = await read(console, "resource", path="etcd", after=first["after"])
-    assert (first["type"], first["size"]) == ("etcd", PageReader.rows + 3)
+    assert (first["type"], first["size"]) == ("etcd", PageReader.rows_per_page + 3)
     assert first["entries"][:2] == [
         {"key": "/a", "text": "\\xff", "size": 1},
         {"key": "/service/pg/members/00", "text": '{"state": "running"}', "size": 20},
@@ -400,7 +404,7 @@ async def test_keys_of_etcd_are_read_as_those_of_a_map(console: Console, cluster
     assert (len(some["entries"]), some["after"]) == (7, None)
 
 
-async def test_a_lock_shows_who_holds_it_and_who_waits(console: Console, cluster: Cluster) -> None:
+async def test_lock_view_shows_holders_and_waiters(console: Console, cluster: Cluster) -> None:
     member, client = cluster
     token = await (await client.create("invoices", DistributedLock)).lock()
     waiting = asyncio.ensure_future((await member.create("invoices", DistributedLock)).lock())
@@ -420,7 +424,7 @@ async def test_a_lock_shows_who_holds_it_and_who_waits(console: Console, cluster
     assert [each["session"] for each in permits["holders"]] == [holder["session"]] * 2
 
 
-async def test_sessions_are_shown_with_where_they_are_and_what_they_hold(console: Console, cluster: Cluster) -> None:
+async def test_session_list_shows_the_member_and_held_locks_of_each_session(console: Console, cluster: Cluster) -> None:
     _, client = cluster
     lock = await client.create("invoices", DistributedLock)
     election = await client.create("eu/nightly", DistributedLeaderElection)
@@ -434,7 +438,7 @@ async def test_sessions_are_shown_with_where_they_are_and_what_they_hold(console
     assert [each["id"] for each in (await read(console, "sessions", name="ill"))["sessions"]] == [second["id"]]
 
 
-async def test_a_queue_shows_what_waits_and_what_failed_too_often(console: Console, cluster: Cluster) -> None:
+async def test_queue_view_shows_pending_and_taken_items(console: Console, cluster: Cluster) -> None:
     mail = await cluster[1].create("mail", DistributedQueue[str])
     await mail.put("to bob")
 
@@ -447,13 +451,13 @@ async def test_a_queue_shows_what_waits_and_what_failed_too_often(console: Conso
     assert ([(each["text"], each["attempts"]) for each in shown["taken"]], shown["next"]) == ([('"to bob"', 1)], [])
 
 
-async def test_each_part_of_the_page_says_what_it_shows(console: Console) -> None:
+async def test_each_page_section_has_a_description(console: Console) -> None:
     page = (await ask(console, "/")).text
 
     assert page.count("<section") == len(re.findall(r'</h2>\s*<p class="about">[A-Z][^<]+\.</p>', page)) == 6
 
 
-async def test_looking_creates_nothing(console: Console) -> None:
+async def test_viewing_a_missing_resource_does_not_create_it(console: Console) -> None:
     response = await ask(console, "/resource.json", query="path=users")
 
     assert response.status == 404
@@ -461,7 +465,7 @@ async def test_looking_creates_nothing(console: Console) -> None:
 
 
 @pytest.mark.parametrize("query", ["path=m&after=zz", "path=m&prefix=" + "x" * 5000])
-async def test_a_place_that_makes_no_sense_is_refused(console: Console, cluster: Cluster, query: str) -> None:
+async def test_invalid_pagination_cursor_is_refused_with_400(console: Console, cluster: Cluster, query: str) -> None:
     await cluster[1].create("m", DistributedMap)
 
     assert (await ask(console, "/resource.json", query=query)).status == 400
@@ -471,7 +475,7 @@ async def test_a_place_that_makes_no_sense_is_refused(console: Console, cluster:
 # -- permissions -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_client_shows_and_does_what_its_certificate_allows() -> None:
+async def test_client_console_is_limited_by_the_permissions_of_its_certificate() -> None:
     async with ClusterOfUsers(1) as cluster:
         admin, ann = await cluster.user("admin"), await cluster.user("ann")
         await (await admin.create("orders/eu", DistributedMap[str, int])).put("ann", 41)
@@ -490,9 +494,7 @@ async def test_a_client_shows_and_does_what_its_certificate_allows() -> None:
         assert (refused.status, "user/ann may not do this" in refused.text) == (403, True)
 
 
-async def test_the_console_of_a_member_sees_everything_and_who_may_see_nothing_is_not_told_that_there_is_nothing() -> (
-    None
-):
+async def test_member_console_shows_all_resources_and_unprivileged_client_reports_them_hidden() -> None:
     async with ClusterOfUsers(1) as cluster:
         admin, eve = await cluster.user("admin"), await cluster.user("eve")
         server, hers = Console(cluster.servers["a"]), Console(eve)
@@ -513,7 +515,7 @@ async def test_the_console_of_a_member_sees_everything_and_who_may_see_nothing_i
         assert (await read(hers, "cluster"))["hidden"] is True
 
 
-def test_a_program_without_async_has_the_console_too() -> None:
+def test_console_works_with_the_blocking_api() -> None:
     with blocking.open() as cc:
         cc.create("visits", blocking.DistributedCounter).add(7)
         found = asyncio.run(read(Console(cc), "resource", path="visits"))

@@ -17,21 +17,21 @@ import pytest
 
 import copycat
 from copycat import CopycatReplica, open_all
+from copycat.adapters.base import PageReader
 from copycat.atomic import DistributedCounter
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedTopic
 from copycat.errors import CopycatError, PermissionDeniedError
-from copycat.kinds.kind import PageReader
 from copycat.raft.core.config import RaftConfig
-from copycat.raft.inquiry import Answers, has_answered
-from copycat.raft.protocol.status import Details
-from copycat.raft.server.status import KINDS, PUBLIC
+from copycat.raft.inquiry import StatusByMember, is_status
+from copycat.raft.protocol.status import StatusDetailsRequest
+from copycat.raft.server.status import KINDS, PUBLIC_STATUS_FIELDS
 from copycat.resource.operations import LIST
 from copycat.testing.processes import free_ports
 from copycat.util.loop_thread import LoopThread
 from copycat.web import Console
 from copycat.web import console as waits
-from copycat.web.overview import RUNBOOKS, Question
+from copycat.web.overview import RUNBOOK_OVERRIDES, QuerySpec
 from copycat.web.serving import HttpServer
 from tests.web.browser import DOWN, ENTER, ESCAPE, MISSING, TAB, Browser
 
@@ -141,8 +141,8 @@ def remember_an_hour(replica: CopycatReplica) -> None:
     for _ in range(100_000):
         flushes.record(1_100_000)
     history, now = replica.server.health.history, time.time_ns() // 1_000_000
-    history.look = lambda driver: None  # type: ignore[method-assign]  # time is told here
-    replica.server.health._slow_loop = lambda late: None  # type: ignore[method-assign]  # tests make hosts busy
+    history.update = lambda driver: None  # type: ignore[method-assign]  # time is told here
+    replica.server.health._check_slow_loop = lambda late: None  # type: ignore[method-assign]  # tests make hosts busy
     for number in range(360):
         wave = 1 + 0.06 * math.sin(number / 28) + 0.05 * math.sin(number * 1.7) * math.cos(number * 0.9)
         history.samples.append(
@@ -186,7 +186,9 @@ def picture(browser: Browser, name: str) -> None:
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
 @pytest.mark.parametrize("width", [375, 1280])
-def test_all_is_shown_and_what_users_wrote_stays_text(site: Site, browser: Browser, width: int, theme: str) -> None:
+def test_page_renders_cluster_data_and_escapes_user_content(
+    site: Site, browser: Browser, width: int, theme: str
+) -> None:
     browser.look(width=width, height=1_000, theme=theme)
     browser.open(f"{site.url}?open=users")
     browser.wait_for(READY)
@@ -203,11 +205,11 @@ def test_all_is_shown_and_what_users_wrote_stays_text(site: Site, browser: Brows
         picture(browser, "console" if width > 375 else "console-on-a-phone")
 
 
-def test_who_waits_for_long_is_noticed_with_what_to_do(
+def test_page_shows_a_long_lock_wait_notice_and_linked_runbooks(
     site: Site, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The runbooks come with the page: nothing is asked of anybody else."""
-    monkeypatch.setattr(waits, "LONG_MS", 0)
+    monkeypatch.setattr(waits, "LONG_WAIT_MS", 0)
     browser.look(width=1280)
     browser.open(f"{site.url}?open=flags")
     browser.wait_for(READY)
@@ -231,7 +233,7 @@ def test_who_waits_for_long_is_noticed_with_what_to_do(
     assert browser.complaints() == []
 
 
-def test_a_stuck_lock_is_passed_on_by_keyboard_alone(site: Site, browser: Browser) -> None:
+def test_stuck_lock_can_be_released_using_only_the_keyboard(site: Site, browser: Browser) -> None:
     browser.look(width=1280, height=1_000)
     browser.open(f"{site.url}?open=flags")
     browser.wait_for(READY)
@@ -259,7 +261,7 @@ def test_a_stuck_lock_is_passed_on_by_keyboard_alone(site: Site, browser: Browse
     assert browser.complaints() == []
 
 
-@pytest.mark.parametrize("name", [*KINDS, *filter(None, RUNBOOKS.values()), "exit-status-71"])
+@pytest.mark.parametrize("name", [*KINDS, *filter(None, RUNBOOK_OVERRIDES.values()), "exit-status-71"])
 def test_the_page_shows_the_runbook_of_every_problem(site: Site, browser: Browser, name: str) -> None:
     if not browser.run("return typeof showRunbook === 'function'"):
         browser.open(site.url)
@@ -270,7 +272,7 @@ def test_the_page_shows_the_runbook_of_every_problem(site: Site, browser: Browse
     assert not re.search(r"`|\*\*|\]\(|^\d\. .*\n?\d\. ", text), "Markdown that the page does not know"
 
 
-def test_a_link_to_a_runbook_leads_to_it_also_in_another_tab(site: Site, browser: Browser) -> None:
+def test_runbook_link_works_when_opened_as_a_url(site: Site, browser: Browser) -> None:
     browser.open(site.url)
     # Until this problem has lasted long enough to be reported, the first link is that of the missing member.
     browser.wait_for("document.querySelector('#state strong')?.innerText.includes('one more loss stops them')")
@@ -279,7 +281,7 @@ def test_a_link_to_a_runbook_leads_to_it_also_in_another_tab(site: Site, browser
     assert browser.wait_for("document.querySelector('dialog[open]')?.innerText").startswith("No spare")
 
 
-def test_a_queue_shows_who_has_which_item_and_which_are_next(site: Site, browser: Browser) -> None:
+def test_queue_page_shows_taken_ready_and_delayed_items(site: Site, browser: Browser) -> None:
     browser.look(width=1280)
     browser.open(f"{site.url}?open=mail")
     browser.wait_for("document.getElementById('content')?.innerText.includes('Taken')")
@@ -291,7 +293,7 @@ def test_a_queue_shows_who_has_which_item_and_which_are_next(site: Site, browser
     assert browser.complaints() == []
 
 
-def test_a_map_is_searched_and_paged(site: Site, browser: Browser) -> None:
+def test_map_page_supports_search_and_pagination(site: Site, browser: Browser) -> None:
     browser.look(width=1280)
     browser.open(f"{site.url}?open=users")
     browser.wait_for(READY)
@@ -306,10 +308,10 @@ def test_a_map_is_searched_and_paged(site: Site, browser: Browser) -> None:
     assert browser.complaints() == []
 
 
-def test_pages_have_as_many_entries_as_find_room_and_an_empty_one_leads_back(
+def test_pagination_follows_the_server_page_size_and_backs_out_of_empty_pages(
     site: Site, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PageReader, "rows", 10)
+    monkeypatch.setattr(PageReader, "rows_per_page", 10)
     browser.look(width=1280)
     browser.open(f"{site.url}?open=users")
     browser.wait_for(READY)
@@ -326,7 +328,7 @@ def test_pages_have_as_many_entries_as_find_room_and_an_empty_one_leads_back(
     assert browser.complaints() == []
 
 
-def test_an_open_page_says_that_its_member_is_gone_and_goes_on_when_it_is_back(site: Site, browser: Browser) -> None:
+def test_page_shows_connection_loss_and_recovers_when_back_online(site: Site, browser: Browser) -> None:
     browser.open(site.url)
     browser.wait_for(READY)
     network = {"latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}
@@ -339,22 +341,22 @@ def test_an_open_page_says_that_its_member_is_gone_and_goes_on_when_it_is_back(s
     browser.complaints()  # of what it could not reach
 
 
-def test_who_may_see_little_is_told_so_and_not_that_all_is_well_or_empty(
+def test_unprivileged_user_sees_permission_notices_instead_of_an_empty_cluster(
     site: Site, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    source = site._console._source
-    statuses = source.statuses
+    source = site._console._backend
+    statuses = source.fetch_statuses
 
-    async def public(details: Details) -> tuple[str, Answers]:
+    async def public(details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
         _, answers = await statuses(details)
-        seen = {name: answer for name, answer in answers.items() if has_answered(answer)}
-        return "", {name: {field: answer[field] for field in PUBLIC} for name, answer in seen.items()}
+        seen = {name: answer for name, answer in answers.items() if is_status(answer)}
+        return "", {name: {field: answer[field] for field in PUBLIC_STATUS_FIELDS} for name, answer in seen.items()}
 
-    async def refuse(questions: Sequence[Question]) -> list[Any]:
+    async def refuse(questions: Sequence[QuerySpec]) -> list[Any]:
         return [[] if query == LIST else PermissionDeniedError("eve may not") for _, query, *_ in questions]
 
-    monkeypatch.setattr(source, "statuses", public)
-    monkeypatch.setattr(source, "ask", refuse)
+    monkeypatch.setattr(source, "fetch_statuses", public)
+    monkeypatch.setattr(source, "run_queries", refuse)
     browser.open(site.url)
     browser.wait_for("document.body.innerText.includes('There are none that you may see.')")
     browser.wait_for("document.getElementById('state').innerText.includes('Only users who may administer')")

@@ -14,7 +14,7 @@ from tests.etcd.cluster import health, post
 ANY_PORT = "127.0.0.1:0"
 
 
-async def test_a_program_answers_clients_of_etcd_while_it_wants_to() -> None:
+async def test_etcd_server_serves_clients_only_inside_its_async_with_block() -> None:
     async with copycat.open() as cc:
         async with EtcdServer(cc, ANY_PORT) as server:
             port = server.address.port
@@ -26,7 +26,7 @@ async def test_a_program_answers_clients_of_etcd_while_it_wants_to() -> None:
             pass
 
 
-def test_so_does_one_without_await() -> None:
+def test_etcd_server_works_with_the_blocking_api() -> None:
     with blocking.open() as cc, EtcdServer(cc, ANY_PORT) as server:
         assert post(server.address.port, "kv/put", key=text("a"))[0] == 200
 
@@ -35,6 +35,6 @@ def test_so_does_one_without_await() -> None:
     ("cc", "address", "why"),
     [(None, ANY_PORT, "from copycat.open"), (copycat.open(), "0.0.0.0:2379", "is open to other hosts")],
 )
-def test_what_cannot_be_meant_is_refused(cc: object, address: str, why: str) -> None:
+def test_etcd_server_rejects_invalid_arguments(cc: object, address: str, why: str) -> None:
     with pytest.raises(ConfigurationError, match=why):
         EtcdServer(cc, address)

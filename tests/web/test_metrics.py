@@ -20,7 +20,14 @@ from copycat.raft.server.server import RaftServer
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.node import status_of
 from copycat.web import Collector
-from copycat.web.metrics import BOUNDS, PREFIX, Durations, Meter, Metric, as_text
+from copycat.web.metrics import (
+    BUCKET_BOUNDS_SECONDS,
+    METRIC_PREFIX,
+    DurationHistogram,
+    Meter,
+    Metric,
+    format_prometheus_text,
+)
 
 PAGE = Path(__file__).parent.parent.parent / "docs" / "how-to" / "watch-a-cluster.md"
 
@@ -28,12 +35,12 @@ PAGE = Path(__file__).parent.parent.parent / "docs" / "how-to" / "watch-a-cluste
 def values_of(server: RaftServer | None) -> dict[str, float]:
     """By name with its labels, as the text has them."""
     assert server is not None
-    lines = as_text(Meter(server).read()).decode().splitlines()
+    lines = format_prometheus_text(Meter(server).read()).decode().splitlines()
     pairs = (line.rsplit(" ", 1) for line in lines if not line.startswith("#"))
-    return {name.removeprefix(PREFIX): float(value) for name, value in pairs}
+    return {name.removeprefix(METRIC_PREFIX): float(value) for name, value in pairs}
 
 
-def test_all_that_the_manual_names_exists_before_there_is_a_cluster() -> None:
+def test_all_documented_metrics_exist_before_the_cluster_forms() -> None:
     seen = dict[str, tuple[str, ...]]()
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -42,7 +49,7 @@ def test_all_that_the_manual_names_exists_before_there_is_a_cluster() -> None:
         metrics = Meter(cluster.nodes["a"].server).read()  # type: ignore[arg-type]  # it runs
         assert values_of(cluster.nodes["a"].server)['resources{type="copycat.map"}'] == 0
         seen.update({each.name: each.labels if isinstance(each, Metric) else () for each in metrics})
-        assert all(each.rows for each in metrics if isinstance(each, Metric)), "something has no value yet"
+        assert all(each.samples for each in metrics if isinstance(each, Metric)), "something has no value yet"
         cluster.start("b", "c")
         await cluster.elected()
 
@@ -53,7 +60,7 @@ def test_all_that_the_manual_names_exists_before_there_is_a_cluster() -> None:
     assert {name: tuple(labels.split(",")) if labels else () for name, labels in named} == seen
 
 
-def test_they_count_what_happens() -> None:
+def test_metrics_reflect_cluster_activity_and_member_failure() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         client = await cluster.client()
@@ -82,12 +89,12 @@ def test_they_count_what_happens() -> None:
     simulate(scenario)
 
 
-def test_the_first_queues_have_series_of_their_own_and_the_others_one_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.web.metrics.QUEUES_MAX", 2)
+def test_queues_beyond_the_series_limit_are_aggregated_into_one_series(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.web.metrics.LABELLED_QUEUES_MAX", 2)
 
     def lengths(meter: Meter, **how: bool) -> list[dict[str, float]]:
         found = [each for each in meter.read(**how) if isinstance(each, Metric) and each.name.startswith("queue_")]
-        return [{path: length for (path,), length in each.rows.items()} for each in found]
+        return [{path: length for (path,), length in each.samples.items()} for each in found]
 
     async def scenario(cluster: SimulatedCluster) -> None:
         server = cluster.nodes[await cluster.elected()].server
@@ -103,15 +110,19 @@ def test_the_first_queues_have_series_of_their_own_and_the_others_one_together(m
         await cluster.level()
 
         assert lengths(meter) == [{"": 7, "a": 1, "b": 0}, {"": 0, "a": 1, "b": 0}]
-        assert lengths(meter, names_paths=False) == [{"": 8}, {"": 1}]
+        assert lengths(meter, include_paths=False) == [{"": 8}, {"": 1}]
         await client.delete("a")
         assert lengths(meter) == [{"": 4, "b": 0, "c": 3}, {"": 0, "b": 0, "c": 0}]
 
     simulate(scenario)
 
 
-def test_a_histogram_counts_up_to_each_bound_and_all() -> None:
-    text = as_text([Durations("x", "How long", [*range(len(BOUNDS))], 20, 1.5)]).decode().splitlines()
+def test_histogram_output_has_buckets_sum_and_count() -> None:
+    text = (
+        format_prometheus_text([DurationHistogram("x", "How long", [*range(len(BUCKET_BOUNDS_SECONDS))], 20, 1.5)])
+        .decode()
+        .splitlines()
+    )
     assert text[:3] == [
         "# HELP copycat_x How long",
         "# TYPE copycat_x histogram",
@@ -124,19 +135,19 @@ def test_a_histogram_counts_up_to_each_bound_and_all() -> None:
     ]
 
 
-def test_labels_are_escaped() -> None:
-    text = as_text([Metric("x", "gauge", "Something", ("member",), {('a"\\\n',): True})]).decode()
+def test_metric_label_values_are_escaped() -> None:
+    text = format_prometheus_text([Metric("x", "gauge", "Something", ("member",), {('a"\\\n',): True})]).decode()
     assert text.splitlines()[-1] == r'copycat_x{member="a\"\\\n"} 1'
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed; Debian has it in prometheus")
-def test_prometheus_reads_them() -> None:
+def test_metrics_output_passes_promtool_check() -> None:
     texts = []
 
     async def scenario(cluster: SimulatedCluster) -> None:
         server = cluster.nodes[await cluster.elected()].server
         assert server is not None
-        texts.append(as_text(Meter(server).read()))
+        texts.append(format_prometheus_text(Meter(server).read()))
 
     simulate(scenario)
     done = subprocess.run(["promtool", "check", "metrics"], input=texts[0], capture_output=True, check=False)
@@ -148,7 +159,7 @@ def test_prometheus_reads_them() -> None:
 # The metrics of a replica in a program's own registry.
 
 
-def test_without_prometheus_client_the_error_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_collector_without_prometheus_client_suggests_installing_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     monkeypatch.setitem(sys.modules, "prometheus_client.core", None)
     with pytest.raises(ConfigurationError, match="pip install prometheus-client"):
@@ -160,7 +171,7 @@ class TestWithPrometheusClient:
     def _needs_it(self) -> None:
         pytest.importorskip("prometheus_client", reason="prometheus-client is not installed")
 
-    async def test_a_registry_has_what_http_would_tell(self) -> None:
+    async def test_collector_exposes_the_same_series_as_the_http_endpoint(self) -> None:
         from prometheus_client import CollectorRegistry, generate_latest
         from prometheus_client.parser import text_string_to_metric_families as parse
 
@@ -169,7 +180,7 @@ class TestWithPrometheusClient:
             registry.register(Collector(cc))
             text = await asyncio.to_thread(generate_latest, registry)
             server = cc.server  # type: ignore[attr-defined]  # a replica has one
-            own = as_text(Meter(server).read())
+            own = format_prometheus_text(Meter(server).read())
 
             def series(source: bytes) -> set[tuple[Any, ...]]:
                 found = (sample for family in parse(source.decode()) for sample in family.samples)
@@ -179,7 +190,7 @@ class TestWithPrometheusClient:
             assert registry.get_sample_value("copycat_role", {"role": "leader"}) == 1  # asked on the loop of `cc`
         assert registry.get_sample_value("copycat_role", {"role": "leader"}) is None
 
-    def test_programs_without_await_have_them_too(self) -> None:
+    def test_collector_works_with_the_blocking_api(self) -> None:
         from prometheus_client import CollectorRegistry
 
         registry = CollectorRegistry()
@@ -187,13 +198,13 @@ class TestWithPrometheusClient:
             registry.register(Collector(cc))
             assert registry.get_sample_value("copycat_has_leader") == 1
 
-    def test_it_may_be_registered_before_the_replica_is_open(self) -> None:
+    def test_collector_can_be_registered_before_the_replica_is_open(self) -> None:
         from prometheus_client import REGISTRY, CollectorRegistry
 
         registry = CollectorRegistry(auto_describe=REGISTRY._auto_describe)
         registry.register(Collector(copycat.open()))
         assert registry.get_sample_value("copycat_has_leader") is None
 
-    def test_a_client_counts_nothing(self) -> None:
+    def test_collector_rejects_a_client_instance(self) -> None:
         with pytest.raises(ConfigurationError, match="scrape the servers"):
             Collector(copycat.open("copycat://127.0.0.1:5001"))

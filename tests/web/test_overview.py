@@ -4,13 +4,13 @@ from typing import Any
 
 from copycat.raft.inquiry import summary
 from copycat.raft.server.status import KINDS
-from copycat.web.overview import found_incidents, found_problems, found_quotas
+from copycat.web.overview import collect_incidents, collect_problems, quotas_as_json
 
 
 def member(name: str, *problems: tuple[str, str], leader: str | None = "a", **more: Any) -> dict[str, Any]:
     """What it answers, with its problems by name and text."""
     told = [
-        {"name": kind, "member": name, "text": text, "todo": KINDS[kind].todo, "runbook": "", "since_ms": 7}
+        {"name": kind, "member": name, "text": text, "todo": KINDS[kind].advice, "runbook": "", "since_ms": 7}
         for kind, text in problems
     ]
     role = "leader" if name == leader else "follower"
@@ -26,10 +26,10 @@ def member(name: str, *problems: tuple[str, str], leader: str | None = "a", **mo
 
 def shown(*answers: dict[str, Any], **missing: str) -> list[dict[str, Any]]:
     silent = {name: {"unreachable": why} for name, why in missing.items()}
-    return found_problems(summary({each["id"]: each for each in answers} | silent))
+    return collect_problems(summary({each["id"]: each for each in answers} | silent))
 
 
-def test_what_several_members_report_comes_once_with_one_advice() -> None:
+def test_problem_reported_by_several_members_is_shown_once() -> None:
     full = [
         (name, ("low_memory", f"low memory: member {name} takes {size} MiB")) for name, size in (("a", 91), ("b", 92))
     ]
@@ -41,13 +41,13 @@ def test_what_several_members_report_comes_once_with_one_advice() -> None:
     assert problem["title"] == "Nothing can be written: a has reached its memory limit"
     assert (problem["text"], problem["todo"]) == (
         "Member a takes 91 MiB; member b takes 92 MiB",
-        KINDS["low_memory"].todo,
+        KINDS["low_memory"].advice,
     )
     assert (other["title"], other["text"]) == ("b stalled", "It stood still for 16 min")
     assert (problem["stops_writes"], other["stops_writes"]) == (True, False)
 
 
-def test_members_that_follow_stop_no_writes() -> None:
+def test_low_disk_space_on_followers_is_not_shown_as_blocking_writes() -> None:
     low = ("low_space", "low space: there is too little")
     (problem,) = shown(
         member("a"), member("b", low, space_problem="so"), member("c", low, space_problem="so"), member("d", low)
@@ -56,14 +56,14 @@ def test_members_that_follow_stop_no_writes() -> None:
     assert (problem["title"], problem["stops_writes"]) == ("Too little free disk space at b, c and d", False)
 
 
-def test_refused_writes_come_before_all_else() -> None:
+def test_problems_that_block_writes_are_listed_first() -> None:
     halted, low = ("halted", "b has halted: a failed disk"), ("low_memory", "low memory: a takes 91 MiB")
     problems = shown(member("b", halted), member("a", ("states_differ", "states differ"), low, memory_problem="so"))
 
     assert [each["name"] for each in problems] == ["low_memory", "states_differ", "halted"]
 
 
-def test_one_member_that_finds_no_leader_does_not_stop_the_others() -> None:
+def test_single_leaderless_member_is_not_shown_as_blocking_writes() -> None:
     lost = ("no_leader", "no majority: 2 of 3 members are needed")
     (problem,) = shown(member("a"), member("b"), member("c", lost, leader=None, term=1))
     assert (problem["title"], problem["stops_writes"]) == ("c found no leader", False)
@@ -72,7 +72,7 @@ def test_one_member_that_finds_no_leader_does_not_stop_the_others() -> None:
     assert (first["title"], first["stops_writes"]) == ("Nothing can be written: there is no leader", True)
 
 
-def test_members_that_do_not_answer_are_named_together() -> None:
+def test_unreachable_members_are_grouped_into_one_problem() -> None:
     (problem,) = shown(member("a"), b="no answer within 1 s", c="connection refused")
 
     assert problem["title"] == "b and c cannot be reached"
@@ -80,7 +80,7 @@ def test_members_that_do_not_answer_are_named_together() -> None:
     assert "suspended" in problem["todo"]
 
 
-def test_what_happens_to_several_members_at_once_is_one_incident() -> None:
+def test_simultaneous_incidents_on_several_members_are_merged() -> None:
     happened = [
         (1_000, "low_memory", "low memory: {} takes 91 MiB"),
         (30_000, "low_memory_over", "memory again after 29.0 s"),
@@ -97,7 +97,7 @@ def test_what_happens_to_several_members_at_once_is_one_incident() -> None:
         for late, member in enumerate("abc")
     ]
 
-    assert [(each["title"], each["text"], each["is_bad"]) for each in found_incidents(answers)] == [
+    assert [(each["title"], each["text"], each["is_bad"]) for each in collect_incidents(answers)] == [
         ("Memory limit reached at a, b and c", "A takes 92 MiB; b takes 92 MiB; c takes 92 MiB", True),
         ("night-job had its session ended", "", False),
         ("a, b and c: memory again after 29.0 s", "", False),
@@ -105,7 +105,7 @@ def test_what_happens_to_several_members_at_once_is_one_incident() -> None:
     ]
 
 
-def test_a_leader_is_told_of_once_though_members_hear_of_it_later() -> None:
+def test_leader_change_is_listed_once_although_members_report_it_at_different_times() -> None:
     heard = [
         ("a", 1_000, "a leads term 1"),
         ("b", 40_000, "b leads term 2, before it a: connection refused"),
@@ -119,17 +119,17 @@ def test_a_leader_is_told_of_once_though_members_hear_of_it_later() -> None:
         for member, at, text in heard
     ]
 
-    assert [(each["time_ms"], each["title"], each["text"]) for each in found_incidents(answers)] == [
+    assert [(each["time_ms"], each["title"], each["text"]) for each in collect_incidents(answers)] == [
         (95_000, "b leads again, in term 3", ""),
         (40_000, "b leads term 2, before it a", "connection refused"),
         (1_000, "a leads term 1", ""),
     ]
 
 
-def test_each_quota_is_shown_with_what_its_leader_has_counted() -> None:
+def test_quotas_are_shown_with_usage_limits_and_refusals() -> None:
     rows = [["path/shop", [10, 0, 0, 5], [7, 0, 0, 2], 3], ["user/", [0, 0, 4, 0], [0, 0, 4, 0], 0]]
 
-    assert found_quotas(rows) == [
+    assert quotas_as_json(rows) == [
         {"team": "path shop", "shares": {"entries": [7, 10], "commands a second": [2, 5]}, "refusals": 3},
         {"team": "callers without a certificate", "shares": {"sessions": [4, 4]}, "refusals": 0},
     ]

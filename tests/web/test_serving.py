@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from copycat.errors import ConfigurationError
-from copycat.io.http import Message, Receive, Scope, Send, answer
+from copycat.io.http import Message, Receive, Scope, Send, send_response
 from copycat.web.serving import HttpServer
 from tests.certificates import Certificates
 from tests.io.transport.support import wait_until
@@ -20,7 +20,7 @@ ANY_PORT = "127.0.0.1:0"
 
 
 async def say_who_calls(scope: Scope, receive: Receive, send: Send) -> None:
-    await answer(send, f"{scope['scheme']} {scope['client'][0]} {threading.current_thread().name}")
+    await send_response(send, f"{scope['scheme']} {scope['client'][0]} {threading.current_thread().name}")
 
 
 def get(server: HttpServer, tls: ssl.SSLContext | None = None, **headers: str) -> str:
@@ -33,7 +33,7 @@ def get(server: HttpServer, tls: ssl.SSLContext | None = None, **headers: str) -
     return body
 
 
-async def test_it_answers_while_the_loop_that_started_it_does_not_turn() -> None:
+async def test_http_server_responds_while_the_calling_event_loop_is_blocked() -> None:
     server = HttpServer(say_who_calls, ANY_PORT)
     server.start()
     assert get(server) == "http 127.0.0.1 copycat-http"
@@ -44,15 +44,15 @@ async def test_it_answers_while_the_loop_that_started_it_does_not_turn() -> None
     assert not any(thread.name == "copycat-http" for thread in threading.enumerate())
 
 
-async def test_the_application_is_told_who_called_not_whom_a_header_names() -> None:
+async def test_x_forwarded_headers_are_ignored() -> None:
     server = HttpServer(say_who_calls, ANY_PORT)
     server.start()
     assert get(server, **{"X-Forwarded-For": "192.0.2.1", "X-Forwarded-Proto": "https"}).startswith("http 127.0.0.1 ")
     await server.stop()
 
 
-async def test_an_answer_without_end_does_not_keep_it_from_stopping(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.web.serving.FINISH_SECONDS", 0.05)
+async def test_endless_response_does_not_block_server_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.web.serving.SHUTDOWN_GRACE_SECONDS", 0.05)
     heard = list[Message]()
 
     async def answer_for_ever(scope: Scope, receive: Receive, send: Send) -> None:
@@ -72,7 +72,7 @@ async def test_an_answer_without_end_does_not_keep_it_from_stopping(monkeypatch:
     connection.close()
 
 
-async def test_a_port_that_is_taken_is_named() -> None:
+async def test_start_on_a_port_in_use_raises_configuration_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         server = HttpServer(say_who_calls, address)
@@ -81,14 +81,14 @@ async def test_a_port_that_is_taken_is_named() -> None:
         await server.stop()
 
 
-async def test_localhost_is_one_address_even_with_any_port() -> None:
+async def test_server_is_reachable_when_bound_to_localhost_port_zero() -> None:
     server = HttpServer(say_who_calls, "localhost:0")
     server.start()
     assert get(server).startswith("http ")
     await server.stop()
 
 
-async def test_who_calls_before_it_serves_waits_for_the_answer() -> None:
+async def test_request_sent_between_listen_and_serve_is_answered() -> None:
     server = HttpServer(say_who_calls, ANY_PORT)
     server.listen()
     with socket.create_connection((server.address.host, server.address.port)) as early:
@@ -98,7 +98,7 @@ async def test_who_calls_before_it_serves_waits_for_the_answer() -> None:
     await server.stop()
 
 
-async def test_one_that_never_served_leaves_its_port() -> None:
+async def test_stop_releases_the_port_even_if_serve_was_never_called() -> None:
     server = HttpServer(say_who_calls, ANY_PORT)
     server.listen()
     await server.stop()
@@ -106,13 +106,13 @@ async def test_one_that_never_served_leaves_its_port() -> None:
         socket.create_connection((server.address.host, server.address.port))
 
 
-def test_without_uvicorn_the_error_names_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_uvicorn_raises_an_error_with_install_instructions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "uvicorn", None)
     with pytest.raises(ConfigurationError, match="pip install uvicorn"):
         HttpServer(say_who_calls, ANY_PORT)
 
 
-async def test_it_speaks_tls_with_a_file_or_a_directory(tmp_path: Path) -> None:
+async def test_server_accepts_tls_credentials_as_file_directory_or_context(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     file = certificates.member("a")
     directory = tmp_path / "secret"
@@ -127,7 +127,7 @@ async def test_it_speaks_tls_with_a_file_or_a_directory(tmp_path: Path) -> None:
         await server.stop()
 
 
-async def test_a_certificate_is_renewed_while_it_serves(
+async def test_renewed_certificate_is_loaded_while_serving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("copycat.web.serving.LOOK_SECONDS", 0.01)
@@ -150,7 +150,7 @@ async def test_a_certificate_is_renewed_while_it_serves(
     await server.stop()
 
 
-def test_what_holds_no_certificate_is_named(tmp_path: Path) -> None:
+def test_missing_or_empty_certificate_file_raises_configuration_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"none\.pem cannot be read for TLS: No such file"):
         HttpServer(say_who_calls, ANY_PORT, tls=tmp_path / "none.pem")
     (tmp_path / "empty.pem").write_text("")

@@ -10,39 +10,39 @@ import pytest
 
 from copycat import CopycatReplica
 from copycat.coordination import DistributedLock
-from copycat.coordination.claim_queue import LINE, UNKNOWN_AGE
 from copycat.coordination.election import ElectionMachine
 from copycat.coordination.lock import LockMachine
 from copycat.coordination.semaphore import SemaphoreMachine
+from copycat.coordination.wait_queue import LIST_REQUESTS, UNKNOWN_AGE
 from copycat.errors import UnknownResourceError
 from copycat.io.transport.local import LocalTransport
-from copycat.resource.operations import CATALOG, LIST, PAGE_MAX, SOME_SESSIONS
+from copycat.resource.operations import CATALOG, LIST, PAGE_ITEMS_MAX, SESSIONS_BY_ID
 from copycat.web import Console
 from copycat.web import console as waits
-from copycat.web.console import LONG_MS, SHOWN_MAX, long_waits
-from copycat.web.overview import MemberSource, Question
+from copycat.web.console import LONG_WAIT_MS, WAITS_SHOWN_MAX, list_long_waits
+from copycat.web.overview import MemberBackend, QuerySpec
 from tests.web.support import ask
 
 NIGHT_JOB = 7
 
 
-class Held(MemberSource):
+class Held(MemberBackend):
     """A cluster that has these resources: path, type, for how long one has held it, and another has waited."""
 
     def __init__(self, *rows: tuple[str, str, int | None, int | None]) -> None:
         self.rows = rows
-        self.asked: list[Question] = []
+        self.asked: list[QuerySpec] = []
 
-    async def ask(self, questions: Sequence[Question]) -> list[Any]:
-        self.asked += questions
-        return [self._answer(*question) for question in questions]
+    async def run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
+        self.asked += queries
+        return [self._answer(*question) for question in queries]
 
     def _answer(self, target: int, query: int, *arguments: Any) -> Any:
         if (target, query) == (CATALOG, LIST):
             return [[path, number, kind, 1] for number, (path, kind, *_) in enumerate(self.rows, 1)][: arguments[2]]
-        if (target, query) == (CATALOG, SOME_SESSIONS):
+        if (target, query) == (CATALOG, SESSIONS_BY_ID):
             return [[NIGHT_JOB, 8_000, "night-job"]]
-        assert (query, arguments) == (LINE, (1,))
+        assert (query, arguments) == (LIST_REQUESTS, (1,))
         _, _, held, waited = self.rows[target - 1]
         if held is None:
             return UnknownResourceError("it is gone")
@@ -50,8 +50,8 @@ class Held(MemberSource):
         return [1, len(line), [[NIGHT_JOB, 1, held, 12]], line]
 
 
-async def test_a_notice_says_who_holds_what_for_how_long_and_how_many_wait() -> None:
-    found = await long_waits(Held(("invoices", LockMachine.type_name, 17 * 60_000, LONG_MS)))
+async def test_long_wait_notice_includes_holder_age_and_waiter_count() -> None:
+    found = await list_long_waits(Held(("invoices", LockMachine.type_name, 17 * 60_000, LONG_WAIT_MS)))
 
     assert found == {
         "waits": [
@@ -61,36 +61,38 @@ async def test_a_notice_says_who_holds_what_for_how_long_and_how_many_wait() -> 
     }
 
 
-async def test_only_what_is_held_for_long_while_somebody_waits_for_long_is_told() -> None:
+async def test_only_long_held_locks_with_long_waiting_requests_are_reported() -> None:
     lock = LockMachine.type_name
-    found = await long_waits(
+    found = await list_long_waits(
         Held(
-            ("busy", lock, 5, 10 * LONG_MS),  # passed on all the time
+            ("busy", lock, 5, 10 * LONG_WAIT_MS),  # passed on all the time
             ("gone", lock, None, None),
-            ("leader", ElectionMachine.type_name, 10 * LONG_MS, 10 * LONG_MS),  # others stand by
-            ("long", lock, 2 * LONG_MS, LONG_MS),
-            ("nobody waits", lock, 10 * LONG_MS, None),
+            ("leader", ElectionMachine.type_name, 10 * LONG_WAIT_MS, 10 * LONG_WAIT_MS),  # others stand by
+            ("long", lock, 2 * LONG_WAIT_MS, LONG_WAIT_MS),
+            ("nobody waits", lock, 10 * LONG_WAIT_MS, None),
             ("older than the member", SemaphoreMachine.type_name, UNKNOWN_AGE, UNKNOWN_AGE),
-            ("waits since now", lock, 10 * LONG_MS, 5),
+            ("waits since now", lock, 10 * LONG_WAIT_MS, 5),
         )
     )
 
     assert [(each["path"], each["age_ms"]) for each in found["waits"]] == [
         ("older than the member", None),
-        ("long", 2 * LONG_MS),
+        ("long", 2 * LONG_WAIT_MS),
     ]
 
 
-async def test_very_many_locks_cost_no_more_than_a_thousand() -> None:
-    source = Held(*[(f"lock-{number}", LockMachine.type_name, LONG_MS + number, LONG_MS) for number in range(5_000)])
-    found = await long_waits(source)
+async def test_long_waits_inspects_a_bounded_number_of_locks() -> None:
+    source = Held(
+        *[(f"lock-{number}", LockMachine.type_name, LONG_WAIT_MS + number, LONG_WAIT_MS) for number in range(5_000)]
+    )
+    found = await list_long_waits(source)
 
-    assert (len(found["waits"]), found["more"]) == (SHOWN_MAX, PAGE_MAX - SHOWN_MAX)
-    assert len(source.asked) == PAGE_MAX + 2
+    assert (len(found["waits"]), found["more"]) == (WAITS_SHOWN_MAX, PAGE_ITEMS_MAX - WAITS_SHOWN_MAX)
+    assert len(source.asked) == PAGE_ITEMS_MAX + 2
 
 
-async def test_the_console_tells_it_of_a_real_lock(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waits, "LONG_MS", 0)
+async def test_console_reports_a_long_wait_on_a_real_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waits, "LONG_WAIT_MS", 0)
     transport = LocalTransport()
     async with CopycatReplica("a", "a=127.0.0.1:1", transport=transport, thread=False, name="night-job") as cc:
         lock = await cc.create("invoices", DistributedLock)

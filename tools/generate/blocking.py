@@ -47,7 +47,7 @@ MODULES = {
 FORMER = {"coordination": "claims"}
 """Where else programs may look for the classes of a module, since earlier releases had them there."""
 
-FACES = {"Access": "Wrapper", "Copycat": "CopycatFace", "Resource": "ResourceWrapper"}
+FACES = {"Access": "Wrapper", "Copycat": "BlockingCopycatBase", "Resource": "ResourceWrapper"}
 """What is written by hand of these. The others are Resources."""
 
 BY_HAND = {"Copycat.open", "Copycat.close", "Copycat.access", "Copycat.transaction", "DistributedGroup.close"}
@@ -72,13 +72,13 @@ STARTS = {
 WAYS = {
     "AsyncIterator": ("Iterator[{}]", "iterate"),
     "HeldScope": ("BlockingScope[{}]", "hold"),
-    "HeldTogether": ("BlockingTogether[{}]", "hold_several"),
+    "HeldTogether": ("BlockingMultiScope[{}]", "hold_several"),
     "Listener": ("Listener[{}]", "listen"),
     "Listing": ("Iterator[{}]", "iterate"),
     "MapMirror": ("MapMirror[{}]", "mirror"),
     "MapWatch": ("MapWatch[{}]", "watch"),
-    "S": ("MachineHandle", "handle"),
-    "Self": ("Self", "again"),
+    "S": ("MachineHandle", "wrap_handle"),
+    "Self": ("Self", "copy_wrapping"),
     "SetMirror": ("SetMirror[{}]", "mirror"),
     "SetWatch": ("SetWatch[{}]", "watch_set"),
     "Team": ("Team[{}]", "join"),
@@ -87,20 +87,20 @@ WAYS = {
 """By what a method brings: what that is without await, and the method of a wrapper that brings it. Others wait."""
 
 OWN_WAYS = {
-    **dict.fromkeys(("Copycat.create", "Copycat.get"), "handle"),
+    **dict.fromkeys(("Copycat.create", "Copycat.get"), "wrap_handle"),
     **dict.fromkeys(("Copycat.exists", "Copycat.delete", "Copycat.paths", "Resource.delete"), "call"),
-    "DistributedLeaderElection.on_election": "work",
-    "DistributedQueue.run": "employ",
+    "DistributedLeaderElection.on_election": "listen_and_wait",
+    "DistributedQueue.run": "run_on_threads",
     **dict.fromkeys(("DistributedLock.guard", "DistributedLocks.guard", "DistributedLeaderElection.guard"), "at once"),
     **dict.fromkeys(("DistributedCounter.wait_for", "DistributedAtomicValue.wait_for"), "wait"),
 }
 
 PLACES = {
-    "begun": "copycat.blocking.callbacks",
+    "call_user_function": "copycat.blocking.callbacks",
     "check_function": "copycat.blocking.callbacks",
-    "Contained": "copycat.blocking.callbacks",
+    "CallbackGuard": "copycat.blocking.callbacks",
     "BlockingScope": "copycat.blocking.holding",
-    "BlockingTogether": "copycat.blocking.holding",
+    "BlockingMultiScope": "copycat.blocking.holding",
     "Iterator": "collections.abc",
     "Listener": "copycat.blocking.callbacks",
     "MachineHandle": "copycat.blocking.copycat",
@@ -110,12 +110,12 @@ PLACES = {
     "opening": "copycat",
     "Pending": "copycat.blocking.bridge",
     "Resource": "copycat.blocking.resource",
-    "stand_aside": "copycat.blocking.holding",
+    "let_others_go_first": "copycat.blocking.holding",
     "Team": "copycat.blocking.team",
     "update_entry": "copycat.blocking.resource",
     "UpdateLock": "copycat.blocking.wrapper",
-    **dict.fromkeys(("Wrapper", "ResourceWrapper", "Start"), "copycat.blocking.wrapper"),
-    **dict.fromkeys(("CopycatFace", "R", "awaited"), "copycat.blocking.copycat"),
+    **dict.fromkeys(("Wrapper", "ResourceWrapper", "NonWaitingCalls"), "copycat.blocking.wrapper"),
+    **dict.fromkeys(("BlockingCopycatBase", "R", "to_async_class"), "copycat.blocking.copycat"),
 }
 """Where names are from that are not what they are in the sources."""
 
@@ -151,8 +151,10 @@ def module(name: str) -> str:
         imports += ["from typing import TYPE_CHECKING", "if TYPE_CHECKING:", *named]
     if name in FORMER:
         moved = dict.fromkeys(MODULES[FORMER[name]], f"copycat.blocking.{FORMER[name]}")
-        imports += ["from typing import TYPE_CHECKING", "from copycat.util.lazy_import import load_later"]
-        written.append(f"if not TYPE_CHECKING:  # they have moved\n    __getattr__ = load_later(__name__, {moved})")
+        imports += ["from typing import TYPE_CHECKING", "from copycat.util.lazy_import import lazy_module_getattr"]
+        written.append(
+            f"if not TYPE_CHECKING:  # they have moved\n    __getattr__ = lazy_module_getattr(__name__, {moved})"
+        )
     package = next(iter(packages.values()))
     head = f'"""copycat.{package} without await. `make fix` writes this: see tools/generate/blocking.py."""'
     return tidy("\n".join([head, *imports, *written]))
@@ -173,11 +175,11 @@ def package() -> str:
     parts = [
         f'"""{ast.get_docstring(source, clean=False)}"""',
         "from typing import TYPE_CHECKING",
-        "from copycat.util.lazy_import import load_later",
+        "from copycat.util.lazy_import import lazy_module_getattr",
         "if TYPE_CHECKING:",
         *lines,
         "else:  # a program loads what it uses",
-        f"    __getattr__ = load_later(__name__, {places})",
+        f"    __getattr__ = lazy_module_getattr(__name__, {places})",
         "    # A child that is forked while a thread loads this would wait forever, and no hook guards that yet.",
         '    __getattr__("open")',
         f"__all__ = {list(places)}",
@@ -234,7 +236,7 @@ def class_pair(source: ast.ClassDef, text: str, module: str) -> Iterator[str]:
     if name in STARTS:
         head = f'"""Operations of a {name} that are started, and not waited for."""\n{behind}'
         started = [starting(each) for each in methods if is_started(each)]
-        yield f"class Start{name}(Start{generic}):\n{indented(head, *started)}"
+        yield f"class Start{name}(NonWaitingCalls{generic}):\n{indented(head, *started)}"
         doc = "The operations, not waited for: each gives a Pending. The order of calls is that of effect."
         start = f"return Start{name}(self._awaited, self._bridge)"
         body.append(f"@property\ndef start(self) -> Start{name}{types}:\n{indented(quoted(doc), start)}")
@@ -252,7 +254,7 @@ def waiting(method: Function, text: str, own_way: str | None) -> str:
     if "overload" in decorators(method):
         return f"{head} ..."
     call = [f"self._awaited.{method.name}", *passed_on(method)]
-    if own_way == "handle":
+    if own_way == "wrap_handle":
         call.insert(0, "resource")
     elif way == "mirror":
         call.insert(0, kind)
@@ -340,7 +342,7 @@ def passed_on(method: Function) -> Iterator[str]:
     """The arguments, as the other takes them. A resource is the class behind the one of copycat.blocking."""
     for each in (*method.args.posonlyargs, *method.args.args):
         if each.arg != "self":
-            yield "awaited(resource)" if each.arg == "resource" else each.arg
+            yield "to_async_class(resource)" if each.arg == "resource" else each.arg
     yield from (f"{each.arg}={each.arg}" for each in method.args.kwonlyargs)
 
 

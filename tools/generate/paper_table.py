@@ -41,7 +41,7 @@ SECTIONS = {
     "10.2.2": "Batching and pipelining",
 }
 
-HEAD = """\
+PAGE_HEADER = """\
 # The paper and the tests
 
 The rules of Raft by the sections of Ongaro's dissertation, *Consensus: Bridging Theory and Practice* (2014), as names
@@ -52,7 +52,7 @@ protocol](../../docs/reference/protocol.md#3-elections-leases-reads) says where 
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Shown:
+class MarkedTest:
     """The location and name of a test that covers a section of the dissertation."""
 
     file: str
@@ -60,9 +60,9 @@ class Shown:
     name: str
 
 
-def marked() -> dict[str, list[Shown]]:
+def marked_tests() -> dict[str, list[MarkedTest]]:
     """Return the tests that are marked with `pytest.mark.paper(section)`, by section."""
-    found: dict[str, list[Shown]] = defaultdict(list)
+    found: dict[str, list[MarkedTest]] = defaultdict(list)
     for path in sorted(TESTS.rglob("test_*.py")):
         text = path.read_text(encoding="utf-8")
         for node in ast.walk(ast.parse(text)) if "mark.paper(" in text else ():
@@ -71,11 +71,11 @@ def marked() -> dict[str, list[Shown]]:
             for mark in node.decorator_list:
                 if isinstance(mark, ast.Call) and ast.unparse(mark.func) == "pytest.mark.paper":
                     (section,) = map(ast.literal_eval, mark.args)
-                    found[section].append(Shown(path.relative_to(ROOT).as_posix(), node.lineno, node.name))
+                    found[section].append(MarkedTest(path.relative_to(ROOT).as_posix(), node.lineno, node.name))
     return found
 
 
-def scenarios() -> dict[str, list[str]]:
+def scenarios_by_section() -> dict[str, list[str]]:
     """Return the names of the scenario files whose header cites the dissertation, by cited section."""
     found: dict[str, list[str]] = defaultdict(list)
     for path in sorted((TESTS / "scenarios").glob("*.txt")):
@@ -88,11 +88,11 @@ def scenarios() -> dict[str, list[str]]:
     return found
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the generated Markdown of the page."""
-    tests = marked()
-    scripts = scenarios()
-    parts = [HEAD]
+    tests = marked_tests()
+    scripts = scenarios_by_section()
+    parts = [PAGE_HEADER]
     for section, title in SECTIONS.items():
         parts.append(f"## {section} {title}\n")
         lines = [f"- `{each.name}`" for each in sorted(tests[section])]
@@ -104,4 +104,4 @@ def page() -> str:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")
+    PAGE.write_text(render_page(), encoding="utf-8")

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from copycat.errors import DirectoryInUseError, InvariantError
 from copycat.io.storage.disk import File
-from copycat.io.storage.locks import LOCK_FILE, gone
+from copycat.io.storage.locks import LOCK_FILE, directory_gone_error
 from copycat.shared.files import add_note, read_notes
 from copycat.shared.holder import NEXT_FILE
 from copycat.testing.simulator.disk import FaultyDisk
@@ -20,7 +20,7 @@ Locks = dict[int | str, "ProcessDisk"]
 """The process that holds each lock. A file is keyed by its inode number, and a directory by its real path."""
 
 
-class Directories:
+class SharedPath:
     """Tracks the real directory to which the shared path `DIRECTORY` resolves, so that moves can be simulated.
 
     Attributes:
@@ -29,14 +29,14 @@ class Directories:
     """
 
     def __init__(self) -> None:
-        self.named: str | None = DIRECTORY
+        self.current: str | None = DIRECTORY
         self._count = 1
 
-    def make(self) -> None:
+    def create_if_missing(self) -> None:
         """Create a new directory at the shared path, unless the path already exists."""
-        if self.named is None:
+        if self.current is None:
             self._count += 1
-            self.named = f"{DIRECTORY}-{self._count}"
+            self.current = f"{DIRECTORY}-{self._count}"
 
 
 class ProcessDisk:
@@ -57,42 +57,42 @@ class ProcessDisk:
         locks: Locks,
         name: str,
         problems: "list[str]",
-        directories: Directories | None = None,
+        directories: SharedPath | None = None,
     ) -> None:
         self.name = name
         self._problems = problems
         self._disk = disk
         self._locks = locks
-        self._directories = directories if directories is not None else Directories()
-        self._entered: str | None = None
-        self._is_over = False
+        self._directories = directories if directories is not None else SharedPath()
+        self._entered_directory: str | None = None
+        self._has_exited = False
 
-    def enter(self, path: str) -> None:
-        if self._entered is None:
+    def pin_directory(self, path: str) -> None:
+        if self._entered_directory is None:
             self.make_directory(path)
-            self._entered = self._directories.named
+            self._entered_directory = self._directories.current
 
-    def leave(self) -> None:
-        self._entered = None
+    def unpin_directory(self) -> None:
+        self._entered_directory = None
 
     @property
-    def is_in_place(self) -> bool:
-        return self._entered in (None, self._directories.named)
+    def is_at_original_path(self) -> bool:
+        return self._entered_directory in (None, self._directories.current)
 
-    def real(self, path: str) -> str:
+    def resolve(self, path: str) -> str:
         """Return the real path on the disk to which `path` resolves for this process.
 
         Raises:
             FileNotFoundError: If the shared directory has been moved away, and this process has not entered it.
         """
-        directory = self._entered if self._entered is not None else self._directories.named
+        directory = self._entered_directory if self._entered_directory is not None else self._directories.current
         if directory is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return directory + path.removeprefix(DIRECTORY)
 
-    def end(self) -> None:
+    def release_on_exit(self) -> None:
         """Mark the process as exited, and release its locks as the operating system would."""
-        self._is_over = True
+        self._has_exited = True
         for number in [number for number, owner in self._locks.items() if owner is self]:
             del self._locks[number]
 
@@ -101,40 +101,40 @@ class ProcessDisk:
         return self._disk.exists(path) and self._locks.get(self._disk.identity(path)) is self
 
     def open(self, path: str, *, create: bool = False) -> File:
-        path = self.real(path)
+        path = self.resolve(path)
         if create and not self._disk.exists(path):
             self.check_may_write(path)
         return ProcessFile(self, path, self._disk.open(path, create=create))
 
     def make_directory(self, path: str) -> None:
-        if self._entered is None:
-            self._directories.make()
-        self._disk.make_directory(self.real(path))
+        if self._entered_directory is None:
+            self._directories.create_if_missing()
+        self._disk.make_directory(self.resolve(path))
 
     def list(self, path: str) -> "list[str]":
-        return self._disk.list(self.real(path))
+        return self._disk.list(self.resolve(path))
 
     def exists(self, path: str) -> bool:
         try:
-            return self._disk.exists(self.real(path))
+            return self._disk.exists(self.resolve(path))
         except FileNotFoundError:
             return False
 
     def rename(self, source: str, target: str) -> None:
-        source = self.real(source)
-        target = self.real(target)
+        source = self.resolve(source)
+        target = self.resolve(target)
         self.check_may_write(source)
         self._disk.rename(source, target)
 
     def remove(self, path: str) -> None:
-        path = self.real(path)
+        path = self.resolve(path)
         if not self._disk.exists(path):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         self.check_may_write(path)
         self._disk.remove(path)
 
     def sync_directory(self, path: str) -> None:
-        self._disk.sync_directory(self.real(path))
+        self._disk.sync_directory(self.resolve(path))
 
     def free_space(self, path: str) -> int:
         return self._disk.free_space(path)
@@ -142,13 +142,13 @@ class ProcessDisk:
     def total_space(self, path: str) -> int:
         return self._disk.total_space(path)
 
-    def identity(self, path: str) -> int:
-        return self._disk.identity(self.real(path))
+    def inode_number(self, path: str) -> int:
+        return self._disk.identity(self.resolve(path))
 
     def lock(self, path: str) -> "ProcessLock":
         """Lock a file, creating it if necessary, and write this process's name into it."""
-        file = self._disk.open(self.real(path), create=True)
-        lock = self.lock_unchanged(path)
+        file = self._disk.open(self.resolve(path), create=True)
+        lock = self.lock_without_writing(path)
         try:
             file.truncate()
             file.write_at(0, f"{self.name}\n".encode())
@@ -158,17 +158,17 @@ class ProcessDisk:
         return lock
 
     def locked_by(self, path: str) -> str | None:
-        owner = self._locks.get(self.identity(path)) if self.exists(path) else None
+        owner = self._locks.get(self.inode_number(path)) if self.exists(path) else None
         return None if owner is None else owner.name
 
-    def lock_unchanged(self, path: str) -> "ProcessLock":
-        return self._locked(self._disk.identity(self.real(path)), path)
+    def lock_without_writing(self, path: str) -> "ProcessLock":
+        return self._acquire_lock(self._disk.identity(self.resolve(path)), path)
 
-    def _locked(self, what: int | str, path: str) -> "ProcessLock":
-        if what in self._locks:
-            raise DirectoryInUseError(f"{os.path.dirname(path)} is in use by {self._locks[what].name}")
-        self._locks[what] = self
-        return ProcessLock(self._locks, what, self)
+    def _acquire_lock(self, key: int | str, path: str) -> "ProcessLock":
+        if key in self._locks:
+            raise DirectoryInUseError(f"{os.path.dirname(path)} is in use by {self._locks[key].name}")
+        self._locks[key] = self
+        return ProcessLock(self._locks, key, self)
 
     def lock_directory(
         self, path: str, notes: Sequence[str] = (), inherited: Sequence[str] = ()
@@ -183,7 +183,7 @@ class ProcessDisk:
         Raises:
             InvariantError: If the process does not hold that lock.
         """
-        if self._is_over:
+        if self._has_exited:
             raise AssertionError(f"{self.name} wrote {path} after it had exited")
         directory, name = os.path.split(path)
         if os.path.basename(directory) == "clients":
@@ -218,12 +218,12 @@ class ProcessLock:
 
     def __init__(self, locks: Locks, number: int | str, owner: ProcessDisk) -> None:
         self._locks = locks
-        self._number = number
+        self._key = number
         self._owner = owner
 
     def close(self) -> None:
-        if self._locks.get(self._number) is self._owner:
-            del self._locks[self._number]
+        if self._locks.get(self._key) is self._owner:
+            del self._locks[self._key]
 
 
 class ProcessDirectoryLock:
@@ -238,7 +238,7 @@ class ProcessDirectoryLock:
         if process.exists(self._path):
             left = read_notes(process, self._path)
             self._notes += [note for note in inherited if note in left]
-        self._directory = process._locked(process.real(path), self._path)
+        self._directory = process._acquire_lock(process.resolve(path), self._path)
         try:
             self._file = self._lock_file()
         except BaseException:
@@ -265,8 +265,8 @@ class ProcessDirectoryLock:
 
     def check(self) -> None:
         """Raise an error if the directory was moved, and recreate the lock file if it was deleted."""
-        if not self._process.is_in_place:
-            raise gone(DIRECTORY)
+        if not self._process.is_at_original_path:
+            raise directory_gone_error(DIRECTORY)
         if not self._process.exists(self._path):
             self._file = self._lock_file()
 

@@ -17,30 +17,30 @@ from typing import Any
 
 from copycat.coordination import DistributedLock
 from copycat.errors import ClosedError, CopycatError, DirectoryGoneError, StorageError
-from copycat.io.storage.locks import DATA_FILE
+from copycat.io.storage.locks import FIRST_METADATA_FILE
 from copycat.resource import StateMachine
 from copycat.testing.recorder import Recorder
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat.util.tasks import TaskOwner
 from copycat_trials.faults import FAULTS as ALL_FAULTS
-from copycat_trials.nemesis import End, Fault, Nemesis, at_random
-from copycat_trials.workload.work import Site
-from copycat_trials.workload.workload import MACHINES, RUSH, Workload
+from copycat_trials.nemesis import EndFault, Fault, Nemesis, random_fault_names
+from copycat_trials.workload.work import WorkloadContext
+from copycat_trials.workload.workload import BURST_WORKLOAD, MACHINES, WorkloadRunner
 from tools.host_simulator.disk import DIRECTORY
 from tools.host_simulator.machine import SharedMachine, simulate_machine
 
-SECONDS = 60.0
+FAULT_PHASE_SECONDS = 60.0
 """The default duration of the phase in which faults are injected and new processes start."""
 LIVENESS_SECONDS = 60.0
-NOTICED_SECONDS = 1.0
+MOVE_DETECTION_SECONDS_MAX = 1.0
 """The time within which the serving process must notice that its directory was moved."""
-BLINK_SECONDS = 1.0
+LOCK_HANDOFF_SECONDS_MAX = 1.0
 """The time within which a dead process's lock must pass to a waiter. Session timeouts are several times as long."""
 
-WORKS = ("election", "ledger", "lock", RUSH)
+WORKLOAD_NAMES = ("election", "ledger", "lock", BURST_WORKLOAD)
 POLL_SECONDS = 0.05
-LONGEST = 8.0  # longer than the session timeout
+FAULT_SECONDS_MAX = 8.0  # longer than the session timeout
 POWER_LOSSES_MAX = DISK_FAILURES_MAX = 2  # each one leaves more calls with an unknown outcome
 
 
@@ -62,22 +62,22 @@ class SharedReport:
     checked: Counter[str] = field(default_factory=Counter)
 
 
-def run_shared_seed(seed: int, *, seconds: float = SECONDS) -> SharedReport:
+def run_shared_seed(seed: int, *, seconds: float = FAULT_PHASE_SECONDS) -> SharedReport:
     """Run the simulation for one seed. Failures are listed in the returned report, and are never raised."""
     report = SharedReport(seed=seed)
 
     async def scenario(machine: SharedMachine) -> None:
-        swarm = Swarm(machine, machine.streams["faults"])
+        swarm = ProcessPool(machine, machine.streams["faults"])
         try:
             await swarm.run(seconds)
             await swarm.recover()
-            report.problems += swarm.workload.verdicts()
+            report.problems += swarm.workload.find_violations()
         finally:
             report.seconds = machine.loop.now
             report.faults = machine.faults
             report.invoked = swarm.workload.counts.invoked
             report.ok = swarm.workload.counts.ok
-            report.checked = swarm.workload.figures
+            report.checked = swarm.workload.checked_counts
 
     try:
         simulate_machine(scenario, seed=seed, resources=MACHINES, keepers=seed % 3 != 2)
@@ -86,48 +86,50 @@ def run_shared_seed(seed: int, *, seconds: float = SECONDS) -> SharedReport:
     return report
 
 
-class MoreMachine(StateMachine, name="copycat.testing.more"):
+class ExtraStateMachine(StateMachine, name="copycat.testing.more"):
     """An unused state machine that only some processes support, which makes them take over the directory."""
 
 
-class Swarm:
+class ProcessPool:
     """Maintains a random number of processes that run a workload, and replaces each process that exits.
 
     The nemesis injects its faults through the methods of this class.
     """
 
-    def __init__(self, machine: SharedMachine, chooser: Random) -> None:
+    def __init__(self, machine: SharedMachine, rng: Random) -> None:
         self.machine = machine
-        self._chooser = chooser
-        self._size = chooser.randint(2, 5)
-        self._pause = chooser.choice((0.2, 0.5, 2.0))  # seconds between two faults
-        self._session_timeout = chooser.choice((3.0, 5.0))
-        self._began = 0
-        self._moved = 0  # the number of times that the directory has been moved
+        self._rng = rng
+        self._process_count = rng.randint(2, 5)
+        self._fault_interval_seconds = rng.choice((0.2, 0.5, 2.0))  # seconds between two faults
+        self._session_timeout = rng.choice((3.0, 5.0))
+        self._started_count = 0
+        self._move_count = 0  # the number of times that the directory has been moved
         # These processes support more state machines than a keeper, so they serve the directory instead of a keeper.
-        self._able = set[str]()
+        self._with_extra_machine = set[str]()
         self._tasks = TaskOwner("swarm")
-        self._tasks.expect_the_end()  # a process may be closed while it is still opening
-        self._under_way: dict[asyncio.Task[None], str] = {}  # the tasks that start or close each process
+        self._tasks.announce_shutdown()  # a process may be closed while it is still opening
+        self._process_by_task: dict[asyncio.Task[None], str] = {}  # the tasks that start or close each process
         recorder = Recorder(clock=SimulatedClock(lambda: machine.now), seed=machine.streams.seed)
-        self.workload = Workload(Site(machine, recorder, pace=chooser.choice((0.3, 1.0))), WORKS)
+        self.workload = WorkloadRunner(WorkloadContext(machine, recorder, pace=rng.choice((0.3, 1.0))), WORKLOAD_NAMES)
 
-    def begin(self) -> None:
+    def start_process(self) -> None:
         """Start a new process, which may be killed before it has opened the directory."""
-        self._began += 1
-        name = f"process-{self._began}"
-        resources = (*MACHINES, MoreMachine) if self._chooser.random() < 0.3 else MACHINES
+        self._started_count += 1
+        name = f"process-{self._started_count}"
+        resources = (*MACHINES, ExtraStateMachine) if self._rng.random() < 0.3 else MACHINES
         if resources is not MACHINES:
-            self._able.add(name)
-        self._start(name, self.workload.begin(name, session_timeout=self._session_timeout, resources=resources))
+            self._with_extra_machine.add(name)
+        self._start_task(
+            name, self.workload.start_client(name, session_timeout=self._session_timeout, resources=resources)
+        )
 
-    def _start(self, name: str, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, name: str, work: Coroutine[Any, Any, None]) -> None:
         task = self._tasks.start(work, name=name)
-        self._under_way[task] = name
-        task.add_done_callback(self._done)
+        self._process_by_task[task] = name
+        task.add_done_callback(self._on_task_done)
 
-    def _done(self, task: "asyncio.Task[None]") -> None:
-        name = self._under_way.pop(task)
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        name = self._process_by_task.pop(task)
         error = None if task.cancelled() else task.exception()
         is_excused = self.machine.faults["disk failed"] or isinstance(error, DirectoryGoneError)
         if isinstance(error, StorageError) and is_excused:
@@ -139,17 +141,23 @@ class Swarm:
     async def run(self, seconds: float) -> None:
         """Inject faults and replace exited processes until the simulation time reaches `seconds`."""
         machine = self.machine
-        chooser = self._chooser
+        rng = self._rng
         nemesis = Nemesis(self, FAULTS)
-        nemesis.draw(chooser, at_random(chooser, OFTEN), pause=self._pause, length=LONGEST, before=seconds)
+        nemesis.start_random(
+            rng,
+            random_fault_names(rng, WEIGHTED_FAULT_NAMES),
+            pause=self._fault_interval_seconds,
+            length=FAULT_SECONDS_MAX,
+            before=seconds,
+        )
         while machine.now < seconds:
-            while len(machine.living) < self._size and machine.directories.named is not None:
-                self.begin()
-                await asyncio.sleep(chooser.choice((0, 0, 0.01)))
-            await asyncio.sleep(chooser.expovariate(1 / self._pause))
-            self._check()
+            while len(machine.live_processes) < self._process_count and machine.shared_path.current is not None:
+                self.start_process()
+                await asyncio.sleep(rng.choice((0, 0, 0.01)))
+            await asyncio.sleep(rng.expovariate(1 / self._fault_interval_seconds))
+            self._raise_on_problems()
 
-    def _check(self) -> None:
+    def _raise_on_problems(self) -> None:
         if self.machine.problems:
             raise SimulationError("; ".join(self.machine.problems))
 
@@ -166,11 +174,11 @@ class Swarm:
 
     def leader(self) -> str:
         """Return the process that serves the directory, or the first live process if none does."""
-        return self.machine.holder() or self.machine.living[0]
+        return self.machine.serving_process() or self.machine.live_processes[0]
 
     def there(self) -> list[str]:
         """Return the names of the processes that have been neither killed nor closed."""
-        return self.machine.living
+        return self.machine.live_processes
 
     def living_clients(self) -> list[str]:
         """Return an empty list, because the nemesis treats every process as a member and none as a pure client."""
@@ -190,7 +198,7 @@ class Swarm:
     def revive(self, *names: str) -> None:
         """Do nothing: dead processes are replaced by new processes, not restarted."""
 
-    def pause(self, name: str) -> End:
+    def pause(self, name: str) -> EndFault:
         """Pause a process, possibly for longer than its session timeout, and return a function that resumes it."""
         self.machine.pause(name)
         return partial(self.machine.resume, name)
@@ -198,7 +206,7 @@ class Swarm:
     def close(self, members: tuple[str, ...]) -> None:
         """Start a clean shutdown of the named processes. A paused process shuts down after it is resumed."""
         for name in members:
-            self._start(name, self.machine.close(name))
+            self._start_task(name, self.machine.close(name))
 
     def fail_disk(self, seconds: float) -> None:
         """Make every disk sync fail for `seconds`."""
@@ -206,13 +214,13 @@ class Swarm:
         self.machine.disk.fail_syncs = True
         self.call_at(self.now + seconds, self.machine.disk.heal)
 
-    def owner(self) -> str | None:
+    def lock_owner(self) -> str | None:
         """Return the process that most recently acquired the workload's lock, or None if that process is dead."""
-        lock: Any = self.workload.works["lock"]
-        _, owner = lock.holding.latest
-        return owner if owner in self.machine.living else None
+        lock: Any = self.workload.workloads["lock"]
+        _, owner = lock.hold_recorder.latest_holder
+        return owner if owner in self.machine.live_processes else None
 
-    def move_directory(self) -> End | None:
+    def move_directory(self) -> EndFault | None:
         """Move the shared directory away, as if its volume were unmounted.
 
         Until the directory is back, no new process starts, and no running process may create another directory.
@@ -221,30 +229,30 @@ class Swarm:
             A function that moves the directory back, or None if there is no directory with data to move.
         """
         machine = self.machine
-        if machine.directories.named is None or not machine.disk.exists(f"{DIRECTORY}/{DATA_FILE}"):
+        if machine.shared_path.current is None or not machine.disk.exists(f"{DIRECTORY}/{FIRST_METADATA_FILE}"):
             return None
         directory = machine.move_directory()
-        self._moved = machine.faults["directory moved"]
-        self.call_at(self.now + NOTICED_SECONDS, self._check_that_no_process_holds, self._moved)
+        self._move_count = machine.faults["directory moved"]
+        self.call_at(self.now + MOVE_DETECTION_SECONDS_MAX, self._check_no_process_serves, self._move_count)
 
-        def put_back() -> None:
-            if machine.directories.named is not None:
+        def move_back() -> None:
+            if machine.shared_path.current is not None:
                 machine.problems.append(
                     "one directory: a process created a new directory while the original was moved away"
                 )
-            machine.put_back(directory)
+            machine.restore_directory(directory)
 
-        return put_back
+        return move_back
 
-    def _check_that_no_process_holds(self, moved: int) -> None:
+    def _check_no_process_serves(self, move_number: int) -> None:
         """Record a problem if a running process still serves the directory after it was moved away.
 
         Args:
             move_number: The move to check. The check is skipped if the directory was moved back and away again since
                 then.
         """
-        is_away = self.machine.directories.named is None and moved == self._moved
-        holder = self.machine.holder() if is_away else None
+        is_away = self.machine.shared_path.current is None and move_number == self._move_count
+        holder = self.machine.serving_process() if is_away else None
         if holder is not None and not self.machine.hosts[holder].is_paused:
             self.machine.problems.append(f"one directory: {holder} still serves the directory after it was moved")
 
@@ -253,81 +261,87 @@ class Swarm:
     async def recover(self) -> None:
         """Wait for the last fault to end, and check that calls complete and that dead processes hold no locks."""
         machine = self.machine
-        await asyncio.sleep(LONGEST + 2)
+        await asyncio.sleep(FAULT_SECONDS_MAX + 2)
         hosts = machine.hosts
-        under_way = self._under_way
-        await self._until(lambda: all(hosts[name].is_dead for name in under_way.values()), "processes to start or exit")
+        process_by_task = self._process_by_task
+        await self._wait_until(
+            lambda: all(hosts[name].is_dead for name in process_by_task.values()), "processes to start or exit"
+        )
         before = self.workload.counts.ok
-        while len(machine.living) < 2:
-            self.begin()
+        while len(machine.live_processes) < 2:
+            self.start_process()
             await asyncio.sleep(0)
-        await self._until(lambda: self.workload.counts.ok > before + 5, "calls to succeed")
+        await self._wait_until(lambda: self.workload.counts.ok > before + 5, "calls to succeed")
         self.workload.stop()
-        await self._until(lambda: not self.workload.living, "pending calls to end")
-        await self._inherit()
+        await self._wait_until(lambda: not self.workload.active_clients, "pending calls to end")
+        await self._check_lock_handoff()
         judge: Any = await machine.client("judge")
         try:
-            await machine.run_on("judge", self.workload.say_last(judge))
-            await machine.run_on("judge", self.workload.conclude(judge))
+            await machine.run_on("judge", self.workload.send_final_messages(judge))
+            await machine.run_on("judge", self.workload.read_final_state(judge))
         except CopycatError as error:
             raise SimulationError(f"the final state cannot be read: {error!r}") from error
-        await self._until(self.workload.is_settled, "all events to be delivered")
-        if machine.has_keepers and self._able.isdisjoint(machine.living):
-            await self._until(lambda: machine.holder() in machine.keepers, "a keeper to serve the directory")
-        self._check()
+        await self._wait_until(self.workload.is_settled, "all events to be delivered")
+        if machine.has_keepers and self._with_extra_machine.isdisjoint(machine.live_processes):
+            await self._wait_until(
+                lambda: machine.serving_process() in machine.keepers, "a keeper to serve the directory"
+            )
+        self._raise_on_problems()
 
-    async def _inherit(self) -> None:
+    async def _check_lock_handoff(self) -> None:
         """Kill a lock holder together with the serving process, and check that a waiter gets the lock promptly."""
         machine = self.machine
-        holder = machine.holder() or machine.living[0]
-        first = holder if holder in machine.living else machine.living[0]
+        holder = machine.serving_process() or machine.live_processes[0]
+        first = holder if holder in machine.live_processes else machine.live_processes[0]
         await machine.client("heir")
-        await machine.run_on(first, self._lock(first))
-        waiting = machine.run_on("heir", self._lock("heir"))
+        await machine.run_on(first, self._acquire_lock(first))
+        waiting = machine.run_on("heir", self._acquire_lock("heir"))
         await asyncio.sleep(POLL_SECONDS)
         died = machine.loop.now
         machine.kill(first, holder)
         await waiting
-        if (waited := machine.loop.now - died) > BLINK_SECONDS:
+        if (waited := machine.loop.now - died) > LOCK_HANDOFF_SECONDS_MAX:
             raise SimulationError(f"a will: the lock of dead process {first} was released only after {waited:.1f} s")
 
-    async def _lock(self, name: str) -> int:
+    async def _acquire_lock(self, name: str) -> int:
         return await (await self.machine.clients[name].create("inherited", DistributedLock)).lock()
 
-    async def _until(self, condition: Callable[[], object], what: str) -> None:
+    async def _wait_until(self, condition: Callable[[], object], what: str) -> None:
         end = self.machine.loop.now + LIVENESS_SECONDS
         while not condition():
-            self._check()
+            self._raise_on_problems()
             if self.machine.loop.now >= end:
                 raise SimulationError(f"waited {LIVENESS_SECONDS:g} s for {what}")
             await asyncio.sleep(POLL_SECONDS)
 
 
-KILL = ALL_FAULTS["kill"]
-PAUSE = ALL_FAULTS["pause"]
+KILL_FAULT = ALL_FAULTS["kill"]
+PAUSE_FAULT = ALL_FAULTS["pause"]
 
 FAULTS: dict[str, Fault] = {
-    "kill": KILL,
-    "pause": PAUSE,
+    "kill": KILL_FAULT,
+    "pause": PAUSE_FAULT,
     "pause-owner": replace(
-        PAUSE, draw=lambda chance: {"host": owner} if (owner := chance.ground.owner()) else None, shortest=6.5
+        PAUSE_FAULT,
+        draw=lambda picker: {"host": owner} if (owner := picker.cluster.lock_owner()) else None,
+        duration_min=6.5,
     ),
-    "close": replace(KILL, begin=Swarm.close, lasts=False),
+    "close": replace(KILL_FAULT, begin=ProcessPool.close, has_duration=False),
     "cut-power": replace(
         ALL_FAULTS["cut-power"],
-        draw=lambda chance: {"members": ()} if chance.ground.machine.faults["power lost"] < POWER_LOSSES_MAX else None,
+        draw=lambda picker: {"members": ()} if picker.cluster.machine.faults["power lost"] < POWER_LOSSES_MAX else None,
     ),
     "fail-disk": Fault(
-        draw=lambda chance: (
-            {"seconds": chance.seconds(0.01, 1)}
-            if chance.ground.machine.faults["disk failed"] < DISK_FAILURES_MAX
+        draw=lambda picker: (
+            {"seconds": picker.seconds(0.01, 1)}
+            if picker.cluster.machine.faults["disk failed"] < DISK_FAILURES_MAX
             else None
         ),
-        begin=Swarm.fail_disk,
-        lasts=False,
+        begin=ProcessPool.fail_disk,
+        has_duration=False,
     ),
-    "move-directory": Fault(draw=lambda _chance: {}, begin=Swarm.move_directory),
+    "move-directory": Fault(draw=lambda _chance: {}, begin=ProcessPool.move_directory),
 }
 """The faults of this simulator: the common faults that apply to a single host, plus a few host-specific faults."""
-OFTEN = (*FAULTS, *["kill"] * 5, "pause", "pause-owner", "close", "close")
+WEIGHTED_FAULT_NAMES = (*FAULTS, *["kill"] * 5, "pause", "pause-owner", "close", "close")
 """The fault names from which the nemesis draws. Repeated names are drawn more often."""

@@ -42,7 +42,7 @@ SETTINGS = tomllib.loads(Path(__file__).with_name("mutation.toml").read_text(enc
 MEMORY_BYTES_MAX = 4 << 30  # a mutant that allocates without bound fails, instead of exhausting the machine
 # Exclude operators that need arguments, and those that swap `is` and `==`, which are equivalent for small integers and
 # classes.
-OPERATORS_LEFT_OUT = re.compile(r"Variable|.*_(Eq|NotEq|Lt|LtE|Gt|GtE)_Is(Not)?$|.*_(Is_Eq|IsNot_NotEq)$")
+EXCLUDED_OPERATORS = re.compile(r"Variable|.*_(Eq|NotEq|Lt|LtE|Gt|GtE)_Is(Not)?$|.*_(Is_Eq|IsNot_NotEq)$")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,14 +55,14 @@ class Mutant:
     diff: str
 
 
-class LeaveOut:
+class DeleteStatement:
     """A mutation operator with Cosmic Ray's interface, which replaces a statement in a function with `pass`.
 
     Assignments to local variables are skipped, because any test would detect their removal.
     """
 
     def mutation_positions(self, node: Any) -> Iterator[tuple[Any, Any]]:
-        if node.type == "simple_stmt" and enclosing(node, "funcdef") is not None:
+        if node.type == "simple_stmt" and find_ancestor(node, "funcdef") is not None:
             statement = node.children[0]
             names = statement.type == "expr_stmt" and statement.children[0].type == "name"
             if statement.type in ("expr_stmt", "atom_expr", "return_stmt", "raise_stmt", "del_stmt") and not names:
@@ -76,11 +76,11 @@ class LeaveOut:
 def operators() -> dict[str, Any]:
     """Return the enabled mutation operators, by name."""
     known = {name.partition("/")[2]: name for name in operator_names()}
-    made = {short: get_operator(name)() for short, name in known.items() if not OPERATORS_LEFT_OUT.match(short)}
-    return {**made, "LeaveOut": LeaveOut()}
+    made = {short: get_operator(name)() for short, name in known.items() if not EXCLUDED_OPERATORS.match(short)}
+    return {**made, "LeaveOut": DeleteStatement()}
 
 
-def enclosing(node: Any, *types: str) -> Any:
+def find_ancestor(node: Any, *types: str) -> Any:
     """Return the nearest ancestor of `node` whose type is in `types`, or None if there is none."""
     node = node.parent
     while node is not None and node.type not in types:
@@ -88,24 +88,27 @@ def enclosing(node: Any, *types: str) -> Any:
     return node
 
 
-def is_noise(leaf: Any) -> bool:
+def is_irrelevant_to_behaviour(leaf: Any) -> bool:
     """Return whether a change at `leaf` would affect only an annotation, a declaration, a message or a log call."""
-    if enclosing(leaf, "annassign", "tfpdef") is not None or enclosing(leaf, "fstring", "decorator") is not None:
-        annotated = enclosing(leaf, "annassign")
+    if (
+        find_ancestor(leaf, "annassign", "tfpdef") is not None
+        or find_ancestor(leaf, "fstring", "decorator") is not None
+    ):
+        annotated = find_ancestor(leaf, "annassign")
         value = annotated.children[3] if annotated is not None and len(annotated.children) > 3 else None
         return value is None or not value.start_pos <= leaf.start_pos < value.end_pos
-    around = enclosing(leaf, "funcdef", "classdef")
+    around = find_ancestor(leaf, "funcdef", "classdef")
     in_head = around is not None and leaf.start_pos < around.children[-1].start_pos
-    if in_head and (around.type == "classdef" or enclosing(leaf, "param") is None):
+    if in_head and (around.type == "classdef" or find_ancestor(leaf, "param") is None):
         return True  # a base or keyword of a class, or a return annotation
-    condition = enclosing(leaf, "if_stmt")
+    condition = find_ancestor(leaf, "if_stmt")
     if condition is not None and condition.children[1].get_code().strip() == "TYPE_CHECKING":
         return True
-    statement = leaf if leaf.type == "simple_stmt" else enclosing(leaf, "simple_stmt")
+    statement = leaf if leaf.type == "simple_stmt" else find_ancestor(leaf, "simple_stmt")
     return statement is not None and statement.get_code(include_prefix=False).startswith(("logger.", '"""'))
 
 
-def sites(package: Path) -> dict[tuple[Path, Any, str], list[tuple[str, int]]]:
+def mutation_sites(package: Path) -> dict[tuple[Path, Any, str], list[tuple[str, int]]]:
     """Find all possible mutations in a package.
 
     Returns:
@@ -116,33 +119,33 @@ def sites(package: Path) -> dict[tuple[Path, Any, str], list[tuple[str, int]]]:
     for path in sorted((ROOT / package).rglob("*.py")):
         tree = parso.parse(path.read_text(encoding="utf-8"))
         seen: dict[str, int] = defaultdict(int)
-        for node in nodes(tree):
+        for node in walk_preorder(tree):
             for name, operator in named.items():
                 for start, _ in operator.mutation_positions(node):
-                    if not is_noise(tree.get_leaf_for_position(start, include_prefixes=True)):
+                    if not is_irrelevant_to_behaviour(tree.get_leaf_for_position(start, include_prefixes=True)):
                         found[path.relative_to(ROOT), start, name.partition("_")[0]].append((name, seen[name]))
                     seen[name] += 1
     return found
 
 
-def nodes(node: Any) -> Iterator[Any]:
+def walk_preorder(node: Any) -> Iterator[Any]:
     """Yield the nodes of a tree in pre-order, which is the order in which Cosmic Ray numbers occurrences."""
     yield node
     for child in getattr(node, "children", []):
-        yield from nodes(child)
+        yield from walk_preorder(child)
 
 
-def sample(package: Path, seed: int, count: int) -> Iterator[Mutant]:
+def sample_mutants(package: Path, seed: int, count: int) -> Iterator[Mutant]:
     """Yield up to `count` random mutants of a package, each at a different mutation site."""
-    chance = random.Random(f"{package.as_posix()} {seed}")
-    possible = sites(package)
+    rng = random.Random(f"{package.as_posix()} {seed}")
+    possible = mutation_sites(package)
     places = list(possible)
-    chance.shuffle(places)
+    rng.shuffle(places)
     named = operators()
     made = 0
     for place in places:
         path, (line, _), _ = place
-        name, occurrence = chance.choice(possible[place])
+        name, occurrence = rng.choice(possible[place])
         text = (ROOT / path).read_text(encoding="utf-8")
         code = mutate_code(text, named[name], occurrence)
         if code is None or code == text or not compiles(code):
@@ -167,7 +170,7 @@ def compiles(code: str) -> bool:
     return True
 
 
-class Trial:
+class MutantRunner:
     """Runs one package's tests against mutants, in temporary copies of the source tree."""
 
     def __init__(self, package: dict[str, Any], directory: Path, workers: int) -> None:
@@ -181,15 +184,15 @@ class Trial:
             shutil.copytree(ROOT / name, first / name, ignore=shutil.ignore_patterns("__pycache__"))
         shutil.copy2(ROOT / "pyproject.toml", first)
         began = time.monotonic()
-        if (output := self._run(first, None, write_bytecode=True)) is not None:
+        if (output := self._run_tests(first, None, write_bytecode=True)) is not None:
             sys.exit(f"the tests fail without any mutant:\n{output}")
-        self.seconds = time.monotonic() - began
+        self.baseline_seconds = time.monotonic() - began
         self._copies.put(first)
         for number in range(1, workers):
             shutil.copytree(first, directory / str(number))
             self._copies.put(directory / str(number))
 
-    def verdict(self, mutant: Mutant) -> str:
+    def run_mutant(self, mutant: Mutant) -> str:
         """Run the tests against a mutant, and return "survived", "killed" or "timeout", which counts as killed."""
         copy = self._copies.get()
         target = copy / mutant.path
@@ -197,7 +200,7 @@ class Trial:
         times = target.stat()
         try:
             target.write_text(mutant.code, encoding="utf-8")
-            output = self._run(copy, self.seconds * 4 + 60)
+            output = self._run_tests(copy, self.baseline_seconds * 4 + 60)
         except subprocess.TimeoutExpired:
             return "timeout"
         finally:
@@ -206,7 +209,7 @@ class Trial:
             self._copies.put(copy)
         return "survived" if output is None else "timeout" if "Timeout (>" in output else "killed"
 
-    def _run(self, copy: Path, timeout_s: float | None, *, write_bytecode: bool = False) -> str | None:
+    def _run_tests(self, copy: Path, timeout_s: float | None, *, write_bytecode: bool = False) -> str | None:
         """Run the tests in a copy of the tree. Return None if they pass, and their output otherwise."""
         # Examples that Hypothesis saved for one mutant must not help to kill the next.
         shutil.rmtree(copy / ".hypothesis", ignore_errors=True)
@@ -224,15 +227,15 @@ class Trial:
         return None if done.returncode == 0 else done.stdout + done.stderr
 
 
-def judge(name: str, seed: int, count: int, workers: int) -> bool:
+def check_package(name: str, seed: int, count: int, workers: int) -> bool:
     """Test a sample of one package's mutants, print the results, and return whether enough mutants were killed."""
     package = SETTINGS["packages"][name]
-    mutants = list(sample(Path(package["source"]), seed, count))
+    mutants = list(sample_mutants(Path(package["source"]), seed, count))
     with tempfile.TemporaryDirectory(prefix="mutants-") as directory, ThreadPoolExecutor(workers) as pool:
-        trial = Trial(package, Path(directory), workers)
-        print(f"{name}: {len(mutants)} mutants, seed {seed}; the tests take {trial.seconds:.0f} s", flush=True)
+        trial = MutantRunner(package, Path(directory), workers)
+        print(f"{name}: {len(mutants)} mutants, seed {seed}; the tests take {trial.baseline_seconds:.0f} s", flush=True)
         counts = {"killed": 0, "timeout": 0, "survived": 0}
-        for mutant, verdict in zip(mutants, pool.map(trial.verdict, mutants), strict=True):
+        for mutant, verdict in zip(mutants, pool.map(trial.run_mutant, mutants), strict=True):
             counts[verdict] += 1
             if verdict == "survived":
                 print(f"  survived: {mutant.path}:{mutant.line}\n{mutant.diff}", flush=True)
@@ -259,7 +262,7 @@ def main() -> int:
     _, hard = resource.getrlimit(resource.RLIMIT_AS)
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, hard))
     packages = [chosen.package] if chosen.package else list(SETTINGS["packages"])
-    enough = [judge(package, chosen.seed, chosen.count, chosen.workers) for package in packages]
+    enough = [check_package(package, chosen.seed, chosen.count, chosen.workers) for package in packages]
     return 0 if all(enough) else 1
 
 

@@ -14,21 +14,21 @@ from pathlib import Path
 from threading import Timer
 from typing import Final
 
-from hatch_build import without_links_to_files
+from hatch_build import strip_relative_links
 from tests.releases.released import ROOT
 
 from copycat.util.release import RELEASE
 
 DIST: Final = ROOT / "dist"
-NAME: Final = f"copycat_raft-{RELEASE}"
-WHEEL: Final = DIST / f"{NAME}-py3-none-any.whl"
-SOURCE: Final = DIST / f"{NAME}.tar.gz"
-NOTES: Final = DIST / f"{NAME}.md"
-CHECKED: Final = ("tests/test_package.py", "tests/releases")
+DISTRIBUTION_NAME: Final = f"copycat_raft-{RELEASE}"
+WHEEL: Final = DIST / f"{DISTRIBUTION_NAME}-py3-none-any.whl"
+SOURCE_ARCHIVE: Final = DIST / f"{DISTRIBUTION_NAME}.tar.gz"
+NOTES_FILE: Final = DIST / f"{DISTRIBUTION_NAME}.md"
+RELEASE_TESTS: Final = ("tests/test_package.py", "tests/releases")
 """The tests to run before a release: those of the package, and those of compatibility with earlier releases."""
-STARTED_SECONDS: Final = 60
+EXAMPLE_TIMEOUT_SECONDS: Final = 60
 
-NEXT: Final = """
+NEXT_STEPS_TEMPLATE: Final = """
 {wheel}
 {source}
 {notes}
@@ -53,7 +53,7 @@ def git(*arguments: str) -> str:
     return done.stdout.strip()
 
 
-def notes_of(changelog: str, release: str) -> str:
+def release_notes(changelog: str, release: str) -> str:
     """Return the release notes: the changelog's upgrade instructions and its section for the latest release.
 
     Raises:
@@ -67,10 +67,10 @@ def notes_of(changelog: str, release: str) -> str:
             "set both to the version that you are releasing"
         )
     upgrade = head[head.index("**To upgrade**") :]
-    return without_links_to_files(f"# Copycat {release}\n\n{upgrade.strip()}\n\n{text.strip()}\n")
+    return strip_relative_links(f"# Copycat {release}\n\n{upgrade.strip()}\n\n{text.strip()}\n")
 
 
-def require_new(status: str, tags: str, release: str) -> None:
+def check_committed_and_untagged(status: str, tags: str, release: str) -> None:
     """Raise `ReleaseError` if there are uncommitted changes, or if this release already has a tag."""
     if status:
         raise ReleaseError(f"these files are not committed:\n{status}\nCommit them, or put them away with git stash")
@@ -99,47 +99,51 @@ def build(commit: str) -> None:
     date = git("show", "--no-patch", "--format=%ct", commit)
     run(sys.executable, "-m", "hatchling", "build", "--target", "sdist", "--directory", DIST, SOURCE_DATE_EPOCH=date)
     pip = (sys.executable, "-m", "pip", "--disable-pip-version-check")
-    run(*pip, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", DIST, SOURCE, SOURCE_DATE_EPOCH=date)
+    run(*pip, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", DIST, SOURCE_ARCHIVE, SOURCE_DATE_EPOCH=date)
 
 
-def try_out(what: str, directory: Path) -> None:
+def smoke_test(requirement: str, directory: Path) -> None:
     """Install `requirement` into a new environment, check `copycat --version`, and run the README's first example."""
     python = directory / "environment" / "bin" / "python"
     run(sys.executable, "-m", "venv", directory / "environment")
-    run(python, "-m", "pip", "--disable-pip-version-check", "install", what, cwd=directory)
+    run(python, "-m", "pip", "--disable-pip-version-check", "install", requirement, cwd=directory)
     copycat = python.with_name("copycat")
-    told = subprocess.run([copycat, "--version"], cwd=directory, capture_output=True, text=True, check=True).stdout
-    if told != f"copycat {RELEASE}\n":
-        raise ReleaseError(f"installed from {what}, copycat --version says {told.strip()!r}, not {RELEASE}")
+    version_output = subprocess.run(
+        [copycat, "--version"], cwd=directory, capture_output=True, text=True, check=True
+    ).stdout
+    if version_output != f"copycat {RELEASE}\n":
+        raise ReleaseError(
+            f"installed from {requirement}, copycat --version says {version_output.strip()!r}, not {RELEASE}"
+        )
     program = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL | re.MULTILINE)[0]
     (directory / "first.py").write_text(program, "utf-8")
     with subprocess.Popen([python, "first.py"], cwd=directory, stdout=subprocess.PIPE, text=True) as process:
-        patience = Timer(STARTED_SECONDS, process.kill)
-        patience.start()
+        kill_timer = Timer(EXAMPLE_TIMEOUT_SECONDS, process.kill)
+        kill_timer.start()
         line = process.stdout.readline() if process.stdout is not None else ""
-        patience.cancel()
+        kill_timer.cancel()
         process.terminate()
     if not re.fullmatch(r"process \d+ works\n", line):
-        raise ReleaseError(f"installed from {what}, the first program of the README prints {line!r}")
+        raise ReleaseError(f"installed from {requirement}, the first program of the README prints {line!r}")
 
 
 def main() -> None:
     """Check, test, build and smoke-test the release, and print a line for each step."""
     commit = git("rev-parse", "HEAD")
-    require_new(git("status", "--porcelain"), git("tag", "--list"), RELEASE)
-    text = notes_of((ROOT / "CHANGELOG.md").read_text("utf-8"), RELEASE)
+    check_committed_and_untagged(git("status", "--porcelain"), git("tag", "--list"), RELEASE)
+    text = release_notes((ROOT / "CHANGELOG.md").read_text("utf-8"), RELEASE)
     print(f"Copycat {RELEASE}, commit {commit[:8]}")
-    print(f"testing {' and '.join(CHECKED)}, which takes some minutes", flush=True)
-    run(sys.executable, "-m", "pytest", "-q", "-m", "not long", *CHECKED)
+    print(f"testing {' and '.join(RELEASE_TESTS)}, which takes some minutes", flush=True)
+    run(sys.executable, "-m", "pytest", "-q", "-m", "not long", *RELEASE_TESTS)
     print("building", flush=True)
     build(commit)
-    NOTES.write_text(text, "utf-8")
-    for what in (str(WHEEL), str(SOURCE), f"git+file://{ROOT}@{commit}"):
+    NOTES_FILE.write_text(text, "utf-8")
+    for what in (str(WHEEL), str(SOURCE_ARCHIVE), f"git+file://{ROOT}@{commit}"):
         print(f"installing {what}", flush=True)
         with tempfile.TemporaryDirectory() as directory:
-            try_out(what, Path(directory))
-    wheel, source, notes = (path.relative_to(ROOT) for path in (WHEEL, SOURCE, NOTES))
-    print(NEXT.format(release=RELEASE, commit=commit[:8], wheel=wheel, source=source, notes=notes))
+            smoke_test(what, Path(directory))
+    wheel, source, notes = (path.relative_to(ROOT) for path in (WHEEL, SOURCE_ARCHIVE, NOTES_FILE))
+    print(NEXT_STEPS_TEMPLATE.format(release=RELEASE, commit=commit[:8], wheel=wheel, source=source, notes=notes))
 
 
 if __name__ == "__main__":

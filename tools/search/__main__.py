@@ -8,7 +8,7 @@ from pathlib import Path
 from time import monotonic
 
 from tools.search.plan import Plan, PlanError
-from tools.search.search import GROUNDS, Choice, SearchPart, run, search
+from tools.search.search import TARGETS, FaultFilter, SearchPart, run, search
 
 
 def main() -> int:
@@ -28,13 +28,15 @@ def main() -> int:
     logging.disable(logging.CRITICAL)
     try:
         if options.run is not None:
-            return _run(options.run)
-        return int(max([_search(options, ground, workload) for ground, workload in _chosen(options.only)]))
+            return _replay_plan(options.run)
+        return int(
+            max([_search_workload(options, ground, workload) for ground, workload in _select_workloads(options.only)])
+        )
     except PlanError as error:
         parser.error(str(error))
 
 
-def _run(text: str) -> int:
+def _replay_plan(text: str) -> int:
     file = Path(text)
     plan = Plan.parse(file.read_text(encoding="utf-8") if file.suffix == ".txt" else text)
     problem = run(plan)
@@ -42,40 +44,40 @@ def _run(text: str) -> int:
     return int(bool(problem))
 
 
-def _chosen(only: list[str]) -> list[tuple[str, str]]:
-    pairs = [(ground, workload) for ground, (_, workloads) in GROUNDS.items() for workload in workloads]
+def _select_workloads(only: list[str]) -> list[tuple[str, str]]:
+    pairs = [(ground, workload) for ground, (_, workloads) in TARGETS.items() for workload in workloads]
     known = {name for pair in pairs for name in pair}
     if not known.issuperset(only):
         raise PlanError(f"unknown target or workload in {' '.join(only)!r}; choose from {', '.join(sorted(known))}")
-    grounds, workloads = [{*only} & names for names in ({*GROUNDS}, known - {*GROUNDS})]
+    grounds, workloads = [{*only} & names for names in ({*TARGETS}, known - {*TARGETS})]
     return [(g, w) for g, w in pairs if (not grounds or g in grounds) and (not workloads or w in workloads)]
 
 
-def _search(options: argparse.Namespace, ground: str, workload: str) -> bool:
+def _search_workload(options: argparse.Namespace, target: str, workload: str) -> bool:
     began = monotonic()
     known = set[str]()
 
-    def tell(part: SearchPart) -> None:
+    def print_new_findings(part: SearchPart) -> None:
         for kind, (plan, problem) in part.findings.items():
             if kind not in known:
                 known.add(kind)
                 print(f"\nFOUND {problem}\nmake search ARGS='--run \"{'; '.join(plan.splitlines())}\"'\n", flush=True)
 
     whole, left = search(
-        ground,
+        target,
         workload,
         options.mishaps,
-        choice=Choice(frozenset(options.kinds.split(",")) - {""}, options.every),
+        choice=FaultFilter(frozenset(options.kinds.split(",")) - {""}, options.every),
         processes=options.processes,
         seconds=options.seconds,
         folder=options.folder,
-        tell=tell,
+        on_part=print_new_findings,
     )
-    tell(whole)
+    print_new_findings(whole)
     print(
-        f"{ground} {workload}: {whole.schedules:,} schedules, {whole.merged:,} of them merged, "
-        f"{whole.alike:,} skipped as equivalent, {len(whole.findings)} types of failure, {monotonic() - began:.0f} s"
-        + (f"; {left} parts remain: run the command again" if left else ""),
+        f"{target} {workload}: {whole.schedules:,} schedules, {whole.merged_count:,} of them merged, "
+        f"{whole.equivalent_count:,} skipped as equivalent, {len(whole.findings)} types of failure, "
+        f"{monotonic() - began:.0f} s" + (f"; {left} parts remain: run the command again" if left else ""),
         flush=True,
     )
     return bool(whole.findings)

@@ -17,10 +17,12 @@ import msgspec
 from copycat.errors import check
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import (
+    AppendReceivedBlocks,
+    AppendToLog,
     ChangeRefused,
-    ClearFault,
+    ClearFaultMarker,
     Committed,
-    Discard,
+    CompactLog,
     InstallSnapshot,
     MembershipChanged,
     Persist,
@@ -31,9 +33,7 @@ from copycat.raft.core.effects import (
     RoleChanged,
     Send,
     SendSnapshot,
-    Store,
     StoreChunk,
-    StoreReceived,
     Truncate,
 )
 from copycat.raft.core.events import (
@@ -41,39 +41,39 @@ from copycat.raft.core.events import (
     ChangeProposed,
     ChunkStored,
     Event,
-    FaultCleared,
+    FaultMarkerCleared,
     Flushed,
     Persisted,
     Proposed,
     Reachable,
     ReadRequested,
     Received,
-    SnapshotLost,
     SnapshotReceived,
-    SnapshotSpoiled,
+    SnapshotReceiveFailed,
     SnapshotTaken,
+    SnapshotUnreadable,
     Unreachable,
 )
 from copycat.raft.core.leader import Leader
 from copycat.raft.core.log_view import LogView
-from copycat.raft.core.member_lists import Membership, Memberships
+from copycat.raft.core.membership_log import Membership, MembershipLog
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.entries import BlockKind
 from copycat.raft.protocol.messages import Append, AppendResponse, Install, SnapshotId
-from copycat.testing.simulator.invariants import ClusterWatch, MembershipWatch, Watch, Word
+from copycat.testing.simulator.invariants import ClusterChecker, DurablePromises, MembershipChecker, StepChecker
 
 # -- the disk of a core ------------------------------------------------------------------------------------------------
 
 
-def list_of(active: Iterable[str], passive: Iterable[str] = (), places: str = "") -> bytes:
+def encode_configuration(active: Iterable[str], passive: Iterable[str] = (), addresses: str = "") -> bytes:
     """Encode a configuration as the tests store it in a log entry: `voters;learners;addresses`, such as `a,b,c;d`.
 
     The Raft core treats the encoding as opaque.
     """
-    return ";".join([",".join(active), ",".join(passive), places]).rstrip(";").encode()
+    return ";".join([",".join(active), ",".join(passive), addresses]).rstrip(";").encode()
 
 
-def read_list(index: int, body: bytes) -> Membership:
+def decode_configuration(index: int, body: bytes) -> Membership:
     active, passive, *_ = [*body.decode().split(";"), ""]
     return Membership(
         index, tuple(active.split(",")) if active else (), tuple(passive.split(",")) if passive else (), body
@@ -115,17 +115,17 @@ class FakeDisk:
     """
 
     blocks: list[FakeBlock] = field(default_factory=list)
-    durable: int = 0
+    durable_block_count: int = 0
     base: tuple[int, int, int] = (0, 0, 0)
-    formed: bytes = b""  # the encoded configuration with which the cluster was formed
+    initial_configuration: bytes = b""  # the encoded configuration with which the cluster was formed
     snapshots: list[tuple[SnapshotId, bytes]] = field(default_factory=list)  # durable, oldest first, two at most
-    aside: bytes = b""  # the chunks of a leader's snapshot that have been received so far
+    partial_snapshot: bytes = b""  # the chunks of a leader's snapshot that have been received so far
     state: list[Entry] = field(default_factory=list)
 
     def open(self) -> LogView:
         """Recover as at startup: drop unsynced blocks, restore the newest snapshot, and return a view of the log."""
-        del self.blocks[self.durable :]
-        self.aside = b""
+        del self.blocks[self.durable_block_count :]
+        self.partial_snapshot = b""
         self.state = []
         if self.snapshots:
             newest, data = self.snapshots[-1]
@@ -139,26 +139,30 @@ class FakeDisk:
             log.append(block.first_index, block.count, block.term, block.chain, block.size)
         return log
 
-    def lists(self) -> list[Membership]:
+    def configurations(self) -> list[Membership]:
         """Return the configurations found at startup: the snapshot's or the initial one, then later ones in the log."""
-        first = decode_list(self.snapshots[-1][1]) if self.snapshots else read_list(0, self.formed)
+        first = (
+            decode_snapshot_configuration(self.snapshots[-1][1])
+            if self.snapshots
+            else decode_configuration(0, self.initial_configuration)
+        )
         carry = [block for block in self.blocks if block.kind in (BlockKind.INITIALIZE, BlockKind.CONFIGURE)]
-        return [first, *(read_list(b.first_index, b.body) for b in carry if b.first_index > first.index)]
+        return [first, *(decode_configuration(b.first_index, b.body) for b in carry if b.first_index > first.index)]
 
     @property
-    def newest(self) -> SnapshotId | None:
+    def newest_snapshot(self) -> SnapshotId | None:
         return self.snapshots[-1][0] if self.snapshots else None
 
     def reset(self, snapshot: SnapshotId) -> None:
         self.blocks = []
-        self.durable = 0
+        self.durable_block_count = 0
         self.base = (snapshot.index, snapshot.term, snapshot.chain)
 
-    def flushed(self, index: int, term: int) -> bool:
+    def mark_durable(self, index: int, term: int) -> bool:
         """Mark the log as durable up to the block that ends at (`index`, `term`). Return False if no block does."""
         for number, block in enumerate(self.blocks, 1):
             if (block.last_index, block.term) == (index, term):
-                self.durable = max(self.durable, number)
+                self.durable_block_count = max(self.durable_block_count, number)
                 return True
         return False
 
@@ -171,36 +175,36 @@ class FakeDisk:
     def discard(self, index: int) -> None:
         gone = [block for block in self.blocks if block.last_index <= index]
         check(
-            len(gone) <= self.durable and gone[-1].last_index == index,
+            len(gone) <= self.durable_block_count and gone[-1].last_index == index,
             "only whole, durable blocks are discarded",
             index,
         )
         del self.blocks[: len(gone)]
-        self.durable -= len(gone)
+        self.durable_block_count -= len(gone)
         self.base = (gone[-1].last_index, gone[-1].term, gone[-1].chain)
 
     # Snapshots.
 
-    def take_snapshot(self, memberships: Memberships, keep: int = 0) -> SnapshotTaken | None:
+    def take_snapshot(self, memberships: MembershipLog, keep: int = 0) -> SnapshotTaken | None:
         """Take a snapshot of the applied state. Return None if nothing was applied since the last snapshot.
 
         Args:
             keep: The number of entries before the snapshot's index that the log should retain.
         """
-        if not self.state or (self.newest is not None and self.newest.index >= self.state[-1][0]):
+        if not self.state or (self.newest_snapshot is not None and self.newest_snapshot.index >= self.state[-1][0]):
             return None
         index, term, chain, _ = self.state[-1]
         membership = memberships.at(index)
         data = encode_state(self.state, membership.index, membership.body)
         taken = SnapshotId(index=index, term=term, chain=chain, time=0, size=len(data))
-        self.keep(taken, data)
+        self.store_snapshot(taken, data)
         return SnapshotTaken(taken, max(index - keep, 0))
 
-    def keep(self, snapshot: SnapshotId, data: bytes) -> None:
+    def store_snapshot(self, snapshot: SnapshotId, data: bytes) -> None:
         others = [each for each in self.snapshots if each[0].index != snapshot.index]
         self.snapshots = sorted([*others, (snapshot, data)], key=lambda each: each[0].index)[-2:]
 
-    def piece(self, effect: SendSnapshot) -> Install | None:
+    def chunk_message(self, effect: SendSnapshot) -> Install | None:
         """Build the message with the requested snapshot chunk, or return None if the snapshot has been deleted."""
         for snapshot, data in self.snapshots:
             if snapshot == effect.snapshot:
@@ -217,32 +221,32 @@ class FakeDisk:
                 )
         return None
 
-    def store_chunk(self, effect: StoreChunk) -> ChunkStored | SnapshotReceived | SnapshotSpoiled:
+    def store_chunk(self, effect: StoreChunk) -> ChunkStored | SnapshotReceived | SnapshotReceiveFailed:
         if effect.offset == 0:
-            self.aside = b""
-        if effect.offset != len(self.aside):
-            return SnapshotSpoiled(effect.snapshot)
-        self.aside += effect.data
-        if len(self.aside) < effect.snapshot.size:
-            return ChunkStored(effect.snapshot, len(self.aside))
-        data, self.aside = self.aside, b""
+            self.partial_snapshot = b""
+        if effect.offset != len(self.partial_snapshot):
+            return SnapshotReceiveFailed(effect.snapshot)
+        self.partial_snapshot += effect.data
+        if len(self.partial_snapshot) < effect.snapshot.size:
+            return ChunkStored(effect.snapshot, len(self.partial_snapshot))
+        data, self.partial_snapshot = self.partial_snapshot, b""
         try:
             state = decode_state(data)
         except ValueError:
-            return SnapshotSpoiled(effect.snapshot)
+            return SnapshotReceiveFailed(effect.snapshot)
         check(
             state[-1][:3] == (effect.snapshot.index, effect.snapshot.term, effect.snapshot.chain),
             "the received snapshot matches its ID",
         )
-        self.keep(effect.snapshot, data)
-        return SnapshotReceived(effect.snapshot, decode_list(data))
+        self.store_snapshot(effect.snapshot, data)
+        return SnapshotReceived(effect.snapshot, decode_snapshot_configuration(data))
 
     def install(self, snapshot: SnapshotId) -> None:
         self.state = decode_state(next(data for known, data in self.snapshots if known == snapshot))
         self.reset(snapshot)
 
 
-Contents = tuple[list[Entry], int, bytes]
+SnapshotContents = tuple[list[Entry], int, bytes]
 
 
 def encode_state(state: list[Entry], index: int, members: bytes) -> bytes:
@@ -260,15 +264,15 @@ def decode_state(data: bytes) -> list[Entry]:
     return _decode(data)[0]
 
 
-def decode_list(data: bytes) -> Membership:
+def decode_snapshot_configuration(data: bytes) -> Membership:
     _, index, members = _decode(data)
-    return read_list(index, members)
+    return decode_configuration(index, members)
 
 
-def _decode(data: bytes) -> Contents:
+def _decode(data: bytes) -> SnapshotContents:
     if crc32(data[:-4]) != int.from_bytes(data[-4:], "little"):
         raise ValueError("the checksum differs")
-    contents: Contents = msgspec.msgpack.decode(data[:-4], type=Contents)
+    contents: SnapshotContents = msgspec.msgpack.decode(data[:-4], type=SnapshotContents)
     return contents
 
 
@@ -291,23 +295,25 @@ class CoreNode(FakeDisk):
 
     name: str
     raft: Raft | None = None
-    watch: Watch = field(default_factory=Watch)
-    word: Word = field(default_factory=Word)  # the promises made to peers, across all restarts
+    checker: StepChecker = field(default_factory=StepChecker)
+    promises: DurablePromises = field(
+        default_factory=DurablePromises
+    )  # the promises made to peers, across all restarts
     metadata: tuple[int, str] = (0, "")
     faulty: bool = False  # durable blocks were lost
-    life: int = 0  # used to discard events that were scheduled before a restart
+    start_count: int = 0  # used to discard events that were scheduled before a restart
     flush_ms: tuple[int, int] = (1, 3)
     persisted_at: int = 0  # the time at which the latest metadata write becomes durable
-    clear_ms: tuple[int, int] = (0, 2)  # the range of delays for durably clearing `faulty`
-    paused: list[Event] | None = None
-    refused: list[bytes] = field(default_factory=list)
-    changes: list[Membership] = field(default_factory=list)
+    clear_fault_ms: tuple[int, int] = (0, 2)  # the range of delays for durably clearing `faulty`
+    paused_events: list[Event] | None = None
+    refused_proposals: list[bytes] = field(default_factory=list)
+    configuration_changes: list[Membership] = field(default_factory=list)
     changes_refused: list[str] = field(default_factory=list)
     reads_ready: list[tuple[object, int]] = field(default_factory=list)
     reads_refused: list[object] = field(default_factory=list)
 
     @property
-    def acknowledged(self) -> list[bytes]:
+    def applied_bodies(self) -> list[bytes]:
         """The bodies of the blocks that this member has applied."""
         return [body for *_, body in self.state]
 
@@ -315,59 +321,59 @@ class CoreNode(FakeDisk):
 class CoreCluster:
     """A cluster of `size` Raft cores, with a millisecond clock and a network whose delays and losses follow `seed`."""
 
-    BEGINNING_MS = 1_000
+    START_TIME_MS = 1_000
 
     def __init__(self, size: int, seed: int = 0, config: RaftConfig | None = None) -> None:
         self.random = random.Random(seed)
         self.config = config or RaftConfig(notice_ms=0)
-        self.now = self.BEGINNING_MS
+        self.now = self.START_TIME_MS
         self.queue: list[tuple[int, int, str, int, Any]] = []
-        self.count = 0
+        self.event_count = 0
         self.names = [chr(ord("a") + position) for position in range(size)]
         self.nodes = {name: CoreNode(name=name) for name in self.names}
-        self.cut: set[tuple[str, str]] = set()
-        self.loss = 0.0
+        self.cut_links: set[tuple[str, str]] = set()
+        self.loss_rate = 0.0
         self.delay_ms = (1, 5)
-        self.cluster = ClusterWatch()
-        self.membership = MembershipWatch(self.cluster)
+        self.cluster_checker = ClusterChecker()
+        self.membership_checker = MembershipChecker(self.cluster_checker)
         for name in self.names:
-            self.nodes[name].formed = list_of(self.names)
+            self.nodes[name].initial_configuration = encode_configuration(self.names)
             self.start(name)
 
     def join(self, *names: str) -> None:
         """Start new members that are not yet in the cluster's configuration."""
-        formed = self.nodes[self.names[0]].formed
+        formed = self.nodes[self.names[0]].initial_configuration
         for name in names:
             self.names.append(name)
-            self.nodes[name] = CoreNode(name=name, formed=formed)
+            self.nodes[name] = CoreNode(name=name, initial_configuration=formed)
             self.start(name)
 
     def start(self, name: str) -> None:
         """Start a member from the contents of its disk."""
         node = self.nodes[name]
-        node.life += 1
+        node.start_count += 1
         log = node.open()
         term, vote = node.metadata if node.metadata[0] >= log.last_term else (log.last_term, "")
         node.raft = Raft(
             member_id=name,
-            memberships=node.lists(),
-            read_membership=read_list,
+            memberships=node.configurations(),
+            read_membership=decode_configuration,
             config=self.config,
             log=log,
             term=term,
             vote=vote,
             log_time=node.blocks[-1].time if node.blocks else 0,
-            random=self.chance_of(name),
+            random=self.election_rng(name),
             now_ms=self.now,
-            snapshot=node.newest,
-            voting=not node.faulty,
+            snapshot=node.newest_snapshot,
+            is_log_intact=not node.faulty,
         )
-        node.watch = Watch()
-        node.word.check(node.raft)
-        node.paused = None
-        self.wake(name)
+        node.checker = StepChecker()
+        node.promises.check(node.raft)
+        node.paused_events = None
+        self.schedule_timer(name)
 
-    def chance_of(self, _name: str) -> Callable[[], float]:
+    def election_rng(self, _name: str) -> Callable[[], float]:
         """Return the random source for the member's election timeouts."""
         return self.random.random
 
@@ -382,17 +388,17 @@ class CoreCluster:
         """
         node = self.nodes[name]
         del node.blocks[kept:]
-        node.durable = kept
+        node.durable_block_count = kept
         node.faulty = True
 
-    def tell_dead(self, name: str, *witnesses: str) -> None:
+    def report_unreachable(self, name: str, *witnesses: str) -> None:
         """Report to `witnesses` (by default all other members) that connections to `name` are reset and refused."""
         for other in witnesses or self.names:
             if other != name:
                 self.step(other, [Unreachable(name, refused=False)])
                 self.step(other, [Unreachable(name, refused=True)])
 
-    def tell_back(self, name: str) -> None:
+    def report_reachable(self, name: str) -> None:
         """Report to all other members that `name` is reachable again."""
         for other in self.names:
             if other != name:
@@ -402,37 +408,37 @@ class CoreCluster:
         """Drop all messages to and from a member."""
         for other in self.names:
             if other != name:
-                self.cut |= {(name, other), (other, name)}
+                self.cut_links |= {(name, other), (other, name)}
 
     def heal(self) -> None:
-        self.cut.clear()
+        self.cut_links.clear()
 
-    def post(self, delay: int, name: str, event: Any) -> None:
-        self.count += 1
-        heapq.heappush(self.queue, (self.now + delay, self.count, name, self.nodes[name].life, event))
+    def schedule(self, delay: int, name: str, event: Any) -> None:
+        self.event_count += 1
+        heapq.heappush(self.queue, (self.now + delay, self.event_count, name, self.nodes[name].start_count, event))
 
-    def wake(self, name: str) -> None:
+    def schedule_timer(self, name: str) -> None:
         raft = self.nodes[name].raft
         if raft is not None and raft.deadline_ms < 1 << 60:
-            self.post(max(raft.deadline_ms - self.now, 0), name, "wake")
+            self.schedule(max(raft.deadline_ms - self.now, 0), name, "wake")
 
     def step(self, name: str, events: list[Event]) -> None:
         """Feed events to a member's Raft core, check the invariants, and carry out the resulting effects."""
         node = self.nodes[name]
         if node.raft is None:
             return
-        if node.paused is not None:
-            node.paused.extend(events)
+        if node.paused_events is not None:
+            node.paused_events.extend(events)
             return
         effects = node.raft.step(self.now, events)
-        node.watch.check(node.raft, effects)
-        node.word.note(node.raft, effects)
-        self.cluster.check(node.raft, effects)
-        self.membership.check(node.raft, effects)
+        node.checker.check(node.raft, effects)
+        node.promises.record_effects(node.raft, effects)
+        self.cluster_checker.check(node.raft, effects)
+        self.membership_checker.check(node.raft, effects)
         self.check_rounds(node.raft)
         for effect in effects:
-            self.perform(node, effect)
-        self.wake(name)
+            self.perform_effect(node, effect)
+        self.schedule_timer(name)
 
     def check_rounds(self, raft: Raft) -> None:
         """Check that no follower has acknowledged a heartbeat round that the leader has not sent (invariant 11)."""
@@ -441,16 +447,16 @@ class CoreCluster:
                 known = progress.acknowledged_round
                 check(known <= raft.role.round, "11: a round was answered before it was sent", raft.member_id, member)
 
-    def check_word(self, node: CoreNode, leader: str, answer: AppendResponse) -> None:
+    def check_acknowledgement(self, node: CoreNode, leader: str, response: AppendResponse) -> None:
         """Check that the entries that a follower acknowledges are durable and match the leader's log (invariant 7)."""
         raft = node.raft
-        index = answer.match_index
+        index = response.match_index
         others = self.nodes[leader].raft
         if raft is None or not index:
             return
-        durable = node.blocks[node.durable - 1].last_index if node.durable else node.base[0]
+        durable = node.blocks[node.durable_block_count - 1].last_index if node.durable_block_count else node.base[0]
         check(index <= durable, "7: acknowledged before it was durable", node.name, index, durable)
-        if others is not None and others.is_leader and others.term == answer.term:
+        if others is not None and others.is_leader and others.term == response.term:
             chains = [log.chain_at(index) for log in (raft.log, others.log)]
             check(
                 None in chains or chains[0] == chains[1],
@@ -462,90 +468,90 @@ class CoreCluster:
     def pause(self, name: str) -> None:
         """Pause a member until `resume` is called. Its events are queued meanwhile."""
         node = self.nodes[name]
-        if node.raft is not None and node.paused is None:
-            node.paused = []
+        if node.raft is not None and node.paused_events is None:
+            node.paused_events = []
 
     def resume(self, name: str) -> None:
         """Resume a paused member, and deliver all its queued events in one step."""
         node = self.nodes[name]
-        events = node.paused or []
-        node.paused = None
+        events = node.paused_events or []
+        node.paused_events = None
         self.step(name, events)
 
-    def perform(self, node: CoreNode, effect: Any) -> None:
-        if isinstance(effect, Store):
+    def perform_effect(self, node: CoreNode, effect: Any) -> None:
+        if isinstance(effect, AppendToLog):
             check(
                 effect.chain == crc32(effect.body, effect.chain_before), "a stored block has the correct chain checksum"
             )
             self.store(node, [FakeBlock(*(getattr(effect, f) for f in FakeBlock.__slots__))])
-        elif isinstance(effect, StoreReceived):
+        elif isinstance(effect, AppendReceivedBlocks):
             self.store(node, [block for block in effect.blocks if isinstance(block, FakeBlock)])
         elif isinstance(effect, Truncate):
             while node.blocks and node.blocks[-1].last_index > effect.index:
                 node.blocks.pop()
-            node.durable = min(node.durable, len(node.blocks))
+            node.durable_block_count = min(node.durable_block_count, len(node.blocks))
         elif isinstance(effect, Persist):
             # Metadata writes complete in order.
             node.persisted_at = max(self.now + self.random.randint(0, 2), node.persisted_at)
-            self.post(node.persisted_at - self.now, node.name, Persisted(effect.term, effect.vote, effect.lease_ms))
-        elif isinstance(effect, ClearFault):
+            self.schedule(node.persisted_at - self.now, node.name, Persisted(effect.term, effect.vote, effect.lease_ms))
+        elif isinstance(effect, ClearFaultMarker):
             node.faulty = False
-            self.post(self.random.randint(*node.clear_ms), node.name, FaultCleared())
+            self.schedule(self.random.randint(*node.clear_fault_ms), node.name, FaultMarkerCleared())
         elif isinstance(effect, Send):
             if isinstance(effect.message, AppendResponse) and effect.message.accepted:
-                self.check_word(node, effect.member, effect.message)
+                self.check_acknowledgement(node, effect.member, effect.message)
             self.transmit(node.name, effect.member, Received(node.name, effect.message))
         elif isinstance(effect, Replicate):
             blocks = [b for b in node.blocks if effect.first_index <= b.first_index <= effect.last_index]
-            self.transmit(node.name, effect.member, Received(node.name, append_of(effect, blocks)))
+            self.transmit(node.name, effect.member, Received(node.name, build_append(effect, blocks)))
         elif isinstance(effect, Committed):
             node.apply(effect.index)
-            self.post(0, node.name, Applied(effect.index))
+            self.schedule(0, node.name, Applied(effect.index))
         elif isinstance(effect, SendSnapshot):
-            if (message := node.piece(effect)) is not None:
+            if (message := node.chunk_message(effect)) is not None:
                 self.transmit(node.name, effect.member, Received(node.name, message))
             else:
-                self.post(0, node.name, SnapshotLost(effect.snapshot))
+                self.schedule(0, node.name, SnapshotUnreadable(effect.snapshot))
         elif isinstance(effect, StoreChunk):
-            self.post(self.random.randint(*node.flush_ms), node.name, effect)
+            self.schedule(self.random.randint(*node.flush_ms), node.name, effect)
         elif isinstance(effect, InstallSnapshot):
             node.install(effect.snapshot)
-        elif isinstance(effect, Discard):
+        elif isinstance(effect, CompactLog):
             node.discard(effect.index)
         elif isinstance(effect, ReadReady):
             node.reads_ready += [(token, effect.index) for token in effect.tokens]
         elif isinstance(effect, ReadRefused):
             node.reads_refused += effect.tokens
         elif isinstance(effect, ProposalRefused):
-            node.refused += effect.bodies
+            node.refused_proposals += effect.bodies
         elif isinstance(effect, ChangeRefused):
             node.changes_refused.append(effect.reason)
         elif isinstance(effect, MembershipChanged):
-            node.changes.append(effect.membership)
+            node.configuration_changes.append(effect.membership)
         else:
             check(isinstance(effect, RoleChanged), "every type of effect is handled", effect)
 
     def store(self, node: CoreNode, blocks: list[FakeBlock]) -> None:
         node.blocks += blocks
-        self.post(self.random.randint(*node.flush_ms), node.name, Written(node.blocks[-1]))
+        self.schedule(self.random.randint(*node.flush_ms), node.name, Written(node.blocks[-1]))
 
     def transmit(self, sender: str, receiver: str, event: Received) -> None:
-        if (sender, receiver) not in self.cut and self.random.random() >= self.loss:
-            self.post(self.random.randint(*self.delay_ms), receiver, event)
+        if (sender, receiver) not in self.cut_links and self.random.random() >= self.loss_rate:
+            self.schedule(self.random.randint(*self.delay_ms), receiver, event)
 
     def run(self, duration_ms: int) -> None:
         """Advance the clock by `duration_ms`, and process all events that are due in that time."""
         end = self.now + duration_ms
         while self.queue and self.queue[0][0] <= end:
-            self.now, _, name, life, event = heapq.heappop(self.queue)
-            if self.concerns(name, life, event):
-                self.happen(name, event)
+            self.now, _, name, start_count, event = heapq.heappop(self.queue)
+            if self.is_event_current(name, start_count, event):
+                self.deliver_event(name, event)
         self.now = end
 
-    def concerns(self, name: str, life: int, event: Any) -> bool:
+    def is_event_current(self, name: str, start_count: int, event: Any) -> bool:
         """Return whether a scheduled event still applies, given restarts, moved timers and truncations since then."""
         node = self.nodes[name]
-        if node.raft is None or node.life != life:
+        if node.raft is None or node.start_count != start_count:
             return False
         if event == "wake":
             return node.raft.deadline_ms <= self.now  # otherwise the deadline has been postponed
@@ -553,7 +559,7 @@ class CoreCluster:
             return any(block is event.block for block in node.blocks)
         return not isinstance(event, Applied) or event.index > node.raft.applied_index
 
-    def happen(self, name: str, event: Any) -> None:
+    def deliver_event(self, name: str, event: Any) -> None:
         """Deliver a scheduled event to a member: a message, a completed write or a timer."""
         node = self.nodes[name]
         if event == "wake":
@@ -561,7 +567,7 @@ class CoreCluster:
         elif isinstance(event, StoreChunk):
             self.step(name, [node.store_chunk(event)])
         elif isinstance(event, Written):
-            node.flushed(event.block.last_index, event.block.term)
+            node.mark_durable(event.block.last_index, event.block.term)
             self.step(name, [Flushed(event.block.last_index, event.block.term)])
         else:
             if isinstance(event, Persisted):
@@ -571,7 +577,7 @@ class CoreCluster:
 
     def leader(self) -> str | None:
         """Return the name of the ready leader with the highest term, or None if there is no ready leader."""
-        ready = [node for node in self.nodes.values() if node.raft is not None and node.raft.is_ready]
+        ready = [node for node in self.nodes.values() if node.raft is not None and node.raft.is_ready_leader]
         return max(ready, key=lambda node: node.raft.term if node.raft else 0).name if ready else None
 
     def elect(self, limit_ms: int = 10_000) -> str:
@@ -588,24 +594,24 @@ class CoreCluster:
     def take_snapshot(self, name: str, keep: int) -> None:
         """Make a running member take a snapshot, and compact its log except for the last `keep` entries before it."""
         node = self.nodes[name]
-        if node.raft is not None and node.paused is None:
+        if node.raft is not None and node.paused_events is None:
             event = node.take_snapshot(node.raft.memberships, keep)
             if event is not None:
                 self.step(name, [event])
 
-    def change(self, name: str, active: Iterable[str], passive: Iterable[str] = ()) -> None:
+    def propose_configuration(self, name: str, active: Iterable[str], passive: Iterable[str] = ()) -> None:
         """Propose a new configuration to the member `name`, with `active` as voters and `passive` as learners."""
-        self.step(name, [ChangeProposed(list_of(active, passive))])
+        self.step(name, [ChangeProposed(encode_configuration(active, passive))])
 
     def read(self, name: str, token: object) -> None:
         self.step(name, [ReadRequested(token)])
 
-    def bodies(self, name: str) -> list[bytes]:
+    def command_bodies(self, name: str) -> list[bytes]:
         """Return the bodies of the command blocks in a member's log, without the leaders' initial entries."""
         return [block.body for block in self.nodes[name].blocks if block.kind == 2]
 
 
-def append_of(effect: Replicate, blocks: list[FakeBlock]) -> Append:
+def build_append(effect: Replicate, blocks: list[FakeBlock]) -> Append:
     """Build the `Append` message that a `Replicate` effect describes."""
     return Append(
         term=effect.term,
@@ -618,7 +624,7 @@ def append_of(effect: Replicate, blocks: list[FakeBlock]) -> Append:
         lease_ms=effect.lease_ms,
         echo_ms=effect.echo_ms,
         confirm=effect.confirm,
-        settled=effect.settled,
-        held_index=effect.held_index,
+        has_committed_in_term=effect.has_committed_in_term,
+        leader_durable_index=effect.leader_durable_index,
         blocks=blocks,
     )

@@ -22,7 +22,7 @@ class PlanError(UsageError, ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Mishap:
+class PlannedFault:
     """A fault of type `kind`, injected at `member` just before step number `step`, whose event is `event`."""
 
     step: int
@@ -38,16 +38,16 @@ class Mishap:
 class Plan:
     """A search target, one of its workloads, and the faults to inject, in order."""
 
-    ground: str
+    target: str
     workload: str
-    mishaps: tuple[Mishap, ...] = ()
+    faults: tuple[PlannedFault, ...] = ()
 
     def __str__(self) -> str:
-        return "\n".join([f"{self.ground} {self.workload}", *map(str, self.mishaps)])
+        return "\n".join([f"{self.target} {self.workload}", *map(str, self.faults)])
 
-    def then(self, *mishaps: Mishap) -> Self:
+    def with_faults(self, *faults: PlannedFault) -> Self:
         """Return a copy of this plan with `faults` appended."""
-        return type(self)(self.ground, self.workload, (*self.mishaps, *mishaps))
+        return type(self)(self.target, self.workload, (*self.faults, *faults))
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -59,8 +59,8 @@ class Plan:
         lines = [line.split() for line in text.replace(";", "\n").splitlines()]
         lines = [words for words in lines if words and not words[0].startswith("#")]
         try:
-            (ground, workload), *mishaps = lines
-            return cls(ground, workload, tuple(Mishap(int(step), *words) for step, *words in mishaps))
+            (target, workload), *faults = lines
+            return cls(target, workload, tuple(PlannedFault(int(step), *words) for step, *words in faults))
         except (ValueError, TypeError):
             raise PlanError(
                 "a plan begins with a target and a workload, such as `core writes`; each other line is a fault, such "
@@ -82,13 +82,13 @@ class PlanOutcome:
     """
 
     problem: str = ""
-    branches: list[Mishap] = field(default_factory=list)
+    next_faults: list[PlannedFault] = field(default_factory=list)
     steps: int = 0
     is_merged: bool = False
-    alike: int = 0
+    equivalent_count: int = 0
 
 
-Play = Callable[[Plan, int, dict[int, int] | None], PlanOutcome]
+PlanRunner = Callable[[Plan, int, dict[int, int] | None], PlanOutcome]
 """A function `run_plan(plan, faults_left, seen)` that runs one plan.
 
 `faults_left` is the number of further faults that the search will append to the plan. `seen` maps the hash of each

@@ -18,13 +18,13 @@ from typing import Final
 
 import copycat
 import copycat_trials
-from copycat_trials.seeds.shrink import kind
+from copycat_trials.seeds.shrink import problem_signature
 from tools.search import core, members
-from tools.search.plan import Mishap, Plan, PlanError, Play
+from tools.search.plan import Plan, PlanError, PlannedFault, PlanRunner
 
-GROUNDS: Final[dict[str, tuple[Play, tuple[str, ...]]]] = {
-    "core": (core.play, tuple(core.WORKLOADS)),
-    "members": (members.play, tuple(members.WORKLOADS)),
+TARGETS: Final[dict[str, tuple[PlanRunner, tuple[str, ...]]]] = {
+    "core": (core.run_plan, tuple(core.WORKLOADS)),
+    "members": (members.run_plan, tuple(members.WORKLOADS)),
 }
 """For each search target, the function that runs a plan on it, and the names of its workloads."""
 
@@ -38,21 +38,21 @@ class SearchPart:
         findings: For each type of failure, the first plan that caused it and the description of the failure.
     """
 
-    begins: str
+    prefix: str
     schedules: int = 0
-    merged: int = 0
-    alike: int = 0
+    merged_count: int = 0
+    equivalent_count: int = 0
     findings: dict[str, tuple[str, str]] = field(default_factory=dict)
 
     def add(self, other: "SearchPart") -> None:
         self.schedules += other.schedules
-        self.merged += other.merged
-        self.alike += other.alike
+        self.merged_count += other.merged_count
+        self.equivalent_count += other.equivalent_count
         self.findings = other.findings | self.findings
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class FaultFilter:
     """A filter for the faults that the search tries next.
 
     Attributes:
@@ -63,14 +63,14 @@ class Choice:
     kinds: frozenset[str] = frozenset()
     every: int = 1
 
-    def of(self, mishaps: Iterable[Mishap]) -> list[Mishap]:
-        return [each for each in mishaps if not self.kinds or each.kind in self.kinds][:: self.every]
+    def select(self, faults: Iterable[PlannedFault]) -> list[PlannedFault]:
+        return [each for each in faults if not self.kinds or each.kind in self.kinds][:: self.every]
 
     def __str__(self) -> str:
         return "-".join([str(self.every), *sorted(self.kinds)])
 
 
-ALL: Final = Choice()
+NO_FILTER: Final = FaultFilter()
 
 
 def run(plan: Plan) -> str:
@@ -79,69 +79,75 @@ def run(plan: Plan) -> str:
     Raises:
         PlanError: If the target or workload is unknown, or if a fault does not match the run.
     """
-    play, workloads = GROUNDS.get(plan.ground, (None, ()))
+    play, workloads = TARGETS.get(plan.target, (None, ()))
     if play is None or plan.workload not in workloads:
-        raise PlanError(f"there is no {plan.ground} {plan.workload}")
+        raise PlanError(f"there is no {plan.target} {plan.workload}")
     return play(plan, 0, None).problem
 
 
-def first_mishaps(ground: str, workload: str, choice: Choice = ALL) -> list[Plan]:
+def single_fault_plans(target: str, workload: str, choice: FaultFilter = NO_FILTER) -> list[Plan]:
     """Return all plans for a workload that have exactly one fault.
 
     Raises:
         PlanError: If the workload fails even without faults.
     """
-    plan = Plan(ground, workload)
-    outcome = GROUNDS[ground][0](plan, 1, None)
+    plan = Plan(target, workload)
+    outcome = TARGETS[target][0](plan, 1, None)
     if outcome.problem:
-        raise PlanError(f"{ground} {workload} fails even without faults: {outcome.problem}")
-    return [plan.then(mishap) for mishap in choice.of(outcome.branches)]
+        raise PlanError(f"{target} {workload} fails even without faults: {outcome.problem}")
+    return [plan.with_faults(fault) for fault in choice.select(outcome.next_faults)]
 
 
-def explore(plan: Plan, left: int, choice: Choice = ALL, seen: dict[int, int] | None = None) -> SearchPart:
+def explore(
+    plan: Plan, faults_left: int, choice: FaultFilter = NO_FILTER, seen: dict[int, int] | None = None
+) -> SearchPart:
     """Run `plan` and every extension of it with up to `faults_left` more faults."""
     part = SearchPart(str(plan))
-    plans = [(plan, left)]
+    plans = [(plan, faults_left)]
     while plans:
-        plan, left = plans.pop()
-        outcome = GROUNDS[plan.ground][0](plan, left, seen)
+        plan, faults_left = plans.pop()
+        outcome = TARGETS[plan.target][0](plan, faults_left, seen)
         part.schedules += 1
-        part.merged += outcome.is_merged
-        part.alike += outcome.alike
+        part.merged_count += outcome.is_merged
+        part.equivalent_count += outcome.equivalent_count
         if outcome.problem:
-            if kind(outcome.problem) not in part.findings:
-                smaller = shrunk(plan, outcome.problem)
-                part.findings[kind(outcome.problem)] = (str(smaller), outcome.problem)
-        elif left:
-            mishaps = choice.of(outcome.branches)
-            borne = members.borne(plan, mishaps) if (plan.ground, left) == ("members", 1) else set()
-            part.schedules += len(borne)
-            plans += [(plan.then(mishap), left - 1) for mishap in reversed(mishaps) if mishap not in borne]
+            if problem_signature(outcome.problem) not in part.findings:
+                smaller = shrink_plan(plan, outcome.problem)
+                part.findings[problem_signature(outcome.problem)] = (str(smaller), outcome.problem)
+        elif faults_left:
+            faults = choice.select(outcome.next_faults)
+            tolerated = (
+                members.find_tolerated_faults(plan, faults) if (plan.target, faults_left) == ("members", 1) else set()
+            )
+            part.schedules += len(tolerated)
+            plans += [
+                (plan.with_faults(fault), faults_left - 1) for fault in reversed(faults) if fault not in tolerated
+            ]
     return part
 
 
-def shrunk(plan: Plan, problem: str) -> Plan:
+def shrink_plan(plan: Plan, problem: str) -> Plan:
     """Return `plan` without the faults that are not needed to cause the same type of failure."""
-    for place in range(len(plan.mishaps)):
-        smaller = Plan(plan.ground, plan.workload, (*plan.mishaps[:place], *plan.mishaps[place + 1 :]))
+    for position in range(len(plan.faults)):
+        smaller = Plan(plan.target, plan.workload, (*plan.faults[:position], *plan.faults[position + 1 :]))
         try:
-            if kind(run(smaller)) == kind(problem):
-                return shrunk(smaller, problem)
+            if problem_signature(run(smaller)) == problem_signature(problem):
+                return shrink_plan(smaller, problem)
         except PlanError:  # without the removed fault, a later fault's step never occurs
             continue
     return plan
 
 
 def search(
-    ground: str,
+    target: str,
     workload: str,
-    mishaps: int,
+    faults_max: int,
     *,
-    choice: Choice = ALL,
+    choice: FaultFilter = NO_FILTER,
     processes: int = 1,
     seconds: float = inf,
     folder: Path | None = None,
-    tell: Callable[[SearchPart], object] = lambda _part: None,
+    on_part: Callable[[SearchPart], object] = lambda _part: None,
 ) -> tuple[SearchPart, int]:
     """Explore all plans with up to `faults_max` faults.
 
@@ -153,23 +159,25 @@ def search(
     Returns:
         The combined results, and the number of parts that remain.
     """
-    plans = first_mishaps(ground, workload, choice)
-    whole = SearchPart(f"{ground} {workload}", schedules=1)
+    plans = single_fault_plans(target, workload, choice)
+    whole = SearchPart(f"{target} {workload}", schedules=1)
     done = set()
-    file = None if folder is None else folder / f"{ground}-{workload}-{mishaps}-{choice}-{version()}.jsonl"
+    file = None if folder is None else folder / f"{target}-{workload}-{faults_max}-{choice}-{source_hash()}.jsonl"
     if file is not None and file.exists():
         for line in file.read_text(encoding="utf-8").splitlines():
             known = SearchPart(**json.loads(line))
-            done.add(known.begins)
+            done.add(known.prefix)
             whole.add(known)
     to_do = [plan for plan in plans if str(plan) not in done]
     left = len(to_do)
-    for part in _explored(partial(_explore, mishaps - 1, choice, monotonic() + seconds), to_do, processes):
+    for part in _map_over_plans(
+        partial(_explore_part, faults_max - 1, choice, monotonic() + seconds), to_do, processes
+    ):
         if part is None:
             continue
         left -= 1
         whole.add(part)
-        tell(part)
+        on_part(part)
         if file is not None:
             file.parent.mkdir(parents=True, exist_ok=True)
             with file.open("a", encoding="utf-8") as lines:
@@ -177,7 +185,7 @@ def search(
     return whole, left
 
 
-def version() -> str:
+def source_hash() -> str:
     """Return a hash of the source code of `copycat` and `copycat_trials`."""
     digest = blake2b(digest_size=6)
     for package in (copycat, copycat_trials):
@@ -186,19 +194,19 @@ def version() -> str:
     return digest.hexdigest()
 
 
-_SEEN: dict[int, int] = {}
+_SEEN_STATES: dict[int, int] = {}
 """The states that this process has explored in the current search. See `plan.PlanRunner`."""
 
 
-def _explore(left: int, choice: Choice, end: float, plan: Plan) -> SearchPart | None:
+def _explore_part(faults_left: int, choice: FaultFilter, deadline: float, plan: Plan) -> SearchPart | None:
     """Explore one part of a search in a worker process. Return None if the deadline has passed."""
-    return explore(plan, left, choice, _SEEN if left else None) if monotonic() < end else None
+    return explore(plan, faults_left, choice, _SEEN_STATES if faults_left else None) if monotonic() < deadline else None
 
 
-def _explored(
+def _map_over_plans(
     work: Callable[[Plan], SearchPart | None], plans: Iterable[Plan], processes: int
 ) -> Iterator[SearchPart | None]:
-    _SEEN.clear()
+    _SEEN_STATES.clear()
     if processes == 1:
         yield from map(work, plans)
     else:

@@ -16,11 +16,11 @@ from typing import Any, Final
 from tests.releases.interface import DOCUMENTED
 
 from tools.site import search
-from tools.site.menu import MENU, MOVED, Entries
+from tools.site.menu import MENU, MOVED_PAGES, Entries
 
 ROOT: Final = Path(__file__).parents[2]
 HERE: Final = Path(__file__).parent
-PLACES: Final = {
+SITE_PATHS: Final = {
     "README.md": "index.md",
     "docs/README.md": "contents.md",
     "ARCHITECTURE.md": "architecture.md",
@@ -34,8 +34,8 @@ PLACES: Final = {
 }
 """The site path of each page that is outside docs/. Pages inside docs/ keep their relative paths."""
 
-WORKER: Final = "iframe-worker.js"
-STYLE: Final = "style.css"
+SEARCH_WORKER_SCRIPT: Final = "iframe-worker.js"
+STYLESHEET: Final = "style.css"
 PALETTE: Final = [
     {"media": "(prefers-color-scheme)", "toggle": {"icon": "lucide/sun-moon", "name": "Light"}},
     {"media": "(prefers-color-scheme: light)", "scheme": "default", "toggle": {"icon": "lucide/sun", "name": "Dark"}},
@@ -44,10 +44,10 @@ PALETTE: Final = [
 """The colour schemes. The default follows the reader's system, and each toggle is labelled with the next scheme."""
 
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:|#)([^)#\s]+)(#[^)\s]*)?(?=\))")
-PICTURES: Final = {".png", ".svg"}
+IMAGE_SUFFIXES: Final = {".png", ".svg"}
 LANGUAGES: Final = {".py": "python", ".yaml": "yaml", ".json": "json", ".service": "ini", ".md": "markdown"}
 
-FORWARD: Final = """\
+REDIRECT_TEMPLATE: Final = """\
 <!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -58,7 +58,7 @@ FORWARD: Final = """\
 """The HTML template of a redirect page. It preserves the URL fragment unless the target has its own fragment."""
 
 
-class Site:
+class SiteSources:
     """Writes the Markdown pages and the configuration from which Zensical builds the site.
 
     Args:
@@ -68,59 +68,64 @@ class Site:
     def __init__(self, folder: Path) -> None:
         self._pages = folder / "pages"
         self._folder = folder
-        self._shown: set[str] = set()  # repository files that already have a generated page
+        self._rendered_files: set[str] = set()  # repository files that already have a generated page
 
     def write(self) -> None:
         """Write all pages, the static files and the configuration."""
         shutil.rmtree(self._pages, ignore_errors=True)
-        for source in sorted([*map(Path, PLACES), *(each.relative_to(ROOT) for each in (ROOT / "docs").rglob("*.md"))]):
-            self._write(place_of(source.as_posix()), self._linked(source.as_posix()))
+        for source in sorted(
+            [*map(Path, SITE_PATHS), *(each.relative_to(ROOT) for each in (ROOT / "docs").rglob("*.md"))]
+        ):
+            self._write(site_path_of(source.as_posix()), self._rewrite_links(source.as_posix()))
         for name, members in DOCUMENTED.items():
             self._write(f"api/{name}.md", api_page(name, members))
-        for each in (WORKER, STYLE):
+        for each in (SEARCH_WORKER_SCRIPT, STYLESHEET):
             shutil.copy(HERE / each, self._pages)
-        (self._folder / "mkdocs.yml").write_text(json.dumps(self._settings(), indent=1))
+        (self._folder / "mkdocs.yml").write_text(json.dumps(self._mkdocs_config(), indent=1))
 
-    def _write(self, place: str, text: str) -> None:
-        file = self._pages / place
+    def _write(self, site_path: str, text: str) -> None:
+        file = self._pages / site_path
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text, encoding="utf-8")
 
-    def _linked(self, source: str) -> str:
+    def _rewrite_links(self, source: str) -> str:
         """Return the text of a page, with its relative links rewritten to the site's layout."""
-        here = place_of(source)
+        here = site_path_of(source)
 
         def link(found: re.Match[str]) -> str:
             target = normpath(f"{source}/../{found[1]}")
-            return relpath(self._place_for(target), f"{here}/..") + (found[2] or "")
+            return relpath(self._include_link_target(target), f"{here}/..") + (found[2] or "")
 
         return LINK.sub(link, (ROOT / source).read_text(encoding="utf-8"))
 
-    def _place_for(self, target: str) -> str:
+    def _include_link_target(self, target: str) -> str:
         """Return the site path of a linked repository file. Copy an image, and generate a page for any other file."""
         path = ROOT / target
-        if path.suffix == ".md" and (target in PLACES or target.startswith("docs/")):
-            return place_of(target)
-        if path.suffix in PICTURES:
+        if path.suffix == ".md" and (target in SITE_PATHS or target.startswith("docs/")):
+            return site_path_of(target)
+        if path.suffix in IMAGE_SUFFIXES:
             (self._pages / "files" / target).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(path, self._pages / "files" / target)
             return f"files/{target}"
-        if target not in self._shown:
-            self._shown.add(target)
-            self._write(f"files/{target}.md", self._shown_file(target))
+        if target not in self._rendered_files:
+            self._rendered_files.add(target)
+            self._write(f"files/{target}.md", self._render_file_page(target))
         return f"files/{target}.md"
 
-    def _shown_file(self, target: str) -> str:
+    def _render_file_page(self, target: str) -> str:
         path = ROOT / target
         if path.is_dir():
             files = (each for each in sorted(path.iterdir()) if each.is_file() and not each.name.startswith("__"))
             here = f"files/{target}/.."
-            links = (f"- [{each.name}]({relpath(self._place_for(f'{target}/{each.name}'), here)})" for each in files)
+            links = (
+                f"- [{each.name}]({relpath(self._include_link_target(f'{target}/{each.name}'), here)})"
+                for each in files
+            )
             return "\n".join([f"# {target}", "", *links, ""])
         fence = "`" * 5
         return f"# {target}\n\n{fence}{LANGUAGES.get(path.suffix, '')}\n{path.read_text(encoding='utf-8')}{fence}\n"
 
-    def _settings(self) -> dict[str, Any]:
+    def _mkdocs_config(self) -> dict[str, Any]:
         """Return the contents of `mkdocs.yml`. They are written as JSON, which is a subset of YAML."""
         api: Entries = [{name: f"api/{name}.md"} for name in DOCUMENTED]
         decisions: Entries = [f"decisions/{each.name}" for each in sorted((ROOT / "docs/decisions").glob("*.md"))]
@@ -145,8 +150,8 @@ class Site:
                 "font": False,  # load no fonts from other sites
                 "palette": PALETTE,
             },
-            "extra": {"polyfills": [WORKER]},
-            "extra_css": [STYLE],
+            "extra": {"polyfills": [SEARCH_WORKER_SCRIPT]},
+            "extra_css": [STYLESHEET],
             "plugins": [
                 "search",
                 "offline",
@@ -156,13 +161,13 @@ class Site:
                 *("admonition", "tables", "pymdownx.highlight", "pymdownx.superfences"),
                 {"toc": {"permalink": True}},
             ],
-            "nav": filled(MENU, {"API": api, "Decisions": decisions}),
+            "nav": fill_menu(MENU, {"API": api, "Decisions": decisions}),
         }
 
 
-def place_of(source: str) -> str:
+def site_path_of(source: str) -> str:
     """Return the site path of a Markdown page, given its path in the repository."""
-    return PLACES.get(source, source.removeprefix("docs/"))
+    return SITE_PATHS.get(source, source.removeprefix("docs/"))
 
 
 def api_page(name: str, members: tuple[str, ...]) -> str:
@@ -175,38 +180,38 @@ def api_page(name: str, members: tuple[str, ...]) -> str:
     return f"# {name}\n\n::: {name}\n{chosen}"
 
 
-def filled(entries: Entries, more: dict[str, Entries]) -> Entries:
+def fill_menu(entries: Entries, sections: dict[str, Entries]) -> Entries:
     """Return a copy of the menu in which each section named in `sections` has the entries given there."""
     return [
         each
         if isinstance(each, str)
         else {
-            title: more.get(title, inner if isinstance(inner, str) else filled(inner, more))
+            title: sections.get(title, inner if isinstance(inner, str) else fill_menu(inner, sections))
             for title, inner in each.items()
         }
         for each in entries
     ]
 
 
-def forward(site: Path) -> None:
+def write_redirects(site: Path) -> None:
     """Write a redirect page at the old address of each page that has moved."""
-    for old, new in MOVED.items():
+    for old, new in MOVED_PAGES.items():
         page = site / old.replace(".md", ".html")
         page.parent.mkdir(parents=True, exist_ok=True)
         target = relpath(new.replace(".md", ".html"), f"{old}/..")
-        page.write_text(FORWARD.format(target=target), encoding="utf-8")
+        page.write_text(REDIRECT_TEMPLATE.format(target=target), encoding="utf-8")
 
 
 def main(folder: Path) -> int:
     folder.mkdir(parents=True, exist_ok=True)
-    Site(folder).write()
+    SiteSources(folder).write()
     tool = Path(sys.executable).with_name("zensical")
     done = subprocess.run(
         [tool, "build", "--strict", "--clean", "--config-file", "mkdocs.yml"], cwd=folder, check=False
     )
     if not done.returncode:
-        search.arrange(folder / "site")
-        forward(folder / "site")
+        search.rewrite_index(folder / "site")
+        write_redirects(folder / "site")
         sys.stdout.write(f"open {folder / 'site' / 'index.html'}\n")
     return done.returncode
 

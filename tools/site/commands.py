@@ -11,11 +11,11 @@ from textwrap import wrap
 from typing import Final
 
 from copycat.cli.command import Subcommand
-from copycat.cli.main import HIDDEN, NAMES, load, make_parsers
+from copycat.cli.main import HIDDEN_COMMANDS, NAMES, load, make_parsers
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "reference" / "command-line.md"
 
-HEAD: Final = """\
+PAGE_HEADER: Final = """\
 # Command line
 
 This is what `copycat COMMAND --help` says, without `--members`, `--tls` and others that [many
@@ -42,7 +42,7 @@ written. A link stays, and the file it leads to is replaced.
 <!-- make fix writes this page -->
 """
 
-COMMON: Final = ("--help", "--config", "--json", "--members", "--resources", "--tls", "--timeout")
+COMMON_FLAGS: Final = ("--help", "--config", "--json", "--members", "--resources", "--tls", "--timeout")
 """The flags that many commands share. The settings page explains them, so the commands' tables omit them."""
 
 GUIDES: Final = {
@@ -60,63 +60,63 @@ GUIDES: Final = {
 }
 """The how-to guide to link for each command."""
 
-LISTED: Final = re.compile(r" *([\w-]+) {2,}(.+)")
-CODE: Final = re.compile(r"`[^`]+`|(?<![\w`-])--[a-z][a-z-]*|\b[a-z]+(?:_[a-z]+)+\b|\b[A-Z]+_[A-Z_]+\b")
+TWO_COLUMN_LINE: Final = re.compile(r" *([\w-]+) {2,}(.+)")
+CODE_PATTERN: Final = re.compile(r"`[^`]+`|(?<![\w`-])--[a-z][a-z-]*|\b[a-z]+(?:_[a-z]+)+\b|\b[A-Z]+_[A-Z_]+\b")
 
 
-def prose(text: str) -> str:
+def help_to_markdown(text: str) -> str:
     """Convert a paragraph of help text to Markdown.
 
     Flags and identifiers become code spans, and lines with two columns become a list.
     """
     lines = text.splitlines()
-    if all(map(LISTED.match, lines[-2:])):
-        intro = "\n".join(line for line in lines if not LISTED.match(line))
-        items = "\n".join(LISTED.sub(r"- `\1`: \2", line) for line in lines if LISTED.match(line))
-        return f"{prose(intro)}\n\n{items}" if intro else items
+    if all(map(TWO_COLUMN_LINE.match, lines[-2:])):
+        intro = "\n".join(line for line in lines if not TWO_COLUMN_LINE.match(line))
+        items = "\n".join(TWO_COLUMN_LINE.sub(r"- `\1`: \2", line) for line in lines if TWO_COLUMN_LINE.match(line))
+        return f"{help_to_markdown(intro)}\n\n{items}" if intro else items
     whole = " ".join(line.strip() for line in lines)
-    whole = whole if whole.startswith("JSON") else marked(whole)
+    whole = whole if whole.startswith("JSON") else mark_as_code(whole)
     return "\n".join(wrap(whole[0].upper() + whole[1:], 120, break_long_words=False, break_on_hyphens=False))
 
 
-def marked(text: str) -> str:
+def mark_as_code(text: str) -> str:
     """Put backticks around the flags and identifiers in `text`."""
-    return CODE.sub(lambda found: f"`{found[0].strip('`')}`", text)
+    return CODE_PATTERN.sub(lambda found: f"`{found[0].strip('`')}`", text)
 
 
-def arguments(command: Subcommand, parser: ArgumentParser) -> Iterator[str]:
+def argument_rows(command: Subcommand, parser: ArgumentParser) -> Iterator[str]:
     """Yield a Markdown table row for each argument of a command.
 
     `copycat server` gets no rows, because its arguments are all listed on the settings page.
     """
     for each in parser._actions:
         flag = each.option_strings[-1] if each.option_strings else ""
-        if flag not in COMMON and each.help and each.help != SUPPRESS and command.name != "server":
+        if flag not in COMMON_FLAGS and each.help and each.help != SUPPRESS and command.name != "server":
             value = "" if each.nargs == 0 or each.const else each.metavar or each.dest.upper()
             name = f"{flag} {value}".strip().replace("|", "\\|")
-            yield f"| `{name}` | {marked(each.help)} |"
+            yield f"| `{name}` | {mark_as_code(each.help)} |"
 
 
-def section(command: Subcommand, parser: ArgumentParser) -> str:
+def render_section(command: Subcommand, parser: ArgumentParser) -> str:
     """Return the Markdown section for one command."""
     examples, *explained = command.epilog.strip().split("\n\n")
     shown = "\n".join(line.removeprefix("example:").strip() for line in examples.splitlines())
-    parts = [f"## copycat {command.name}", f"{prose(command.summary)}.", f"```\n{shown}\n```"]
-    if rows := [*arguments(command, parser)]:
+    parts = [f"## copycat {command.name}", f"{help_to_markdown(command.summary)}.", f"```\n{shown}\n```"]
+    if rows := [*argument_rows(command, parser)]:
         parts.append("\n".join(["| Argument | |", "|---|---|", *rows]))
-    parts += map(prose, explained)
+    parts += map(help_to_markdown, explained)
     if guide := GUIDES.get(command.name):
         title = (PAGE.parents[1] / "how-to" / f"{guide}.md").read_text(encoding="utf-8").partition("\n")[0]
         parts.append(f"Guide: [{title.removeprefix('# ')}](../how-to/{guide}.md)")
     return "\n\n".join(parts)
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the generated Markdown of the page."""
     _, parsers = make_parsers(map(load, NAMES))
-    sections = (section(load(name), parsers[name]) for name in NAMES if name not in HIDDEN)
-    return "\n\n".join([HEAD.rstrip(), *sections]) + "\n"
+    sections = (render_section(load(name), parsers[name]) for name in NAMES if name not in HIDDEN_COMMANDS)
+    return "\n\n".join([PAGE_HEADER.rstrip(), *sections]) + "\n"
 
 
 if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")
+    PAGE.write_text(render_page(), encoding="utf-8")

@@ -28,7 +28,7 @@ from copycat.resource import Resource
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "reference" / "python.md"
 
-HEAD: Final = """\
+PAGE_HEADER: Final = """\
 # Python
 
 The public API, which [all of 1.x keeps](promises.md#what-1x-keeps) unless it is marked as provisional. Everything else
@@ -76,7 +76,7 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
 }
 """The documented modules in page order, each with its documented names. An empty tuple means all public names."""
 
-RETURNED: Final = {
+RESULT_CLASSES: Final = {
     "copycat.collections": ("collections.map.MapView", "collections.set.SetView"),
     "copycat.atomic": ("atomic.value.ValueView", "atomic.counter.CounterView"),
     "copycat.coordination": ("coordination.queue.QueueView",),
@@ -97,17 +97,17 @@ PLUG_INS: Final = {
 PROVISIONAL: Final = ("copycat.raft", "copycat.io.transport", "copycat.plugins", "copycat.resource", "copycat.testing")
 """The packages whose API may change in a minor release (see promises.md)."""
 
-BUT: Final = {
+STABILITY_EXCEPTIONS: Final = {
     "copycat": ("Executor",),
     "copycat.resource": ("command", "query", "ChangeWatch", "Entry", "EventStream", "Guard", "Guards", "Timeout"),
     "copycat.testing": ("StateMachineHarness", "Event"),
 }
 """The names whose stability differs from their package's: stable in a provisional package, or the reverse."""
 
-ONLY: Final = {"Serializer": ("register",), "Storage": ()}
+MEMBER_ALLOWLISTS: Final = {"Serializer": ("register",), "Storage": ()}
 """The only members to list for classes whose other members are meant for servers."""
 
-OLD: Final = {
+OLD_NAMES: Final = {
     "DistributedMap.get_or_default": ("get(key, default)", "0.9"),
     "DistributedCache.put_if_absent": ("insert(key, value)", "0.9"),
     "Resource.delete": ("cc.delete(path)", "0.9"),
@@ -120,25 +120,25 @@ OLD: Final = {
 }
 """Old names that still work, each with its replacement and the release that replaced it."""
 
-COMMON: Final = {"timeout", "guard", "consistency"}
+COMMON_PARAMETERS: Final = {"timeout", "guard", "consistency"}
 """The parameters that all resource methods accept, which are omitted from the listed signatures."""
 
-GLUE: Final = "\N{NO-BREAK SPACE}"
+NO_BREAK_SPACE: Final = "\N{NO-BREAK SPACE}"
 """A placeholder for spaces inside code spans, which prevents line wrapping from splitting the spans."""
 
-MADE: Final = {
+CONSTRUCTED_CLASSES: Final = {
     *("CopycatClient", "CopycatReplica", "Storage", "Serializer", "Retry", "open_all"),
     *("Collector", "Console", "Etcd", "EtcdServer", "StateMachineHarness"),
 }
 """The classes that programs construct, whose signatures are therefore listed. Plain records are not included."""
 
-NOTES: Final = {
+SECTION_NOTES: Final = {
     "copycat.collections": "Each resource has the methods of `Resource`, too.",
     "copycat.blocking": "Each name works like its twin above, without `await`. Resources lack "
     "the methods of `Resource` that are for their authors.",
 }
 
-TYPES: Final = {
+FALLBACK_DESCRIPTIONS: Final = {
     "Guards": "The type of `guard`: one, or several.",
     "IMPOSSIBLE": "A model's answer for an impossible operation.",
     "Many": "A result that is sent in parts.",
@@ -151,17 +151,17 @@ TYPES: Final = {
 """Descriptions of the type aliases and constants that cannot have a docstring."""
 
 
-def entries(module: str) -> Iterator[tuple[str, Any]]:
+def documented_names(module: str) -> Iterator[tuple[str, Any]]:
     """Yield the name and object of each documented name in a module."""
-    place = import_module(module)
-    offered = getattr(place, "__all__", None) or [
-        name for name, each in vars(place).items() if isinstance(each, type) and each.__module__ == module
+    imported = import_module(module)
+    offered = getattr(imported, "__all__", None) or [
+        name for name, each in vars(imported).items() if isinstance(each, type) and each.__module__ == module
     ]
     for name in MODULES[module] or offered:
-        yield name, getattr(place, name)
+        yield name, getattr(imported, name)
 
 
-def parts_of(thing: Any) -> list[str]:
+def field_names(thing: Any) -> list[str]:
     """Return the member names of an enum or the field names of a record class, and an empty list for anything else."""
     if isinstance(thing, EnumType):
         return [each.name for each in thing]  # type: ignore[var-annotated]  # the member type is unknown
@@ -174,10 +174,10 @@ def parts_of(thing: Any) -> list[str]:
     return [each.name for each in fields(thing) if each.init and each.name[0] != "_"] if is_dataclass(thing) else []
 
 
-def sentence(module: str, name: str, thing: Any) -> str:
+def first_sentence(module: str, name: str, thing: Any) -> str:
     """Return the first sentence of an object's docstring, and the inline example that follows it, if there is one."""
-    if name in TYPES:
-        return TYPES[name]
+    if name in FALLBACK_DESCRIPTIONS:
+        return FALLBACK_DESCRIPTIONS[name]
     doc = inspect.getdoc(thing) or ""
     if not callable(thing):  # the docstring of a constant exists only in the source
         source = inspect.getsource(import_module(module))
@@ -187,31 +187,33 @@ def sentence(module: str, name: str, thing: Any) -> str:
     return re.sub(r"[:;]$", ".", found[0]) if found else ""
 
 
-def members_of(kind: type) -> dict[str, Any]:
+def public_members(cls: type) -> dict[str, Any]:
     """Return the public members that Copycat defines on a class, by name.
 
     An instance attribute has the value None. Members of a base class that is documented separately are excluded.
     """
     found: dict[str, Any] = {}
-    for base in kind.__mro__:
-        if base is not kind and base in (Resource, blocking.Resource, Copycat, CopycatError):
-            return {name: each for name, each in found.items() if name not in members_of(base)}
+    for base in cls.__mro__:
+        if base is not cls and base in (Resource, blocking.Resource, Copycat, CopycatError):
+            return {name: each for name, each in found.items() if name not in public_members(base)}
         if base.__module__.startswith("copycat."):
-            named = {**dict.fromkeys(attributes_of(base)), **vars(base)}
+            named = {**dict.fromkeys(instance_attributes(base)), **vars(base)}
             found |= {name: each for name, each in named.items() if name[0] != "_" and name not in found}
     return found
 
 
 @cache
-def attributes_of(kind: type) -> list[str]:
+def instance_attributes(cls: type) -> list[str]:
     """Return the names of the attributes that a class annotates in its body or assigns to `self` in its methods."""
-    declared = inspect.get_annotations(kind)
-    methods = [each for each in vars(kind).values() if inspect.isfunction(each)]
-    stores = [each for method in methods for each in pairwise(dis.get_instructions(method)) if is_store(*each)]
+    declared = inspect.get_annotations(cls)
+    methods = [each for each in vars(cls).values() if inspect.isfunction(each)]
+    stores = [
+        each for method in methods for each in pairwise(dis.get_instructions(method)) if is_self_attribute_store(*each)
+    ]
     return [*declared, *(store.argval for _, store in stores)]
 
 
-def is_store(load: dis.Instruction, store: dis.Instruction) -> bool:
+def is_self_attribute_store(load: dis.Instruction, store: dis.Instruction) -> bool:
     """Return whether two consecutive bytecode instructions perform `self.name = …`.
 
     In newer Python versions, `load` may load two variables at once.
@@ -220,20 +222,24 @@ def is_store(load: dis.Instruction, store: dis.Instruction) -> bool:
     return store.opname == "STORE_ATTR" and loaded == "self"
 
 
-def shown_members(name: str, kind: Any) -> list[str]:
+def format_members(name: str, cls: Any) -> list[str]:
     """Return the members of a class as the page lists them, with a signature for each method."""
-    if not isinstance(kind, type) or isinstance(kind, EnumType):
+    if not isinstance(cls, type) or isinstance(cls, EnumType):
         return []
     shown = []
-    for member, each in members_of(kind).items():
-        if f"{name}.{member}" in OLD or member in parts_of(kind) or member not in ONLY.get(name, [member]):
+    for member, each in public_members(cls).items():
+        if (
+            f"{name}.{member}" in OLD_NAMES
+            or member in field_names(cls)
+            or member not in MEMBER_ALLOWLISTS.get(name, [member])
+        ):
             continue
         is_method = inspect.isfunction(each) or isinstance(each, classmethod)
-        shown.append(call_of(member, getattr(kind, member), issubclass(kind, Resource)) if is_method else member)
+        shown.append(format_signature(member, getattr(cls, member), issubclass(cls, Resource)) if is_method else member)
     return shown
 
 
-def call_of(name: str, function: Callable[..., Any], is_of_resource: bool = False) -> str:
+def format_signature(name: str, function: Callable[..., Any], is_resource_method: bool = False) -> str:
     """Format a function's signature, with `=` after each optional parameter.
 
     For a method of a resource, omit the parameters that all such methods accept.
@@ -242,20 +248,21 @@ def call_of(name: str, function: Callable[..., Any], is_of_resource: bool = Fals
     arguments = [
         f"{stars.get(each.kind, '')}{each.name}{'' if each.default is each.empty else '='}"
         for each in inspect.signature(function).parameters.values()
-        if each.name != "self" and not (is_of_resource and each.name in COMMON and not name.startswith("with_"))
+        if each.name != "self"
+        and not (is_resource_method and each.name in COMMON_PARAMETERS and not name.startswith("with_"))
     ]
     return f"{name}({', '.join(arguments)})"
 
 
 def is_provisional(module: str, name: str) -> bool:
-    return module.startswith(PROVISIONAL) != (name in BUT.get(module, ()))
+    return module.startswith(PROVISIONAL) != (name in STABILITY_EXCEPTIONS.get(module, ()))
 
 
-def code(names: Iterable[str]) -> str:
-    return ", ".join(f"`{each}`".replace(" ", GLUE) for each in names)
+def format_as_code(names: Iterable[str]) -> str:
+    return ", ".join(f"`{each}`".replace(" ", NO_BREAK_SPACE) for each in names)
 
 
-def line_of(module: str, name: str, thing: Any, twin: Any) -> str:
+def render_entry(module: str, name: str, thing: Any, async_counterpart: Any) -> str:
     """Return the Markdown list item for one public name.
 
     Args:
@@ -263,29 +270,36 @@ def line_of(module: str, name: str, thing: Any, twin: Any) -> str:
     """
     if is_provisional(module, name):
         is_marked = module.startswith(PROVISIONAL)  # the whole section is already marked as provisional
-        return f"- **`{name}`**{'' if is_marked else ' (provisional)'}: {sentence(module, name, thing)}"
-    parts = [each for each in parts_of(thing) if f"{name}.{each}" not in OLD]
-    members = shown_members(name, thing)
-    is_called = inspect.isfunction(thing) or name in MADE
-    title = call_of(name, thing) if is_called and twin is None else name
+        return f"- **`{name}`**{'' if is_marked else ' (provisional)'}: {first_sentence(module, name, thing)}"
+    parts = [each for each in field_names(thing) if f"{name}.{each}" not in OLD_NAMES]
+    members = format_members(name, thing)
+    is_called = inspect.isfunction(thing) or name in CONSTRUCTED_CLASSES
+    title = format_signature(name, thing) if is_called and async_counterpart is None else name
     parts = [] if is_called else parts
     label = "Has"
-    if twin is not None:
+    if async_counterpart is not None:
         label = "Also has"
-        others = [*members_of(twin), *parts_of(twin)] if isinstance(twin, type) else []
+        others = (
+            [*public_members(async_counterpart), *field_names(async_counterpart)]
+            if isinstance(async_counterpart, type)
+            else []
+        )
         members = [each for each in members if each.partition("(")[0] not in others]
-    behind = f" {label}: {code(members)}." if members else ""
-    return f"- **`{title}`**{f' ({code(parts)})' if parts else ''}: {sentence(module, name, thing)}{behind}"
+    behind = f" {label}: {format_as_code(members)}." if members else ""
+    return (
+        f"- **`{title}`**{f' ({format_as_code(parts)})' if parts else ''}: "
+        f"{first_sentence(module, name, thing)}{behind}"
+    )
 
 
-def names_in(module: str) -> Iterator[tuple[str, Any]]:
+def section_entries(module: str) -> Iterator[tuple[str, Any]]:
     """Yield the name and object of everything that is listed in a module's section, including result classes."""
-    yield from entries(module)
-    for path in RETURNED.get(module, ()):
+    yield from documented_names(module)
+    for path in RESULT_CLASSES.get(module, ()):
         yield path.rpartition(".")[2], resolve_name(f"copycat.{path}")
 
 
-def section(module: str, known: dict[int, str], awaited: dict[str, Any]) -> str:
+def render_section(module: str, first_module_by_id: dict[int, str], listed_by_name: dict[str, Any]) -> str:
     """Return the Markdown section for one module, and update the two dicts that all sections share.
 
     Args:
@@ -294,48 +308,55 @@ def section(module: str, known: dict[int, str], awaited: dict[str, Any]) -> str:
     """
     lines = []
     again = dict[str, list[str]]()
-    for name, thing in names_in(module):
-        if (before := known.setdefault(id(thing), module)) != module:
+    for name, thing in section_entries(module):
+        if (before := first_module_by_id.setdefault(id(thing), module)) != module:
             again.setdefault(before, []).append(name)
             continue
-        lines.append(line_of(module, name, thing, awaited.get(name) if module == "copycat.blocking" else None))
-        awaited.setdefault(name, thing)
-    lines += [f"- as in `{before}`: {code(names)}" for before, names in again.items()]
-    note = NOTES.get(module)
+        lines.append(
+            render_entry(module, name, thing, listed_by_name.get(name) if module == "copycat.blocking" else None)
+        )
+        listed_by_name.setdefault(name, thing)
+    lines += [f"- as in `{before}`: {format_as_code(names)}" for before, names in again.items()]
+    note = SECTION_NOTES.get(module)
     if module.startswith(PROVISIONAL):
-        note = f"Provisional, except {code(BUT[module])}." if module in BUT else "Provisional."
+        note = (
+            f"Provisional, except {format_as_code(STABILITY_EXCEPTIONS[module])}."
+            if module in STABILITY_EXCEPTIONS
+            else "Provisional."
+        )
     text = "\n".join(fill(line, 120, subsequent_indent="  ", break_on_hyphens=False) for line in lines)
-    return (f"{fill(note, 120)}\n\n" if note else "") + text.replace(GLUE, " ")
+    return (f"{fill(note, 120)}\n\n" if note else "") + text.replace(NO_BREAK_SPACE, " ")
 
 
-def offered_by(module: str) -> list[str]:
+def read_exported_names(module: str) -> list[str]:
     """Read a plug-in's `__all__` from its source. Importing the plug-in could require its framework's settings."""
     text = Path(find_spec(module).origin).read_text("utf-8")  # type: ignore[union-attr, arg-type]  # the module exists
     found = re.search(r"^__all__ = (\[.*?\])", text, re.MULTILINE | re.DOTALL)
     return literal_eval(found[1]) if found else []
 
 
-def plug_ins() -> str:
+def render_plug_ins() -> str:
     lines = [
-        f"- **`{module}`**: {text}{f' Classes: {code(names)}.' if (names := offered_by(module)) else ''}"
+        f"- **`{module}`**: "
+        f"{text}{f' Classes: {format_as_code(names)}.' if (names := read_exported_names(module)) else ''}"
         for module, text in PLUG_INS.items()
     ]
     return "\n".join(fill(line, 120, subsequent_indent="  ", break_on_hyphens=False) for line in lines)
 
 
-def old_names() -> str:
-    rows = [f"| `{name}` | `{twin}` | {release} |" for name, (twin, release) in OLD.items()]
+def render_old_names() -> str:
+    rows = [f"| `{name}` | `{twin}` | {release} |" for name, (twin, release) in OLD_NAMES.items()]
     return "\n".join(["They keep working in all of 1.x.\n", "| Old name | Write | Since |", "|---|---|---|", *rows])
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the generated Markdown of the page."""
     known = dict[int, str]()
     awaited = dict[str, Any]()
-    sections = {module: section(module, known, awaited) for module in MODULES}
-    sections |= {"Plug-ins": plug_ins(), "Old names": old_names()}
-    return "\n".join([HEAD, *(f"## {title}\n\n{text}\n" for title, text in sections.items())])
+    sections = {module: render_section(module, known, awaited) for module in MODULES}
+    sections |= {"Plug-ins": render_plug_ins(), "Old names": render_old_names()}
+    return "\n".join([PAGE_HEADER, *(f"## {title}\n\n{text}\n" for title, text in sections.items())])
 
 
 if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")
+    PAGE.write_text(render_page(), encoding="utf-8")

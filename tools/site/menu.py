@@ -63,7 +63,7 @@ MENU: Final[Entries] = [
     },
 ]
 
-MOVED: Final = {
+MOVED_PAGES: Final = {
     "how-to/bound-disk-and-start.md": "how-to/limit-disk-and-memory.md",
     "how-to/embed-a-replica.md": "ways-to-run.md#run-a-cluster-inside-your-programs",
     "how-to/grow-in-kubernetes.md": "how-to/run-in-kubernetes.md#grow-to-five-members",

@@ -14,13 +14,13 @@ from typing import Any, Final
 
 import copycat
 from copycat.cli.command import Setting
-from copycat.cli.main import HIDDEN, NAMES, load
+from copycat.cli.main import HIDDEN_COMMANDS, NAMES, load
 from copycat.io.transport import TcpTransport
 from copycat.raft import RaftConfig, ServerLimits
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "reference" / "settings.md"
 
-OWNERS: Final[tuple[Callable[..., Any], ...]] = (
+CONFIGURABLE_CALLABLES: Final[tuple[Callable[..., Any], ...]] = (
     copycat.open,
     copycat.Storage,
     TcpTransport,
@@ -31,7 +31,7 @@ OWNERS: Final[tuple[Callable[..., Any], ...]] = (
 )
 """The classes and functions that accept settings as arguments. A shared setting is listed under the first of them."""
 
-OTHER_NAMES: Final = {
+PYTHON_NAMES: Final = {
     "data": "directory",
     "election_timeout": "election_timeout_ms",
     "heartbeat": "heartbeat_ms",
@@ -40,13 +40,13 @@ OTHER_NAMES: Final = {
 }
 """The Python parameter name for each setting of `copycat server` whose Python name differs."""
 
-PARTS: Final = {"clock", "config", "disk", "limits", "nonces", "random", "storage"}
+OMITTED_PARAMETERS: Final = {"clock", "config", "disk", "limits", "nonces", "random", "storage"}
 """The parameters to omit, because they are containers of other settings or are replaced only by tests."""
 
 UNITS: Final = {"MIB": "MiB", "MS": "ms", "US": "µs", "SECONDS": "s", "TIME": "s"}
 MEBIBYTE: Final = 1 << 20
 
-HEAD: Final = """\
+PAGE_HEADER: Final = """\
 # Settings
 
 A command takes a setting from its flag, else from the environment, else from a [file](command-line.md). Programs take
@@ -68,34 +68,34 @@ class Argument:
     name: str
     owner: str
     default: str
-    meaning: str
+    description: str
 
 
-def arguments() -> dict[str, Argument]:
+def python_arguments() -> dict[str, Argument]:
     """Return the settings that the classes and functions in `CONFIGURABLE_CALLABLES` accept, by parameter name."""
     found = dict[str, Argument]()
-    for owner in OWNERS:
+    for owner in CONFIGURABLE_CALLABLES:
         explained = (inspect.getdoc(each) or "" for each in (owner, owner.__init__))
         text = " ".join(" ".join(explained).split())
         for name, each in inspect.signature(owner).parameters.items():
-            if name not in PARTS and (each.kind is each.KEYWORD_ONLY or owner is copycat.Storage):
+            if name not in OMITTED_PARAMETERS and (each.kind is each.KEYWORD_ONLY or owner is copycat.Storage):
                 argument = Argument(
                     name=name,
                     owner=owner.__name__,
-                    default=shown_default(name, each.default),
-                    meaning=meaning_in(text, name),
+                    default=format_default(name, each.default),
+                    description=parameter_description(text, name),
                 )
                 found.setdefault(name, argument)
     return found
 
 
-def meaning_in(text: str, name: str) -> str:
+def parameter_description(text: str, name: str) -> str:
     """Return the description of the parameter `name` in a docstring, up to the first full stop or semicolon."""
     found = re.search(rf"(?:^|[\s,]){name}(?:, \w+)*: (.+?)(?=[.;] |\.$|$)", text)
     return found[1].replace("|", "or") if found else ""
 
 
-def shown_default(name: str, value: object) -> str:
+def format_default(name: str, value: object) -> str:
     """Format a default value with its unit, which is inferred from the parameter's name."""
     if value is None or value is inspect.Parameter.empty or value == "" or value == ():
         return ""
@@ -111,21 +111,21 @@ def shown_default(name: str, value: object) -> str:
     return f"{int(value) if value == int(value) else value:,} {unit}".strip()
 
 
-def flags_of(setting: Setting, prefix: str) -> str:
+def format_flag_and_variable(setting: Setting, prefix: str) -> str:
     return f"`--{setting.name}`<br>`{setting.variable(prefix)}`"
 
 
-def python_of(argument: Argument) -> str:
+def format_python_usage(argument: Argument) -> str:
     return f"`{argument.owner}({argument.name}=)`"
 
 
-def default_of(setting: Setting) -> str:
+def format_setting_default(setting: Setting) -> str:
     if isinstance(setting.default, int | float) and not isinstance(setting.default, bool):
         return f"{setting.default:,g} {UNITS.get(setting.metavar or '', '')}".strip()
-    return shown_default("", setting.default) if not isinstance(setting.default, str) else f"`{setting.default}`"
+    return format_default("", setting.default) if not isinstance(setting.default, str) else f"`{setting.default}`"
 
 
-def meaning_of(setting: Setting) -> str:
+def setting_description(setting: Setting) -> str:
     """Return a setting's help text up to the first semicolon, without its mention of the default value."""
     default = re.escape(str(setting.default))
     return re.sub(rf" \((?:the default|default: (?:\d+[^)]*|{default}))\)", "", setting.help).partition("; ")[0]
@@ -133,15 +133,17 @@ def meaning_of(setting: Setting) -> str:
 
 def server_rows() -> Iterator[str]:
     """Yield a Markdown table row for each server or client setting, sorted by name."""
-    known = arguments()
+    known = python_arguments()
     rows = dict[str, str]()
     for setting in load("server").settings:
-        argument = known.pop(OTHER_NAMES.get(setting.attribute, setting.attribute), None)
-        names = flags_of(setting, "COPYCAT_") + (f"<br>{python_of(argument)}" if argument else "")
-        cells = (names, default_of(setting), meaning_of(setting))
-        rows[setting.attribute] = f"| {' | '.join(cells)} |"
+        argument = known.pop(PYTHON_NAMES.get(setting.attribute_name, setting.attribute_name), None)
+        names = format_flag_and_variable(setting, "COPYCAT_") + (
+            f"<br>{format_python_usage(argument)}" if argument else ""
+        )
+        cells = (names, format_setting_default(setting), setting_description(setting))
+        rows[setting.attribute_name] = f"| {' | '.join(cells)} |"
     for argument in known.values():
-        cells = (python_of(argument), argument.default, argument.meaning)
+        cells = (format_python_usage(argument), argument.default, argument.description)
         rows[argument.name] = f"| {' | '.join(cells)} |"
     for _, row in sorted(rows.items()):
         yield row
@@ -151,18 +153,22 @@ def command_rows() -> Iterator[str]:
     """Yield a Markdown table row for each setting of the commands other than `copycat server`."""
     users: dict[tuple[str, str, str], list[str]] = defaultdict(list)
     for name in NAMES:
-        if name not in {"server", *HIDDEN}:
+        if name not in {"server", *HIDDEN_COMMANDS}:
             command = load(name)
             for setting in command.settings:
-                users[flags_of(setting, command.prefix), default_of(setting), meaning_of(setting)].append(name)
+                users[
+                    format_flag_and_variable(setting, command.prefix),
+                    format_setting_default(setting),
+                    setting_description(setting),
+                ].append(name)
     for (flags, default, meaning), names in sorted(users.items()):
         yield f"| {flags} | {', '.join(names)} | {default} | {meaning} |"
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the generated Markdown of the page."""
     lines = [
-        HEAD,
+        PAGE_HEADER,
         "## Servers and programs",
         "",
         "| Flag of `copycat server`, variable, Python | Default | Meaning |",
@@ -179,4 +185,4 @@ def page() -> str:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")
+    PAGE.write_text(render_page(), encoding="utf-8")

@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from tools.soak.checks import Ingredient
+from tools.soak.checks import RequiredEvent
 from tools.soak.plan import Plan
 from tools.soak.run import Report, Soak
 
@@ -42,12 +42,12 @@ def summary(plan: Plan, report: Report) -> Iterator[str]:
     """Yield the lines of the summary that is printed after a run."""
     yield f"{plan.entries:,} entries in {plan.maps + 1:,} maps, {plan.accounts:,} accounts, seed {plan.seed}"
     yield f"{report.seconds:.0f} s in all, {report.cpu_seconds / report.seconds:.2f} cores on average"
-    for ingredient in Ingredient:
+    for ingredient in RequiredEvent:
         yield f"{report.counts.get(ingredient, 0):>10,}  {ingredient}"
     for check in report.checks:
         undecided = f" ({check.undecided} parts undecided)" if check.undecided else ""
         yield f"{check.checked:>10,}  {check.name}{undecided}"
-    tolerated = ", ".join(f"{count} {name}" for name, count in sorted(report.tolerated.items()))
+    tolerated = ", ".join(f"{count} {name}" for name, count in sorted(report.transient_errors.items()))
     yield f"transient errors: {tolerated or 'none'}"
     memory = ", ".join(f"{name} {mib} MiB" for name, mib in sorted(report.peak_mib.items()))
     yield f"peak memory: {memory or 'not measured'}"

@@ -6,10 +6,10 @@ from enum import StrEnum
 
 from tools.soak.plan import Plan
 
-ALARMS = (" CRITICAL ", "is not the majority's", "states differ")
+FAILURE_LOG_MARKERS = (" CRITICAL ", "is not the majority's", "states differ")
 """Substrings of the log lines in which a member reports that it halts, or that replicas have diverged."""
 
-SHARE_REQUIRED = 0.2
+REQUIRED_FRACTION = 0.2
 """The fraction of an event's planned repetitions that must succeed. Kills and a busy host make some of them fail."""
 
 
@@ -17,7 +17,7 @@ class SoakError(Exception):
     """The run has failed. The message says why."""
 
 
-class Ingredient(StrEnum):
+class RequiredEvent(StrEnum):
     """The events that a soak run counts. The run fails if any of them occurs too rarely."""
 
     MAP_WRITES = "map writes acknowledged"
@@ -40,37 +40,37 @@ class Ingredient(StrEnum):
     REPLACEMENTS = "members replaced"
 
 
-def missing_ingredients(plan: Plan, counts: Mapping[Ingredient, int]) -> dict[Ingredient, int]:
+def missing_events(plan: Plan, counts: Mapping[RequiredEvent, int]) -> dict[RequiredEvent, int]:
     """Return the events that occurred too rarely for the duration of the run, each with its required count."""
-    intervals: dict[Ingredient, float] = {
-        Ingredient.MAP_WRITES: 1,
-        Ingredient.BANK_WRITES: 1,
-        Ingredient.ETCD_WRITES: 1,
-        Ingredient.BACKUPS: plan.backup_interval,
-        Ingredient.STATE_CHECKS: plan.check_interval,
-        Ingredient.QUOTA_COUNTS: plan.backup_interval,
-        Ingredient.MAP_EXPIRIES: plan.expiry_interval,
-        Ingredient.QUEUE_EXPIRIES: plan.expiry_interval,
-        Ingredient.LEADER_KILLS: 3 * plan.kill_interval,
-        Ingredient.FOLLOWER_KILLS: 3 * plan.kill_interval,
-        Ingredient.CLUSTER_KILLS: 3 * plan.kill_interval,
+    intervals: dict[RequiredEvent, float] = {
+        RequiredEvent.MAP_WRITES: 1,
+        RequiredEvent.BANK_WRITES: 1,
+        RequiredEvent.ETCD_WRITES: 1,
+        RequiredEvent.BACKUPS: plan.backup_interval,
+        RequiredEvent.STATE_CHECKS: plan.check_interval,
+        RequiredEvent.QUOTA_COUNTS: plan.backup_interval,
+        RequiredEvent.MAP_EXPIRIES: plan.expiry_interval,
+        RequiredEvent.QUEUE_EXPIRIES: plan.expiry_interval,
+        RequiredEvent.LEADER_KILLS: 3 * plan.kill_interval,
+        RequiredEvent.FOLLOWER_KILLS: 3 * plan.kill_interval,
+        RequiredEvent.CLUSTER_KILLS: 3 * plan.kill_interval,
     }
     missing = {}
-    for ingredient in Ingredient:
-        required = max(1, int(SHARE_REQUIRED * plan.seconds / intervals.get(ingredient, plan.seconds)))
-        if counts.get(ingredient, 0) < required:
-            missing[ingredient] = required
+    for event in RequiredEvent:
+        required = max(1, int(REQUIRED_FRACTION * plan.seconds / intervals.get(event, plan.seconds)))
+        if counts.get(event, 0) < required:
+            missing[event] = required
     return missing
 
 
 def check_log(member: str, lines: Iterable[str]) -> None:
     """Raise SoakError if a member has logged that it halts, or that states differ."""
     for line in lines:
-        if any(alarm in line for alarm in ALARMS):
+        if any(alarm in line for alarm in FAILURE_LOG_MARKERS):
             raise SoakError(f"member {member} logged: {line.strip()}")
 
 
-class Increments:
+class CounterBounds:
     """Tracks the lowest and highest possible values of counters that one client increments sequentially.
 
     A counter must be at least the last acknowledged value, or else a write was lost. It must be at most the number of
@@ -83,15 +83,15 @@ class Increments:
         self._lowest: Counter[int] = Counter()
         self._highest: Counter[int] = Counter()
 
-    def sent(self, key: int) -> None:
+    def record_sent(self, key: int) -> None:
         """Record an increment before it is sent."""
         self._highest[key] += 1
 
-    def not_applied(self, key: int) -> None:
+    def record_not_applied(self, key: int) -> None:
         """Record that the last increment certainly had no effect."""
         self._highest[key] -= 1
 
-    def acknowledged(self, key: int, value: int) -> None:
+    def record_acknowledged(self, key: int, value: int) -> None:
         """Record the value that the last increment returned.
 
         Raises:
@@ -124,7 +124,7 @@ class FinishedItems:
     def __init__(self) -> None:
         self.items: set[int] = set()
 
-    def taken(self, item: int) -> None:
+    def check_not_finished(self, item: int) -> None:
         """Raise `SoakError` if `item`, which a worker has just taken from the queue, was already finished."""
         if item in self.items:
             raise SoakError(f"queue: item {item} was handed out again after it was finished")

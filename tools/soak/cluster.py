@@ -14,26 +14,26 @@ from typing import Any
 
 from cryptography import x509
 
-from copycat.cli.authority import Authority, write_secret
+from copycat.cli.authority import CertificateAuthority, write_secret
 from copycat.client import CopycatClient
 from copycat.handle import Copycat
 from copycat.io.transport.transport import Role
-from copycat.raft.inquiry import Answers, ask_all
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status
 from copycat.raft.protocol.members import Member
 from copycat.testing.processes import LOOPBACK, free_ports
 from copycat_trials.chaos.servers import ChaosServers
-from copycat_trials.workload.work import CALL_SECONDS
+from copycat_trials.workload.work import CALL_TIMEOUT_SECONDS
 from tools.soak.bank import Bank
 from tools.soak.checks import SoakError, check_log
 from tools.soak.plan import Plan
 
 ROOT = Path(__file__).parents[2]
-BANK = f"{Bank.__module__}:{Bank.__name__}"
-SPARE = "d"  # the member that replaces another
+BANK_IMPORT_PATH = f"{Bank.__module__}:{Bank.__name__}"
+SPARE_MEMBER = "d"  # the member that replaces another
 
-PATIENCE_SECONDS = 300.0  # long enough for any step, even on a busy host
-SESSION_SECONDS = 30.0
-ANSWER_SECONDS = 10.0
+STEP_TIMEOUT_SECONDS = 300.0  # long enough for any step, even on a busy host
+SESSION_TIMEOUT_SECONDS = 30.0
+RESPONSE_TIMEOUT_SECONDS = 10.0
 POLL_SECONDS = 0.25
 
 
@@ -43,10 +43,10 @@ class Certificates:
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
         self._directory = directory
-        self._authority = Authority.new(datetime.now(UTC))
+        self._authority = CertificateAuthority.new(datetime.now(UTC))
         self._contexts: dict[str, ssl.SSLContext] = {}
 
-    def file(self, name: str, role: Role = Role.USER) -> str:
+    def pem_file(self, name: str, role: Role = Role.USER) -> str:
         """Return the path of a user's or member's PEM file, and issue the certificate if it does not exist yet."""
         file = self._directory / f"{name}.pem"
         if not file.exists():
@@ -55,13 +55,13 @@ class Certificates:
 
     def serial(self, user: str) -> str:
         """Return the serial number of a user's certificate."""
-        return f"{x509.load_pem_x509_certificates(Path(self.file(user)).read_bytes())[0].serial_number:x}"
+        return f"{x509.load_pem_x509_certificates(Path(self.pem_file(user)).read_bytes())[0].serial_number:x}"
 
     def context(self, user: str) -> ssl.SSLContext:
         """Return the TLS context with which a user connects to the etcd API."""
         if user not in self._contexts:
-            context = ssl.create_default_context(cafile=self.file(user))
-            context.load_cert_chain(self.file(user))
+            context = ssl.create_default_context(cafile=self.pem_file(user))
+            context.load_cert_chain(self.pem_file(user))
             self._contexts[user] = context
         return self._contexts[user]
 
@@ -74,12 +74,12 @@ class SoakCluster(ChaosServers):
         snapshots: The number of snapshots that each member has logged.
     """
 
-    _answer_s = ANSWER_SECONDS
+    _status_timeout_s = RESPONSE_TIMEOUT_SECONDS
 
     def __init__(self, directory: Path, size: int, plan: Plan, certificates: Certificates) -> None:
         directory.mkdir()
         options = {
-            "--resources": BANK,
+            "--resources": BANK_IMPORT_PATH,
             "--check-interval": plan.check_interval,
             "--snapshot-log-size": plan.snapshot_log_mib,
             "--election-timeout": plan.election_timeout_ms,
@@ -90,31 +90,33 @@ class SoakCluster(ChaosServers):
         self.certificates = certificates
         self.peak_mib: dict[str, int] = {}
         self.snapshots: Counter[str] = Counter()
-        self._spare = Member(SPARE, LOOPBACK, free_ports(1)[0])
+        self._spare = Member(SPARE_MEMBER, LOOPBACK, free_ports(1)[0])
         self._all_addresses = f"{self.addresses},{self._spare}"
-        self._etcd_ports = dict(zip([*self.members, SPARE], free_ports(size + 1), strict=True))
+        self._etcd_ports = dict(zip([*self.members, SPARE_MEMBER], free_ports(size + 1), strict=True))
         self._log_offsets: Counter[str] = Counter()
 
-    def view_of(self, source: str) -> str:
+    def members_seen_by(self, source: str) -> str:
         return self.addresses
 
     def command(self, name: str) -> list[str]:
-        file = self.certificates.file(name, Role.MEMBER)
+        file = self.certificates.pem_file(name, Role.MEMBER)
         etcd = ["--etcd", f"{LOOPBACK}:{self._etcd_ports[name]}", "--etcd-tls", file]
-        return [*super().command(name), "--tls", file, *etcd, *(["--join"] if name == SPARE else [])]
+        return [*super().command(name), "--tls", file, *etcd, *(["--join"] if name == SPARE_MEMBER else [])]
 
     def environment(self, name: str) -> dict[str, str]:
         environment = super().environment(name)
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, [environment.get("PYTHONPATH"), str(ROOT)]))
         return environment
 
-    async def answers(self) -> Answers:
-        return await ask_all(list(self.members.values()), self._answer_s, self.certificates.file("admin"))
+    async def query_statuses(self) -> StatusByMember:
+        return await fetch_cluster_status(
+            list(self.members.values()), self._status_timeout_s, self.certificates.pem_file("admin")
+        )
 
     async def add_spare(self) -> None:
         """Start the spare member, which requests to join the cluster."""
-        self.members[SPARE] = self._spare
-        await self.bring_up([SPARE])
+        self.members[SPARE_MEMBER] = self._spare
+        await self.bring_up([SPARE_MEMBER])
 
     def crash(self, names: list[str]) -> None:
         """Kill members with SIGKILL.
@@ -122,10 +124,10 @@ class SoakCluster(ChaosServers):
         Raises:
             SoakError: If a member has already failed. This is checked first, because the kill would hide the failure.
         """
-        self.inspect()
+        self.check_members()
         self.take_down(names)
 
-    def inspect(self) -> None:
+    def check_members(self) -> None:
         """Record each member's memory use and snapshot count, and check that no member has failed.
 
         Raises:
@@ -137,9 +139,9 @@ class SoakCluster(ChaosServers):
             lines = self._new_log_lines(name)
             self.snapshots[name] += sum("took a snapshot" in line for line in lines)
             check_log(name, lines)
-        self.bury()
-        if self.ended:
-            raise SoakError("; ".join(self.ended))
+        self.reap_exited()
+        if self.unexpected_exits:
+            raise SoakError("; ".join(self.unexpected_exits))
 
     def _measure_memory(self, name: str) -> None:
         try:
@@ -171,9 +173,15 @@ class SoakCluster(ChaosServers):
 
     def client_options(self, user: str) -> dict[str, Any]:
         """Return the options for a user's client. The addresses include the spare member that joins later."""
-        return {"members": self._all_addresses, "tls": self.certificates.file(user), "session_timeout": SESSION_SECONDS}
+        return {
+            "members": self._all_addresses,
+            "tls": self.certificates.pem_file(user),
+            "session_timeout": SESSION_TIMEOUT_SECONDS,
+        }
 
-    def client(self, user: str, *, member: Member | None = None, timeout: float | None = CALL_SECONDS) -> Copycat:
+    def client(
+        self, user: str, *, member: Member | None = None, timeout: float | None = CALL_TIMEOUT_SECONDS
+    ) -> Copycat:
         """Return a user's client, which is not open yet. With `member`, it connects only to that member."""
         options = self.client_options(user) | ({"members": str(member)} if member else {})
         return CopycatClient(**options, discover=False, timeout=timeout)
@@ -194,7 +202,7 @@ def _is_ready(status: Any) -> bool:
 
 
 def _post(port: int, context: ssl.SSLContext, path: str, request: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-    connection = http.client.HTTPSConnection(LOOPBACK, port, context=context, timeout=ANSWER_SECONDS)
+    connection = http.client.HTTPSConnection(LOOPBACK, port, context=context, timeout=RESPONSE_TIMEOUT_SECONDS)
     try:
         connection.request("POST", path, json.dumps(request))
         response = connection.getresponse()

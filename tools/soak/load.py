@@ -31,28 +31,28 @@ from copycat.errors import (
 from copycat.handle import Copycat
 from copycat.transaction import Transaction
 from tools.soak.bank import Bank
-from tools.soak.checks import FinishedItems, Increments, Ingredient, SoakError
+from tools.soak.checks import CounterBounds, FinishedItems, RequiredEvent, SoakError
 from tools.soak.cluster import POLL_SECONDS, SoakCluster
 from tools.soak.plan import Plan
 
 R = TypeVar("R")
 
-TRANSIENT = (RetryableError, IndeterminateError, SessionExpiredError, LockLostError, TransportError)
+TRANSIENT_ERRORS = (RetryableError, IndeterminateError, SessionExpiredError, LockLostError, TransportError)
 """The errors that kills and a busy host cause. Any other error of an authorized client fails the run."""
 
-APP = "app"  # may use every path
-REVOKED = "revoked"  # has the same rights, and a revoked certificate
-GUEST = "guest"  # has a valid certificate, and rights only elsewhere
+APP_USER = "app"  # may use every path
+REVOKED_USER = "revoked"  # has the same rights, and a revoked certificate
+GUEST_USER = "guest"  # has a valid certificate, and rights only elsewhere
 
-FILL_BATCH = 5_000  # entries in one transaction
-COUNTERS = 1_000  # keys of the map and of etcd that are incremented
+FILL_BATCH_SIZE = 5_000  # entries in one transaction
+COUNTER_KEY_COUNT = 1_000  # keys of the map and of etcd that are incremented
 FRESH_ITEMS = 30  # items without a TTL that follow each expiring backlog
 TTL_SECONDS = 2.0
-BALLAST_BYTES = 100_000
+LARGE_VALUE_BYTES = 100_000
 SMALL_QUOTA_BYTES = 50_000
 
 
-def value_of(key: int) -> str:
+def initial_value(key: int) -> str:
     """Return the value that is stored under `key` when the cluster is filled."""
     return f"{key:040d}"
 
@@ -76,38 +76,38 @@ class Load:
     """
 
     def __init__(self, cluster: SoakCluster, plan: Plan) -> None:
-        self.counts: Counter[Ingredient] = Counter()
-        self.tolerated: Counter[str] = Counter()
+        self.counts: Counter[RequiredEvent] = Counter()
+        self.transient_errors: Counter[str] = Counter()
         self._cluster = cluster
         self._plan = plan
         self._random = Random(plan.seed)
         self._clients: list[Copycat] = []
-        self._map_increments = Increments("map")
-        self._bank_increments = Increments("state machine")
-        self._etcd_increments = Increments("etcd")
-        self._finished = FinishedItems()
+        self._map_increments = CounterBounds("map")
+        self._bank_increments = CounterBounds("state machine")
+        self._etcd_increments = CounterBounds("etcd")
+        self._finished_items = FinishedItems()
         self._next_item = 0
-        self._next_limited_key = 0
+        self._next_quota_key = 0
 
     async def close(self) -> None:
         """Close all clients."""
         await asyncio.gather(*(client.close() for client in self._clients))
 
     @contextmanager
-    def tolerating(self) -> Iterator[None]:
+    def suppress_transient_errors(self) -> Iterator[None]:
         """Count and suppress transient errors."""
         try:
             yield
-        except TRANSIENT as error:
-            self.tolerated[type(error).__name__] += 1
+        except TRANSIENT_ERRORS as error:
+            self.transient_errors[type(error).__name__] += 1
 
     async def retry(self, call: Callable[[], Awaitable[R]]) -> R:
         """Repeat an idempotent call until it succeeds."""
         while True:
             try:
                 return await call()
-            except TRANSIENT as error:
-                self.tolerated[type(error).__name__] += 1
+            except TRANSIENT_ERRORS as error:
+                self.transient_errors[type(error).__name__] += 1
             await asyncio.sleep(POLL_SECONDS)
 
     async def _connect(self, cluster: SoakCluster, user: str) -> Copycat:
@@ -122,39 +122,41 @@ class Load:
         """Turn on permissions and quotas, create the resources and fill them, and revoke a certificate."""
         self._admin = await self._connect(self._cluster, "admin")
         access = self._admin.access
-        for user in (APP, REVOKED):
+        for user in (APP_USER, REVOKED_USER):
             await self.retry(partial(access.grant, user, "", Right.READ | Right.WRITE | Right.CREATE | Right.LOCK))
             await self.retry(partial(access.grant, user, "etcd", Right.READ | Right.WRITE))
-        await self.retry(partial(access.grant, GUEST, "public", Right.READ))
+        await self.retry(partial(access.grant, GUEST_USER, "public", Right.READ))
         await self.retry(partial(access.set_mode, "on"))
 
-        self._app = await self._connect(self._cluster, APP)
+        self._app = await self._connect(self._cluster, APP_USER)
         # A refusal can also fail the commands that were sent with the refused one, so this client sends nothing else.
-        self._limited = await self._connect(self._cluster, APP)
+        self._quota_client = await self._connect(self._cluster, APP_USER)
         await self.retry(self._create_resources)
         for path, keys in self._filled_maps():
-            for start in range(0, len(keys), FILL_BATCH):
-                await self.retry(partial(self._fill, path, keys[start : start + FILL_BATCH]))
-        for start in range(0, self._plan.accounts, FILL_BATCH):
-            stop = min(start + FILL_BATCH, self._plan.accounts)
+            for start in range(0, len(keys), FILL_BATCH_SIZE):
+                await self.retry(partial(self._fill, path, keys[start : start + FILL_BATCH_SIZE]))
+        for start in range(0, self._plan.accounts, FILL_BATCH_SIZE):
+            stop = min(start + FILL_BATCH_SIZE, self._plan.accounts)
             await self.retry(partial(self._bank.open_accounts, start, stop))
         await self.retry(partial(access.set_quota, path="shop", size_bytes=1 << 30))
         await self.retry(partial(access.set_quota, path="limited", size_bytes=SMALL_QUOTA_BYTES))
 
         # Later refusals prove something only if the same calls succeed before the revocation.
         member = self._cluster.started[0]
-        await self.retry(partial(_read_as, self._cluster, member, REVOKED))
-        await _read_etcd(self._cluster, REVOKED)
-        await self.retry(partial(access.revoke_certificate, REVOKED, self._cluster.certificates.serial(REVOKED)))
+        await self.retry(partial(_read_as, self._cluster, member, REVOKED_USER))
+        await _read_etcd(self._cluster, REVOKED_USER)
+        await self.retry(
+            partial(access.revoke_certificate, REVOKED_USER, self._cluster.certificates.serial(REVOKED_USER))
+        )
 
     async def _create_resources(self) -> None:
         self._bank = await self._app.create("bank", Bank)
         self._counters = await self._app.create("shop/counters", DistributedMap[int, int])
-        self._ballast = await self._app.create("ballast", DistributedMap[int, bytes])
-        self._expiring = await self._app.create("expiring", DistributedMap[int, int])
+        self._large_value_map = await self._app.create("ballast", DistributedMap[int, bytes])
+        self._expiring_map = await self._app.create("expiring", DistributedMap[int, int])
         self._jobs = await self._app.create("jobs", DistributedQueue[int])
         self._completions = await self._app.create("completions", DistributedMap[int, int])
-        self._limited_map = await self._limited.create("limited", DistributedMap[int, bytes])
+        self._quota_map = await self._quota_client.create("limited", DistributedMap[int, bytes])
 
     def _filled_maps(self) -> Iterator[tuple[str, range]]:
         """Yield the path and keys of each filled map. One map has half of the entries; the others share the rest."""
@@ -169,7 +171,7 @@ class Load:
         async def put_all(transaction: Transaction) -> None:
             view = transaction.use(target)
             for key in keys:
-                view.put(key, value_of(key))
+                view.put(key, initial_value(key))
 
         await self._app.transaction(put_all)
 
@@ -177,66 +179,66 @@ class Load:
 
     async def increment_map(self) -> None:
         """Increment a key of a map."""
-        key = self._random.randrange(COUNTERS)
+        key = self._random.randrange(COUNTER_KEY_COUNT)
         await _increment(self._map_increments, key, self._counters.add)
-        self.counts[Ingredient.MAP_WRITES] += 1
+        self.counts[RequiredEvent.MAP_WRITES] += 1
 
     async def increment_bank(self) -> None:
         """Increment an account of the user's state machine."""
         account = self._random.randrange(self._plan.accounts)
         await _increment(self._bank_increments, account, self._bank.deposit)
-        self.counts[Ingredient.BANK_WRITES] += 1
+        self.counts[RequiredEvent.BANK_WRITES] += 1
 
     async def increment_etcd(self) -> None:
         """Put a key through a random member's etcd API. The key's version serves as the counter."""
-        key = self._random.randrange(COUNTERS)
+        key = self._random.randrange(COUNTER_KEY_COUNT)
         member = self._random.choice(list(self._cluster.members))
-        self._etcd_increments.sent(key)
+        self._etcd_increments.record_sent(key)
         request = {"key": etcd_key(f"counter/{key}"), "prev_kv": True}
-        status, response = await self._cluster.call_etcd(member, APP, "kv/put", request)
+        status, response = await self._cluster.call_etcd(member, APP_USER, "kv/put", request)
         if status == HTTPStatus.OK:
-            self._etcd_increments.acknowledged(key, int(response.get("prev_kv", {}).get("version", 0)) + 1)
-            self.counts[Ingredient.ETCD_WRITES] += 1
+            self._etcd_increments.record_acknowledged(key, int(response.get("prev_kv", {}).get("version", 0)) + 1)
+            self.counts[RequiredEvent.ETCD_WRITES] += 1
         else:
-            self.tolerated[f"etcd status {status}" if status else "etcd without a response"] += 1
+            self.transient_errors[f"etcd status {status}" if status else "etcd without a response"] += 1
 
     async def grow_log(self) -> None:
         """Overwrite a large value to grow the log, so that followers take snapshots.
 
         Backups alone would cause snapshots only on the leader.
         """
-        await self._ballast.put(0, self._random.randbytes(BALLAST_BYTES))
+        await self._large_value_map.put(0, self._random.randbytes(LARGE_VALUE_BYTES))
 
     async def exceed_quota(self) -> None:
         """Write to a path with a small byte quota, and clear the path when a write is refused."""
-        self._next_limited_key += 1
-        key = self._next_limited_key
+        self._next_quota_key += 1
+        key = self._next_quota_key
         try:
-            await self._limited_map.put(key, bytes(SMALL_QUOTA_BYTES // 5))
+            await self._quota_map.put(key, bytes(SMALL_QUOTA_BYTES // 5))
         except OverloadedError as error:
             if "quota" not in str(error):
                 raise
-            if await self._limited_map.contains_key(key):
+            if await self._quota_map.contains_key(key):
                 raise SoakError(f"quota: key {key} was written although the write was refused: {error}") from error
-            self.counts[Ingredient.QUOTA_REFUSALS] += 1
-            await self._limited_map.clear()
+            self.counts[RequiredEvent.QUOTA_REFUSALS] += 1
+            await self._quota_map.clear()
 
     async def back_up(self, file: Path) -> None:
         """Take a backup while the leader computes quota usage, because both scan the state incrementally."""
 
         async def read_quotas() -> None:
-            with self.tolerating():
+            with self.suppress_transient_errors():
                 if any(each.path == "shop" and each.used.size_bytes for each in await self._admin.access.quotas()):
-                    self.counts[Ingredient.QUOTA_COUNTS] += 1
+                    self.counts[RequiredEvent.QUOTA_COUNTS] += 1
 
         async with asyncio.TaskGroup() as group:
             group.create_task(read_quotas())
             group.create_task(self._try_backup(file))
 
     async def _try_backup(self, file: Path) -> None:
-        with self.tolerating():
+        with self.suppress_transient_errors():
             await self._admin.backup(file, force=True)
-            self.counts[Ingredient.BACKUPS] += 1
+            self.counts[RequiredEvent.BACKUPS] += 1
 
     async def final_backup(self, file: Path) -> None:
         """Take a backup, and retry until it succeeds."""
@@ -245,24 +247,24 @@ class Load:
     async def probe_access(self, member: str) -> None:
         """If a member is running, check that its native API and its etcd API both refuse unauthorized users."""
         if self._cluster.is_up(member):
-            for user in (REVOKED, GUEST):
-                self.counts.update(await probe(self._cluster, member, user))
+            for user in (REVOKED_USER, GUEST_USER):
+                self.counts.update(await probe_unauthorized_access(self._cluster, member, user))
 
     async def expire_map(self) -> None:
         """Make many map entries expire at the same time, and check that only the entry without a TTL remains."""
 
         async def put_all(transaction: Transaction) -> None:
-            view = transaction.use(self._expiring)
+            view = transaction.use(self._expiring_map)
             for key in range(self._plan.expiring_entries):
                 view.put(key, 0, ttl=TTL_SECONDS)
             view.put(-1, 0)
 
         await self.retry(partial(self._app.transaction, put_all))
-        while await self.retry(self._expiring.size) > 1:
+        while await self.retry(self._expiring_map.size) > 1:
             await asyncio.sleep(POLL_SECONDS)
-        if not await self.retry(partial(self._expiring.contains_key, -1)):
+        if not await self.retry(partial(self._expiring_map.contains_key, -1)):
             raise SoakError("map: an entry without a time to live was lost in a mass expiry")
-        self.counts[Ingredient.MAP_EXPIRIES] += 1
+        self.counts[RequiredEvent.MAP_EXPIRIES] += 1
 
     async def expire_queue(self, backup: Path) -> None:
         """Make a backlog of queue items expire at the same time, while a worker takes the fresh items that follow it.
@@ -287,22 +289,22 @@ class Load:
             group.create_task(self._drain_queue())
 
         # The queue is empty, so the items whose completion had an unknown outcome must be finished, too.
-        self._finished.items.update(fresh)
-        self._finished.verify(await self.retry(partial(self._completions.get_many, self._finished.items)))
-        self.counts[Ingredient.QUEUE_ITEMS] += len(fresh)
-        self.counts[Ingredient.QUEUE_EXPIRIES] += 1
+        self._finished_items.items.update(fresh)
+        self._finished_items.verify(await self.retry(partial(self._completions.get_many, self._finished_items.items)))
+        self.counts[RequiredEvent.QUEUE_ITEMS] += len(fresh)
+        self.counts[RequiredEvent.QUEUE_EXPIRIES] += 1
 
     async def _drain_queue(self) -> None:
         async def drain() -> None:
             with suppress(QueueEmptyError):
                 while True:
                     async with self._jobs.take(attempts=1_000, timeout=1) as job:
-                        await self._finish(job)
+                        await self._finish_job(job)
             await self._jobs.join(timeout=0)  # raises a transient error while an item is not finished
 
         await self.retry(drain)
 
-    async def _finish(self, job: HeldItem[int]) -> None:
+    async def _finish_job(self, job: HeldItem[int]) -> None:
         async def complete(transaction: Transaction) -> None:
             completions = transaction.use(self._completions)
             completions.put(job.item, await completions.get(job.item, 0) + 1)
@@ -310,26 +312,26 @@ class Load:
 
         if job.item < 0:
             raise SoakError("queue: an item was handed out after its time to live")
-        self._finished.taken(job.item)
+        self._finished_items.check_not_finished(job.item)
         await self._app.transaction(complete)
-        self._finished.items.add(job.item)
+        self._finished_items.items.add(job.item)
 
     # -- after the run -----------------------------------------------------------------------------------------------
 
     async def verify(self, cluster: SoakCluster) -> None:
         """Raise `SoakError` unless `cluster` contains all acknowledged writes and still refuses unauthorized users."""
-        async with await self._connect(cluster, APP) as client:
+        async with await self._connect(cluster, APP_USER) as client:
             for path, keys in self._filled_maps():
                 entries = await self.retry(partial(_read_map, client, path))
-                if entries != {key: value_of(key) for key in keys}:
+                if entries != {key: initial_value(key) for key in keys}:
                     raise SoakError(f"map {path}: its {len(entries)} entries are not the {len(keys)} that were written")
             self._map_increments.verify(await self.retry(partial(_read_map, client, "shop/counters")))
-            self._finished.verify(await self.retry(partial(_read_map, client, "completions")))
+            self._finished_items.verify(await self.retry(partial(_read_map, client, "completions")))
             await self.retry(partial(self._verify_bank_and_queue, client))
-        self._etcd_increments.verify(await _read_etcd(cluster, APP))
+        self._etcd_increments.verify(await _read_etcd(cluster, APP_USER))
         for member in cluster.members:
-            for user in (REVOKED, GUEST):
-                await probe(cluster, member, user)
+            for user in (REVOKED_USER, GUEST_USER):
+                await probe_unauthorized_access(cluster, member, user)
 
     async def _verify_bank_and_queue(self, client: Copycat) -> None:
         bank = await client.get("bank", Bank)
@@ -342,7 +344,7 @@ class Load:
             raise SoakError("queue: it has items again, although all were finished or had expired")
 
 
-async def probe(cluster: SoakCluster, member: str, user: str) -> list[Ingredient]:
+async def probe_unauthorized_access(cluster: SoakCluster, member: str, user: str) -> list[RequiredEvent]:
     """Try to read through a member's native API and its etcd API as a user who must be refused.
 
     Returns:
@@ -357,12 +359,12 @@ async def probe(cluster: SoakCluster, member: str, user: str) -> list[Ingredient
     if status == HTTPStatus.OK:
         raise SoakError(f"member {member} admitted the user {user!r} at its port for etcd")
     if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-        refusals.append(Ingredient.ETCD_REFUSALS)
+        refusals.append(RequiredEvent.ETCD_REFUSALS)
     try:
         await _read_as(cluster, member, user)
     except (AuthenticationError, PermissionDeniedError, UnknownResourceError):
-        refusals.append(Ingredient.REFUSALS)
-    except TRANSIENT:
+        refusals.append(RequiredEvent.REFUSALS)
+    except TRANSIENT_ERRORS:
         pass
     else:
         raise SoakError(f"member {member} admitted the user {user!r}")
@@ -394,12 +396,12 @@ async def _read_map(client: Copycat, path: str) -> dict[int, Any]:
     return {key: value async for key, value in source.items()}
 
 
-async def _increment(increments: Increments, key: int, call: Callable[[int], Awaitable[int]]) -> None:
-    increments.sent(key)
+async def _increment(increments: CounterBounds, key: int, call: Callable[[int], Awaitable[int]]) -> None:
+    increments.record_sent(key)
     try:
         value = await call(key)
     except CopycatError as error:
         if error.outcome is Outcome.NOT_APPLIED:
-            increments.not_applied(key)
+            increments.record_not_applied(key)
         raise
-    increments.acknowledged(key, value)
+    increments.record_acknowledged(key, value)

@@ -12,29 +12,36 @@ from itertools import cycle
 from pathlib import Path
 from random import Random
 
-from copycat.raft.inquiry import change_members, dialling
+from copycat.raft.inquiry import change_members, use_transport
 from copycat.raft.protocol.members import Change, ChangeRequest
 from copycat.testing.history import read
 from copycat.testing.recorder import Recorder
 from copycat.util.clock import SystemClock
-from copycat_trials.chaos.clients import Job, ProcessGround, site_of
+from copycat_trials.chaos.clients import ChaosClientJob, ProcessEnvironment, create_workload_context
 from copycat_trials.chaos.judge import compare_members
 from copycat_trials.chaos.servers import RESOURCES
-from copycat_trials.workload.work import Check
-from copycat_trials.workload.workload import Workload, judge
+from copycat_trials.workload.work import CheckResult
+from copycat_trials.workload.workload import WorkloadRunner, run_checkers
 from tools.soak.bank import Bank
-from tools.soak.checks import Ingredient, SoakError, missing_ingredients
-from tools.soak.cluster import BANK, PATIENCE_SECONDS, POLL_SECONDS, SPARE, Certificates, SoakCluster
-from tools.soak.load import APP, Load
+from tools.soak.checks import RequiredEvent, SoakError, missing_events
+from tools.soak.cluster import (
+    BANK_IMPORT_PATH,
+    POLL_SECONDS,
+    SPARE_MEMBER,
+    STEP_TIMEOUT_SECONDS,
+    Certificates,
+    SoakCluster,
+)
+from tools.soak.load import APP_USER, Load
 from tools.soak.plan import Plan
 
 _log = logging.getLogger(__name__)
 
-WORKS = ("map", "value", "lock", "ledger", "topic")
+CHAOS_WORKLOADS = ("map", "value", "lock", "ledger", "topic")
 """The chaos workloads that run alongside the load. Their histories are checked for linearizability and event order."""
 
 PROGRESS_SECONDS = 60.0
-KILLS = (Ingredient.FOLLOWER_KILLS, Ingredient.CLUSTER_KILLS, Ingredient.LEADER_KILLS)
+KILLS = (RequiredEvent.FOLLOWER_KILLS, RequiredEvent.CLUSTER_KILLS, RequiredEvent.LEADER_KILLS)
 
 
 @dataclass(slots=True)
@@ -42,9 +49,9 @@ class Report:
     """The outcome of a run. It has passed if there are no failures."""
 
     failures: list[str] = field(default_factory=list)
-    counts: dict[Ingredient, int] = field(default_factory=dict)
-    tolerated: dict[str, int] = field(default_factory=dict)
-    checks: list[Check] = field(default_factory=list)
+    counts: dict[RequiredEvent, int] = field(default_factory=dict)
+    transient_errors: dict[str, int] = field(default_factory=dict)
+    checks: list[CheckResult] = field(default_factory=list)
     peak_mib: dict[str, int] = field(default_factory=dict)
     seconds: float = 0.0
     cpu_seconds: float = 0.0
@@ -60,14 +67,14 @@ class Soak:
         self._random = Random(plan.seed)
         self._certificates = Certificates(directory / "certificates")
         self._cluster = SoakCluster(directory / "members", 3, plan, self._certificates)
-        self._restored = SoakCluster(directory / "restored", 1, plan, self._certificates)
+        self._restored_cluster = SoakCluster(directory / "restored", 1, plan, self._certificates)
         self._load = Load(self._cluster, plan)
         self._counts = self._load.counts
         self._report = Report()
-        self._is_overtime = False
+        self._is_past_planned_duration = False
         self._stopping = asyncio.Event()
         self._fault_lock = asyncio.Lock()  # one fault at a time, so that the cluster recovers between two
-        self._kills = cycle(KILLS)
+        self._kill_types = cycle(KILLS)
         self._checked_index = 0
         self._follower_snapshots: dict[str, int] = {}
 
@@ -82,12 +89,12 @@ class Soak:
                 await self._run_phases()
                 monitor.cancel()
         except* Exception as errors:
-            report.failures += _describe(errors)
+            report.failures += _describe_errors(errors)
         finally:
             await self._cluster.close()
-            await self._restored.close()
+            await self._restored_cluster.close()
         report.counts = dict(self._counts)
-        report.tolerated = dict(self._load.tolerated)
+        report.transient_errors = dict(self._load.transient_errors)
         report.peak_mib = self._cluster.peak_mib
         report.seconds = self._clock.monotonic() - began
         report.cpu_seconds = _cpu_seconds() - cpu_before
@@ -103,19 +110,19 @@ class Soak:
             async with _deadline("the cluster to start"):
                 await self._cluster.open()
                 await self._cluster.wait_until_ready()
-            async with _deadline("the cluster to be filled", self._bulk_seconds):
+            async with _deadline("the cluster to be filled", self._bulk_timeout_seconds):
                 await self._load.prepare()
                 workload = await self._start_workload(clients, history)
 
             _log.info("applying load for %g s", plan.seconds)
             await self._apply_load()
-            for ingredient, required in missing_ingredients(plan, self._counts).items():
+            for ingredient, required in missing_events(plan, self._counts).items():
                 self._report.failures.append(f"too few {ingredient}: {self._counts[ingredient]} of {required}")
 
             _log.info("verifying the cluster")
             async with _deadline("the chaos workload to end"):
                 await self._end_workload(workload)
-            async with _deadline("the cluster to be read", self._bulk_seconds):
+            async with _deadline("the cluster to be read", self._bulk_timeout_seconds):
                 await self._load.verify(self._cluster)
                 await self._load.final_backup(backup)
             async with _deadline("a last state check"):
@@ -123,23 +130,26 @@ class Soak:
         async with _deadline("all members to apply the same log"):
             index = await self._wait_for_same_index()
         self._cluster.crash(self._cluster.started)
-        self._cluster.inspect()
+        self._cluster.check_members()
 
         _log.info("restoring the last backup")
-        async with _deadline("the backup to be restored and read", self._bulk_seconds):
+        async with _deadline("the backup to be restored and read", self._bulk_timeout_seconds):
             await self._verify_backup(backup)
 
         _log.info("comparing the members' directories, and checking the history")
         directories = {name: self._cluster.directory / name for name in self._cluster.members}
-        self._report.checks = [compare_members(directories, index, [Bank]), *judge(read(history), WORKS)]
+        self._report.checks = [
+            compare_members(directories, index, [Bank]),
+            *run_checkers(read(history), CHAOS_WORKLOADS),
+        ]
         for check in self._report.checks:
-            if not check.is_kept:
+            if not check.has_passed:
                 self._report.failures.append(f"{check.name}: {'; '.join(check.breaches) or 'nothing was checked'}")
 
     @property
-    def _bulk_seconds(self) -> float:
+    def _bulk_timeout_seconds(self) -> float:
         """The time limit for writing or reading all data."""
-        return PATIENCE_SECONDS * (1 + 2 * self._plan.scale)
+        return STEP_TIMEOUT_SECONDS * (1 + 2 * self._plan.scale)
 
     # -- load --------------------------------------------------------------------------------------------------------
 
@@ -170,10 +180,10 @@ class Soak:
             await asyncio.sleep(plan.seconds)
             # On a busy host, a short run may need extra time for its required events. Any event that is still missing
             # afterwards fails the run.
-            self._is_overtime = True
+            self._is_past_planned_duration = True
             with suppress(TimeoutError):
-                async with asyncio.timeout(PATIENCE_SECONDS):
-                    while missing_ingredients(plan, self._counts):
+                async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
+                    while missing_events(plan, self._counts):
                         await asyncio.sleep(POLL_SECONDS)
             self._stopping.set()
 
@@ -182,8 +192,8 @@ class Soak:
         pause = self._random.uniform(0, interval)
         while not await self._stops_within(pause):
             began = self._clock.monotonic()
-            async with _deadline(what, 2 * PATIENCE_SECONDS):  # a step may first wait for a fault to end
-                with self._load.tolerating():
+            async with _deadline(what, 2 * STEP_TIMEOUT_SECONDS):  # a step may first wait for a fault to end
+                with self._load.suppress_transient_errors():
                     await step()
             pause = max(interval / 4, began + interval - self._clock.monotonic())
 
@@ -198,77 +208,77 @@ class Soak:
         The next state check compares the restored state with the other members' states.
         """
         async with self._fault_lock:
-            if self._is_due(Ingredient.QUEUE_EXPIRIES):
+            if self._should_inject(RequiredEvent.QUEUE_EXPIRIES):
                 await self._load.expire_queue(self._directory / "expiry.backup")
-                await self._kill(Ingredient.LEADER_KILLS)
+                await self._kill(RequiredEvent.LEADER_KILLS)
 
     async def _log_progress(self) -> None:
-        writes = (Ingredient.MAP_WRITES, Ingredient.BANK_WRITES, Ingredient.ETCD_WRITES)
+        writes = (RequiredEvent.MAP_WRITES, RequiredEvent.BANK_WRITES, RequiredEvent.ETCD_WRITES)
         _log.info(
             "%d writes, %d backups, %d state checks, %d kills; peak memory %d MiB",
             sum(self._counts[each] for each in writes),
-            self._counts[Ingredient.BACKUPS],
-            self._counts[Ingredient.STATE_CHECKS],
+            self._counts[RequiredEvent.BACKUPS],
+            self._counts[RequiredEvent.STATE_CHECKS],
             sum(self._counts[each] for each in KILLS),
             max(self._cluster.peak_mib.values(), default=0),
         )
 
-    async def _start_workload(self, clients: AsyncExitStack, history: Path) -> Workload:
-        options = self._cluster.client_options(APP)
-        job = Job(
+    async def _start_workload(self, clients: AsyncExitStack, history: Path) -> WorkloadRunner:
+        options = self._cluster.client_options(APP_USER)
+        job = ChaosClientJob(
             members=options["members"],
             slot=0,
-            life=0,
+            start_number=0,
             seed=self._plan.seed,
             file=str(history),
-            began=self._clock.monotonic(),
+            run_started_at=self._clock.monotonic(),
             era=60.0,
             pace=self._plan.workload_pace,
             session=options["session_timeout"],
         )
         recorder = clients.enter_context(Recorder(history, seed=job.seed))
-        ground = ProcessGround(job)
+        ground = ProcessEnvironment(job)
         clients.push_async_callback(ground.close)
-        workload = Workload(site_of(job, ground, recorder), WORKS)
+        workload = WorkloadRunner(create_workload_context(job, ground, recorder), CHAOS_WORKLOADS)
         for name in ("first", "second"):
-            await self._load.retry(partial(workload.begin, name, **options))
+            await self._load.retry(partial(workload.start_client, name, **options))
         return workload
 
-    async def _end_workload(self, workload: Workload) -> None:
+    async def _end_workload(self, workload: WorkloadRunner) -> None:
         workload.stop()
-        while workload.living:
+        while workload.active_clients:
             await asyncio.sleep(POLL_SECONDS)
-        if workload.ground.problems:
-            raise SoakError("; ".join(workload.ground.problems))
+        if workload.environment.problems:
+            raise SoakError("; ".join(workload.environment.problems))
         # The last entry must be written exactly once, so this client waits for results without a timeout, instead of
         # retrying.
-        async with self._cluster.client(APP, timeout=None) as client:
-            await workload.say_last(client)
+        async with self._cluster.client(APP_USER, timeout=None) as client:
+            await workload.send_final_messages(client)
             while not workload.is_settled():
                 await asyncio.sleep(POLL_SECONDS)
-            await self._load.retry(partial(workload.conclude, client))
+            await self._load.retry(partial(workload.read_final_state, client))
 
     # -- faults ------------------------------------------------------------------------------------------------------
 
     async def _kill_next(self) -> None:
         async with self._fault_lock:
-            kind = next(self._kills)
-            if self._is_due(kind):
+            kind = next(self._kill_types)
+            if self._should_inject(kind):
                 await self._kill(kind)
 
-    def _is_due(self, fault: Ingredient) -> bool:
+    def _should_inject(self, fault: RequiredEvent) -> bool:
         """Return whether to inject a fault now. After the planned duration, only faults that are still required are."""
         if self._stopping.is_set():
             return False
-        return not self._is_overtime or fault in missing_ingredients(self._plan, self._counts)
+        return not self._is_past_planned_duration or fault in missing_events(self._plan, self._counts)
 
-    async def _kill(self, kind: Ingredient) -> None:
+    async def _kill(self, kind: RequiredEvent) -> None:
         """Kill members, start them again, and wait until the cluster has recovered."""
         cluster = self._cluster
         leader = await cluster.wait_until_ready()
-        if kind is Ingredient.LEADER_KILLS:
+        if kind is RequiredEvent.LEADER_KILLS:
             victims = [leader]
-        elif kind is Ingredient.FOLLOWER_KILLS:
+        elif kind is RequiredEvent.FOLLOWER_KILLS:
             victims = [self._random.choice([name for name in cluster.members if name != leader])]
         else:
             victims = list(cluster.members)
@@ -288,26 +298,28 @@ class Soak:
             async with asyncio.TaskGroup() as group:
                 joined = group.create_task(cluster.wait_until_ready())
                 while not joined.done():  # a member that catches up does not know the permissions yet
-                    await self._load.probe_access(SPARE)
+                    await self._load.probe_access(SPARE_MEMBER)
                     await asyncio.sleep(POLL_SECONDS)
-            old = joined.result() if joined.result() != SPARE else cluster.started[0]
+            old = joined.result() if joined.result() != SPARE_MEMBER else cluster.started[0]
             cluster.crash([old])
             del cluster.members[old]
             addresses = [member.endpoint for member in cluster.members.values()]
-            async with dialling(None, self._certificates.file("admin")) as transport:
+            async with use_transport(None, self._certificates.pem_file("admin")) as transport:
                 await change_members(transport, addresses, ChangeRequest(Change.REMOVE, old), None)
             await cluster.wait_until_ready()
-        _log.info("replaced member %s with %s", old, SPARE)
-        self._counts[Ingredient.REPLACEMENTS] += 1
-        await self._repeat(f"a probe of {SPARE}", self._plan.probe_interval, partial(self._load.probe_access, SPARE))
+        _log.info("replaced member %s with %s", old, SPARE_MEMBER)
+        self._counts[RequiredEvent.REPLACEMENTS] += 1
+        await self._repeat(
+            f"a probe of {SPARE_MEMBER}", self._plan.probe_interval, partial(self._load.probe_access, SPARE_MEMBER)
+        )
 
     # -- observation -------------------------------------------------------------------------------------------------
 
     async def _inspect_members(self) -> None:
         while True:
-            self._cluster.inspect()
-            self._restored.inspect()
-            self._counts[Ingredient.SNAPSHOTS] = self._cluster.snapshots.total()
+            self._cluster.check_members()
+            self._restored_cluster.check_members()
+            self._counts[RequiredEvent.SNAPSHOTS] = self._cluster.snapshots.total()
             await asyncio.sleep(POLL_SECONDS)
 
     async def _read_statuses(self) -> None:
@@ -316,13 +328,13 @@ class Soak:
         checked_index = max((status["checked_index"] for status in statuses.values()), default=0)
         if checked_index > self._checked_index:
             self._checked_index = checked_index
-            self._counts[Ingredient.STATE_CHECKS] += 1
+            self._counts[RequiredEvent.STATE_CHECKS] += 1
         for name, status in statuses.items():
             before = self._follower_snapshots.pop(name, None)
             if status["role"] == "follower":
                 self._follower_snapshots[name] = status["snapshot_index"]
                 if before is not None and status["snapshot_index"] > before:
-                    self._counts[Ingredient.FOLLOWER_SNAPSHOTS] += 1
+                    self._counts[RequiredEvent.FOLLOWER_SNAPSHOTS] += 1
 
     async def _wait_for_last_check(self) -> None:
         """Wait until state checks have covered the writes of the load on every member."""
@@ -346,10 +358,20 @@ class Soak:
 
     async def _verify_backup(self, backup: Path) -> None:
         """Restore a backup as an operator would, and verify the new cluster."""
-        restored = self._restored
+        restored = self._restored_cluster
         (name,) = restored.members
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "copycat", "restore", backup, "--resources", RESOURCES, "--resources", BANK),
+            *(
+                sys.executable,
+                "-m",
+                "copycat",
+                "restore",
+                backup,
+                "--resources",
+                RESOURCES,
+                "--resources",
+                BANK_IMPORT_PATH,
+            ),
             *("--id", name, "--members", restored.addresses, "--data", restored.directory / name),
             env=restored.environment(name),
             stdout=asyncio.subprocess.PIPE,
@@ -373,7 +395,7 @@ class Soak:
 
 
 @asynccontextmanager
-async def _deadline(what: str, seconds: float = PATIENCE_SECONDS) -> AsyncIterator[None]:
+async def _deadline(what: str, seconds: float = STEP_TIMEOUT_SECONDS) -> AsyncIterator[None]:
     """Raise SoakError if the body takes longer than `seconds`."""
     timeout = asyncio.timeout(seconds)
     try:
@@ -385,11 +407,11 @@ async def _deadline(what: str, seconds: float = PATIENCE_SECONDS) -> AsyncIterat
         raise SoakError(f"timed out after {seconds:g} s of waiting for {what}") from None
 
 
-def _describe(error: BaseException) -> Iterator[str]:
+def _describe_errors(error: BaseException) -> Iterator[str]:
     """Yield a line for each error in an exception group, and log the tracebacks of unexpected errors."""
     if isinstance(error, BaseExceptionGroup):
         for each in error.exceptions:
-            yield from _describe(each)
+            yield from _describe_errors(each)
     elif isinstance(error, SoakError):
         yield str(error)
     else:

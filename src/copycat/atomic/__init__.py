@@ -2,13 +2,13 @@
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.atomic.counter import CounterChange, DistributedCounter
     from copycat.atomic.value import DistributedAtomicValue, ValueChange, ValueMirror
-else:  # `load_later` explains why these imports are lazy
-    __getattr__ = load_later(
+else:  # `lazy_module_getattr` explains why these imports are lazy
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "CounterChange": "copycat.atomic.counter",

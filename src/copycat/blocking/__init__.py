@@ -7,7 +7,7 @@ with blocking.open("data/") as cc:
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.atomic import CounterChange, ValueChange
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from copycat.collections import CacheFigures, MapChange, SetChange
     from copycat.coordination import DeadItem, HeldItem, HeldLock, HeldPermits, Retry, Term
 else:  # a program loads what it uses
-    __getattr__ = load_later(
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "BlockingScope": "copycat.blocking.holding",

@@ -9,50 +9,63 @@ from copycat.raft.protocol.rights import Mode, Right
 class Access(Wrapper):
     """Manages rights and quotas. Members, `user/admin` and users with Right.ADMINISTER may use it, in any mode.
 
-    Users are named by their certificates. Paths are those of the whole cluster, whatever the namespace of the Copycat.
-    A right at "orders" holds at "orders/eu", too, and one at "" everywhere.
+    Users are identified by their certificates. Paths are cluster-wide, regardless of the Copycat's namespace. A right
+    at "orders" also applies at "orders/eu", and a right at "" applies everywhere.
 
-    Every method raises, besides what it documents: PermissionDeniedError; ConfigurationError for invalid arguments, and
-    while not every member knows permissions; NoLeaderError when it was not done in time, saying why; IndeterminateError
-    when the outcome is unknown: then repeat the call.
+    In addition to its documented errors, every method may raise:
+
+    - PermissionDeniedError, if the caller lacks the right.
+    - ConfigurationError, for invalid arguments, or while some member does not support permissions.
+    - NoLeaderError, if the command was not executed in time. The message says why.
+    - IndeterminateError, if the outcome is unknown. Repeat the call in that case.
     """
 
     _awaited: access.Access
 
     def grant(self, user: str, path: str, rights: Right) -> None:
-        """Give a user rights at a path and all below it, besides those it has: `grant("ann", "orders", Right.READ)`."""
+        """Add to a user's rights at a path and all paths below it: `grant("ann", "orders", Right.READ)`."""
         return self._wait(self._awaited.grant, user, path, rights)
 
     def revoke(self, user: str, path: str, rights: Right | None = None) -> None:
-        """Take away rights that were granted at exactly this path; None: all of them.
+        """Revoke rights that were granted at exactly this path. If `rights` is None, revoke all of them.
 
-        From now on, calls that needed these rights have no effect. The user's sessions get no more answers, and time
-        out, so its locks pass on only after its programs have noticed. New sessions take their place.
+        From now on, calls that need these rights have no effect. The user's sessions stop getting responses and time
+        out, so the user's locks are released only after its programs have noticed the loss. New sessions then replace
+        the old ones.
         """
         return self._wait(self._awaited.revoke, user, path, rights)
 
     def open_etcd(self) -> None:
-        """Let in all clients of etcd again, after the last right at the path "etcd" was revoked: until then, the port
-        refuses every client. Raises ConfigurationError while any user has a right there.
+        """Admit all etcd clients again after the last right at the path "etcd" was revoked.
+
+        Until this is called, the etcd port refuses every client.
+
+        Raises:
+            ConfigurationError: While any user has a right at that path.
         """
         return self._wait(self._awaited.open_etcd)
 
     def revoke_certificate(self, user: str, serial: str) -> None:
-        """Revoke a certificate, by its number in hexadecimal: it is refused from now on.
-
-        A revocation cannot be undone. Until every member runs 0.10 and the level has risen, revoking the same number
-        for a second user raises ConfigurationError.
+        """Revoke a certificate, so that it is refused from now on. This cannot be undone.
 
         Args:
-            user: whose it is; `member/a` for a member's. Others of the same name stay valid.
+            user: The certificate's owner, such as `member/a` for a member. The owner's other certificates stay valid.
+            serial: The certificate's serial number, in hexadecimal.
+
+        Raises:
+            ConfigurationError: If the same number was revoked for another user, and the cluster has not yet been
+                upgraded to release 0.10 and its feature level.
         """
         return self._wait(self._awaited.revoke_certificate, user, serial)
 
     def set_mode(self, mode: Mode | str) -> None:
-        """Mode.ON: refuse what was not granted. Mode.WATCH: refuse nothing, and have `log` say what would be.
-        Mode.OFF: everything is allowed.
+        """Set whether permissions are enforced.
 
-        ON waits until every session has an owner, because clients without certificates would lose everything.
+        Mode.ON refuses everything that was not granted. Mode.WATCH refuses nothing, but records in `log` what would be
+        refused. Mode.OFF allows everything.
+
+        Switching to ON waits until every session has an owner, because clients without certificates would lose all
+        access.
         """
         return self._wait(self._awaited.set_mode, mode)
 
@@ -66,19 +79,20 @@ class Access(Wrapper):
         sessions: int | None = None,
         commands: int | None = None,
     ) -> None:
-        """Limit how much a user, or what is stored at a path and below it, may take: `set_quota(user="orders",
-        sessions=50, commands=1000)`. It replaces the former quota of the same user or path.
+        """Set the quota of a user or of a path: `set_quota(user="orders", sessions=50, commands=1000)`.
 
-        Without a number there is no limit; without any, the quota is removed.
+        This replaces any previous quota of the same user or path. An omitted number means no limit. If all numbers are
+        omitted, the quota is removed.
 
         Args:
-            user: "" for all callers without a certificate, who share one. Name either this or a path.
-            entries: of all resources at the path together. Beyond it, commands there raise OverloadedError, except
-                those that remove data.
-            size_bytes: of all resources at the path together. Beyond it, commands there raise OverloadedError, except
-                those that remove data.
-            sessions: of the user. Beyond it, `open` raises OverloadedError.
-            commands: a second, on average, of the user or at the path.
+            user: The user to limit, or "" for all callers without a certificate, who share one quota. Give either this
+                or `path`.
+            path: The path to limit, together with all paths below it.
+            entries: The maximum number of entries in all resources at the path. Beyond it, commands there raise
+                OverloadedError, except those that remove data.
+            size_bytes: The maximum size of all resources at the path. It is enforced like `entries`.
+            sessions: The maximum number of the user's sessions. Beyond it, `open` raises OverloadedError.
+            commands: The maximum average number of commands per second, by the user or at the path.
         """
         return self._wait(
             self._awaited.set_quota,
@@ -91,15 +105,17 @@ class Access(Wrapper):
         )
 
     def quotas(self) -> list[Usage]:
-        """All quotas, and how much of each is used. A user who may not administer gets those that can refuse its calls:
-        its own, and those at, above and below the paths where it has a right.
+        """Return all quotas and their current usage.
+
+        A user without admin rights gets only the quotas that can refuse its calls: its own, and those at, above and
+        below the paths where it has a right.
         """
         return self._wait(self._awaited.quotas)
 
     def show(self) -> Grants:
-        """Show the permissions in force now."""
+        """Return the permissions that are currently in force."""
         return self._wait(self._awaited.show)
 
     def log(self) -> AccessLog:
-        """Read who did what, and what was refused."""
+        """Return the audit log of recent admin commands and refused calls."""
         return self._wait(self._awaited.log)

@@ -22,7 +22,7 @@ V = TypeVar("V")
 class Mirror(Generic[A]):
     """The base class of blocking live copies. Each wraps the corresponding asynchronous mirror."""
 
-    _is_left = True  # outside the `with` block, so there is nothing to close
+    _is_inactive = True  # outside the `with` block, so there is nothing to close
 
     def __init__(self, bridge: Bridge, awaited: A) -> None:
         self._bridge = bridge
@@ -31,14 +31,14 @@ class Mirror(Generic[A]):
     def __repr__(self) -> str:
         return repr(self._awaited)
 
-    def _copy(self) -> A:
+    def _checked_mirror(self) -> A:
         if self._bridge.is_inherited:
             raise ForkedError("this copy is kept up to date in the parent process only: make another here")
         return self._awaited
 
     def __enter__(self) -> Self:
         try:
-            self._is_left = False
+            self._is_inactive = False
             self._bridge.wait(self._awaited.__aenter__)
         except BaseException:
             self.close()  # Ctrl-C may arrive after the mirror has started
@@ -50,11 +50,11 @@ class Mirror(Generic[A]):
     ) -> None:
         with suppress(ClosedError, ForkedError):
             self._bridge.wait(self._awaited.__aexit__, None, None, None)
-        self._is_left = True
+        self._is_inactive = True
 
     def __del__(self) -> None:
         """Close the mirror if Ctrl-C, or another signal handler's exception, prevented `__exit__` from doing so."""
-        if not self._is_left:
+        if not self._is_inactive:
             self.close()
 
     def close(self) -> None:
@@ -71,7 +71,7 @@ class EntriesMirror(Mirror[E]):
         return self._awaited.version
 
     def __len__(self) -> int:
-        return len(self._copy())
+        return len(self._checked_mirror())
 
     def reached(self, version: int | None = None, *, timeout: Timeout = ...) -> None:
         """Wait until this copy includes every write that any client completed before this call.
@@ -98,18 +98,18 @@ class MapMirror(EntriesMirror["collections.MapMirror[K, V]"], Mapping[K, V]):
     """
 
     def __getitem__(self, key: K) -> V:
-        return self._copy()[key]
+        return self._checked_mirror()[key]
 
     def __iter__(self) -> Iterator[K]:
-        return iter(self._copy())
+        return iter(self._checked_mirror())
 
     def items(self) -> ItemsView[K, V]:
         """Return a view of the keys and values."""
-        return self._copy().items()
+        return self._checked_mirror().items()
 
     def values(self) -> ValuesView[V]:
         """Return a view of the values."""
-        return self._copy().values()
+        return self._checked_mirror().values()
 
     def wait_for(self, condition: Callable[[Mapping[K, V]], object], *, timeout: Timeout = ...) -> None:
         """Wait until `condition(copy)` is true: `local.wait_for(lambda flags: len(flags) >= 3)`.
@@ -136,10 +136,10 @@ class SetMirror(EntriesMirror["collections.SetMirror[K]"], Set[K]):
     """
 
     def __contains__(self, value: object) -> bool:
-        return value in self._copy()
+        return value in self._checked_mirror()
 
     def __iter__(self) -> Iterator[K]:
-        return iter(self._copy())
+        return iter(self._checked_mirror())
 
     @classmethod
     def _from_iterable(cls, members: Iterable[Any]) -> frozenset[Any]:
@@ -165,7 +165,7 @@ class ValueMirror(Mirror["atomic.ValueMirror[V]"], Generic[V]):
         Raises:
             DecodeError: While the stored value has another type.
         """
-        return self._copy().value
+        return self._checked_mirror().value
 
     def reached(self, *, timeout: Timeout = ...) -> None:
         """Wait until this copy includes every write that any client completed before this call.

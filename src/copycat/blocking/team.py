@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from copycat import group
 from copycat.blocking.bridge import Bridge
-from copycat.blocking.holding import PlainScope
+from copycat.blocking.holding import SyncOnlyScope
 from copycat.blocking.mirroring import MapMirror
 from copycat.errors import CopycatError
 from copycat.resource import Timeout
@@ -17,7 +17,7 @@ from copycat.resource import Timeout
 V = TypeVar("V")
 
 
-class Team(PlainScope, MapMirror[str, V]):
+class Team(SyncOnlyScope, MapMirror[str, V]):
     """A mapping of a group's members by name. This process is a member while the `with` block runs.
 
     Like a `MapMirror`, it is a consistent live copy that is a few milliseconds old. Two members may briefly see
@@ -39,7 +39,7 @@ class Team(PlainScope, MapMirror[str, V]):
         Args:
             thing: Any value that can be a map key, such as "shard-7".
         """
-        self._copy()
+        self._checked_mirror()
         return self._team.owner(thing)
 
     def reached(self, version: int | None = None, *, timeout: Timeout = ...) -> None:

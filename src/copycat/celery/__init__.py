@@ -17,14 +17,14 @@ from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils.url import maybe_sanitize_url
 
 from copycat.celery import role  # noqa: F401  # connects to the signals of a starting worker
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.celery.broker import CopycatTransport
     from copycat.celery.results import Backend
     from copycat.celery.schedule import Scheduler
 else:
-    __getattr__ = load_later(
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "Backend": "copycat.celery.results",
@@ -44,7 +44,7 @@ TRANSPORT_ALIASES["copycat"] = "copycat.celery:CopycatTransport"
 BACKEND_ALIASES["copycat"] = "copycat.celery:Backend"
 
 
-def _without_password(url: Any, *arguments: Any, **options: Any) -> Any:
+def _sanitize_url(url: Any, *arguments: Any, **options: Any) -> Any:
     """Mask the password in a URL for `celery report` and `inspect conf`, but return Copycat URLs unchanged.
 
     Copycat URLs contain no password, and kombu cannot parse a URL with several servers.
@@ -55,12 +55,12 @@ def _without_password(url: Any, *arguments: Any, **options: Any) -> Any:
 
 
 if not hasattr(utils, "sanitize_url"):  # before Celery 5.7
-    utils.maybe_sanitize_url = _without_password
+    utils.maybe_sanitize_url = _sanitize_url
 
 
 @celeryd_init.connect
 @worker_init.connect  # with `broker_transport` alone, this module is imported after the first signal
-def _mingle(**options: object) -> None:
+def _enable_mingle(**options: object) -> None:
     """Enable Celery's mingle step, in which a new worker learns from other workers which tasks were revoked.
 
     Celery runs this step only for transports that it lists as compatible.

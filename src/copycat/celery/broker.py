@@ -22,12 +22,12 @@ from kombu.transport.virtual.base import queue_declare_ok_t
 from kombu.utils.scheduling import cycle_by_name
 
 from copycat import __version__, collections
-from copycat.celery.consumer import PARTING_SECONDS, UNLIMITED, Consumer, Pool, Settled
+from copycat.celery.consumer import CLOSE_TIMEOUT_SECONDS, FALLBACK_PREFETCH_LIMIT, Consumer, MessageOutcome, WorkerPool
 from copycat.celery.messages import Message as Payload
 from copycat.celery.messages import ReceivedMessage, delay_of, to_stored
-from copycat.celery.queues import Declaration, PartMap, Queue, Queues, parts_path
+from copycat.celery.queues import PartMap, Queue, QueueDeclaration, StoredQueues, parts_path
 from copycat.celery.role import is_worker_or_beat
-from copycat.celery.routing import Box, Exchanges
+from copycat.celery.routing import Exchanges, LocalQueue
 from copycat.errors import (
     ConfigurationError,
     ConnectError,
@@ -43,34 +43,42 @@ from copycat.plugins import PATIENCE_SECONDS, TROUBLE, Location, key_text
 from copycat.util.clock import monotonic
 from copycat.util.loop_thread import Mailbox
 
-__all__ = ["SCHEME", "CopycatChannel", "CopycatTransport", "PartMap", "TooLargeToStoreError", "parts_path", "refusing"]
+__all__ = [
+    "SCHEME",
+    "CopycatChannel",
+    "CopycatTransport",
+    "PartMap",
+    "TooLargeToStoreError",
+    "parts_path",
+    "translate_too_large",
+]
 
 _log = logging.getLogger(__name__)
 
 SCHEME: Final = "copycat://"
 SETTING: Final = "broker_url"
 
-ATTEMPTS: Final = 20
+DEFAULT_DELIVERY_ATTEMPTS: Final = 20
 """The default number of deliveries after which a message is dead-lettered if its workers keep dying.
 
 RabbitMQ uses the same default.
 """
-TRANSIENT: Final = 1
+TRANSIENT_DELIVERY_MODE: Final = 1
 """The AMQP `delivery_mode` of non-persistent messages, which Celery uses for events and remote control."""
 STATUS_EVENTS: Final = ("worker.heartbeat", "worker.offline")
 """The routing keys of events that fail fast during an outage, because waiting would block the worker's shutdown."""
 
-ASIDE: Final = "celery/aside"
-ASIDE_SECONDS: Final = 30 * 86400.0
+REPORTED_DEAD_LETTERS_PATH: Final = "celery/aside"
+REPORTED_DEAD_LETTER_TTL_SECONDS: Final = 30 * 86400.0
 """How long workers remember that a dead-lettered message has already been reported."""
 
-OF_ONE_PROCESS: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\.pidbox$")
+LOCAL_QUEUE_NAME_PATTERN: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\.pidbox$")
 """Matches the names that kombu and Celery give to queues that only one process reads.
 
 Such queues carry replies, events, broadcasts and remote-control commands.
 """
 
-Arrived = tuple[Any, str, Payload, Box | None]
+IncomingMessage = tuple[Any, str, Payload, LocalQueue | None]
 """A received message as a tuple of channel, queue name, payload, and the `LocalQueue` it came from, if any."""
 
 
@@ -82,22 +90,22 @@ class TooLargeToStoreError(TooLargeError, EncodeError):
 
 
 @contextmanager
-def refusing(what: str) -> Iterator[None]:
+def translate_too_large(description: str) -> Iterator[None]:
     """Convert a TooLargeError into a TooLargeToStoreError whose message starts with `description`."""
     try:
         yield
     except TooLargeError as error:
         raise TooLargeToStoreError(
-            f"{what}: {error}", size_bytes=error.size_bytes, limit_bytes=error.limit_bytes, outcome=error.outcome
+            f"{description}: {error}", size_bytes=error.size_bytes, limit_bytes=error.limit_bytes, outcome=error.outcome
         ) from None
 
 
-def _text(name: Any) -> str:
+def _plain_name(name: Any) -> str:
     """Convert a queue name, exchange name or routing key to a plain `str`. None becomes the empty string."""
     return "" if name is None else key_text(name)
 
 
-class Name(str):
+class OutgoingDeliveryTag(str):
     """Marks a delivery tag that this process assigned while publishing, so that a retry keeps the same tag.
 
     A message that was received and is published again has a plain `str` tag, and therefore gets a new tag.
@@ -114,11 +122,11 @@ class QoS(virtual.QoS):
 
     def ack(self, delivery_tag: str) -> None:
         """Acknowledge a message, which removes it from its queue."""
-        self.channel.settle(delivery_tag, Settled.DONE)
+        self.channel.settle(delivery_tag, MessageOutcome.DONE)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """Discard a message, or with `requeue` return it to its original position in the queue."""
-        self.channel.settle(delivery_tag, Settled.REFUSED if requeue else Settled.DONE)
+        self.channel.settle(delivery_tag, MessageOutcome.REFUSED if requeue else MessageOutcome.DONE)
 
     def restore_unacked(self) -> None:
         """Requeue every message that was delivered and is not acknowledged."""
@@ -146,19 +154,19 @@ class CopycatChannel(virtual.Channel):
     )
     confirm_publish = True
     delay_eta = True
-    attempts = ATTEMPTS
+    attempts = DEFAULT_DELIVERY_ATTEMPTS
     queue_order_strategy: str | None = None
 
     def __init__(self, connection: "CopycatTransport", **options: Any) -> None:
         super().__init__(connection, **options)
-        self._loop = connection.place.loop
+        self._loop = connection.location.loop
         self._transport = connection  # kombu resets `connection` when it closes the channel
-        self._queues = Queues(lambda: connection.place, connection.declared)
+        self._queues = StoredQueues(lambda: connection.location, connection.declared_queues)
         self._consumer: Consumer | None = None
-        self._pool = Pool(None)
-        self._limit = 0
+        self._pool = WorkerPool(None)
+        self._prefetch_limit = 0
         self._is_paused = False  # whether the consumer waits for `request_messages` before it takes messages
-        self._from_boxes: dict[str, tuple[Box, Payload]] = {}  # by delivery tag
+        self._unsettled_local_messages: dict[str, tuple[LocalQueue, Payload]] = {}  # by delivery tag
 
     # -- queues --------------------------------------------------------------------------------------------------------
 
@@ -176,48 +184,50 @@ class CopycatChannel(virtual.Channel):
         Raises:
             ChannelError: If `passive` is true and the queue does not exist.
         """
-        queue = _text(queue)
+        queue = _plain_name(queue)
         if passive and queue and self._has_queue(queue):
             return queue_declare_ok_t(queue, self._size(queue), 0)
         return super().queue_declare(queue, passive, **options)
 
     def _has_queue(self, queue: str, **options: Any) -> bool:
-        return queue in self._exchanges.boxes or self._exchanges.is_bound(queue) or bool(self._queues.paths(queue))
+        return (
+            queue in self._exchanges.local_queues or self._exchanges.is_bound(queue) or bool(self._queues.paths(queue))
+        )
 
     def _new_queue(self, queue: str, **options: Any) -> None:
         is_transient = bool(options.get("exclusive") or options.get("auto_delete"))
-        if is_transient and OF_ONE_PROCESS.search(queue):
-            self._exchanges.open_box(queue)
+        if is_transient and LOCAL_QUEUE_NAME_PATTERN.search(queue):
+            self._exchanges.open_local_queue(queue)
         else:
             if is_transient:
-                self._transport.transient.add(queue)
+                self._transport.transient_queues.add(queue)
             arguments = options.get("arguments") or {}
             ttl_ms = arguments.get("x-message-ttl")
             # A declaration without arguments keeps the earlier ones, because kombu's senders declare a queue only once.
-            earlier = self._transport.declared.get(queue, Declaration())
-            self._transport.declared[queue] = Declaration(
+            earlier = self._transport.declared_queues.get(queue, QueueDeclaration())
+            self._transport.declared_queues[queue] = QueueDeclaration(
                 max_priority=max(0, int(arguments.get("x-max-priority") or earlier.max_priority)),
                 message_ttl=earlier.message_ttl if ttl_ms is None else int(ttl_ms) / 1000,
             )
 
     def _size(self, queue: str) -> int:
-        box = self._exchanges.boxes.get(queue)
+        box = self._exchanges.local_queues.get(queue)
         return self._queues.size(queue) if box is None else len(box)
 
     def _purge(self, queue: str) -> int:
-        queue = _text(queue)
-        box = self._exchanges.boxes.get(queue)
+        queue = _plain_name(queue)
+        box = self._exchanges.local_queues.get(queue)
         return self._queues.purge(queue) if box is None else box.clear()
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> None:
         """Delete a queue, its messages, and its bindings."""
-        queue = _text(queue)
+        queue = _plain_name(queue)
         if if_empty and self._size(queue):
             return
         self.state.queue_bindings_delete(queue)
         self._exchanges.unbind(queue)
-        if queue in self._exchanges.boxes:
-            self._exchanges.close_box(queue)
+        if queue in self._exchanges.local_queues:
+            self._exchanges.close_local_queue(queue)
         else:
             self._queues.delete(queue)
 
@@ -230,9 +240,9 @@ class CopycatChannel(virtual.Channel):
         if self.closed:
             raise ConnectError("the channel was closed after an error: send it again")
         properties = message["properties"]
-        if exchange and self.confirm_publish and properties.get("delivery_mode") != TRANSIENT:
+        if exchange and self.confirm_publish and properties.get("delivery_mode") != TRANSIENT_DELIVERY_MODE:
             self._exchanges.refresh(with_type=exchange not in self.state.exchanges)
-        result = super().basic_publish(message, _text(exchange), _text(routing_key), **options)
+        result = super().basic_publish(message, _plain_name(exchange), _plain_name(routing_key), **options)
         properties["delivery_tag"] = str(properties["delivery_tag"])  # publishing it again is not a retry
         return result
 
@@ -240,65 +250,69 @@ class CopycatChannel(virtual.Channel):
         """Assign a delivery tag to a message. A retry keeps the same tag, so that queues can detect the duplicate."""
         given = message["properties"].get("delivery_tag")
         super()._inplace_augment_message(message, exchange, routing_key)
-        name = given if isinstance(given, Name) else Name(message["properties"]["delivery_tag"])
+        name = (
+            given
+            if isinstance(given, OutgoingDeliveryTag)
+            else OutgoingDeliveryTag(message["properties"]["delivery_tag"])
+        )
         message["properties"]["delivery_tag"] = name
 
     def _put(self, queue: str, message: Payload, **options: Any) -> None:
         properties = {**message["properties"], "delivery_tag": str(message["properties"]["delivery_tag"])}
         message = to_stored({**message, "properties": properties}, self._loop.copycat.serializer)
-        if queue not in self._transport.declared and self._is_for_box(queue, message):
+        if queue not in self._transport.declared_queues and self._try_send_to_local_queue(queue, message):
             return
         delay = delay_of(message) if self.delay_eta else 0.0
-        with refusing(f"a message for the queue {queue!r}"):
+        with translate_too_large(f"a message for the queue {queue!r}"):
             self._queues.put(queue, message, delay=delay, confirm=self.confirm_publish)
 
-    def _is_for_box(self, queue: str, message: Payload) -> bool:
+    def _try_send_to_local_queue(self, queue: str, message: Payload) -> bool:
         """Try to send a message to a queue that is local to one process. Return False if it must be stored instead.
 
         The result is also True if the name looks like that of a local queue but has no listener, because its process
         may have exited. The message is then dropped.
         """
         is_status = message["properties"].get("delivery_info", {}).get("routing_key") in STATUS_EVENTS
-        exchanges = Exchanges(self._transport.fail_fast_place) if is_status else self._exchanges
+        exchanges = Exchanges(self._transport.fail_fast_location) if is_status else self._exchanges
         try:
-            if exchanges.answer(queue, message):
+            if exchanges.send_to_local_queue(queue, message):
                 return True
         except TooLargeError:
-            if OF_ONE_PROCESS.search(queue) and not self._queues.paths(queue):
-                with refusing("a reply or a broadcast"):
+            if LOCAL_QUEUE_NAME_PATTERN.search(queue) and not self._queues.paths(queue):
+                with translate_too_large("a reply or a broadcast"):
                     raise
-        return bool(OF_ONE_PROCESS.search(queue)) and not self._queues.paths(queue)
+        return bool(LOCAL_QUEUE_NAME_PATTERN.search(queue)) and not self._queues.paths(queue)
 
     def _put_fanout(self, exchange: str, message: Payload, routing_key: str, **options: Any) -> None:
-        for queue in {queue for queue, _ in self._exchanges.table(exchange)}:
+        for queue in {queue for queue, _ in self._exchanges.bindings_of(exchange)}:
             self._put(queue, message)
 
     # -- exchanges -----------------------------------------------------------------------------------------------------
 
     @property
     def _exchanges(self) -> Exchanges:
-        return Exchanges(self._transport.place)
+        return Exchanges(self._transport.location)
 
     def exchange_declare(
         self, exchange: str | None = None, type: str = "direct", *arguments: Any, **options: Any
     ) -> None:
         """Declare an exchange, and share its type with all processes."""
-        exchange = _text(exchange)
-        type = _text(type or "direct")
+        exchange = _plain_name(exchange)
+        type = _plain_name(type or "direct")
         super().exchange_declare(exchange, type, *arguments, **options)
         if exchange and type != "direct" and not options.get("passive"):
             self._exchanges.set_type(exchange, type)
 
     def exchange_delete(self, exchange: str, *arguments: Any, **options: Any) -> None:
         """Delete an exchange, and the empty queues that are bound to it."""
-        exchange = _text(exchange)
+        exchange = _plain_name(exchange)
         self._exchanges.refresh(with_type=True)
         super().exchange_delete(exchange, *arguments, **options)
         self._exchanges.set_type(exchange, None)
 
     def typeof(self, exchange: str, default: str = "direct") -> Any:
         """Return the type of an exchange, even if it was declared by another process."""
-        exchange = _text(exchange)
+        exchange = _plain_name(exchange)
         is_known = exchange in self.state.exchanges
         return super().typeof(exchange, default if is_known else self._exchanges.type_of(exchange) or default)
 
@@ -306,7 +320,7 @@ class CopycatChannel(virtual.Channel):
         self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **options: Any
     ) -> None:
         """Bind a queue to an exchange."""
-        binding = _text(queue), _text(exchange or "amq.direct"), _text(routing_key)
+        binding = _plain_name(queue), _plain_name(exchange or "amq.direct"), _plain_name(routing_key)
         try:
             super().queue_bind(*binding, arguments, **options)
         except CopycatError:
@@ -320,61 +334,63 @@ class CopycatChannel(virtual.Channel):
         self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **options: Any
     ) -> None:
         """Remove the binding between a queue and an exchange."""
-        binding = _text(queue), _text(exchange or "amq.direct"), _text(routing_key)
+        binding = _plain_name(queue), _plain_name(exchange or "amq.direct"), _plain_name(routing_key)
         self.state.binding_delete(*binding)
         self._exchanges.unbind(*binding)
 
     def get_table(self, exchange: str) -> list[tuple[str, str | None, str]]:
         """Return the bindings of an exchange, in the form that kombu's exchange type expects for routing."""
         prepare = self.typeof(exchange).prepare_bind
-        return [prepare(queue, exchange, key, None) for queue, key in self._exchanges.table(exchange)]
+        return [prepare(queue, exchange, key, None) for queue, key in self._exchanges.bindings_of(exchange)]
 
     def _lookup(self, exchange: str, routing_key: str, default: str | None = None) -> list[str]:
         is_direct = exchange and self.typeof(exchange).type == "direct"
-        if is_direct and all(key != routing_key for _, key in self._exchanges.table(exchange)):
+        if is_direct and all(key != routing_key for _, key in self._exchanges.bindings_of(exchange)):
             self._exchanges.refresh()  # a reply queue may have just been bound
         found: list[str] = super()._lookup(exchange, routing_key, default)
         return found
 
     # -- consumers -----------------------------------------------------------------------------------------------------
 
-    def _consuming(self) -> Consumer:
+    def _get_consumer(self) -> Consumer:
         """Return this channel's consumer, and create it on first use. This must run on Copycat's event loop."""
         if self._consumer is None:
             self._consumer = Consumer(
-                lambda queue, message: self._transport.arrive((self, queue, message, None)),
-                self._transport.fail,
+                lambda queue, message: self._transport.enqueue_message((self, queue, message, None)),
+                self._transport.enqueue_error,
                 attempts=self.attempts,
-                room=lambda: self._pool.room,
-                is_first=self._is_first_to_tell,
-                parts=self._queues.parts,
-                lose=self._lose,
+                get_capacity=lambda: self._pool.capacity,
+                claim_report=self._claim_dead_letter_report,
+                get_parts=self._queues.parts,
+                on_lost_body=self._report_lost_body,
             )
         return self._consumer
 
-    async def _is_first_to_tell(self, path: str, id: int) -> bool:
+    async def _claim_dead_letter_report(self, path: str, id: int) -> bool:
         """Record that a dead-lettered message is being reported. Return False if another worker already reported it."""
-        told: Any = await self._loop.copycat.create(ASIDE, collections.DistributedMap[tuple[str, int], bool])
-        return await told.put_if_absent((path, id), True, ttl=ASIDE_SECONDS) is None
+        reported: Any = await self._loop.copycat.create(
+            REPORTED_DEAD_LETTERS_PATH, collections.DistributedMap[tuple[str, int], bool]
+        )
+        return await reported.put_if_absent((path, id), True, ttl=REPORTED_DEAD_LETTER_TTL_SECONDS) is None
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
         """Limit the channel to `prefetch_count` unacknowledged messages. 0 means no limit."""
         super().basic_qos(prefetch_size, prefetch_count, apply_global)
-        self._update_limit()
+        self._update_prefetch_limit()
 
-    def _update_limit(self) -> None:
-        limit = self.qos.prefetch_count or (UNLIMITED if self._pool.is_of_worker else 0)
-        self._loop.tell(lambda: self._consuming().set_limit(limit))
+    def _update_prefetch_limit(self) -> None:
+        limit = self.qos.prefetch_count or (FALLBACK_PREFETCH_LIMIT if self._pool.belongs_to_worker else 0)
+        self._loop.tell(lambda: self._get_consumer().set_limit(limit))
         # Without a limit, the consumer took one message per request, and is now waiting for the next request.
-        if not self._limit:
+        if not self._prefetch_limit:
             self._is_paused = True
-        self._limit = limit
+        self._prefetch_limit = limit
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Any], Any], consumer_tag: str, **options: Any
     ) -> None:
         """Start consuming a queue, and call `callback` with each message."""
-        queue = _text(queue)
+        queue = _plain_name(queue)
 
         def deliver(raw: Payload) -> Any:
             message = self.Message(raw, channel=self)
@@ -385,66 +401,68 @@ class CopycatChannel(virtual.Channel):
         self._tag_to_queue[consumer_tag] = queue
         self._consumers.add(consumer_tag)
         self._transport._callbacks[queue] = deliver
-        if not self._pool.is_of_worker:
-            self._pool = Pool(callback)
-        if (box := self._exchanges.boxes.get(queue)) is not None:
-            box.consume(lambda message: self._transport.arrive((self, queue, message, box)))
+        if not self._pool.belongs_to_worker:
+            self._pool = WorkerPool(callback)
+        if (box := self._exchanges.local_queues.get(queue)) is not None:
+            box.consume(lambda message: self._transport.enqueue_message((self, queue, message, box)))
         else:
-            self._consume_stored(queue, consumer_tag)
+            self._consume_stored_queue(queue, consumer_tag)
         # kombu passes `nowait` for all queues of a consumer except the last. Starting earlier would favour the first
         # queue.
-        if self._limit and not options.get("nowait"):
+        if self._prefetch_limit and not options.get("nowait"):
             self.request_messages()
-        self._transport.ring()
+        self._transport.wake_event_loop()
 
-    def _consume_stored(self, queue: str, consumer_tag: str) -> None:
+    def _consume_stored_queue(self, queue: str, consumer_tag: str) -> None:
         order = cycle_by_name(self.queue_order_strategy or self._pool.queue_order_strategy)()
-        if queue in self._transport.transient:
-            self._exchanges.enter(queue, self._reader(consumer_tag))
-        levels = [self._transport.workplace.handle(path, Queue) for path in self._queues.paths_to_consume(queue)]
-        self._update_limit()
-        if self._pool.is_of_worker:
-            self._loop.tell(lambda: self._consuming().watch(self._set_aside))
-        self._loop.tell(lambda: self._consuming().consume(queue, levels, order))
+        if queue in self._transport.transient_queues:
+            self._exchanges.register_consumer(queue, self._global_consumer_id(consumer_tag))
+        levels = [self._transport.worker_location.handle(path, Queue) for path in self._queues.paths_to_consume(queue)]
+        self._update_prefetch_limit()
+        if self._pool.belongs_to_worker:
+            self._loop.tell(lambda: self._get_consumer().watch_dead_letters(self._report_dead_letter))
+        self._loop.tell(lambda: self._get_consumer().consume(queue, levels, order))
         self._is_paused = True
 
     def request_messages(self) -> None:
         """Tell the consumer that the application is ready for a message."""
-        if self._is_paused or (self._consumer is not None and not self._limit):
+        if self._is_paused or (self._consumer is not None and not self._prefetch_limit):
             self._is_paused = False
-            self._loop.tell(lambda: self._consuming().request())
+            self._loop.tell(lambda: self._get_consumer().request_messages())
 
-    def deliver(self, queue: str, message: Payload, box: Box | None) -> bool:
+    def deliver(self, queue: str, message: Payload, local_queue: LocalQueue | None) -> bool:
         """Pass a received message to its queue's callback. Return False if it was cancelled or lost in the meantime."""
         tag = message["properties"]["delivery_tag"]
         callback = self._transport._callbacks.get(queue)
-        if box is not None:
+        if local_queue is not None:
             if callback is None:
                 return False
-            self._from_boxes[tag] = box, message
-        elif self._consumer is None or not self._consumer.claim(tag):
+            self._unsettled_local_messages[tag] = local_queue, message
+        elif self._consumer is None or not self._consumer.mark_delivered(tag):
             return False
         if callback is None:  # its consumer was cancelled just now
-            self.settle(tag, Settled.RETURNED)
+            self.settle(tag, MessageOutcome.RETURNED)
             return False
         callback(message)
         return True
 
-    def _reader(self, consumer_tag: str) -> str:
+    def _global_consumer_id(self, consumer_tag: str) -> str:
         """Return an id for a consumer that is unique across all processes."""
         return f"{self._exchanges.id}/{self.channel_id}/{consumer_tag}"
 
     def _get(self, queue: str, timeout: float | None = None) -> Payload:
-        if (box := self._exchanges.boxes.get(queue)) is None:
-            message = next(filter(None, map(self._get_at, self._queues.paths(queue))), None)
+        if (box := self._exchanges.local_queues.get(queue)) is None:
+            message = next(filter(None, map(self._get_from_path, self._queues.paths(queue))), None)
         elif (message := box.get()) is not None:
-            self._from_boxes[message["properties"]["delivery_tag"]] = box, message
+            self._unsettled_local_messages[message["properties"]["delivery_tag"]] = box, message
         if message is None:
             raise Empty
         return message
 
-    def _get_at(self, path: str) -> Payload | None:
-        return self._queues.call(path, lambda queue: self._loop.wait(lambda: self._consuming().get(queue)))
+    def _get_from_path(self, path: str) -> Payload | None:
+        return self._queues.call_with_handle(
+            path, lambda queue: self._loop.wait(lambda: self._get_consumer().get(queue))
+        )
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
         """Return the next message of a queue, or None if the queue is empty.
@@ -452,7 +470,7 @@ class CopycatChannel(virtual.Channel):
         Args:
             no_ack: Whether to acknowledge the message immediately.
         """
-        message = super().basic_get(_text(queue), no_ack, **options)
+        message = super().basic_get(_plain_name(queue), no_ack, **options)
         if message is not None and no_ack:
             self.basic_ack(message.delivery_tag)
         return message
@@ -464,24 +482,26 @@ class CopycatChannel(virtual.Channel):
         self._consumers.remove(consumer_tag)
         queue = self._tag_to_queue.pop(consumer_tag)
         self._transport._callbacks.pop(queue, None)
-        if queue in self._exchanges.boxes:
-            self._drop_box(queue)  # as RabbitMQ does with a connection's exclusive queues
+        if queue in self._exchanges.local_queues:
+            self._delete_local_queue(queue)  # as RabbitMQ does with a connection's exclusive queues
             return
-        self._release(lambda consumer: consumer.cancel(queue))
-        if queue in self._transport.transient and self._exchanges.leave(queue, self._reader(consumer_tag)):
+        self._return_messages(lambda consumer: consumer.cancel(queue))
+        if queue in self._transport.transient_queues and self._exchanges.unregister_consumer(
+            queue, self._global_consumer_id(consumer_tag)
+        ):
             self.queue_delete(queue)  # this was the queue's last consumer
 
-    def _drop_box(self, queue: str) -> None:
+    def _delete_local_queue(self, queue: str) -> None:
         """Delete a local queue and its bindings, without waiting through an outage.
 
         Waiting would delay a shutdown, and the bindings are removed anyway when the process exits.
         """
         self.state.queue_bindings_delete(queue)
         with suppress(*TROUBLE):
-            Exchanges(self._transport.fail_fast_place).unbind(queue)
-        self._exchanges.close_box(queue)
+            Exchanges(self._transport.fail_fast_location).unbind(queue)
+        self._exchanges.close_local_queue(queue)
 
-    def _set_aside(self, path: str, message: Payload, attempts: int) -> None:
+    def _report_dead_letter(self, path: str, message: Payload, attempts: int) -> None:
         """Log a message that was dead-lettered because its workers kept dying, and mark its task as failed."""
         _log.error(
             "task %s was set aside after %d attempts, because its workers died with it: it is in %s",
@@ -489,33 +509,33 @@ class CopycatChannel(virtual.Channel):
             attempts,
             path,
         )
-        why = WorkerLostError(f"its workers died with it, {attempts} times")
-        self._pool.fail(self.Message(message, channel=self), why)
+        error = WorkerLostError(f"its workers died with it, {attempts} times")
+        self._pool.mark_task_failed(self.Message(message, channel=self), error)
 
-    def _lose(self, message: Payload) -> None:
+    def _report_lost_body(self, message: Payload) -> None:
         """Log a message whose large body is no longer stored, and mark its task as failed."""
-        why = DecodeError("its large arguments are gone: its queue was purged, or it was set aside for 30 days")
-        _log.error("task %s was skipped: %s", (message.get("headers") or {}).get("id"), why)
-        if self._pool.is_of_worker:
-            self._pool.fail(self.Message(message, channel=self), why)
+        error = DecodeError("its large arguments are gone: its queue was purged, or it was set aside for 30 days")
+        _log.error("task %s was skipped: %s", (message.get("headers") or {}).get("id"), error)
+        if self._pool.belongs_to_worker:
+            self._pool.mark_task_failed(self.Message(message, channel=self), error)
 
-    def settle(self, delivery_tag: str, settled: Settled) -> None:
+    def settle(self, delivery_tag: str, outcome: MessageOutcome) -> None:
         """Acknowledge or requeue a delivered message. Do nothing if it has been reassigned to another worker."""
-        if (boxed := self._from_boxes.pop(delivery_tag, None)) is not None:
-            if settled is not Settled.DONE:
+        if (boxed := self._unsettled_local_messages.pop(delivery_tag, None)) is not None:
+            if outcome is not MessageOutcome.DONE:
                 boxed[0].requeue(boxed[1])
-        elif settled is not Settled.DONE:
-            self._release(lambda consumer: consumer.settle(delivery_tag, settled))
+        elif outcome is not MessageOutcome.DONE:
+            self._return_messages(lambda consumer: consumer.settle(delivery_tag, outcome))
         elif (consumer := self._consumer) is not None:
-            self._loop.tell(lambda: consumer.settle(delivery_tag, settled))
+            self._loop.tell(lambda: consumer.settle(delivery_tag, outcome))
 
     def requeue_all(self) -> None:
         """Requeue every message that was delivered and is not acknowledged."""
-        for tag in reversed(list(self._from_boxes)):
-            self.settle(tag, Settled.REFUSED)
-        self._release(Consumer.requeue_delivered)
+        for tag in reversed(list(self._unsettled_local_messages)):
+            self.settle(tag, MessageOutcome.REFUSED)
+        self._return_messages(Consumer.requeue_delivered)
 
-    def _release(self, release: Callable[[Consumer], object]) -> None:
+    def _return_messages(self, release: Callable[[Consumer], object]) -> None:
         """Call `release` to return messages to their queues, and wait until other consumers can receive them.
 
         A worker does not wait, because its event loop has other tasks to serve.
@@ -523,9 +543,9 @@ class CopycatChannel(virtual.Channel):
         if (consumer := self._consumer) is None:
             return
         self._loop.tell(lambda: release(consumer))
-        if not self._pool.is_of_worker:
+        if not self._pool.belongs_to_worker:
             with suppress(CopycatError):  # closing the Copycat instance has already requeued them
-                self._loop.wait(consumer.wait_for_returns, self._transport.place.seconds or PARTING_SECONDS)
+                self._loop.wait(consumer.wait_for_returns, self._transport.location.seconds or CLOSE_TIMEOUT_SECONDS)
 
     def close(self) -> None:
         """Close the channel, and requeue its unacknowledged messages.
@@ -537,7 +557,7 @@ class CopycatChannel(virtual.Channel):
         try:
             super().close()
         finally:  # in an outage, cancelling a consumer may raise
-            self._from_boxes.clear()
+            self._unsettled_local_messages.clear()
             if (consumer := self._consumer) is not None:
                 self._consumer = None
                 with suppress(CopycatError):  # closing the Copycat instance has already requeued the messages
@@ -561,27 +581,29 @@ class CopycatTransport(virtual.Transport):
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
-        _keep_urls_whole(client)
-        how = client.transport_options.get("open")
+        _protect_failover_urls(client)
+        open_options = client.transport_options.get("open")
         if prefix := client.transport_options.get("global_keyprefix"):
-            _tell_of_prefix(prefix)
+            _warn_about_key_prefix(prefix)
         patience = client.transport_options.get("socket_timeout", PATIENCE_SECONDS)
-        self.fail_fast_place = Location(client.hostname, how, setting=SETTING, patience=patience)
-        self.workplace = Location(client.hostname, how, setting=SETTING)  # its calls wait through a restart
-        self.declared: dict[str, Declaration] = {}  # by queue
-        self.transient: set[str] = set()  # queues that are deleted when their last consumer leaves
-        self._arrived: Mailbox[Arrived | CopycatError] = Mailbox()
-        self._bell: tuple[int, int] | None = None  # the read and write descriptors
+        self.fail_fast_location = Location(client.hostname, open_options, setting=SETTING, patience=patience)
+        self.worker_location = Location(
+            client.hostname, open_options, setting=SETTING
+        )  # its calls wait through a restart
+        self.declared_queues: dict[str, QueueDeclaration] = {}  # by queue
+        self.transient_queues: set[str] = set()  # queues that are deleted when their last consumer leaves
+        self._incoming: Mailbox[IncomingMessage | CopycatError] = Mailbox()
+        self._wakeup_pipe: tuple[int, int] | None = None  # the read and write descriptors
 
     @property
-    def place(self) -> Location:
+    def location(self) -> Location:
         """The location that this process should use. Its calls fail fast unless the process is a worker or a beat."""
-        return self.workplace if is_worker_or_beat() else self.fail_fast_place
+        return self.worker_location if is_worker_or_beat() else self.fail_fast_location
 
     def establish_connection(self) -> Any:
         """Connect to the broker. With a list of failover URLs, all but the last fail fast, so that each is tried."""
         if self.client.hostname.removeprefix(SCHEME) in self.client.alt[:-1]:
-            _ = self.fail_fast_place.loop
+            _ = self.fail_fast_location.loop
         return super().establish_connection()
 
     def driver_version(self) -> str:
@@ -594,21 +616,21 @@ class CopycatTransport(virtual.Transport):
 
     # -- receiving, on any thread --------------------------------------------------------------------------------------
 
-    def arrive(self, arrived: Arrived) -> None:
+    def enqueue_message(self, arrived: IncomingMessage) -> None:
         """Queue a received message for delivery on the worker's thread, and wake that thread."""
-        self._arrived.put(arrived)
-        self.ring()
+        self._incoming.put(arrived)
+        self.wake_event_loop()
 
-    def fail(self, error: CopycatError) -> None:
+    def enqueue_error(self, error: CopycatError) -> None:
         """Queue the error that stopped a consumer, so that it is raised on the worker's thread."""
-        self._arrived.put(error)
-        self.ring()
+        self._incoming.put(error)
+        self.wake_event_loop()
 
-    def ring(self) -> None:
+    def wake_event_loop(self) -> None:
         """Wake kombu's event loop, if this transport is registered with one."""
-        if (bell := self._bell) is not None:
+        if (pipe := self._wakeup_pipe) is not None:
             with suppress(BlockingIOError, OSError):  # the pipe is full, or the connection is closed
-                os.write(bell[1], b"!")
+                os.write(pipe[1], b"!")
 
     # -- delivering, on the worker's thread ----------------------------------------------------------------------------
 
@@ -618,18 +640,18 @@ class CopycatTransport(virtual.Transport):
         while True:
             self._request_messages()
             try:
-                arrived = self._arrived.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
+                arrived = self._incoming.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
             except Empty:
                 raise socket.timeout from None  # noqa: UP041  # the exception that kombu expects
-            if self._hand_over(arrived):
+            if self._deliver_or_raise(arrived):
                 return
 
     def _request_messages(self) -> None:
-        if self._arrived.empty():
+        if self._incoming.empty():
             for channel in self.channels:
                 channel.request_messages()
 
-    def _hand_over(self, arrived: Arrived | CopycatError) -> bool:
+    def _deliver_or_raise(self, arrived: IncomingMessage | CopycatError) -> bool:
         if isinstance(arrived, CopycatError):
             raise ConnectError(f"no more messages: {arrived}") from arrived
         channel, *rest = arrived
@@ -637,40 +659,40 @@ class CopycatTransport(virtual.Transport):
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Register with kombu's event loop, which delivers received messages from now on."""
-        if self._bell is None:
-            self._bell = os.pipe()
-            for end in self._bell:
+        if self._wakeup_pipe is None:
+            self._wakeup_pipe = os.pipe()
+            for end in self._wakeup_pipe:
                 os.set_blocking(end, False)
-        loop.add_reader(self._bell[0], self._on_bell)
-        self.ring()  # for messages that have already arrived
+        loop.add_reader(self._wakeup_pipe[0], self._on_wakeup)
+        self.wake_event_loop()  # for messages that have already arrived
 
-    def _on_bell(self) -> None:
+    def _on_wakeup(self) -> None:
         """Deliver one message, and schedule another wake-up if more are waiting.
 
         Celery acknowledges a task in the next iteration of its event loop, and some pools run the task during delivery.
         If all messages were delivered at once and the worker were killed, all those tasks would run again.
         """
-        if self._bell is not None:
+        if self._wakeup_pipe is not None:
             with suppress(BlockingIOError):
-                os.read(self._bell[0], 65536)
+                os.read(self._wakeup_pipe[0], 65536)
         try:
-            if not self._arrived.empty():
-                self._hand_over(self._arrived.get())
+            if not self._incoming.empty():
+                self._deliver_or_raise(self._incoming.get())
         finally:
             self._request_messages()
-            if not self._arrived.empty():
-                self.ring()
+            if not self._incoming.empty():
+                self.wake_event_loop()
 
     def close_connection(self, connection: Any) -> None:
         """Close all channels."""
         super().close_connection(connection)
-        bell, self._bell = self._bell, None
-        for end in bell or ():
+        pipe, self._wakeup_pipe = self._wakeup_pipe, None
+        for end in pipe or ():
             os.close(end)
 
 
 @cache
-def _tell_of_prefix(prefix: str) -> None:
+def _warn_about_key_prefix(prefix: str) -> None:
     """Warn, once per process, that `global_keyprefix` is not supported.
 
     The prefix cannot simply become the namespace, because tasks that are already queued outside that namespace would
@@ -683,7 +705,7 @@ def _tell_of_prefix(prefix: str) -> None:
     )
 
 
-def _keep_urls_whole(client: Any) -> None:
+def _protect_failover_urls(client: Any) -> None:
     """Stop kombu from parsing failover URLs, by removing the scheme from the list and restoring it on the current URL.
 
     When kombu fails over, it parses the next URL, which fails if the URL names several servers. It leaves a name

@@ -39,27 +39,27 @@ from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
 
-ClearUp = Callable[[], Awaitable[None]]
+CleanupCallback = Callable[[], Awaitable[None]]
 
-UNLIMITED: Final = 64
+FALLBACK_PREFETCH_LIMIT: Final = 64
 """The number of messages that a worker reserves at once if it has no prefetch limit."""
-PARTING_SECONDS: Final = 5.0
+CLOSE_TIMEOUT_SECONDS: Final = 5.0
 """How long closing waits for acknowledgements to be stored. Tasks whose acknowledgement is lost run again."""
-ASIDE_SECONDS: Final = 3.0
+DEAD_LETTER_POLL_SECONDS: Final = 3.0
 """The interval at which a worker checks for dead-lettered messages."""
-TAKEN_SECONDS: Final = 30 * 86400.0
+TAKEN_BODY_TTL_SECONDS: Final = 30 * 86400.0
 """How long a large message body is kept after a worker last took the message.
 
 The message may be dead-lettered, or its worker may be killed before it removes the body.
 """
-PARALLEL: Final = 2
+TASKS_PER_POOL_PROCESS: Final = 2
 """The number of tasks that are dispatched per process or thread, if the pool has more than one.
 
 With two, a process can run one task while the acknowledgement of the previous task is being stored.
 """
 
 
-class Settled(enum.Enum):
+class MessageOutcome(enum.Enum):
     """The outcome of a reserved message: it is either removed from its queue or requeued."""
 
     DONE = enum.auto()
@@ -86,44 +86,48 @@ class Consumer:
 
     def __init__(
         self,
-        arrive: Callable[[str, Message], object],
-        fail: Callable[[CopycatError], object],
+        on_message: Callable[[str, Message], object],
+        on_error: Callable[[CopycatError], object],
         *,
         attempts: int,
-        room: Callable[[], float],
-        is_first: Callable[[str, int], Awaitable[bool]],
-        parts: Callable[[str], Awaitable[Parts | None]],
-        lose: Callable[[Message], object],
+        get_capacity: Callable[[], float],
+        claim_report: Callable[[str, int], Awaitable[bool]],
+        get_parts: Callable[[str], Awaitable[Parts | None]],
+        on_lost_body: Callable[[Message], object],
     ) -> None:
-        self._arrive = arrive
-        self._fail = fail
-        self._attempts = attempts
-        self._room = room
-        self._limit = 0
-        self._is_requested = False  # whether to take messages; without a limit: whether to take one more
+        self._on_message = on_message
+        self._on_error = on_error
+        self._attempts_max = attempts
+        self._get_capacity = get_capacity
+        self._prefetch_limit = 0
+        self._wants_messages = False  # whether to take messages; without a limit: whether to take one more
         self._queues: dict[str, Sequence[Queue]] = {}  # the priority levels of each, by name
-        self._order: Any = None  # a cycle of `kombu.utils.scheduling`, of the names
-        self._waiting: set[Task[Any] | None] = set()  # tasks that wait for a message
-        self._held: dict[str, tuple[Future[Settled], Task[Any]]] = {}  # by delivery tag, with the task that holds it
+        self._queue_order: Any = None  # a cycle of `kombu.utils.scheduling`, of the names
+        self._waiting_tasks: set[Task[Any] | None] = set()  # tasks that wait for a message
+        self._held_by_tag: dict[
+            str, tuple[Future[MessageOutcome], Task[Any]]
+        ] = {}  # by delivery tag, with the task that holds it
         self._undelivered: dict[str, str] = {}  # queue name by tag, for messages that the application has not seen
-        self._returning: set[Task[Any]] = set()
+        self._requeuing_tasks: set[Task[Any]] = set()
         # The queue name and message of each task whose message is held but not yet dispatched.
-        self._next: dict[Task[Any] | None, tuple[str, Message]] = {}
-        self._begun: set[Task[Any] | None] = set()  # tasks whose message is dispatched, until its outcome is stored
-        self._pauses = Backoff(1.0)  # used after the servers refuse a request
-        self._is_first = is_first
-        self._parts = parts
-        self._lose = lose
-        self._in_order = Lock()  # keeps messages from overtaking one whose large body is being read
-        self._is_watching = False
-        self._watching = TaskOwner("messages set aside")
+        self._prefetched_messages: dict[Task[Any] | None, tuple[str, Message]] = {}
+        self._dispatched_tasks: set[Task[Any] | None] = (
+            set()
+        )  # tasks whose message is dispatched, until its outcome is stored
+        self._backoff = Backoff(1.0)  # used after the servers refuse a request
+        self._claim_report = claim_report
+        self._get_parts = get_parts
+        self._on_lost_body = on_lost_body
+        self._delivery_order_lock = Lock()  # keeps messages from overtaking one whose large body is being read
+        self._is_watching_dead_letters = False
+        self._dead_letter_tasks = TaskOwner("messages set aside")
         self._tasks = TaskOwner("messages")  # one for each message that is waited for, held or settled
 
     def set_limit(self, limit: int) -> None:
         """Set the prefetch limit. With 0 there is no limit, and each `request_messages` call takes one message."""
-        self._limit = limit
-        self._fill()
-        self._hand_over()  # the pool's capacity changes with the limit
+        self._prefetch_limit = limit
+        self._start_waiting_tasks()
+        self._dispatch_prefetched()  # the pool's capacity changes with the limit
 
     def consume(self, name: str, queues: Sequence[Queue], order: Any) -> None:
         """Add a queue to consume from. No messages are taken until the next `request_messages` call.
@@ -134,39 +138,41 @@ class Consumer:
             order: A cycle from `kombu.utils.scheduling`, which decides from which queue to take next.
         """
         self._queues[name] = queues
-        self._order = order
-        self._is_requested = False
-        self._begin_again()
+        self._queue_order = order
+        self._wants_messages = False
+        self._restart_waiting_tasks()
 
-    def request(self) -> None:
+    def request_messages(self) -> None:
         """Start taking messages up to the prefetch limit, or take one message if there is no limit."""
-        self._is_requested = True
-        self._fill()
+        self._wants_messages = True
+        self._start_waiting_tasks()
 
-    def claim(self, tag: str) -> bool:
+    def mark_delivered(self, tag: str) -> bool:
         """Mark a message as delivered. Return False if it was already requeued or lost. Any thread may call this."""
         return self._undelivered.pop(tag, None) is not None
 
-    def watch(self, tell: Callable[[str, Message, int], object]) -> None:
+    def watch_dead_letters(self, report: Callable[[str, Message, int], object]) -> None:
         """Start polling for dead-lettered messages. Only one of all workers reports each message.
 
         Args:
             report: Called in a thread with the queue path, the message, and its number of delivery attempts.
         """
-        if not self._is_watching:
-            self._is_watching = True
-            self._watching.start(self._look_aside(tell))
+        if not self._is_watching_dead_letters:
+            self._is_watching_dead_letters = True
+            self._dead_letter_tasks.start(self._poll_dead_letters(report))
 
-    async def _look_aside(self, tell: Callable[[str, Message, int], object]) -> None:
-        pauses = Backoff(ASIDE_SECONDS)
+    async def _poll_dead_letters(self, report: Callable[[str, Message, int], object]) -> None:
+        backoff = Backoff(DEAD_LETTER_POLL_SECONDS)
         seen = set[tuple[str, int]]()
         while True:
-            await pauses.pause()
+            await backoff.pause()
             for queue in [queue for levels in self._queues.values() for queue in levels]:
                 try:
                     async for dead in queue.dead():
-                        if (queue.path, dead.id) not in seen and await self._is_first(queue.path, dead.id):
-                            await to_thread(tell, queue.path, await self._whole(queue.path, dead.item), dead.attempts)
+                        if (queue.path, dead.id) not in seen and await self._claim_report(queue.path, dead.id):
+                            await to_thread(
+                                report, queue.path, await self._load_message(queue.path, dead.item), dead.attempts
+                            )
                         seen.add((queue.path, dead.id))
                 except ClosedError:
                     return
@@ -176,31 +182,33 @@ class Consumer:
     def cancel(self, name: str) -> None:
         """Stop consuming a queue, and requeue its undelivered messages. Delivered messages stay reserved."""
         if self._queues.pop(name, None) is not None:
-            self._begin_again()
-        self._next = {task: lined_up for task, lined_up in self._next.items() if lined_up[0] != name}
+            self._restart_waiting_tasks()
+        self._prefetched_messages = {
+            task: lined_up for task, lined_up in self._prefetched_messages.items() if lined_up[0] != name
+        }
         for tag, queue in self._undelivered.copy().items():
-            if queue == name and self.claim(tag):
-                self.settle(tag, Settled.RETURNED)
+            if queue == name and self.mark_delivered(tag):
+                self.settle(tag, MessageOutcome.RETURNED)
 
-    def settle(self, tag: str, settled: Settled) -> None:
+    def settle(self, tag: str, settled: MessageOutcome) -> None:
         """Acknowledge or requeue a reserved message. Do nothing if the message is no longer reserved."""
-        outcome, task = self._held.pop(tag, (None, None))
+        outcome, task = self._held_by_tag.pop(tag, (None, None))
         if outcome is not None and task is not None and not outcome.done():
             outcome.set_result(settled)
-            if settled is not Settled.DONE:
-                self._returning.add(task)
-                task.add_done_callback(self._returning.discard)
-            self._fill()  # in the same iteration, so that both commands are sent together
+            if settled is not MessageOutcome.DONE:
+                self._requeuing_tasks.add(task)
+                task.add_done_callback(self._requeuing_tasks.discard)
+            self._start_waiting_tasks()  # in the same iteration, so that both commands are sent together
 
     def requeue_delivered(self) -> None:
         """Requeue all messages that were delivered but not yet acknowledged."""
-        for tag in [tag for tag in self._held if tag not in self._undelivered]:
-            self.settle(tag, Settled.REFUSED)
+        for tag in [tag for tag in self._held_by_tag if tag not in self._undelivered]:
+            self.settle(tag, MessageOutcome.REFUSED)
 
     async def wait_for_returns(self, seconds: float) -> None:
         """Wait at most `seconds` until all requeued messages are back in their queues."""
-        if self._returning:
-            await wait(self._returning, timeout=seconds)
+        if self._requeuing_tasks:
+            await wait(self._requeuing_tasks, timeout=seconds)
 
     async def get(self, queue: Queue) -> Message | None:
         """Reserve and return the next message of `queue` without waiting, or return None if the queue is empty."""
@@ -208,8 +216,8 @@ class Consumer:
 
         async def hold() -> None:
             try:
-                async with queue.take(attempts=self._attempts, timeout=0) as job:
-                    done = await self._hold(queue, job, None, arrived.set_result)
+                async with queue.take(attempts=self._attempts_max, timeout=0) as job:
+                    done = await self._hold_until_settled(queue, job, None, arrived.set_result)
                 if done is not None:
                     await done()
             except LockTimeoutError:
@@ -226,90 +234,92 @@ class Consumer:
     async def close(self) -> None:
         """Requeue all unacknowledged messages, and wait until the cluster has stored every outcome."""
         self._queues.clear()
-        self._next.clear()
-        self._begin_again()
-        for tag in list(self._held):
-            self.settle(tag, Settled.RETURNED)
-        await self._tasks.wait_for_all(PARTING_SECONDS)
+        self._prefetched_messages.clear()
+        self._restart_waiting_tasks()
+        for tag in list(self._held_by_tag):
+            self.settle(tag, MessageOutcome.RETURNED)
+        await self._tasks.wait_for_all(CLOSE_TIMEOUT_SECONDS)
         await self._tasks.close()
-        await self._watching.close()
+        await self._dead_letter_tasks.close()
 
     # -- holding -------------------------------------------------------------------------------------------------------
 
-    def _begin_again(self) -> None:
+    def _restart_waiting_tasks(self) -> None:
         """Cancel the tasks that wait for a message, and start new tasks, because the set of queues has changed."""
-        for task in self._waiting:
+        for task in self._waiting_tasks:
             if task is not None:
                 task.cancel()
-        self._waiting.clear()
-        if self._order is not None:
-            self._order.update(list(self._queues))
-        self._fill()
+        self._waiting_tasks.clear()
+        if self._queue_order is not None:
+            self._queue_order.update(list(self._queues))
+        self._start_waiting_tasks()
 
-    def _fill(self) -> None:
-        while self._queues and self._is_requested and self._has_capacity():
-            names = self._order.consume(len(self._queues))
-            self._order.rotate(names[0])  # so that concurrent requests begin with different queues
-            self._waiting.add(self._tasks.start(self._take({name: self._queues[name] for name in names})))
+    def _start_waiting_tasks(self) -> None:
+        while self._queues and self._wants_messages and self._can_prefetch_more():
+            names = self._queue_order.consume(len(self._queues))
+            self._queue_order.rotate(names[0])  # so that concurrent requests begin with different queues
+            self._waiting_tasks.add(self._tasks.start(self._take_message({name: self._queues[name] for name in names})))
 
-    def _has_capacity(self) -> bool:
-        if self._limit:
-            return len(self._waiting) + len(self._held) < self._limit
-        return not self._waiting and not self._undelivered
+    def _can_prefetch_more(self) -> bool:
+        if self._prefetch_limit:
+            return len(self._waiting_tasks) + len(self._held_by_tag) < self._prefetch_limit
+        return not self._waiting_tasks and not self._undelivered
 
-    async def _take(self, queues: dict[str, Sequence[Queue]]) -> None:
+    async def _take_message(self, queues: dict[str, Sequence[Queue]]) -> None:
         """Wait for a message from the first non-empty queue in `queues`, and hold it until it is settled."""
         found = {queue.path: (name, queue) for name, levels in queues.items() for queue in levels}
         job: HeldItem[Item] | None = None
-        done: ClearUp | None = None
+        cleanup: CleanupCallback | None = None
         try:
-            async with await next_scope([queue for _, queue in found.values()], self._scope) as job:
-                self._waiting.discard(current_task())
+            async with await next_scope([queue for _, queue in found.values()], self._take_scope) as job:
+                self._waiting_tasks.discard(current_task())
                 name, queue = found[job.path]
-                self._order.rotate(name)
-                ending = await self._hold(queue, job, name, partial(self._line_up, name))
-            done = ending  # not reached if the reservation was lost
+                self._queue_order.rotate(name)
+                pending_cleanup = await self._hold_until_settled(
+                    queue, job, name, partial(self._enqueue_for_dispatch, name)
+                )
+            cleanup = pending_cleanup  # not reached if the reservation was lost
         except (LostError, SessionExpiredError) as error:
             _log.warning("a message of %s goes to another worker: %s", ", ".join(queues), error)
         except RetryableError as error:
             if job is None:
                 _log.info("cannot take messages, retrying in a moment: %s", error)
-                await self._pauses.pause()
+                await self._backoff.pause()
         except ClosedError:
             return
         except CopycatError as error:
             if job is None:
-                self._fail(error)
+                self._on_error(error)
                 return
             _log.exception("a message in %s is not a valid Celery message", ", ".join(queues))
         finally:
-            self._waiting.discard(current_task())
-            self._next.pop(current_task(), None)
-            self._begun.discard(current_task())
-            self._hand_over()
-        self._fill()
-        if done is not None:
-            await done()
+            self._waiting_tasks.discard(current_task())
+            self._prefetched_messages.pop(current_task(), None)
+            self._dispatched_tasks.discard(current_task())
+            self._dispatch_prefetched()
+        self._start_waiting_tasks()
+        if cleanup is not None:
+            await cleanup()
 
-    def _line_up(self, name: str, message: Message) -> None:
+    def _enqueue_for_dispatch(self, name: str, message: Message) -> None:
         """Queue a reserved message, to be dispatched as soon as the worker's pool has capacity."""
-        if not self._limit:
-            self._is_requested = False
-        self._next[current_task()] = name, message
-        self._hand_over()
+        if not self._prefetch_limit:
+            self._wants_messages = False
+        self._prefetched_messages[current_task()] = name, message
+        self._dispatch_prefetched()
 
-    def _hand_over(self) -> None:
-        while self._next and len(self._begun) < self._room():
-            task = next(iter(self._next))
-            self._begun.add(task)
-            self._arrive(*self._next.pop(task))
+    def _dispatch_prefetched(self) -> None:
+        while self._prefetched_messages and len(self._dispatched_tasks) < self._get_capacity():
+            task = next(iter(self._prefetched_messages))
+            self._dispatched_tasks.add(task)
+            self._on_message(*self._prefetched_messages.pop(task))
 
-    def _scope(self, queue: Queue, timeout: float | None) -> Any:
-        return queue.take(attempts=self._attempts, timeout=timeout)
+    def _take_scope(self, queue: Queue, timeout: float | None) -> Any:
+        return queue.take(attempts=self._attempts_max, timeout=timeout)
 
-    async def _hold(
-        self, queue: Queue, job: HeldItem[Item], name: str | None, arrive: Callable[[Message], object]
-    ) -> ClearUp | None:
+    async def _hold_until_settled(
+        self, queue: Queue, job: HeldItem[Item], name: str | None, on_message: Callable[[Message], object]
+    ) -> CleanupCallback | None:
         """Hold a reserved message until it is acknowledged, requeued or lost.
 
         Args:
@@ -321,60 +331,60 @@ class Consumer:
         item = job.item
         tag = f"{job.path}/{job.token}"
         session_id = queue.session.session_id
-        held: Future[Settled] = get_running_loop().create_future()
-        self._held[tag] = held, cast("Task[Any]", current_task())
+        held: Future[MessageOutcome] = get_running_loop().create_future()
+        self._held_by_tag[tag] = held, cast("Task[Any]", current_task())
         if name is not None:
             self._undelivered[tag] = name
             if name not in self._queues:  # it was cancelled just now
-                self.settle(tag, Settled.RETURNED)
+                self.settle(tag, MessageOutcome.RETURNED)
         try:
-            async with self._in_order:
-                message = await self._whole(job.path, item)
+            async with self._delivery_order_lock:
+                message = await self._load_message(job.path, item)
             if isinstance(item, tuple) and message["body"] is None:
-                await to_thread(self._lose, message)
-                return partial(self._clear_up, queue, item[0], session_id)
+                await to_thread(self._on_lost_body, message)
+                return partial(self._remove_large_body, queue, item[0], session_id)
             message["properties"]["delivery_tag"] = tag
             message["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
             if not held.done():  # it is done if the consumer was cancelled or closed in the meantime
-                arrive(message)
+                on_message(message)
             settled = await held
         finally:
-            self._held.pop(tag, None)
+            self._held_by_tag.pop(tag, None)
             self._undelivered.pop(tag, None)
-        if settled is not Settled.DONE:
-            await queue.put_back(job, counts=settled is Settled.REFUSED)
+        if settled is not MessageOutcome.DONE:
+            await queue.put_back(job, counts=settled is MessageOutcome.REFUSED)
             return None
-        return partial(self._clear_up, queue, item[0], session_id) if isinstance(item, tuple) else None
+        return partial(self._remove_large_body, queue, item[0], session_id) if isinstance(item, tuple) else None
 
     # -- large bodies --------------------------------------------------------------------------------------------------
 
-    async def _whole(self, path: str, item: Item) -> Message:
+    async def _load_message(self, path: str, item: Item) -> Message:
         """Return the message in a queue item, and load its body if that is stored in parts. A lost body is None."""
         if not isinstance(item, tuple):
             return item
         name, message = item
-        if (parts := await self._parts(path)) is None:
+        if (parts := await self._get_parts(path)) is None:
             return message
-        self._tasks.start(self._keep(parts, name))
+        self._tasks.start(self._extend_body_ttl(parts, name))
         return {**message, "body": await parts.read(name)}
 
-    async def _keep(self, parts: Parts, name: str) -> None:
+    async def _extend_body_ttl(self, parts: Parts, name: str) -> None:
         # Full servers refuse this command. Continue anyway, because running tasks is what frees space.
         with suppress(CopycatError):
-            await parts.keep(name, TAKEN_SECONDS)
+            await parts.keep(name, TAKEN_BODY_TTL_SECONDS)
 
-    async def _clear_up(self, queue: Queue, name: str, session_id: int) -> None:
+    async def _remove_large_body(self, queue: Queue, name: str, session_id: int) -> None:
         """Remove the large body of a finished message, but only if the acknowledgement was certainly stored.
 
         That is certain once the cluster has responded to a later call in the same session.
         """
         with suppress(ClosedError, *TROUBLE):
-            parts = await self._parts(queue.path)
+            parts = await self._get_parts(queue.path)
             if parts is not None and queue.session.session_id == session_id:
                 await parts.remove(name)
 
 
-class Pool:
+class WorkerPool:
     """A view of the execution pool of the Celery worker that owns a kombu message callback.
 
     Celery submits every message that it receives to its pool, and starts the next task as soon as one finishes. The
@@ -389,7 +399,7 @@ class Pool:
         self._worker: Any = owner if hasattr(owner, "initial_prefetch_count") else None
 
     @property
-    def is_of_worker(self) -> bool:
+    def belongs_to_worker(self) -> bool:
         """Whether the message callback belongs to a Celery worker, rather than to another kombu consumer."""
         return self._worker is not None
 
@@ -403,19 +413,19 @@ class Pool:
             is_ordered = worker.app.amqp.queues._consume_from is not None
         return "priority" if is_ordered else "round_robin"
 
-    def fail(self, message: Any, why: Exception) -> None:
+    def mark_task_failed(self, message: Any, error: Exception) -> None:
         """Mark a message's task as failed in the result backend, so that callers who wait for it get `error`."""
         app = self._worker.app
         headers = message.headers
         task = app.tasks.get(headers.get("task"))
         embedded = message.payload[2] if message.body else None
         request = Context({**headers, **(embedded or {})})
-        is_kept = not (headers.get("ignore_result") or (task is not None and task.ignore_result))
+        store_result = not (headers.get("ignore_result") or (task is not None and task.ignore_result))
         backend = app.backend if task is None else task.backend
-        backend.mark_as_failure(request.id, why, request=request, store_result=is_kept)
+        backend.mark_as_failure(request.id, error, request=request, store_result=store_result)
 
     @property
-    def room(self) -> float:
+    def capacity(self) -> float:
         """The number of tasks that the pool can accept, including those that it already has. Any thread may read it."""
         worker = self._worker
         if worker is None or not worker.initial_prefetch_count:
@@ -424,4 +434,4 @@ class Pool:
             return inf  # rate-limited tasks wait in the worker without occupying the pool
         processes = worker.controller.max_concurrency or worker.pool.num_processes or 1
         waiting = worker.qos.value - worker.initial_prefetch_count  # tasks that wait in the worker for their ETA
-        return float(processes * (PARALLEL if processes > 1 else 1) + waiting)
+        return float(processes * (TASKS_PER_POOL_PROCESS if processes > 1 else 1) + waiting)

@@ -33,7 +33,7 @@ def to_stored(message: Message, serializer: Serializer) -> Message:
     as_json: dict[str, dict[Any, Any]] = {}
     for section in ("headers", "properties"):
         fields = message.get(section) or {}
-        if _is_plain(fields):
+        if _needs_no_conversion(fields):
             stored[section] = dict(fields)
             continue
         stored[section] = {}
@@ -51,16 +51,16 @@ def to_stored(message: Message, serializer: Serializer) -> Message:
     return stored
 
 
-def _is_plain(value: Any) -> bool:
+def _needs_no_conversion(value: Any) -> bool:
     """Return True if a value can certainly be stored without conversion. This is the fast path of `to_stored`."""
-    kind = type(value)
-    if kind is str:
+    cls = type(value)
+    if cls is str:
         return bool(value.isascii())
-    if kind is dict:
-        return all(map(_is_plain, value)) and all(map(_is_plain, value.values()))
-    if kind is list:
-        return all(map(_is_plain, value))
-    return kind in _SCALARS
+    if cls is dict:
+        return all(map(_needs_no_conversion, value)) and all(map(_needs_no_conversion, value.values()))
+    if cls is list:
+        return all(map(_needs_no_conversion, value))
+    return cls in _SCALARS
 
 
 class ReceivedMessage(virtual.Message):

@@ -22,11 +22,11 @@ Queue = DistributedQueue[Item]  # its calls are awaited on Copycat's event loop
 PartMap = DistributedMap[str, bytes]
 T = TypeVar("T")
 
-PARTS: Final = "celery/parts"
+PARTS_PATH_PREFIX: Final = "celery/parts"
 
-LEVELS_MAX: Final = 4
+PRIORITY_LEVELS_MAX: Final = 4
 """The maximum number of priority levels of a queue. It is small because a worker must poll every level."""
-UNCONFIRMED_SECONDS: Final = 30.0
+UNCONFIRMED_PUT_TIMEOUT_SECONDS: Final = 30.0
 """The timeout for storing a message in the background when the sender does not wait for confirmation."""
 UNCONFIRMED_BYTES_MAX: Final = 128 << 10
 """The largest body that is sent without waiting for confirmation. A larger body may need splitting, or be refused."""
@@ -34,7 +34,7 @@ DEDUPLICATION_SECONDS: Final = 60.0
 """How long a queue remembers a finished message's id, to ignore a duplicate that kombu resends after a timeout."""
 
 
-class Declaration(NamedTuple):
+class QueueDeclaration(NamedTuple):
     """The arguments with which a connection has declared a queue."""
 
     max_priority: int = 0
@@ -43,15 +43,15 @@ class Declaration(NamedTuple):
     @property
     def levels(self) -> int:
         """The number of priority levels."""
-        return min(self.max_priority + 1, LEVELS_MAX)
+        return min(self.max_priority + 1, PRIORITY_LEVELS_MAX)
 
 
 def parts_path(path: str) -> str:
     """Return the path of the map that stores the parts of large values for the resource at `path`."""
-    return PARTS + path.removeprefix("celery")
+    return PARTS_PATH_PREFIX + path.removeprefix("celery")
 
 
-class Queues:
+class StoredQueues:
     """One connection's access to the Celery queues that are stored in the cluster.
 
     Any thread may call the methods that are not coroutines.
@@ -61,11 +61,11 @@ class Queues:
         declared: The queues that the connection has declared. Other connections may have declared more priority levels.
     """
 
-    def __init__(self, place: Callable[[], Location], declared: dict[str, Declaration]) -> None:
-        self._place = place
+    def __init__(self, get_location: Callable[[], Location], declared: dict[str, QueueDeclaration]) -> None:
+        self._get_location = get_location
         self._declared = declared
-        self._loop: Loop = place().loop
-        self._path_bytes_max = place().path_bytes_max
+        self._loop: Loop = get_location().loop
+        self._path_bytes_max = get_location().path_bytes_max
 
     # -- paths ---------------------------------------------------------------------------------------------------------
 
@@ -83,8 +83,8 @@ class Queues:
             queue: The name of the queue.
             at_least: The number of levels, from the lowest, to include even if they do not exist.
         """
-        paths = [self._path(queue, level) for level in range(LEVELS_MAX)]
-        timeout = self._place().seconds or ...
+        paths = [self._path(queue, level) for level in range(PRIORITY_LEVELS_MAX)]
+        timeout = self._get_location().seconds or ...
 
         async def exist() -> list[bool]:
             return await gather(*(self._loop.copycat.exists(path, timeout=timeout) for path in paths[at_least:]))
@@ -94,16 +94,16 @@ class Queues:
 
     def paths_to_consume(self, queue: str) -> list[str]:
         """Return the paths of a queue's existing or declared priority levels, highest priority first."""
-        return self.paths(queue, at_least=self._declared.get(queue, Declaration()).levels)
+        return self.paths(queue, at_least=self._declared.get(queue, QueueDeclaration()).levels)
 
-    def call(self, path: str, function: Callable[[Any], T], resource: Any = Queue) -> T:
+    def call_with_handle(self, path: str, function: Callable[[Any], T], resource: Any = Queue) -> T:
         """Call `function` with the handle of the resource at `path`, which is created if it does not exist."""
-        place = self._place()
+        location = self._get_location()
         try:
-            return function(place.handle(path, resource))
+            return function(location.handle(path, resource))
         except UnknownResourceError:  # another process has deleted it
-            place.forget(path, resource)
-            return function(place.handle(path, resource))
+            location.forget(path, resource)
+            return function(location.handle(path, resource))
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
@@ -119,16 +119,16 @@ class Queues:
         Raises:
             TooLargeError: If the body or the headers are too large.
         """
-        declared = self._declared.get(queue) or Declaration()
+        declared = self._declared.get(queue) or QueueDeclaration()
         priority = min(priority_of(message), declared.max_priority)
         path = self._path(queue, priority * declared.levels // (declared.max_priority + 1))
         options = {"delay": delay, "ttl": ttl_of(message, declared.message_ttl, delay)}
         if not confirm and len(message["body"] or "") <= UNCONFIRMED_BYTES_MAX:
-            self._loop.start(self._put_unconfirmed, self._place().handle(path, Queue), message, options)
+            self._loop.start(self._put_unconfirmed, self._get_location().handle(path, Queue), message, options)
             return
-        once = {"id": message["properties"]["delivery_tag"], "keep_id": DEDUPLICATION_SECONDS}
+        deduplication = {"id": message["properties"]["delivery_tag"], "keep_id": DEDUPLICATION_SECONDS}
         try:
-            self._store(path, message, **options, **once)
+            self._store(path, message, **options, **deduplication)
         except NotYetSupportedError:
             self._store(path, message, **options)
 
@@ -137,44 +137,46 @@ class Queues:
 
         This runs on the event loop.
         """
-        sent = queue.put(message, timeout=UNCONFIRMED_SECONDS, **options)
+        sent = queue.put(message, timeout=UNCONFIRMED_PUT_TIMEOUT_SECONDS, **options)
 
         async def confirm() -> None:
             try:
                 await sent
             except UnknownResourceError:  # another process has deleted the queue
-                self._place().forget(queue.path, Queue)
+                self._get_location().forget(queue.path, Queue)
                 created = await self._loop.copycat.create(queue.path, Queue)
-                await created.put(message, timeout=UNCONFIRMED_SECONDS, **options)
+                await created.put(message, timeout=UNCONFIRMED_PUT_TIMEOUT_SECONDS, **options)
 
         return confirm()
 
     def _store(self, path: str, message: Message, **options: Any) -> None:
         """Put a message into the queue at `path`. If the body is too large, store it separately in parts."""
         with suppress(TooLargeError):
-            self.call(path, lambda queue: self._loop.call(queue.put, message, **options))
+            self.call_with_handle(path, lambda queue: self._loop.call(queue.put, message, **options))
             return
         rest = {**message, "body": None}
 
-        def split(queue: Queue, entries: PartMap) -> None:
+        def put_in_parts(queue: Queue, entries: PartMap) -> None:
             def refer(name: str) -> Any:
                 item: Item = name, rest
                 return queue.put(item, **options)
 
             self._loop.wait(Parts(self._loop, entries).write, message["body"] or b"", refer, ttl=options["ttl"])
 
-        self.call(path, lambda queue: self.call(self._parts_path(path), partial(split, queue), PartMap))
+        self.call_with_handle(
+            path, lambda queue: self.call_with_handle(self._parts_path(path), partial(put_in_parts, queue), PartMap)
+        )
 
     # -- whole queues --------------------------------------------------------------------------------------------------
 
     def size(self, queue: str) -> int:
         """Return the number of waiting messages in a queue. Missing declared priority levels are created."""
         paths = self.paths(queue, at_least=self._declared[queue].levels if queue in self._declared else 0)
-        return sum(self.call(path, lambda found: self._loop.call(found.size)) for path in paths)
+        return sum(self.call_with_handle(path, lambda found: self._loop.call(found.size)) for path in paths)
 
     def purge(self, queue: str) -> int:
         """Remove all waiting messages from a queue, including delayed messages, and return their number."""
-        return sum(self.call(path, partial(self._loop.wait, self._clear)) for path in self.paths(queue))
+        return sum(self.call_with_handle(path, partial(self._loop.wait, self._clear)) for path in self.paths(queue))
 
     async def _clear(self, queue: Queue) -> int:
         """Remove the waiting messages of one priority level, and the large bodies that are no longer referenced."""
@@ -197,12 +199,12 @@ class Queues:
 
     def delete(self, queue: str) -> None:
         """Delete all priority levels of a queue, including the stored parts of large message bodies."""
-        place = self._place()
+        location = self._get_location()
         for path in self.paths(queue):
             # Delete the parts first, so that a retry after an error still finds this level.
             for each, resource in ((self._parts_path(path), PartMap), (path, Queue)):
-                place.copycat.delete(each, timeout=place.seconds or ...)
-                place.forget(each, resource)
+                location.copycat.delete(each, timeout=location.seconds or ...)
+                location.forget(each, resource)
 
     # -- large bodies --------------------------------------------------------------------------------------------------
 

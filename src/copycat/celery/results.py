@@ -26,7 +26,7 @@ from kombu.utils.encoding import bytes_to_str
 
 from copycat import collections
 from copycat.blocking import DistributedMap
-from copycat.celery.broker import PartMap, TooLargeToStoreError, parts_path, refusing
+from copycat.celery.broker import PartMap, TooLargeToStoreError, parts_path, translate_too_large
 from copycat.celery.role import is_worker_or_beat
 from copycat.errors import (
     CommandTimeoutError,
@@ -51,28 +51,28 @@ from copycat.plugins import (
 )
 from copycat.util.clock import monotonic
 
-RESULTS: Final = "celery/results"
+RESULTS_PATH: Final = "celery/results"
 SETTING: Final = "result_backend"
 
-LOOK_SECONDS: Final = 5.0
+POLL_INTERVAL_SECONDS_MAX: Final = 5.0
 """The longest interval between reads while waiting for a result. Events can be missed if a session is lost."""
 
-OUTAGE_SECONDS: Final = 30.0
+OUTAGE_WAIT_SECONDS: Final = 30.0
 """How long an outage may last before a caller that waits without a timeout gets the error."""
 
 RETRY_SECONDS: Final = 0.1
 """The time between two reads during an outage."""
 
-FIRST_LOOK_SECONDS: Final = 0.1
+FIRST_CHORD_CHECK_SECONDS: Final = 0.1
 """The delay before Celery's `chord_unlock` task first checks whether a chord is complete."""
 
-INTERVAL_SECONDS: Final = 0.5
+DEFAULT_POLL_INTERVAL_SECONDS: Final = 0.5
 """Celery's default interval between two reads of a result."""
 
 ResultMap = collections.DistributedMap[str, Any]
 T = TypeVar("T")
 
-_deadline: Final[ContextVar[float | None]] = ContextVar("deadline", default=None)
+_wait_deadline: Final[ContextVar[float | None]] = ContextVar("deadline", default=None)
 """The deadline of the current wait for a result, or None if there is no wait in progress.
 
 It is a context variable because Celery does not pass the timeout to the reads that it makes while waiting.
@@ -99,13 +99,15 @@ class Backend(KeyValueStoreBackend):
         self._transport_options = transport_options
         socket_timeout = transport_options.get("socket_timeout")
         place = partial(Location, url or "", transport_options.get("open"), setting=SETTING)
-        self._patient = place()
-        self._outside_workers = place(patience=socket_timeout)
-        self._polling = place(patience=min(PATIENCE_SECONDS, socket_timeout or inf))  # so that waits end on time
-        self._lifetime = self._ttl(self.expires)
-        self._failure_lifetime = self._ttl(app.conf.get("result_failure_expires"))
-        self._chord_lifetime = self._ttl(app.conf.get("result_chord_expires"))
-        app.AsyncResult._maybe_reraise_parent_error = _check_parents  # each application has its own subclass
+        self._worker_location = place()
+        self._client_location = place(patience=socket_timeout)
+        self._polling_location = place(
+            patience=min(PATIENCE_SECONDS, socket_timeout or inf)
+        )  # so that waits end on time
+        self._result_ttl = self._expires_to_ttl(self.expires)
+        self._failure_ttl = self._expires_to_ttl(app.conf.get("result_failure_expires"))
+        self._chord_ttl = self._expires_to_ttl(app.conf.get("result_chord_expires"))
+        app.AsyncResult._maybe_reraise_parent_error = _reraise_parent_error  # each application has its own subclass
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         # The copy belongs to the current application of the thread that unpickles it, which may have no settings.
@@ -120,21 +122,21 @@ class Backend(KeyValueStoreBackend):
         """Whether a retry may succeed after `exc`. Retrying is safe, because writing a result twice does no harm."""
         return isinstance(exc, RetryableError | IndeterminateError | SessionError)
 
-    def _ttl(self, expires: Any) -> float | None:
+    def _expires_to_ttl(self, expires: Any) -> float | None:
         """Convert a Celery expiry setting to a TTL in seconds. None means `result_expires`, and 0 means no expiry."""
         seconds = self.expires if expires is None else expires
         return (stored_ttl(seconds) or None) if seconds else None
 
     @property
-    def _place(self) -> Location:
+    def _location(self) -> Location:
         """The location, and hence the timeouts, for calls other than storing a result.
 
         While a caller waits for a result, calls fail fast and are retried. Otherwise they wait through an outage,
         unless `socket_timeout` is set and the process is not a worker or beat.
         """
-        if _deadline.get() is not None:
-            return self._polling  # `_read` retries until the deadline
-        return self._patient if is_worker_or_beat() else self._outside_workers
+        if _wait_deadline.get() is not None:
+            return self._polling_location  # `_read_with_retries` retries until the deadline
+        return self._worker_location if is_worker_or_beat() else self._client_location
 
     # -- keys and values -----------------------------------------------------------------------------------------------
 
@@ -146,17 +148,19 @@ class Backend(KeyValueStoreBackend):
     def get(self, key: str | bytes) -> Any:
         """Return the value stored for a key, or None."""
         stored = stored_key(key)
-        return _read(lambda: _whole(self._place, stored, _results(self._place).get(stored)))
+        return _read_with_retries(
+            lambda: _resolve_large_result(self._location, stored, _result_map(self._location).get(stored))
+        )
 
     def mget(self, keys: Iterable[str | bytes]) -> list[Any]:
         """Return the values stored for several keys."""
-        place, wanted = self._place, [stored_key(key) for key in keys]
+        place, wanted = self._location, [stored_key(key) for key in keys]
 
         def read() -> list[Any]:
-            found = place.loop.call(get_all, place.handle(RESULTS, ResultMap), wanted)
-            return [_whole(place, key, found.get(key)) for key in wanted]
+            found = place.loop.call(get_all, place.handle(RESULTS_PATH, ResultMap), wanted)
+            return [_resolve_large_result(place, key, found.get(key)) for key in wanted]
 
-        return _read(read)
+        return _read_with_retries(read)
 
     def set(self, key: str | bytes, value: Any, expires: float | None = None) -> None:
         """Store a value for a key.
@@ -170,36 +174,36 @@ class Backend(KeyValueStoreBackend):
         """
         if isinstance(value, list):  # a list would be mistaken for a reference to a large value
             raise SerializationError(f"{SETTING} cannot store a list under {key!r}: convert it to str or bytes")
-        self._put(stored_key(key), plain_value(value), self._ttl(expires))
+        self._put(stored_key(key), plain_value(value), self._expires_to_ttl(expires))
 
     def _put(self, key: str, value: Any, ttl: float | None) -> None:
-        results = self._patient.handle(RESULTS, ResultMap)
-        loop = self._patient.loop
+        results = self._worker_location.handle(RESULTS_PATH, ResultMap)
+        loop = self._worker_location.loop
 
         def put(value: Any) -> Awaitable[None]:
-            return _replace(loop, partial(results.put, key, value, ttl=ttl))
+            return _write_and_remove_old_parts(loop, partial(results.put, key, value, ttl=ttl))
 
         try:
             loop.start(put, value).get()  # unlike `wait`, this continues if a time limit interrupts the caller
         except TooLargeError:
-            with refusing("the result"):
-                loop.start(_parts(self._patient).write, value, lambda name: put([name]), ttl=ttl).get()
+            with translate_too_large("the result"):
+                loop.start(_result_parts(self._worker_location).write, value, lambda name: put([name]), ttl=ttl).get()
 
     def delete(self, key: str | bytes) -> None:
         """Delete the value stored for a key."""
-        place = self._place
-        remove = partial(place.handle(RESULTS, ResultMap).remove, stored_key(key))
-        place.loop.start(_replace, place.loop, remove).get()
+        place = self._location
+        remove = partial(place.handle(RESULTS_PATH, ResultMap).remove, stored_key(key))
+        place.loop.start(_write_and_remove_old_parts, place.loop, remove).get()
 
     def incr(self, key: str | bytes) -> int:
         """Increment the number stored for a key, and return the new value. A missing key counts as 0."""
-        return _results(self._place).add(stored_key(key))
+        return _result_map(self._location).add(stored_key(key))
 
     def expire(self, key: str | bytes, value: Any) -> bool:
         """Make a key expire after `value` seconds, and return whether it exists. A `value` of 0 changes nothing."""
-        place = self._place
+        place = self._location
         stored = stored_key(key)
-        found = _results(place).get(stored)
+        found = _result_map(place).get(stored)
         if found is None or not value:
             return found is not None
         ttl = stored_ttl(value)
@@ -207,8 +211,8 @@ class Backend(KeyValueStoreBackend):
             self.delete(stored)
             return True
         if isinstance(found, list):
-            place.loop.wait(_parts(place).keep, found[0], ttl)
-        return _results(place).touch(stored, ttl=ttl)
+            place.loop.wait(_result_parts(place).keep, found[0], ttl)
+        return _result_map(place).touch(stored, ttl=ttl)
 
     # -- results -------------------------------------------------------------------------------------------------------
 
@@ -222,10 +226,10 @@ class Backend(KeyValueStoreBackend):
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         key = stored_key(self.get_key_for_task(task_id))
-        ttl = self._failure_lifetime if state == FAILURE else self._lifetime
+        ttl = self._failure_ttl if state == FAILURE else self._result_ttl
         if getattr(request, "chord", None):  # the chord reads this result when its last task is done
-            ttl = ttl and self._chord_lifetime and max(ttl, self._chord_lifetime)
-        results = _results(self._patient)
+            ttl = ttl and self._chord_ttl and max(ttl, self._chord_ttl)
+        results = _result_map(self._worker_location)
         try:
             data = self.encode(meta)
         except EncodeError:
@@ -233,11 +237,11 @@ class Backend(KeyValueStoreBackend):
                 return result
             raise
         try:
-            if (there := results.put_if_absent(key, data, ttl=ttl)) is None:
+            if (existing := results.put_if_absent(key, data, ttl=ttl)) is None:
                 return result
         except TooLargeError:
-            there = results.get(key)
-        if not self._is_success(key, there):
+            existing = results.get(key)
+        if not self._is_success(key, existing):
             try:
                 self._put(key, data, ttl)
             except TooLargeToStoreError as error:
@@ -248,7 +252,7 @@ class Backend(KeyValueStoreBackend):
         return result
 
     def _is_success(self, key: str, found: Any) -> bool:
-        data = _whole(self._patient, key, found)
+        data = _resolve_large_result(self._worker_location, key, found)
         return data is not None and self.decode_result(data)["status"] == SUCCESS
 
     def apply_chord(self, header_result_args: Any, body: Any, countdown: float = 1, **options: Any) -> None:
@@ -257,7 +261,7 @@ class Backend(KeyValueStoreBackend):
         That task polls every `result_chord_retry_interval`. Celery's default delays the first check by a second, which
         is slow for short chords, so this method shortens the delay.
         """
-        first = FIRST_LOOK_SECONDS if countdown == 1 else countdown
+        first = FIRST_CHORD_CHECK_SECONDS if countdown == 1 else countdown
         super().apply_chord(header_result_args, body, countdown=first, **options)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
@@ -280,7 +284,7 @@ class Backend(KeyValueStoreBackend):
         self,
         task_id: str,
         timeout: float | None = None,
-        interval: float | None = INTERVAL_SECONDS,
+        interval: float | None = DEFAULT_POLL_INTERVAL_SECONDS,
         no_ack: bool = True,
         on_interval: Any = None,
         on_message: Any = None,
@@ -296,7 +300,9 @@ class Backend(KeyValueStoreBackend):
             celery.exceptions.TimeoutError: If the timeout expires. During an outage, the message names its cause.
         """
         deadline = _deadline_after(timeout)
-        ((_, meta),) = self._watch([task_id], self._read_one, deadline, interval, on_interval, on_message)
+        ((_, meta),) = self._watch_tasks(
+            [task_id], self._read_individually, deadline, interval, on_interval, on_message
+        )
         if on_interval:
             with _waiting_until(deadline):
                 on_interval()  # an earlier task may have failed since the last call
@@ -322,7 +328,9 @@ class Backend(KeyValueStoreBackend):
             else:
                 waiting.setdefault(member.id, []).append(member)
         read = partial(self._read_many, READY_STATES)
-        for task_id, meta in self._watch(waiting, read, _deadline_after(timeout), interval, on_interval, on_message):
+        for task_id, meta in self._watch_tasks(
+            waiting, read, _deadline_after(timeout), interval, on_interval, on_message
+        ):
             for member in waiting[task_id]:
                 yield task_id, member._maybe_set_cache(meta)
 
@@ -344,13 +352,13 @@ class Backend(KeyValueStoreBackend):
         """
         read = partial(self._read_many, READY_STATES)
         deadline = _deadline_after(timeout)
-        watch = self._watch(task_ids, read, deadline, interval, on_interval, None, max_iterations, READY_STATES)
+        watch = self._watch_tasks(task_ids, read, deadline, interval, on_interval, None, max_iterations, READY_STATES)
         for task_id, meta in watch:
             if on_message is not None:
                 on_message(meta)
             yield bytes_to_str(task_id), meta
 
-    def _read_one(self, task_ids: list[str]) -> dict[str, Any]:
+    def _read_individually(self, task_ids: list[str]) -> dict[str, Any]:
         return {task_id: self.get_task_meta(task_id) for task_id in task_ids}
 
     def _read_many(self, final_states: Any, task_ids: list[str]) -> dict[str, Any]:
@@ -364,7 +372,7 @@ class Backend(KeyValueStoreBackend):
                     self._cache[task_id] = meta
         return found
 
-    def _watch(
+    def _watch_tasks(
         self,
         task_ids: Iterable[str],
         read: Callable[[list[str]], dict[str, Any]],
@@ -377,7 +385,7 @@ class Backend(KeyValueStoreBackend):
     ) -> Iterator[tuple[str, Any]]:
         """Yield each task's id and metadata when it reaches one of `final_states`. `read` fetches task states."""
         missing = dict.fromkeys(task_ids)
-        pause = min(INTERVAL_SECONDS if interval is None else interval, LOOK_SECONDS)
+        pause = min(DEFAULT_POLL_INTERVAL_SECONDS if interval is None else interval, POLL_INTERVAL_SECONDS_MAX)
         iterations = 0
         with closing(TaskProgress(self, on_message)) as progress:
             while missing:
@@ -393,7 +401,7 @@ class Backend(KeyValueStoreBackend):
                     return
                 if monotonic() >= deadline:
                     raise TimeoutError("The operation timed out.")
-                if not max_iterations and progress.listen(self._polling, list(missing)):
+                if not max_iterations and progress.listen(self._polling_location, list(missing)):
                     continue  # a result may have arrived before the listener was registered
                 progress.wait(min(pause, deadline - monotonic()))
                 if on_interval:
@@ -411,9 +419,9 @@ class TaskProgress:
         self._listeners = ExitStack()
         self._changed = Event()
         self._events: deque[tuple[str, Any]] = deque()
-        self._reported: dict[str, str] = {}
+        self._last_reported_state: dict[str, str] = {}
 
-    def listen(self, place: Location, missing: list[str]) -> bool:
+    def listen(self, location: Location, missing: list[str]) -> bool:
         """Register listeners for the unfinished tasks in `missing`, unless one of those tasks already has a listener.
 
         Each listener costs commands, and tasks that started together often finish together. Without `on_message`, only
@@ -428,11 +436,11 @@ class TaskProgress:
         self._task_ids = missing[:1] if self._on_message is None else missing
         keys = {task_id: stored_key(self._backend.get_key_for_task(task_id)) for task_id in self._task_ids}
         with suppress(*TROUBLE):
-            results = place.handle(RESULTS, ResultMap)
-            loop = place.loop
+            results = location.handle(RESULTS_PATH, ResultMap)
+            loop = location.loop
 
             async def register(method: Any, task_id: str) -> None:
-                hear = partial(self._hear, task_id)
+                hear = partial(self._on_state_stored, task_id)
                 listener = await in_time(results, method, hear, key=keys[task_id], on_gap=self._changed.set)
                 self._listeners.callback(loop.tell, listener.close)
 
@@ -447,7 +455,7 @@ class TaskProgress:
             loop.wait(register_all)
         return True
 
-    def _hear(self, task_id: str, change: collections.MapChange[str, Any]) -> None:
+    def _on_state_stored(self, task_id: str, change: collections.MapChange[str, Any]) -> None:
         """Record a task's new state, and wake the waiting caller. This runs on the event loop."""
         if self._on_message is not None and not isinstance(change.new, list):  # the next read fetches a large state
             self._events.append((task_id, change.new))
@@ -464,11 +472,13 @@ class TaskProgress:
             return
         events = [self._events.popleft() for _ in range(len(self._events))]
         states = [(task_id, self._backend.decode_result(data)) for task_id, data in events if task_id in current]
-        heard = {task_id for task_id, _ in events}  # an event may be newer than the state that was read
-        states += [(id, meta) for id, meta in current.items() if meta["status"] in final_states or id not in heard]
+        tasks_with_events = {task_id for task_id, _ in events}  # an event may be newer than the state that was read
+        states += [
+            (id, meta) for id, meta in current.items() if meta["status"] in final_states or id not in tasks_with_events
+        ]
         for task_id, meta in states:
-            if meta["status"] != PENDING and repr(meta) != self._reported.get(task_id):
-                self._reported[task_id] = repr(meta)
+            if meta["status"] != PENDING and repr(meta) != self._last_reported_state.get(task_id):
+                self._last_reported_state[task_id] = repr(meta)
                 self._on_message(meta)
 
     def close(self) -> None:
@@ -482,19 +492,19 @@ def _deadline_after(timeout: float | None) -> float:
 
 @contextmanager
 def _waiting_until(deadline: float) -> Iterator[None]:
-    token = _deadline.set(deadline)
+    token = _wait_deadline.set(deadline)
     try:
         yield
     finally:
-        _deadline.reset(token)
+        _wait_deadline.reset(token)
 
 
-def _read(read: Callable[[], T]) -> T:
+def _read_with_retries(read: Callable[[], T]) -> T:
     """Return the result of `read`. While a caller waits for a task, retry through an outage until its deadline."""
-    deadline = _deadline.get()
+    deadline = _wait_deadline.get()
     if deadline is None:
         return read()
-    limit = monotonic() + OUTAGE_SECONDS if deadline == inf else deadline
+    limit = monotonic() + OUTAGE_WAIT_SECONDS if deadline == inf else deadline
     while True:
         try:
             return read()
@@ -507,13 +517,13 @@ def _read(read: Callable[[], T]) -> T:
         sleep(min(rest, RETRY_SECONDS))
 
 
-def _check_parents(result: Any) -> None:
+def _reraise_parent_error(result: Any) -> None:
     """Raise the error of an earlier task in a chain, as Celery does, but ignore an outage before the wait starts.
 
     `AsyncResult.get` calls this once before it passes its timeout to the backend, and then repeatedly during the wait.
     The wait handles an outage within that timeout.
     """
-    if _deadline.get() is not None:
+    if _wait_deadline.get() is not None:
         AsyncResult._maybe_reraise_parent_error(result)
         return
     try:
@@ -524,26 +534,26 @@ def _check_parents(result: Any) -> None:
             raise
 
 
-def _results(place: Location) -> DistributedMap[str, Any]:
-    return place.handle(RESULTS, DistributedMap[str, Any])
+def _result_map(location: Location) -> DistributedMap[str, Any]:
+    return location.handle(RESULTS_PATH, DistributedMap[str, Any])
 
 
-def _parts(place: Location) -> Parts:
-    return Parts(place.loop, place.handle(parts_path(RESULTS), PartMap))
+def _result_parts(location: Location) -> Parts:
+    return Parts(location.loop, location.handle(parts_path(RESULTS_PATH), PartMap))
 
 
-def _whole(place: Location, key: str, found: Any) -> Any:
+def _resolve_large_result(location: Location, key: str, found: Any) -> Any:
     """Return the value of the entry `found`, which was read from `key`. A large value is reassembled from parts."""
     while isinstance(found, list):
-        if (value := place.loop.wait(_parts(place).read, found[0])) is not None:
+        if (value := location.loop.wait(_result_parts(location).read, found[0])) is not None:
             return value
-        before, found = found, _results(place).get(key)  # it may have been replaced meanwhile
+        before, found = found, _result_map(location).get(key)  # it may have been replaced meanwhile
         if found == before:
             return None
     return found
 
 
-async def _replace(loop: Loop, command: Callable[[], Future[Any]]) -> None:
+async def _write_and_remove_old_parts(loop: Loop, command: Callable[[], Future[Any]]) -> None:
     """Run a command that overwrites or removes an entry, and then remove the parts of the entry's previous value.
 
     The command returns the previous value. Each value is returned to exactly one command, so concurrent writers leave
@@ -566,7 +576,7 @@ async def _remove_parts_of(loop: Loop, previous: Awaitable[Any]) -> None:
 async def _remove_parts(loop: Loop, name: str) -> None:
     """Remove the parts of a replaced result. During an outage, retry in the background instead of failing the write."""
     try:
-        entries = await loop.copycat.get(parts_path(RESULTS), PartMap)
+        entries = await loop.copycat.get(parts_path(RESULTS_PATH), PartMap)
     except TROUBLE:
         loop.start(_remove_parts, loop, name)
     else:

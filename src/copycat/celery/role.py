@@ -6,7 +6,7 @@ from weakref import WeakKeyDictionary
 from celery import signals
 from celery.bootsteps import TERMINATE
 
-_roles: set[str] = set()
+_permanent_roles: set[str] = set()
 """The Celery roles ("worker" or "beat") that this process keeps until it exits."""
 
 _workers: Final[WeakKeyDictionary[Any, bool | None]] = WeakKeyDictionary()
@@ -19,7 +19,7 @@ def is_worker_or_beat() -> bool:
     Do not cache the result, because Celery creates connections and backends before it signals the role of the process.
     """
     # `keyrefs` returns a copy, so another thread may start a worker meanwhile.
-    return bool(_roles) or any(_is_running(worker()) for worker in _workers.keyrefs())
+    return bool(_permanent_roles) or any(_is_running(worker()) for worker in _workers.keyrefs())
 
 
 def has_queues_option(worker: Any) -> bool | None:
@@ -54,9 +54,9 @@ def _pool_process_started(**options: object) -> None:
     # A forked pool process inherits the role, and the solo pool sends this signal in the worker's own process. Only a
     # spawned process needs to record it.
     if not is_worker_or_beat():
-        _roles.add("worker")
+        _permanent_roles.add("worker")
 
 
 @signals.beat_init.connect
 def _beat_started(**options: object) -> None:
-    _roles.add("beat")
+    _permanent_roles.add("beat")

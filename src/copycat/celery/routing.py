@@ -20,12 +20,12 @@ from copycat.errors import CopycatError
 from copycat.plugins import Location, in_time, stored_key
 from copycat.util.clock import monotonic
 
-BINDINGS: Final = "celery/bindings"
-TYPES: Final = "celery/exchanges"
-READERS: Final = "celery/readers"
-ANSWERS: Final = "celery/answers"
+BINDINGS_PATH: Final = "celery/bindings"
+EXCHANGE_TYPES_PATH: Final = "celery/exchanges"
+QUEUE_CONSUMERS_PATH: Final = "celery/readers"
+LOCAL_QUEUE_TOPIC_PATH: Final = "celery/answers"
 
-BOX_MAX: Final = 10_000
+LOCAL_QUEUE_MESSAGES_MAX: Final = 10_000
 """The maximum number of unread messages in a local queue. Beyond it, the oldest messages are dropped."""
 
 Binding = tuple[str, str, str]
@@ -33,19 +33,19 @@ Binding = tuple[str, str, str]
 
 BindingMap = DistributedMap[Binding, bool]
 """A map from each binding to whether its queue is local to one process."""
-TypeMap = DistributedMap[str, str]
+ExchangeTypeMap = DistributedMap[str, str]
 """A map from exchange name to exchange type. Direct exchanges are not listed."""
-AwaitedTopic = coordination.DistributedTopic[Message]
+AsyncMessageTopic = coordination.DistributedTopic[Message]
 
 
 class _ProcessState:
     """The state that all connections of a process share: mirrors of bindings and exchange types, and local queues."""
 
-    def __init__(self, place: Location) -> None:
-        self.bindings = place.handle(BINDINGS, BindingMap).mirror().__enter__()
-        self.types = place.handle(TYPES, TypeMap).mirror().__enter__()
+    def __init__(self, location: Location) -> None:
+        self.bindings = location.handle(BINDINGS_PATH, BindingMap).mirror().__enter__()
+        self.types = location.handle(EXCHANGE_TYPES_PATH, ExchangeTypeMap).mirror().__enter__()
         self.id = uuid4().hex
-        self.boxes: dict[str, Box] = {}  # by queue
+        self.local_queues: dict[str, LocalQueue] = {}  # by queue
 
 
 class Exchanges:
@@ -54,110 +54,116 @@ class Exchanges:
     Calls use the timeouts of `location`.
     """
 
-    def __init__(self, place: Location) -> None:
-        self._place = place
-        state = place.once(_ProcessState)
-        self._copy = state.bindings
-        self._known_types = state.types
+    def __init__(self, location: Location) -> None:
+        self._location = location
+        state = location.once(_ProcessState)
+        self._bindings_mirror = state.bindings
+        self._types_mirror = state.types
         self.id = state.id
-        self.boxes = state.boxes
+        self.local_queues = state.local_queues
 
     @property
     def _bindings(self) -> BindingMap:
-        return self._place.handle(BINDINGS, BindingMap)
+        return self._location.handle(BINDINGS_PATH, BindingMap)
 
     @property
-    def _readers(self) -> DistributedMap[tuple[str, str], bool]:
+    def _queue_consumers(self) -> DistributedMap[tuple[str, str], bool]:
         """The map of the active consumers of auto-delete queues, which are deleted when their last consumer leaves."""
-        return self._place.handle(READERS, DistributedMap[tuple[str, str], bool])
+        return self._location.handle(QUEUE_CONSUMERS_PATH, DistributedMap[tuple[str, str], bool])
 
     def refresh(self, *, with_type: bool = False) -> None:
         """Wait until the local mirror of the bindings is up to date. `with_type` also waits for exchange types."""
-        self._catch_up(self._copy)
+        self._wait_for_mirror(self._bindings_mirror)
         if with_type:
-            self._catch_up(self._known_types)
+            self._wait_for_mirror(self._types_mirror)
 
-    def _catch_up(self, mirror: Any) -> None:
+    def _wait_for_mirror(self, mirror: Any) -> None:
         # Pass a timeout, because the mirror's default comes from whichever connection happened to create it.
-        place = self._place
-        mirror.reached(timeout=place.seconds or place.handle(ANSWERS, AwaitedTopic).default_timeout)
+        location = self._location
+        mirror.reached(
+            timeout=location.seconds or location.handle(LOCAL_QUEUE_TOPIC_PATH, AsyncMessageTopic).default_timeout
+        )
 
     def set_type(self, exchange: str, type: str | None) -> None:
         """Store the type of an exchange, so that all processes route by it. None removes the stored type."""
-        if self._known_types.get(exchange) != type:
-            types = self._place.handle(TYPES, TypeMap)
+        if self._types_mirror.get(exchange) != type:
+            types = self._location.handle(EXCHANGE_TYPES_PATH, ExchangeTypeMap)
             if type is None:
                 types.remove(exchange)
             else:
                 types.put(exchange, type)
-            self._catch_up(self._known_types)
+            self._wait_for_mirror(self._types_mirror)
 
     def type_of(self, exchange: str) -> str | None:
         """Return the stored type of an exchange, or None if the exchange is direct or unknown."""
-        return self._known_types.get(exchange)
+        return self._types_mirror.get(exchange)
 
-    def enter(self, queue: str, reader: str) -> None:
+    def register_consumer(self, queue: str, consumer_id: str) -> None:
         """Register a consumer of an auto-delete queue. The registration is removed when this process exits."""
-        self._readers.put((queue, reader), True, mode=PersistenceMode.EPHEMERAL)
+        self._queue_consumers.put((queue, consumer_id), True, mode=PersistenceMode.EPHEMERAL)
 
-    def leave(self, queue: str, reader: str) -> bool:
+    def unregister_consumer(self, queue: str, consumer_id: str) -> bool:
         """Unregister a consumer of an auto-delete queue, and return whether it was the queue's last consumer."""
-        self._readers.remove((queue, reader))
-        others = self._readers.keys()
+        self._queue_consumers.remove((queue, consumer_id))
+        others = self._queue_consumers.keys()
         return all(each != queue for each, _ in others)
 
     def is_bound(self, queue: str) -> bool:
         """Whether `queue` is bound to any exchange."""
-        return any(each == queue for _, each, _ in self._copy)
+        return any(each == queue for _, each, _ in self._bindings_mirror)
 
     def bind(self, exchange: str, queue: str, routing_key: str) -> None:
         """Bind a queue to an exchange. The binding of a local queue lasts only as long as this process."""
-        is_box = queue in self.boxes
+        is_local = queue in self.local_queues
         key = exchange, queue, routing_key
         # Always rewrite a local queue's binding: an existing entry may be another process's, and vanish with it.
-        if is_box or key not in self._copy:
-            self._bindings.put(key, is_box, mode=PersistenceMode.EPHEMERAL if is_box else PersistenceMode.PERSISTENT)
+        if is_local or key not in self._bindings_mirror:
+            self._bindings.put(
+                key, is_local, mode=PersistenceMode.EPHEMERAL if is_local else PersistenceMode.PERSISTENT
+            )
             self.refresh()
 
     def unbind(self, queue: str, exchange: str | None = None, routing_key: str | None = None) -> None:
         """Unbind the queue from `exchange`, or from all exchanges if it is None."""
-        if queue not in self.boxes:
+        if queue not in self.local_queues:
             self.refresh()  # another process may have bound it just now
-        bound = [each for each in self._copy if each[1] == queue]
+        bound = [each for each in self._bindings_mirror if each[1] == queue]
         ended = [each for each in bound if exchange in (None, each[0]) and routing_key in (None, each[2])]
         for each in ended:
             self._bindings.remove(each)
         if ended:
             self.refresh()
 
-    def table(self, exchange: str) -> list[tuple[str, str]]:
+    def bindings_of(self, exchange: str) -> list[tuple[str, str]]:
         """Return the queue name and routing key of each binding of an exchange."""
-        return [(queue, key) for each, queue, key in self._copy if each == exchange]
+        return [(queue, key) for each, queue, key in self._bindings_mirror if each == exchange]
 
-    def answer(self, queue: str, message: Message) -> int:
+    def send_to_local_queue(self, queue: str, message: Message) -> int:
         """Send a message to a local queue in whichever process owns it. Return 0 if no process is listening."""
-        return self._place.handle(ANSWERS, DistributedTopic[Message]).publish(message, key=stored_key(queue))
+        return self._location.handle(LOCAL_QUEUE_TOPIC_PATH, DistributedTopic[Message]).publish(
+            message, key=stored_key(queue)
+        )
 
-    def open_box(self, queue: str) -> None:
+    def open_local_queue(self, queue: str) -> None:
         """Create a local queue in this process, and start listening for the messages that are sent to it."""
-        if queue not in self.boxes:
-            answers = self._place.handle(ANSWERS, AwaitedTopic)
-            box = self.boxes[queue] = Box()
+        if queue not in self.local_queues:
+            answers = self._location.handle(LOCAL_QUEUE_TOPIC_PATH, AsyncMessageTopic)
+            box = self.local_queues[queue] = LocalQueue()
             try:
                 key = stored_key(queue)
-                listener = self._place.loop.wait(in_time, answers, answers.on_message, box.hear, key=key)
+                listener = self._location.loop.wait(in_time, answers, answers.on_message, box.put, key=key)
             except CopycatError:
-                del self.boxes[queue]
+                del self.local_queues[queue]
                 raise
-            box.close = lambda: self._place.loop.tell(listener.close)
+            box.close = lambda: self._location.loop.tell(listener.close)
 
-    def close_box(self, queue: str) -> None:
+    def close_local_queue(self, queue: str) -> None:
         """Remove a local queue from this process, and stop listening for its messages."""
-        if (box := self.boxes.pop(queue, None)) is not None:
+        if (box := self.local_queues.pop(queue, None)) is not None:
             box.close()
 
 
-class Box:
+class LocalQueue:
     """An in-memory message queue that belongs to this process, such as a worker's remote-control queue.
 
     Messages are buffered until a consumer sets the `on_message` callback.
@@ -165,21 +171,21 @@ class Box:
 
     def __init__(self) -> None:
         # Each message is paired with its expiry time.
-        self._messages: deque[tuple[float, Message]] = deque(maxlen=BOX_MAX)
-        self.arrive: Callable[[Message], object] | None = None
+        self._messages: deque[tuple[float, Message]] = deque(maxlen=LOCAL_QUEUE_MESSAGES_MAX)
+        self.on_message: Callable[[Message], object] | None = None
         self.close: Callable[[], object] = lambda: None
 
-    def hear(self, message: Message) -> None:
+    def put(self, message: Message) -> None:
         """Append a received message, and deliver it if there is a consumer."""
         lifetime_ms = message["properties"].get("expiration")
         self._messages.append((monotonic() + int(lifetime_ms) / 1000 if lifetime_ms else inf, message))
-        self._pass_on()
+        self._deliver_waiting()
 
     def requeue(self, message: Message) -> None:
         """Put a delivered message back at the front of the queue, and mark it as redelivered."""
         message["properties"]["delivery_info"]["redelivered"] = True
         self._messages.appendleft((inf, message))
-        self._pass_on()
+        self._deliver_waiting()
 
     def __len__(self) -> int:
         """Return the number of buffered messages."""
@@ -196,16 +202,16 @@ class Box:
 
     def clear(self) -> int:
         """Discard all buffered messages, and return their number."""
-        gone = len(self._messages)
+        count = len(self._messages)
         self._messages.clear()
-        return gone
+        return count
 
-    def consume(self, arrive: Callable[[Message], object] | None) -> None:
+    def consume(self, on_message: Callable[[Message], object] | None) -> None:
         """Pass all buffered and future messages to `on_message`. With None, buffer messages instead."""
-        self.arrive = arrive
-        self._pass_on()
+        self.on_message = on_message
+        self._deliver_waiting()
 
-    def _pass_on(self) -> None:
+    def _deliver_waiting(self) -> None:
         """Pass the buffered messages to the consumer, if any. Several threads may call this concurrently."""
-        while (arrive := self.arrive) is not None and (message := self.get()) is not None:
+        while (arrive := self.on_message) is not None and (message := self.get()) is not None:
             arrive(message)

@@ -19,20 +19,20 @@ from copycat.plugins import Location, key_text, stored_key
 _log = logging.getLogger(__name__)
 
 # Earlier releases use the same lock and the same map of times, so that an old and a new beat never both send.
-LOCK: Final = "celery/beat"
-SENT: Final = "celery/sent"
-OWNERS: Final = "celery/owners"
+LOCK_PATH: Final = "celery/beat"
+LAST_SENT_PATH: Final = "celery/sent"
+OWNERS_PATH: Final = "celery/owners"
 
-ASK_SECONDS: Final = 1.0
+LOCK_POLL_SECONDS: Final = 1.0
 """The interval at which a standby beat tries to acquire the scheduler lock."""
 
-CHECK_TICKS: Final = 5
+TICKS_PER_CHECK: Final = 5
 """The number of ticks between a standby beat's checks that the active beat is sending the due entries.
 
 The interval gives the active beat time to send an entry between two checks.
 """
 
-FORGOTTEN_SECONDS: Final = 90 * 86400.0
+REMOVED_ENTRY_TTL_SECONDS: Final = 90 * 86400.0
 """How long the last-sent time of a removed entry is kept, for beats that still run the previous schedule."""
 
 
@@ -49,61 +49,63 @@ class Scheduler(beat.Scheduler):
         if where is None:
             where = app.conf.broker_write_url
             setting = "broker_url"
-        self._place = Location(where, app.conf.broker_transport_options.get("open"), setting=setting)
-        self._suffix = _path_suffix(app.conf.get("beat_schedule_name"))
+        self._location = Location(where, app.conf.broker_transport_options.get("open"), setting=setting)
+        self._path_suffix = _path_suffix_for(app.conf.get("beat_schedule_name"))
         # Use both values, because many applications have the same name or the same default queue.
-        self._owner = f"{app.main}:{key_text(app.conf.task_default_queue)}"
-        self._scope: Any = None  # set while this beat holds the lock
-        self._held: Any = None
-        self._loaded: set[Any] | None = None  # the names whose times were loaded since the lock was acquired
+        self._owner_id = f"{app.main}:{key_text(app.conf.task_default_queue)}"
+        self._lock_context: Any = None  # set while this beat holds the lock
+        self._lock_grant: Any = None
+        self._loaded_names: set[Any] | None = None  # the names whose times were loaded since the lock was acquired
         self._waiting_ticks = 0
-        self._unsent: dict[Any, datetime | None] = {}  # the entries that the last check found unsent, with their times
-        self._warned: set[Any] = set()
+        self._unsent_entries: dict[
+            Any, datetime | None
+        ] = {}  # the entries that the last check found unsent, with their times
+        self._warned_entries: set[Any] = set()
         # This is set only if a worker started this process with `--beat`.
-        self._worker = os.getppid() if current_process()._parent_pid else None
+        self._parent_worker_pid = os.getppid() if current_process()._parent_pid else None
         super().__init__(app, **options)
 
     @property
     def info(self) -> str:
         """The description of the scheduler that `celery beat` prints at startup."""
-        return f"    . place -> {self._place}\n    . lock -> {LOCK}{self._suffix}"
+        return f"    . place -> {self._location}\n    . lock -> {LOCK_PATH}{self._path_suffix}"
 
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send the due tasks if this beat holds or can acquire the lock, and return the seconds to sleep."""
-        if self._worker not in (None, os.getppid()):
+        if self._parent_worker_pid not in (None, os.getppid()):
             raise SystemExit("the worker of this beat was killed")
         try:
-            if self._held is None or self._held.lost:
-                self._leave()
-                if not self._enter():
+            if self._lock_grant is None or self._lock_grant.lost:
+                self._release_lock()
+                if not self._try_acquire_lock():
                     self._check_that_entries_are_sent()
-                    return ASK_SECONDS
-            elif self._loaded != self.schedule.keys():
-                self._load()
+                    return LOCK_POLL_SECONDS
+            elif self._loaded_names != self.schedule.keys():
+                self._load_last_sent_times()
             seconds: float = super().tick(*arguments, **options)
             return seconds
         except CopycatError as error:
             _log.warning("scheduled tasks cannot be sent at the moment: %s", error)
             self._heap = None  # Celery removes an entry from the heap before it calls `reserve`
-            self._unsent = {}  # the active beat was affected by the same outage
-            return ASK_SECONDS
+            self._unsent_entries = {}  # the active beat was affected by the same outage
+            return LOCK_POLL_SECONDS
 
-    def _enter(self) -> bool:
+    def _try_acquire_lock(self) -> bool:
         """Try to become the active beat, and load the last-sent times. Return False if another beat holds the lock."""
-        scope = self._place.handle(LOCK + self._suffix, DistributedLock).hold(timeout=0)
+        scope = self._location.handle(LOCK_PATH + self._path_suffix, DistributedLock).hold(timeout=0)
         try:
-            self._held = scope.__enter__()
+            self._lock_grant = scope.__enter__()
         except NoAnswerError:
             raise
         except LockTimeoutError:
             return False
-        self._scope = scope
-        self._load()
+        self._lock_context = scope
+        self._load_last_sent_times()
         return True
 
-    def _leave(self) -> None:
-        scope, self._scope, self._held = self._scope, None, None
-        self._loaded = None
+    def _release_lock(self) -> None:
+        scope, self._lock_context, self._lock_grant = self._lock_context, None, None
+        self._loaded_names = None
         if scope is not None:
             try:
                 scope.__exit__(None, None, None)
@@ -111,64 +113,64 @@ class Scheduler(beat.Scheduler):
                 _log.info("this beat has lost the scheduler lock: %s", error)
 
     @property
-    def _sent(self) -> DistributedMap[str, datetime]:
+    def _last_sent_times(self) -> DistributedMap[str, datetime]:
         """The map from each schedule entry to the time when it was last sent, or first seen if it was never sent."""
-        return self._place.handle(SENT + self._suffix, DistributedMap[str, datetime])
+        return self._location.handle(LAST_SENT_PATH + self._path_suffix, DistributedMap[str, datetime])
 
     @property
-    def _owners(self) -> DistributedMap[str, list[str]]:
+    def _entry_owners(self) -> DistributedMap[str, list[str]]:
         """The map from each schedule entry to the applications that define it. An empty list marks a removed entry."""
-        return self._place.handle(OWNERS + self._suffix, DistributedMap[str, list[str]])
+        return self._location.handle(OWNERS_PATH + self._path_suffix, DistributedMap[str, list[str]])
 
-    def _load(self) -> None:
+    def _load_last_sent_times(self) -> None:
         """Read when each entry was last sent, and record which entries were added to or removed from the schedule."""
         entries = {stored_key(name): entry for name, entry in self.schedule.items()}
-        sent = self._sent.get_many(entries)
-        owners = dict(self._owners.items())
+        sent = self._last_sent_times.get_many(entries)
+        owners = dict(self._entry_owners.items())
         for key, entry in entries.items():
             when = sent.get(key)
             if when is None or owners.get(key) == []:
                 # A new entry is timed from the start of this beat, unless another beat has sent it since then.
                 start = entry.last_run_at.astimezone(UTC)
                 when = max(start, when or start)
-                self._sent.put(key, when, guard=self._held)
-            if self._owner not in owners.get(key, ()):
-                self._owners.put(key, [*owners.get(key, ()), self._owner], guard=self._held)
+                self._last_sent_times.put(key, when, guard=self._lock_grant)
+            if self._owner_id not in owners.get(key, ()):
+                self._entry_owners.put(key, [*owners.get(key, ()), self._owner_id], guard=self._lock_grant)
             # The application's zone, so that daylight saving time is handled.
             entry.last_run_at = when.astimezone(self.app.timezone)
         for key in owners.keys() - entries.keys():
-            if self._owner in owners[key]:
-                self._disown(key, [owner for owner in owners[key] if owner != self._owner])
+            if self._owner_id in owners[key]:
+                self._give_up_entry(key, [owner for owner in owners[key] if owner != self._owner_id])
         self._heap = None  # Celery rebuilds the heap from the loaded times
-        self._loaded = set(self.schedule)
+        self._loaded_names = set(self.schedule)
 
-    def _disown(self, key: str, others: list[str]) -> None:
+    def _give_up_entry(self, key: str, others: list[str]) -> None:
         """Remove this application from an entry's owners. If no other owners remain, let the entry's records expire."""
         # Keep the last-sent time for a while. Without it, a standby beat of release 0.9 would send the entry again when
         # it takes over.
-        if not others and (when := self._sent.get(key)) is not None:
-            self._sent.put(key, when, ttl=FORGOTTEN_SECONDS, guard=self._held)
-        self._owners.put(key, others, ttl=None if others else FORGOTTEN_SECONDS, guard=self._held)
+        if not others and (when := self._last_sent_times.get(key)) is not None:
+            self._last_sent_times.put(key, when, ttl=REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
+        self._entry_owners.put(key, others, ttl=None if others else REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
 
     def _check_that_entries_are_sent(self) -> None:
         """Warn about entries that the active beat does not know, or that were overdue at two consecutive checks."""
         self._waiting_ticks += 1
-        if self._waiting_ticks % CHECK_TICKS != 1:
+        if self._waiting_ticks % TICKS_PER_CHECK != 1:
             return
-        sent = self._sent.get_many(map(stored_key, self.schedule))
+        sent = self._last_sent_times.get_many(map(stored_key, self.schedule))
         times = {name: sent.get(stored_key(name)) for name in self.schedule}
         unsent = {name: when for name, when in times.items() if when is None or self._is_due_after(name, when)}
-        stuck = {name for name, _ in unsent.items() & self._unsent.items()}
-        if stuck - self._warned:
+        stuck = {name for name, _ in unsent.items() & self._unsent_entries.items()}
+        if stuck - self._warned_entries:
             _log.warning(
                 "another beat holds the lock %r at %s, and does not send these entries: %s. If it belongs to another "
                 "application, give this one its own beat_schedule_name. If it has an older schedule, restart it",
-                LOCK + self._suffix,
-                self._place,
+                LOCK_PATH + self._path_suffix,
+                self._location,
                 ", ".join(sorted(map(repr, stuck))),
             )
-        self._unsent = unsent
-        self._warned = stuck
+        self._unsent_entries = unsent
+        self._warned_entries = stuck
 
     def _is_due_after(self, name: Any, when: datetime) -> bool:
         entry = self.schedule[name]
@@ -184,7 +186,7 @@ class Scheduler(beat.Scheduler):
         Raises:
             LockLostError: If this beat no longer holds the lock.
         """
-        self._sent.put(stored_key(entry.name), entry.default_now().astimezone(UTC), guard=self._held)
+        self._last_sent_times.put(stored_key(entry.name), entry.default_now().astimezone(UTC), guard=self._lock_grant)
         return super().reserve(entry)
 
     def close(self) -> None:
@@ -192,10 +194,10 @@ class Scheduler(beat.Scheduler):
         try:
             super().close()
         finally:
-            self._leave()
+            self._release_lock()
 
 
-def _path_suffix(name: object) -> str:
+def _path_suffix_for(name: object) -> str:
     """Return the suffix that `beat_schedule_name` adds to the paths of the lock and the maps."""
     if name is None or name == "":
         return ""

@@ -15,7 +15,7 @@ import channels
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 
-from copycat.channels.router import QUEUES, Message, Router, owner_of, retry
+from copycat.channels.router import QUEUE_PATH_PREFIX, Message, Router, owner_of, retry_until_available
 from copycat.errors import OverloadedError, QueueFullError, TooLargeError
 from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, key_text
 from copycat.util.loop_thread import to_thread
@@ -62,9 +62,9 @@ class Layer(BaseChannelLayer):
         self._location = Location(location, open, setting='"location" in CHANNEL_LAYERS', patience=socket_timeout)
         self._router: Router | None = None
 
-    async def _here(self) -> Router:
+    async def _get_router(self) -> Router:
         """Return this process's router. The first call opens the location in a thread, because opening blocks."""
-        if self._router is None or self._router.is_over:
+        if self._router is None or self._router.is_unusable:
             self._router = await to_thread(lambda: self._location.once(Router, self))
         return self._router
 
@@ -80,7 +80,7 @@ class Layer(BaseChannelLayer):
 
     async def new_channel(self, prefix: str = "specific") -> str:
         """Return the name of a new channel, on which only this process can receive."""
-        return (await self._here()).new_channel(prefix)
+        return (await self._get_router()).new_channel(prefix)
 
     async def send(self, channel: str, message: Message) -> None:
         """Send a message to one channel.
@@ -91,14 +91,14 @@ class Layer(BaseChannelLayer):
         """
         _check_message(message, dict)
         channel = self._channel_name(channel)
-        here = await self._here()
+        router = await self._get_router()
         owner = owner_of(channel)
-        with _channels_errors(channel):
+        with _translate_errors(channel):
             if owner is None:
-                await here.send_to_queue(channel, here.normalize(message))
-            elif owner != here.id:
-                await here.loop.reach(here.topic.publish, ["send", channel, here.normalize(message)], key=owner)
-            elif not here.send_to_socket(channel, message):
+                await router.send_to_queue(channel, router.normalize(message))
+            elif owner != router.id:
+                await router.loop.reach(router.topic.publish, ["send", channel, router.normalize(message)], key=owner)
+            elif not router.send_to_socket(channel, message):
                 raise ChannelFull(channel)
 
     async def receive(self, channel: str) -> Message:
@@ -106,22 +106,24 @@ class Layer(BaseChannelLayer):
         channel = self._channel_name(channel)
         owner = owner_of(channel)
         if owner is None:
-            return await retry(self._location, partial(self._receive_from_queue, channel))
-        here = await self._here()
-        if owner != here.id:
+            return await retry_until_available(self._location, partial(self._receive_from_queue, channel))
+        router = await self._get_router()
+        if owner != router.id:
             raise AssertionError(f"{channel!r} belongs to another process: receive where new_channel() returned it")
-        return await here.receive(channel)
+        return await router.receive(channel)
 
     async def _receive_from_queue(self, channel: str) -> Message:
-        return await (await self._here()).receive_from_queue(channel)
+        return await (await self._get_router()).receive_from_queue(channel)
 
     async def flush(self) -> None:
         """Remove the messages and groups of all processes."""
-        here = await self._here()
-        for path in await here.loop.reach(here.loop.copycat.paths, QUEUES, timeout=self._location.seconds):
-            await here.use_queue(path.removeprefix(QUEUES), lambda queue: here.loop.reach(queue.clear))
+        router = await self._get_router()
+        for path in await router.loop.reach(
+            router.loop.copycat.paths, QUEUE_PATH_PREFIX, timeout=self._location.seconds
+        ):
+            await router.use_queue(path.removeprefix(QUEUE_PATH_PREFIX), lambda queue: router.loop.reach(queue.clear))
         # This step comes last, because it writes, and may need the space that clearing the queues has freed.
-        await here.loop.reach(here.flush)
+        await router.loop.reach(router.flush)
 
     async def close(self) -> None:
         """Do nothing: all plug-ins of a process share one connection, which closes when the process exits.
@@ -147,8 +149,8 @@ class Layer(BaseChannelLayer):
     async def _change_group(self, action: str, group: str, channel: str) -> None:
         group = self._group_name(group)
         channel = self._channel_name(channel)
-        here = await self._here()
-        await here.loop.reach(here.change_group, action, group, channel)
+        router = await self._get_router()
+        await router.loop.reach(router.change_group, action, group, channel)
 
     async def group_send(self, group: str, message: Mapping[str, Any]) -> None:
         """Send a message to every channel of a group. Channels that are full are skipped.
@@ -159,26 +161,26 @@ class Layer(BaseChannelLayer):
         """
         group = self._group_name(group)
         _check_message(message, Mapping)
-        here = await self._here()
-        message = here.normalize(message)
-        with _channels_errors(group):
-            for channel in await here.loop.reach(here.broadcast, group, message):
+        router = await self._get_router()
+        message = router.normalize(message)
+        with _translate_errors(group):
+            for channel in await router.loop.reach(router.broadcast, group, message):
                 try:
-                    await here.send_to_queue(channel, message)
+                    await router.send_to_queue(channel, message)
                 except QueueFullError:
                     _log.info("channel %s is full, and misses a message to group %s", channel, group)
 
 
-def _check_message(message: Any, kind: Any) -> None:
+def _check_message(message: Any, expected_type: Any) -> None:
     """Raise AssertionError for an invalid message, as other channel layers do."""
-    if not isinstance(message, kind):
+    if not isinstance(message, expected_type):
         raise AssertionError(f"a message must be a dict, not {type(message).__name__}")
     if "__asgi_channel__" in message:
         raise AssertionError("Channels reserves the key '__asgi_channel__': remove it from the message")
 
 
 @contextmanager
-def _channels_errors(name: str) -> Iterator[None]:
+def _translate_errors(name: str) -> Iterator[None]:
     """Translate Copycat's overload and size errors into `ChannelFull` and `MessageTooLarge`."""
     try:
         yield

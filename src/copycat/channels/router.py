@@ -22,7 +22,13 @@ from typing import Any, Final, Protocol, TypeVar
 from uuid import uuid4
 from weakref import WeakSet, ref
 
-from copycat.channels.boxes import RECEIVED_BYTES_PER_STEP, RECEIVERS_PER_STEP, ChannelBox, Envelope, Wakeups
+from copycat.channels.inboxes import (
+    DECODED_BYTES_PER_ITERATION,
+    RECEIVERS_PER_ITERATION,
+    ChannelInbox,
+    Envelope,
+    ReceiverWaker,
+)
 from copycat.collections import DistributedMap, MapChange
 from copycat.coordination import DistributedQueue, DistributedTopic
 from copycat.errors import LostError, PermissionDeniedError, QueueFullError, UnknownResourceError
@@ -46,28 +52,28 @@ _default_serializer = Serializer()
 T = TypeVar("T")
 
 Message = dict[str, Any]
-Changes = DistributedMap[tuple[str, str, str], tuple[str, str]]
+GroupChangeMap = DistributedMap[tuple[str, str, str], tuple[str, str]]
 
-TOPIC: Final = "channels/said"
-QUEUES: Final = "channels/queue/"
-GROUPS: Final = "channels/groups"
+TOPIC_PATH: Final = "channels/said"
+QUEUE_PATH_PREFIX: Final = "channels/queue/"
+QUEUE_GROUPS_PATH: Final = "channels/groups"
 """The path of the map that stores the group memberships of queue-backed channels, keyed by group and channel."""
-CHANGES: Final = "channels/changes"
+GROUP_CHANGES_PATH: Final = "channels/changes"
 """The path of the map of membership changes that the channel's owning process has not confirmed yet.
 
 Each key is a tuple of owner, group and channel.
 """
-CHANGE_SECONDS: Final = 86400.0
+GROUP_CHANGE_TTL_SECONDS: Final = 86400.0
 """The time after which an unconfirmed membership change expires, in case the channel's owning process has exited."""
 FLUSH_KEY: Final = ("flush",)
 
-CONFIRMING: Final = "v"
+CONFIRMING_OWNER_PREFIX: Final = "v"
 """The prefix of the id of a process that confirms membership changes.
 
 Other ids, such as those of releases up to 0.9, are purely hexadecimal.
 """
 
-DELIVERIES_PER_STEP: Final = 500
+DELIVERIES_PER_ITERATION: Final = 500
 """The number of deliveries after which the router yields to the event loop: about a millisecond of work."""
 BYTES_PER_DELIVERY: Final = 16
 """The number of bytes that take about as long to encode as one message takes to deliver."""
@@ -75,7 +81,7 @@ SWEEP_SECONDS_MIN: Final = 0.05
 SWEEP_SECONDS_MAX: Final = 60.0
 
 
-class Settings(Protocol):
+class LayerSettings(Protocol):
     """The settings that a router reads from its layer."""
 
     expiry: float
@@ -86,12 +92,12 @@ class Settings(Protocol):
         """Return the maximum number of unread messages in a channel."""
 
 
-class Group:
+class LocalGroup:
     """The channels of this process that belong to one group, and the topic listener that they share."""
 
     def __init__(self) -> None:
-        self.members: dict[str, ChannelBox] = {}
-        self.listening: asyncio.Future[Any] | None = None
+        self.members: dict[str, ChannelInbox] = {}
+        self.listener_future: asyncio.Future[Any] | None = None
 
 
 class Router:
@@ -102,39 +108,39 @@ class Router:
     calls.
     """
 
-    def __init__(self, location: Location, layer: Settings) -> None:
+    def __init__(self, location: Location, layer: LayerSettings) -> None:
         self._location = location
         self._layer = layer
         self.loop = location.loop
         self._lock = threading.RLock()  # reentrant, because the garbage collector may finalize a `receive` at any time
-        self._boxes: dict[str, ChannelBox] = {}
+        self._inboxes: dict[str, ChannelInbox] = {}
         self._consumers: WeakSet[asyncio.Task[Any]] = WeakSet()  # the tasks that have called `new_channel`
-        self._wakeups = Wakeups(self._lock)
-        self._groups: dict[str, Group] = {}
+        self._waker = ReceiverWaker(self._lock)
+        self._groups: dict[str, LocalGroup] = {}
         self._queue_members: dict[str, set[str]] = {}  # local copy of the map at QUEUE_GROUPS_PATH
         self._known_queues: set[str] = set()
         self._backlog: asyncio.Queue[Callable[[], Awaitable[object]]] = asyncio.Queue()
         self._is_idle = True
-        self._work = 0
+        self._deliveries_since_yield = 0
         # Tokens of the changes that have been applied, but may still be in the map at GROUP_CHANGES_PATH.
-        self._confirming: set[str] = set()
+        self._unconfirmed_tokens: set[str] = set()
         # Handles cannot be created on Copycat's event loop.
         topic = self.topic
         _ = self._queue_groups
-        self._changes = self._open_changes()
-        self.id = uuid4().hex[:12] if self._changes is None else CONFIRMING + uuid4().hex[:11]
+        self._group_changes = self._open_group_changes()
+        self.id = uuid4().hex[:12] if self._group_changes is None else CONFIRMING_OWNER_PREFIX + uuid4().hex[:11]
         self._serializer = topic.serializer
         self._tasks = topic.session.callbacks
         self.loop.wait(self._start)
 
-    def _open_changes(self) -> Changes | None:
+    def _open_group_changes(self) -> GroupChangeMap | None:
         """Return the map of unconfirmed membership changes, or None if this user lacks permission to use it.
 
         Releases up to 0.9 did not need that permission.
         """
         absent = "", "", ""
         try:
-            changes = self._location.handle(CHANGES, Changes)
+            changes = self._location.handle(GROUP_CHANGES_PATH, GroupChangeMap)
             self.loop.wait(changes.get, absent)
             self.loop.wait(changes.remove, absent)
         except (PermissionDeniedError, UnknownResourceError) as error:
@@ -142,7 +148,7 @@ class Router:
                 "%s: this process cannot use the map %r, so a group_add or group_discard between it and another "
                 "process is not confirmed, and can be lost with a session: %s",
                 self._location.setting,
-                CHANGES,
+                GROUP_CHANGES_PATH,
                 error,
             )
             return None
@@ -151,7 +157,7 @@ class Router:
     async def _start(self) -> None:
         topic = self.topic
         groups = self._queue_groups
-        reload = partial(self._enqueue, retry, self._location, self._load_queue_members)
+        reload = partial(self._enqueue, retry_until_available, self._location, self._load_queue_members)
         with ExitStack() as listeners:
             for handle, listen in (
                 (topic, partial(topic.on_message, self._on_request, key=self.id, on_gap=self._on_gap)),
@@ -164,35 +170,35 @@ class Router:
             await self._load_queue_members()
             listeners.pop_all()
         self._tasks.start(self._handle_backlog())
-        self._tasks.start(self._sweep_regularly())
+        self._tasks.start(self._remove_expired_periodically())
 
     @property
-    def is_over(self) -> bool:
+    def is_unusable(self) -> bool:
         """Whether the router was inherited through a fork, or its Copycat instance was closed."""
         return self.loop.is_inherited or self.loop.is_closed
 
     @property
     def topic(self) -> DistributedTopic[Any]:
         """The topic over which processes exchange messages."""
-        return self._location.handle(TOPIC, DistributedTopic[Any])
+        return self._location.handle(TOPIC_PATH, DistributedTopic[Any])
 
     @property
     def _queue_groups(self) -> DistributedMap[tuple[str, str], bool]:
-        return self._location.handle(GROUPS, DistributedMap[tuple[str, str], bool])
+        return self._location.handle(QUEUE_GROUPS_PATH, DistributedMap[tuple[str, str], bool])
 
     def normalize(self, message: Mapping[str, Any]) -> Message:
         """Return a copy of a message, converted to the types that the cluster can transport."""
         return _normalize(message, self._is_application_type)
 
-    def _is_application_type(self, kind: type) -> bool:
+    def _is_application_type(self, cls: type) -> bool:
         """Whether the application has registered `cls` with the serializer. Defaults like OrderedDict do not count."""
-        return self._serializer.is_registered(kind) and not _default_serializer.is_registered(kind)
+        return self._serializer.is_registered(cls) and not _default_serializer.is_registered(cls)
 
     # -- queues, on the application's event loops ----------------------------------------------------------------------
 
-    async def queue(self, channel: str) -> DistributedQueue[Any]:
+    async def get_queue(self, channel: str) -> DistributedQueue[Any]:
         """Return the distributed queue of a named channel. The first call uses a thread, because creation blocks."""
-        find = partial(self._location.handle, f"{QUEUES}{channel}", DistributedQueue[Any])
+        find = partial(self._location.handle, f"{QUEUE_PATH_PREFIX}{channel}", DistributedQueue[Any])
         queue: DistributedQueue[Any] = find() if channel in self._known_queues else await to_thread(find)
         self._known_queues.add(channel)
         return queue
@@ -200,11 +206,11 @@ class Router:
     async def use_queue(self, channel: str, call: Callable[[DistributedQueue[Any]], Awaitable[T]]) -> T:
         """Await `call` with the queue of a channel. If the queue was deleted, create it again and retry."""
         try:
-            return await call(await self.queue(channel))
+            return await call(await self.get_queue(channel))
         except UnknownResourceError:
             self._known_queues.discard(channel)
-            self._location.forget(f"{QUEUES}{channel}", DistributedQueue[Any])
-        return await call(await self.queue(channel))
+            self._location.forget(f"{QUEUE_PATH_PREFIX}{channel}", DistributedQueue[Any])
+        return await call(await self.get_queue(channel))
 
     async def send_to_queue(self, channel: str, message: Message) -> None:
         """Put a message into the queue of a channel.
@@ -220,9 +226,9 @@ class Router:
 
     async def receive_from_queue(self, channel: str) -> Message:
         """Wait for the next message in the queue of a channel."""
-        return await self.use_queue(channel, self._take)
+        return await self.use_queue(channel, self._take_message)
 
-    async def _take(self, queue: DistributedQueue[Any]) -> Message:
+    async def _take_message(self, queue: DistributedQueue[Any]) -> Message:
         taken: Future[Message] = Future()
 
         async def take() -> None:
@@ -251,15 +257,15 @@ class Router:
         with self._lock:
             if task is not None and task not in self._consumers:
                 self._consumers.add(task)
-                self._box(channel).consumer = ref(task)
+                self._get_inbox(channel).consumer = ref(task)
         return channel
 
-    def _box(self, channel: str) -> ChannelBox:
+    def _get_inbox(self, channel: str) -> ChannelInbox:
         """Return a channel's inbox after dropping its expired messages. The caller must hold the lock."""
-        box = self._boxes.get(channel)
+        box = self._inboxes.get(channel)
         if box is None:
-            box = ChannelBox(self._layer.get_capacity(channel), _clock.monotonic())
-            self._boxes[channel] = box
+            box = ChannelInbox(self._layer.get_capacity(channel), _clock.monotonic())
+            self._inboxes[channel] = box
         box.expire(_clock.monotonic() - self._layer.expiry)
         return box
 
@@ -278,19 +284,19 @@ class Router:
             SerializationError: If the message contains a value that cannot be serialized.
         """
         data = self._serializer.encode_state(message)
-        is_much = receivers > RECEIVERS_PER_STEP or (receivers - 1) * len(data) > RECEIVED_BYTES_PER_STEP
-        return Envelope(data, arrived_at, is_much)
+        is_broadcast = receivers > RECEIVERS_PER_ITERATION or (receivers - 1) * len(data) > DECODED_BYTES_PER_ITERATION
+        return Envelope(data, arrived_at, is_broadcast)
 
     def deliver(self, channel: str, envelope: Envelope) -> bool:
         """Put a message into a channel of this process. Return False if the channel is full."""
         with self._lock:
-            box = self._box(channel)
+            box = self._get_inbox(channel)
             if len(box.messages) >= box.capacity:
                 return False
             box.messages.append(envelope)
             while box.waiters:
                 box.used_at = max(box.used_at, envelope.arrived_at)  # `receive` may have started long ago
-                self._wakeups.add(box.waiters.pop(0), envelope)
+                self._waker.add(box.waiters.pop(0), envelope)
         return True
 
     async def receive(self, channel: str) -> Message:
@@ -299,22 +305,22 @@ class Router:
         has_waited = False
         while True:
             with self._lock:
-                box = self._box(channel)
+                box = self._get_inbox(channel)
                 box.used_at = _clock.monotonic()
-                box.is_read = True
+                box.is_being_read = True
                 if box.messages and (has_waited or not box.messages[0].is_broadcast):
                     content = box.messages.popleft().content
                     break
                 waiter = asyncio.get_running_loop().create_future()
                 if box.messages:
-                    self._wakeups.add(waiter, box.messages[0])
+                    self._waker.add(waiter, box.messages[0])
                 else:
                     box.waiters.append(waiter)
             try:
                 await waiter
             except BaseException:
                 with self._lock, suppress(ValueError):  # `deliver` may have removed the waiter already
-                    box.is_read = False
+                    box.is_being_read = False
                     box.used_at = _clock.monotonic()
                     box.waiters.remove(waiter)
                 raise
@@ -327,18 +333,18 @@ class Router:
     async def broadcast(self, group: str, message: Message) -> list[str]:
         """Publish a message to a group's sockets. Return the group's queue-backed channels, which need a copy too."""
         await self.topic.publish(message, key=("group", group))
-        await self._catch_up()
+        await self._wait_for_backlog()
         return sorted(self._queue_members.get(group, ()))
 
     async def flush(self) -> None:
         """Remove all group memberships, and the unread messages of all sockets in all processes."""
         await self._queue_groups.clear()
-        if self._changes is not None:
-            await self._changes.clear()
+        if self._group_changes is not None:
+            await self._group_changes.clear()
         await self.topic.publish(True, key=FLUSH_KEY)
-        await self._catch_up()
+        await self._wait_for_backlog()
 
-    async def _catch_up(self) -> None:
+    async def _wait_for_backlog(self) -> None:
         """Wait until all events received so far are handled, so that the caller's next call cannot overtake them."""
         await asyncio.sleep(0)  # one iteration is enough for small groups, and cheaper than an event
         if self._is_idle:
@@ -361,24 +367,24 @@ class Router:
         elif owner is None:
             await self._queue_groups.remove((group, channel))
         elif owner == self.id and action == "add":
-            await self._add(group, channel)
+            await self._join_and_listen(group, channel)
         elif owner == self.id:
-            self._leave(group, channel)
-        elif owner.startswith(CONFIRMING) and self._changes is not None:
-            await self._request_change(self._changes, owner, action, group, channel)
+            self._leave_group(group, channel)
+        elif owner.startswith(CONFIRMING_OWNER_PREFIX) and self._group_changes is not None:
+            await self._request_change(self._group_changes, owner, action, group, channel)
         else:
             await self.topic.publish([action, group, channel], key=owner)
 
-    async def _add(self, group: str, channel: str) -> None:
-        is_new = self._join(group, channel)
+    async def _join_and_listen(self, group: str, channel: str) -> None:
+        is_new = self._join_group(group, channel)
         try:
-            await self._listen(group)
+            await self._listen_to_group(group)
         except BaseException:
             if is_new:
-                self._leave(group, channel)
+                self._leave_group(group, channel)
             raise
 
-    async def _request_change(self, changes: Changes, owner: str, action: str, group: str, channel: str) -> None:
+    async def _request_change(self, changes: GroupChangeMap, owner: str, action: str, group: str, channel: str) -> None:
         """Ask another process to add one of its channels to a group, or to remove it.
 
         An owner that has lost its session misses the event, so the change is also stored in `changes` until the owner
@@ -388,65 +394,65 @@ class Router:
         key = owner, group, channel
         token = uuid4().hex
         _, listeners = await asyncio.gather(
-            changes.put(key, (action, token), ttl=CHANGE_SECONDS),
+            changes.put(key, (action, token), ttl=GROUP_CHANGE_TTL_SECONDS),
             self.topic.publish([action, group, channel, token], key=owner),
         )
         if action == "add" and listeners:
-            pauses = Backoff(0.001, 0.05)
+            backoff = Backoff(0.001, 0.05)
             # Giving up is safe: the change is stored, so an owner that is paused applies it later.
             with suppress(TimeoutError, *TROUBLE):
                 async with asyncio.timeout(self._layer.socket_timeout):
                     while await changes.get(key) == (action, token):
-                        await pauses.pause()
+                        await backoff.pause()
 
     # -- memberships, on Copycat's event loop --------------------------------------------------------------------------
 
-    def _join(self, name: str, channel: str) -> bool:
+    def _join_group(self, name: str, channel: str) -> bool:
         """Add a local channel to the group `name`, or renew its membership. Return whether the membership is new."""
         with self._lock:
-            box = self._box(channel)
+            box = self._get_inbox(channel)
             is_new = name not in box.groups
             box.used_at = _clock.monotonic()
             box.groups.add(name)
-        self._groups.setdefault(name, Group()).members[channel] = box
+        self._groups.setdefault(name, LocalGroup()).members[channel] = box
         return is_new
 
-    async def _listen(self, name: str) -> None:
+    async def _listen_to_group(self, name: str) -> None:
         """Wait until this process is subscribed to a group's messages. Do nothing if the group has no local members."""
         group = self._groups.get(name)
-        if group is None or _has_succeeded(group.listening):
+        if group is None or _has_succeeded(group.listener_future):
             return
-        await in_time(self.topic, self._register, name, group)
+        await in_time(self.topic, self._register_group_listener, name, group)
 
-    async def _register(self, name: str, group: Group) -> None:
-        if group.listening is None or group.listening.done():
+    async def _register_group_listener(self, name: str, group: LocalGroup) -> None:
+        if group.listener_future is None or group.listener_future.done():
             on_message = partial(self._on_group_message, name, group)
-            group.listening = self.topic.on_message(on_message, key=("group", name), on_gap=_ignore_gap)
-        await shielded(group.listening)  # other members wait for it, too
+            group.listener_future = self.topic.on_message(on_message, key=("group", name), on_gap=_ignore_gap)
+        await shielded(group.listener_future)  # other members wait for it, too
 
-    def _leave(self, name: str, channel: str) -> None:
+    def _leave_group(self, name: str, channel: str) -> None:
         group = self._groups.get(name)
         if group is None or channel not in group.members:
             return
         group.members.pop(channel).groups.remove(name)
         if not group.members:
             del self._groups[name]
-            if group.listening is not None:
-                group.listening.add_done_callback(_close_listener)
+            if group.listener_future is not None:
+                group.listener_future.add_done_callback(_close_listener)
 
-    async def _sweep_regularly(self) -> None:
+    async def _remove_expired_periodically(self) -> None:
         seconds = min(self._layer.expiry, self._layer.group_expiry, SWEEP_SECONDS_MAX)
         while True:
             await asyncio.sleep(max(seconds, SWEEP_SECONDS_MIN))
-            await self._sweep()
+            await self._remove_expired()
 
-    async def _sweep(self) -> None:
+    async def _remove_expired(self) -> None:
         """Remove expired messages and memberships, and the inboxes of sockets that have closed."""
-        self._wakeups.forget_closed_loops()
-        for channel in list(self._boxes):
+        self._waker.forget_closed_loops()
+        for channel in list(self._inboxes):
             now = _clock.monotonic()
             with self._lock:
-                box = self._box(channel)
+                box = self._get_inbox(channel)
                 box.waiters = [waiter for waiter in box.waiters if not waiter.get_loop().is_closed()]
                 if box.has_consumer:
                     ended = []
@@ -454,9 +460,9 @@ class Router:
                     is_over = box.has_missed_message or box.used_at < now - self._layer.group_expiry
                     ended = sorted(box.groups) if is_over else []
                     for name in ended:
-                        self._leave(name, channel)
+                        self._leave_group(name, channel)
                     if not (box.groups or box.messages) and box.used_at < now - self._layer.expiry:
-                        del self._boxes[channel]
+                        del self._inboxes[channel]
             if ended:
                 reason = "a message expired unread" if box.has_missed_message else "group_expiry has passed"
                 _log.info("channel %s has left %s: %s", channel, ", ".join(ended), reason)
@@ -479,15 +485,15 @@ class Router:
 
     async def _count_work(self, deliveries: int) -> None:
         """Add to the count of deliveries, and yield to the event loop when it reaches DELIVERIES_PER_ITERATION."""
-        self._work += deliveries
-        if self._work >= DELIVERIES_PER_STEP:
-            self._work = 0
+        self._deliveries_since_yield += deliveries
+        if self._deliveries_since_yield >= DELIVERIES_PER_ITERATION:
+            self._deliveries_since_yield = 0
             await asyncio.sleep(0)
 
-    def _on_group_message(self, name: str, group: Group, message: Message) -> None:
+    def _on_group_message(self, name: str, group: LocalGroup, message: Message) -> None:
         self._enqueue(self._fan_out, name, group, message, _clock.monotonic())
 
-    async def _fan_out(self, name: str, group: Group, message: Message, arrived_at: float) -> None:
+    async def _fan_out(self, name: str, group: LocalGroup, message: Message, arrived_at: float) -> None:
         if arrived_at < _clock.monotonic() - self._layer.expiry:
             return  # this bounds the backlog
         members = group.members.copy()
@@ -506,11 +512,11 @@ class Router:
     def _on_request(self, request: list[Any]) -> None:
         action, *arguments = request
         if action == "send":
-            self._enqueue(self._send_here, *arguments, _clock.monotonic())
+            self._enqueue(self._deliver_remote_message, *arguments, _clock.monotonic())
         else:
             self._enqueue(self._apply_change, action, *arguments)
 
-    async def _send_here(self, channel: str, message: Message, arrived_at: float) -> None:
+    async def _deliver_remote_message(self, channel: str, message: Message, arrived_at: float) -> None:
         envelope = self._encode(message, arrived_at)
         if not self.deliver(channel, envelope):
             _log.info("channel %s is full, and misses a message from another process", channel)
@@ -522,19 +528,21 @@ class Router:
         Releases up to 0.9 send no token, and expect no confirmation.
         """
         if action == "add":
-            self._join(group, channel)
+            self._join_group(group, channel)
         else:
-            self._leave(group, channel)
+            self._leave_group(group, channel)
         if token is not None:
-            self._confirming.add(token)
-        self._tasks.start(self._confirm(action, group, channel, token))
+            self._unconfirmed_tokens.add(token)
+        self._tasks.start(self._confirm_change(action, group, channel, token))
 
-    async def _confirm(self, action: str, group: str, channel: str, token: str | None) -> None:
-        await retry(self._location, partial(self._listen, group))
-        changes = self._changes
+    async def _confirm_change(self, action: str, group: str, channel: str, token: str | None) -> None:
+        await retry_until_available(self._location, partial(self._listen_to_group, group))
+        changes = self._group_changes
         if token is not None and changes is not None:
-            await retry(self._location, lambda: changes.remove((self.id, group, channel), (action, token)))
-            self._confirming.discard(token)
+            await retry_until_available(
+                self._location, lambda: changes.remove((self.id, group, channel), (action, token))
+            )
+            self._unconfirmed_tokens.discard(token)
 
     def _on_gap(self) -> None:
         _log.warning(
@@ -542,13 +550,13 @@ class Router:
             "They stay in their groups",
             self._location.setting,
         )
-        if self._changes is not None:
-            self._enqueue(self._recover_changes, self._changes)
+        if self._group_changes is not None:
+            self._enqueue(self._recover_changes, self._group_changes)
 
-    async def _recover_changes(self, changes: Changes) -> None:
+    async def _recover_changes(self, changes: GroupChangeMap) -> None:
         """Apply the membership changes whose events were missed, before any later message is delivered."""
-        applied = set(self._confirming)
-        missed = await retry(self._location, lambda: changes.items(prefix=(self.id,)))
+        applied = set(self._unconfirmed_tokens)
+        missed = await retry_until_available(self._location, lambda: changes.items(prefix=(self.id,)))
         for (_, group, channel), (action, token) in missed:
             if token not in applied:
                 await self._apply_change(action, group, channel, token)
@@ -573,14 +581,14 @@ class Router:
         self._queue_members = members
 
     def _on_flush(self, _: object) -> None:
-        self._enqueue(self._clear)
+        self._enqueue(self._clear_local_channels)
 
-    async def _clear(self) -> None:
+    async def _clear_local_channels(self) -> None:
         with self._lock:
-            for channel, box in self._boxes.items():
+            for channel, box in self._inboxes.items():
                 box.messages.clear()
                 for name in list(box.groups):
-                    self._leave(name, channel)
+                    self._leave_group(name, channel)
 
 
 def owner_of(channel: str) -> str | None:
@@ -595,9 +603,9 @@ def _normalize(message: Mapping[str, Any], keep: Callable[[type], bool]) -> Mess
     return plain
 
 
-def _is_plain_enum(kind: type) -> bool:
+def _is_plain_enum(cls: type) -> bool:
     """Whether `cls` is a non-empty Enum that does not also derive from str, bytes, int or float."""
-    return issubclass(kind, Enum) and bool(kind.__members__) and not issubclass(kind, str | bytes | int | float)
+    return issubclass(cls, Enum) and bool(cls.__members__) and not issubclass(cls, str | bytes | int | float)
 
 
 def _tuples_to_lists(container: Any) -> None:
@@ -609,15 +617,15 @@ def _tuples_to_lists(container: Any) -> None:
             _tuples_to_lists(container[key])
 
 
-async def retry(location: Location, call: Callable[[], Awaitable[T]]) -> T:
+async def retry_until_available(location: Location, call: Callable[[], Awaitable[T]]) -> T:
     """Repeat `call` with backoff until the cluster is available, and return its result."""
-    pauses = Backoff(0.05, 1.0)
+    backoff = Backoff(0.05, 1.0)
     while True:
         try:
             return await call()
         except (*TROUBLE, LostError) as error:
             location.tell("the channel layer waits for the cluster", error)
-        await pauses.pause()
+        await backoff.pause()
 
 
 def _has_succeeded(future: "asyncio.Future[Any] | None") -> bool:

@@ -12,33 +12,42 @@ from functools import partial
 from typing import Any, TypeVar
 
 from copycat.access import Access, AccessLog, Grants, Mode, Record, Refusal, Right, Usage
-from copycat.cli.command import CLUSTER, JSON, Argument, SettingError, Subcommand, duration, tell, timeout
-from copycat.cli.servers import reached
-from copycat.cli.text import table
+from copycat.adapters.base import format_inline
+from copycat.cli.command import (
+    CLUSTER_SETTINGS,
+    JSON_FLAG,
+    Argument,
+    SettingError,
+    Subcommand,
+    parse_duration,
+    print_result,
+    timeout_setting,
+)
+from copycat.cli.servers import reach_servers
+from copycat.cli.text import format_table
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Transport
-from copycat.kinds.kind import in_line
 from copycat.raft.inquiry import administer
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.rights import (
-    OF_PATH,
-    OF_USER,
-    Act,
+    PATH_QUOTA,
+    USER_QUOTA,
+    AdminCommand,
+    describe_quota_key,
+    describe_scope,
+    format_admin_command,
+    format_rights,
     full_name,
-    in_words,
-    names_of,
-    place_of,
-    quotas_in_words,
-    team_of,
+    quota_key,
 )
 from copycat.raft.protocol.status import AccessRequest
 from copycat.util.address import Address
-from copycat.util.options import SIZES, amount_of
+from copycat.util.options import BYTES_PER_UNIT, parse_quantity
 
 T = TypeVar("T")
 
-SETTINGS = (*CLUSTER, timeout(30.0, "how long to keep trying (default: 30)"))
-RIGHTS = (
+SETTINGS = (*CLUSTER_SETTINGS, timeout_setting(30.0, "how long to keep trying (default: 30)"))
+RIGHTS_ARGUMENTS = (
     Argument("user", metavar="USER", help="the name in the user's certificate"),
     Argument(
         "rights", metavar="RIGHTS", help="comma-separated: read, write, create, lock, backup, metrics, administer"
@@ -46,27 +55,27 @@ RIGHTS = (
     Argument(
         "path", metavar="PATH", nargs="?", default="", help="this path and all paths below it (default: all paths)"
     ),
-    JSON,
+    JSON_FLAG,
 )
 
-STATUSES = """\
+EXIT_STATUS_HELP = """\
 exit status: 0 success; 1 failed (see the message); 2 usage error; 3 no response from the cluster.
 """
 
 
-class Inquirer:
+class SessionlessAdminClient:
     """Sends the admin commands of an `Access` object to the cluster without opening a session."""
 
     def __init__(self, transport: Transport, members: Iterable[Member]) -> None:
         self._transport = transport
         self._addresses = [Address(member.host, member.port) for member in members]
 
-    async def administer(self, act: Act, *arguments: str | int, timeout: float | None) -> Any:
+    async def administer(self, act: AdminCommand, *arguments: str | int, timeout: float | None) -> Any:
         """Send an admin command and return its result, like `RaftClient.administer`."""
         return (await administer(self._transport, self._addresses, AccessRequest(act, [*arguments]), timeout)).found
 
 
-def ask(options: Namespace, do: Callable[[Access], Awaitable[T]]) -> T:
+def run_with_access(options: Namespace, action: Callable[[Access], Awaitable[T]]) -> T:
     """Run `action` with an `Access` object for the command's target cluster, and return the result.
 
     Errors from `Access` propagate.
@@ -75,18 +84,20 @@ def ask(options: Namespace, do: Callable[[Access], Awaitable[T]]) -> T:
         SettingError: If the user named no members.
     """
 
-    async def work() -> T:
-        async with reached(options) as (members, way):
-            transport: Transport = way["transport"] if "transport" in way else TcpTransport(**way)
+    async def connect_and_run() -> T:
+        async with reach_servers(options) as (members, client_options):
+            transport: Transport = (
+                client_options["transport"] if "transport" in client_options else TcpTransport(**client_options)
+            )
             try:
-                return await do(Access(Inquirer(transport, members), options.timeout))
+                return await action(Access(SessionlessAdminClient(transport, members), options.timeout))
             finally:
                 await transport.close()
 
-    return asyncio.run(work())
+    return asyncio.run(connect_and_run())
 
 
-def read_rights(text: str) -> Right:
+def parse_rights(text: str) -> Right:
     """Parse a comma-separated list of rights.
 
     Raises:
@@ -118,10 +129,10 @@ open-etcd  admit all etcd clients again, after the last right at the path etcd w
 JSON: mode. For show, also grants, revoked (the latest user for each serial number), revoked_certificates (every user
 and serial, if there are any) and etcd_stays_closed. For log, acts and refusals. For open-etcd, no fields.
 
-{STATUSES}"""
+{EXIT_STATUS_HELP}"""
 
 
-def _moment(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     """Parse an ISO 8601 time, which defaults to UTC, or a duration before now, such as 2h.
 
     Raises:
@@ -129,7 +140,7 @@ def _moment(text: str) -> datetime:
     """
     try:
         if text[-1:].isalpha() and text[-1] != "Z":
-            return datetime.now(UTC) - timedelta(seconds=duration(text))
+            return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
         moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
         raise ArgumentTypeError(f"{text!r} is not a time: write an age (15m, 6h, 1d) or 2026-12-20T06:00") from None
@@ -147,9 +158,11 @@ def _moment(text: str) -> datetime:
             metavar="NAME",
             help='with log: only entries of this user or member/ID; "" selects callers without a certificate',
         ),
-        Argument("--since", metavar="TIME", type=_moment, help="with log: the start time, as 2h or 2026-12-20T06:00"),
-        Argument("--until", metavar="TIME", type=_moment, help="with log: the end time"),
-        JSON,
+        Argument(
+            "--since", metavar="TIME", type=_parse_time, help="with log: the start time, as 2h or 2026-12-20T06:00"
+        ),
+        Argument("--until", metavar="TIME", type=_parse_time, help="with log: the end time"),
+        JSON_FLAG,
     ),
 )
 def access(options: Namespace) -> int:
@@ -159,60 +172,70 @@ def access(options: Namespace) -> int:
     if options.since and options.until and options.since > options.until:
         raise SettingError("--since is later than --until")
     if options.action == "show":
-        grants = ask(options, lambda access: access.show())
-        return tell(options, describe(grants), _facts(grants))
+        grants = run_with_access(options, lambda access: access.show())
+        return print_result(options, describe_grants(grants), _grants_as_json(grants))
     if options.action == "log":
-        whole = ask(options, lambda access: access.log())
-        is_meant = partial(_is_meant, options)
-        log = AccessLog([*filter(is_meant, whole.acts)], [*filter(is_meant, whole.refusals)])
-        nothing = "nothing was administered yet" if log == whole else "nothing of that user or time is in the log"
-        return tell(options, describe_log(log) or nothing, _log_facts(log))
+        full_log = run_with_access(options, lambda access: access.log())
+        matches = partial(_matches_log_filter, options)
+        log = AccessLog([*filter(matches, full_log.acts)], [*filter(matches, full_log.refusals)])
+        nothing = "nothing was administered yet" if log == full_log else "nothing of that user or time is in the log"
+        return print_result(options, describe_log(log) or nothing, _log_as_json(log))
     if options.action == "open-etcd":
-        ask(options, lambda access: access.open_etcd())
-        return tell(options, "clients of etcd need no right", {})
-    ask(options, lambda access: access.set_mode(options.action))
-    return tell(options, f"permissions: {options.action}", {"mode": options.action})
+        run_with_access(options, lambda access: access.open_etcd())
+        return print_result(options, "clients of etcd need no right", {})
+    run_with_access(options, lambda access: access.set_mode(options.action))
+    return print_result(options, f"permissions: {options.action}", {"mode": options.action})
 
 
-def describe(grants: Grants) -> str:
+def describe_grants(grants: Grants) -> str:
     """Format the permission mode, the grants and the revoked certificates as text."""
-    rows = [[user, path or "(everywhere)", names_of(rights)] for user, path, rights in _rows(grants)]
+    rows = [[user, path or "(everywhere)", format_rights(rights)] for user, path, rights in _grant_rows(grants)]
     lines = [f"permissions: {grants.mode}"]
     if rows:
-        lines.append(table(["user", "path", "rights"], rows))
-    lines += [f"revoked: certificate {serial} of {in_line(name)}" for name, serial in grants.revoked_certificates]
+        lines.append(format_table(["user", "path", "rights"], rows))
+    lines += [f"revoked: certificate {serial} of {format_inline(name)}" for name, serial in grants.revoked_certificates]
     if grants.etcd_stays_closed:
         lines.append("clients of etcd need a right at etcd, also while no user has one")
     return "\n".join(lines)
 
 
-def _is_meant(options: Namespace, entry: Record | Refusal) -> bool:
+def _matches_log_filter(options: Namespace, entry: Record | Refusal) -> bool:
     """Return whether a log entry matches --user, --since and --until. Times are compared in whole seconds, as shown."""
     time = entry.time.replace(microsecond=0)
-    is_own = options.user is None or entry.caller == (options.user and full_name(options.user))
-    return is_own and (options.since or time).replace(microsecond=0) <= time <= (options.until or time)
+    matches_user = options.user is None or entry.caller == (options.user and full_name(options.user))
+    return matches_user and (options.since or time).replace(microsecond=0) <= time <= (options.until or time)
 
 
 def describe_log(log: AccessLog) -> str:
     """Format the admin commands and refused requests of the access log as text, in chronological order."""
-    acts = [(each, f" ({each.serial or 'no certificate'}): {in_words(each.act, each.arguments)}") for each in log.acts]
+    acts = [
+        (each, f" ({each.serial or 'no certificate'}): {format_admin_command(each.act, each.arguments)}")
+        for each in log.acts
+    ]
     refusals = [
-        (each, f": no right to {names_of(each.rights)} {place_of(each.path)}" + (each.attempt and f": {each.attempt}"))
+        (
+            each,
+            f": no right to {format_rights(each.rights)} {describe_scope(each.path)}"
+            + (each.attempt and f": {each.attempt}"),
+        )
         for each in log.refusals
     ]
     entries: list[tuple[Record | Refusal, str]] = [*acts, *refusals]
     return "\n".join(
-        f"{each.time:%Y-%m-%d %H:%M:%S}Z  {in_line(each.caller or 'a caller without a certificate')}{what}"
+        f"{each.time:%Y-%m-%d %H:%M:%S}Z  {format_inline(each.caller or 'a caller without a certificate')}{what}"
         for each, what in sorted(entries, key=lambda entry: entry[0].time)
     )
 
 
-def _rows(grants: Grants) -> list[tuple[str, str, int]]:
+def _grant_rows(grants: Grants) -> list[tuple[str, str, int]]:
     return [(user, path, rights) for user, at in sorted(grants.users.items()) for path, rights in sorted(at.items())]
 
 
-def _facts(grants: Grants) -> dict[str, Any]:
-    granted = [{"user": user, "path": path, "rights": names_of(each).split(",")} for user, path, each in _rows(grants)]
+def _grants_as_json(grants: Grants) -> dict[str, Any]:
+    granted = [
+        {"user": user, "path": path, "rights": format_rights(each).split(",")}
+        for user, path, each in _grant_rows(grants)
+    ]
     certificates = [{"user": user, "serial": serial} for user, serial in grants.revoked_certificates]
     return {
         "mode": grants.mode,
@@ -223,8 +246,8 @@ def _facts(grants: Grants) -> dict[str, Any]:
     }
 
 
-def _log_facts(log: AccessLog) -> dict[str, Any]:
-    refusals = [{**asdict(each), "rights": names_of(each.rights).split(",")} for each in log.refusals]
+def _log_as_json(log: AccessLog) -> dict[str, Any]:
+    refusals = [{**asdict(each), "rights": format_rights(each.rights).split(",")} for each in log.refusals]
     entries = {"acts": [*map(asdict, log.acts)], "refusals": refusals}
     return {name: [each | {"time": each["time"].isoformat()} for each in some] for name, some in entries.items()}
 
@@ -240,22 +263,22 @@ enforced only while permissions are on: `copycat access on`.
 
 JSON: user, rights and path.
 
-{STATUSES}"""
+{EXIT_STATUS_HELP}"""
 
 
 @Subcommand(
     summary="grant rights to a user",
     settings=SETTINGS,
     epilog=GRANT_EPILOG,
-    arguments=RIGHTS,
+    arguments=RIGHTS_ARGUMENTS,
 )
 def grant(options: Namespace) -> int:
     """Grant rights to a user."""
-    rights = read_rights(options.rights)
-    ask(options, lambda access: access.grant(options.user, options.path, rights))
+    rights = parse_rights(options.rights)
+    run_with_access(options, lambda access: access.grant(options.user, options.path, rights))
     where = options.path or "everywhere"
     facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path}
-    return tell(options, f"{in_line(options.user)} has {options.rights}: {in_line(where)}", facts)
+    return print_result(options, f"{format_inline(options.user)} has {options.rights}: {format_inline(where)}", facts)
 
 
 # -- revoke ------------------------------------------------------------------------------------------------------------
@@ -269,22 +292,22 @@ lists all grants. The user's sessions end, and the user's programs open new sess
 
 JSON: user, rights and path.
 
-{STATUSES}"""
+{EXIT_STATUS_HELP}"""
 
 
 @Subcommand(
     summary="revoke rights from a user",
     settings=SETTINGS,
     epilog=REVOKE_EPILOG,
-    arguments=RIGHTS,
+    arguments=RIGHTS_ARGUMENTS,
 )
 def revoke(options: Namespace) -> int:
     """Revoke rights from a user."""
-    rights = read_rights(options.rights)
-    ask(options, lambda access: access.revoke(options.user, options.path, rights))
-    where = f"at {in_line(options.path)}" if options.path else "granted for everywhere"
+    rights = parse_rights(options.rights)
+    run_with_access(options, lambda access: access.revoke(options.user, options.path, rights))
+    where = f"at {format_inline(options.path)}" if options.path else "granted for everywhere"
     facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path}
-    return tell(options, f"{in_line(options.user)} has no {options.rights} any more {where}", facts)
+    return print_result(options, f"{format_inline(options.user)} has no {options.rights} any more {where}", facts)
 
 
 # -- user --------------------------------------------------------------------------------------------------------------
@@ -299,7 +322,7 @@ member, NAME is member/ followed by its id, such as member/a.
 
 JSON: user and serial.
 
-{STATUSES}"""
+{EXIT_STATUS_HELP}"""
 
 
 @Subcommand(
@@ -310,14 +333,14 @@ JSON: user and serial.
         Argument("action", choices=["revoke"], help="the action to perform"),
         Argument("name", metavar="NAME", help="the name in the certificate"),
         Argument("serial", metavar="SERIAL", help="the serial number of the certificate"),
-        JSON,
+        JSON_FLAG,
     ),
 )
 def user(options: Namespace) -> int:
     """Revoke a certificate."""
-    ask(options, lambda access: access.revoke_certificate(options.name, options.serial))
+    run_with_access(options, lambda access: access.revoke_certificate(options.name, options.serial))
     facts = {"user": options.name, "serial": options.serial}
-    return tell(options, f"certificate {options.serial} of {in_line(options.name)} is revoked", facts)
+    return print_result(options, f"certificate {options.serial} of {format_inline(options.name)} is revoked", facts)
 
 
 # -- quota -------------------------------------------------------------------------------------------------------------
@@ -334,18 +357,18 @@ without the administer right sees only the quotas that apply to that user's call
 
 JSON: for set and remove, user, path and the limits; for show, a list with user, path, limits, used and refusals.
 
-{STATUSES}"""
+{EXIT_STATUS_HELP}"""
 
 
-def _size(text: str) -> int:
+def _parse_size(text: str) -> int:
     """Parse a number of bytes or a size such as 64MiB, raising ArgumentTypeError if it is invalid."""
     try:
-        return int(text) if (size := amount_of(text, SIZES)) is None else size
+        return int(text) if (size := parse_quantity(text, BYTES_PER_UNIT)) is None else size
     except ValueError:
         raise ArgumentTypeError(f"{text!r} is not a number of bytes or a size such as 64MiB") from None
 
 
-HEADINGS = ("entries", "bytes", "sessions", "commands/s")
+QUOTA_HEADINGS = ("entries", "bytes", "sessions", "commands/s")
 
 
 @Subcommand(
@@ -359,10 +382,12 @@ HEADINGS = ("entries", "bytes", "sessions", "commands/s")
         Argument("--user", metavar="NAME", help="the user to limit, as named in the certificate"),
         Argument("--path", metavar="PATH", help="the path to limit, including all paths below it"),
         Argument("--entries", type=int, metavar="N", help="the maximum number of entries in all resources at the path"),
-        Argument("--bytes", type=_size, metavar="N", help="the maximum size of the data at the path, such as 64MiB"),
+        Argument(
+            "--bytes", type=_parse_size, metavar="N", help="the maximum size of the data at the path, such as 64MiB"
+        ),
         Argument("--sessions", type=int, metavar="N", help="the maximum number of sessions of the user"),
         Argument("--commands", type=int, metavar="N", help="the maximum commands per second, for the user or the path"),
-        JSON,
+        JSON_FLAG,
     ),
 )
 def quota(options: Namespace) -> int:
@@ -378,18 +403,20 @@ def quota(options: Namespace) -> int:
     if options.action == "show":
         if is_limited or team != {"user": None, "path": None}:
             raise SettingError("to set a limit, write copycat quota set ...")
-        found = ask(options, lambda access: access.quotas())
-        return tell(options, describe_quotas(found), [*map(_quota_facts, found)])
+        found = run_with_access(options, lambda access: access.quotas())
+        return print_result(options, describe_quotas(found), [*map(_quota_as_json, found)])
     if (options.user is None) == (options.path is None):
         raise SettingError("whose quota? Name one: --user NAME, or --path PATH")
     if is_limited != (options.action == "set"):
         raise SettingError(
             "how much? Name a limit, such as --commands 1000" if options.action == "set" else "remove takes no numbers"
         )
-    ask(options, lambda access: access.set_quota(**team, **numbers))
-    whose = quotas_in_words(team_of(OF_USER, options.user) if options.path is None else team_of(OF_PATH, options.path))
+    run_with_access(options, lambda access: access.set_quota(**team, **numbers))
+    whose = describe_quota_key(
+        quota_key(USER_QUOTA, options.user) if options.path is None else quota_key(PATH_QUOTA, options.path)
+    )
     facts = {**team, **{name: number or 0 for name, number in numbers.items()}}
-    return tell(options, f"{in_line(whose)}: {'limited' if is_limited else 'no quota'}", facts)
+    return print_result(options, f"{format_inline(whose)}: {'limited' if is_limited else 'no quota'}", facts)
 
 
 def describe_quotas(found: Sequence[Usage]) -> str:
@@ -397,21 +424,25 @@ def describe_quotas(found: Sequence[Usage]) -> str:
     if not found:
         return "no quotas"
     rows = [
-        [in_line(quotas_in_words(_team(each))), *map(_share, each.used, each.limits), f"{each.refusals:,}"]
+        [
+            format_inline(describe_quota_key(_quota_owner(each))),
+            *map(_format_usage, each.used, each.limits),
+            f"{each.refusals:,}",
+        ]
         for each in found
     ]
-    return table(["team", *HEADINGS, "refused"], rows)
+    return format_table(["team", *QUOTA_HEADINGS, "refused"], rows)
 
 
-def _share(used: int, limit: int) -> str:
+def _format_usage(used: int, limit: int) -> str:
     return f"{used:,} of {limit:,}" if limit else "-"
 
 
-def _team(usage: Usage) -> str:
-    return team_of(OF_PATH, usage.path) if usage.path is not None else team_of(OF_USER, usage.user or "")
+def _quota_owner(usage: Usage) -> str:
+    return quota_key(PATH_QUOTA, usage.path) if usage.path is not None else quota_key(USER_QUOTA, usage.user or "")
 
 
-def _quota_facts(usage: Usage) -> dict[str, Any]:
+def _quota_as_json(usage: Usage) -> dict[str, Any]:
     return {
         "user": usage.user,
         "path": usage.path,

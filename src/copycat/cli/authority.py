@@ -25,18 +25,18 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from copycat.errors import ConfigurationError
-from copycat.io.transport.transport import Role, uri_of
+from copycat.io.transport.transport import Role, principal_uri
 
 KEY_FILE = "ca.key"
 CERTIFICATE_FILE = "ca.crt"
-AUTHORITY_DAYS = 3650
-DAYS = 730
-BACKDATED = timedelta(hours=1)
+CA_VALIDITY_DAYS = 3650
+CERTIFICATE_VALIDITY_DAYS = 730
+CLOCK_SKEW_ALLOWANCE = timedelta(hours=1)
 """How far the start of a certificate's validity is backdated, so that hosts with slow clocks accept it."""
 
 
 @dataclass(frozen=True, slots=True)
-class Authority:
+class CertificateAuthority:
     """The certificate authority (CA) that all members and users of a cluster trust.
 
     The certificates that it issues are valid from the given `now`, and never outlast the CA's own certificate.
@@ -46,21 +46,21 @@ class Authority:
     certificate: x509.Certificate
 
     @classmethod
-    def new(cls, now: datetime) -> "Authority":
+    def new(cls, now: datetime) -> "CertificateAuthority":
         """Create a self-signed CA that is valid for ten years."""
         key = ec.generate_private_key(ec.SECP256R1())
         # A CA that replaces another CA needs a different name.
-        name = _name(f"Copycat CA {os.urandom(4).hex()}")
+        name = _common_name(f"Copycat CA {os.urandom(4).hex()}")
         builder = (
-            _builder(name, name, key.public_key(), now, now + timedelta(days=AUTHORITY_DAYS))
+            _certificate_builder(name, name, key.public_key(), now, now + timedelta(days=CA_VALIDITY_DAYS))
             .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-            .add_extension(_usage(signs_certificates=True), critical=True)
+            .add_extension(_key_usage(signs_certificates=True), critical=True)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), critical=False)
         )
         return cls(key, builder.sign(key, hashes.SHA256()))
 
     @classmethod
-    def read(cls, directory: Path) -> "Authority":
+    def read(cls, directory: Path) -> "CertificateAuthority":
         """Load the CA's key and certificate from `directory`.
 
         Raises:
@@ -83,9 +83,11 @@ class Authority:
         The key is written last, because its presence means that the CA exists.
         """
         write_secret(directory / CERTIFICATE_FILE, self.certificate.public_bytes(Encoding.PEM))
-        write_secret(directory / KEY_FILE, _pem_of(self.key))
+        write_secret(directory / KEY_FILE, _private_key_pem(self.key))
 
-    def issue(self, role: Role, name: str, now: datetime, days: float = DAYS, *, host: str = "") -> bytes:
+    def issue(
+        self, role: Role, name: str, now: datetime, days: float = CERTIFICATE_VALIDITY_DAYS, *, host: str = ""
+    ) -> bytes:
         """Issue a certificate for a member or a user.
 
         Args:
@@ -100,22 +102,26 @@ class Authority:
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if role is Role.MEMBER:
             purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        places = [_place(host)] if host else []
-        names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri_of(role, name)), *places])
-        vouches = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.certificate.public_key())  # type: ignore[arg-type]  # as above
+        host_names = [_host_as_general_name(host)] if host else []
+        names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(principal_uri(role, name)), *host_names])
+        authority_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.certificate.public_key())  # type: ignore[arg-type]  # as above
         certificate = (
-            _builder(_name(f"{role.value} {name}"), self.certificate.subject, key.public_key(), now, until)
+            _certificate_builder(
+                _common_name(f"{role.value} {name}"), self.certificate.subject, key.public_key(), now, until
+            )
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(_usage(signs_certificates=False), critical=True)
+            .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
             .add_extension(names, critical=False)
-            .add_extension(vouches, critical=False)
+            .add_extension(authority_key_id, critical=False)
             .sign(self.key, hashes.SHA256())
         )
-        return _pem_of(key) + b"".join(each.public_bytes(Encoding.PEM) for each in (certificate, self.certificate))
+        return _private_key_pem(key) + b"".join(
+            each.public_bytes(Encoding.PEM) for each in (certificate, self.certificate)
+        )
 
 
-def host_in(file: Path) -> str:
+def read_certificate_host(file: Path) -> str:
     """Return the host named by the certificate in a PEM file that this module issued, or "" if it names no host.
 
     Raises:
@@ -128,8 +134,8 @@ def host_in(file: Path) -> str:
         raise ConfigurationError(f"{file} cannot be read: {error.strerror}") from error
     except (ValueError, x509.ExtensionNotFound) as error:
         raise ConfigurationError(f"{file} is damaged: remove it, and make it without --renew") from error
-    places = (*names.value.get_values_for_type(x509.DNSName), *names.value.get_values_for_type(x509.IPAddress))
-    return str(next(iter(places), ""))
+    hosts = (*names.value.get_values_for_type(x509.DNSName), *names.value.get_values_for_type(x509.IPAddress))
+    return str(next(iter(hosts), ""))
 
 
 def write_secret(path: Path, content: bytes) -> None:
@@ -150,7 +156,7 @@ def write_secret(path: Path, content: bytes) -> None:
         raise ConfigurationError(f"{path} cannot be written: {error.strerror}") from error
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now: datetime, until: datetime
 ) -> x509.CertificateBuilder:
     return (
@@ -159,13 +165,13 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATED)
+        .not_valid_before(now - CLOCK_SKEW_ALLOWANCE)
         .not_valid_after(until)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
-def _place(host: str) -> x509.GeneralName:
+def _host_as_general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
@@ -176,11 +182,11 @@ def _place(host: str) -> x509.GeneralName:
         raise ConfigurationError(f"{host!r} cannot be the name of a host: {error}") from None
 
 
-def _name(text: str) -> x509.Name:
+def _common_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])  # the limit in RFC 5280
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,
@@ -194,5 +200,5 @@ def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _pem_of(key: CertificateIssuerPrivateKeyTypes) -> bytes:
+def _private_key_pem(key: CertificateIssuerPrivateKeyTypes) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

@@ -11,30 +11,30 @@ from pathlib import Path
 from typing import Final, NoReturn, TextIO
 
 from copycat.atomic import DistributedAtomicValue
-from copycat.backups import LATE, PATH, BackupNote
+from copycat.backups import BACKUP_STATUS_PATH, OVERDUE_INTERVALS, BackupNote
 from copycat.cli.command import (
-    ADDRESSES,
-    CLUSTER,
-    FORCE,
-    JSON,
+    ADDRESSES_ARGUMENT,
+    CLUSTER_SETTINGS,
+    FORCE_SETTING,
+    JSON_FLAG,
     Argument,
     Setting,
     SettingError,
     Subcommand,
     TextFormatter,
-    duration,
     log_to_stderr,
+    parse_duration,
     positive_integer,
-    tell,
-    timeout,
+    print_result,
+    timeout_setting,
 )
-from copycat.cli.files import beside, is_stdout, writable
-from copycat.cli.servers import named, reached
+from copycat.cli.files import is_stdout, message_stream, output_path
+from copycat.cli.servers import reach_servers, require_target
 from copycat.cli.service import Service
 from copycat.client import CopycatClient
 from copycat.errors import ConfigurationError, CopycatError, StorageError
 from copycat.raft.client.backup import Backup
-from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
+from copycat.raft.client.client import BACKUP_TIMEOUT_SECONDS, RaftClient
 from copycat.raft.protocol.members import parse_servers
 from copycat.util.clock import Clock, SystemClock
 from copycat.util.waiting import Backoff
@@ -42,13 +42,15 @@ from copycat.util.waiting import Backoff
 _log = logging.getLogger(__name__)
 
 SETTINGS = (
-    *CLUSTER,
-    timeout(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
-    FORCE,
+    *CLUSTER_SETTINGS,
+    timeout_setting(
+        BACKUP_TIMEOUT_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"
+    ),
+    FORCE_SETTING,
     Setting(
         name="every",
         metavar="TIME",
-        parse=duration,
+        parse=parse_duration,
         help="keep taking backups at this interval, in seconds or as 30m, 6h, 1d; FILE is then a directory",
     ),
     Setting(
@@ -59,9 +61,9 @@ SETTINGS = (
     ),
 )
 
-KEPT = 14
+DEFAULT_BACKUPS_TO_KEEP = 14
 
-EVERY_MIN_S = 60
+INTERVAL_MIN_SECONDS = 60
 
 EPILOG = """\
 example: copycat backup 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003 monday.backup
@@ -88,48 +90,48 @@ cluster.
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
-        ADDRESSES,
+        ADDRESSES_ARGUMENT,
         Argument(
             "file",
             metavar="FILE",
             help="the file to write, which must not exist; - is stdout; with --every, a directory",
         ),
-        JSON,
+        JSON_FLAG,
     ),
 )
 def backup(options: Namespace) -> int:
     """Take one backup and print a summary, or take backups on a schedule with --every."""
-    if options.addresses is None and _are_among(options.file, named(options)):
+    if options.addresses is None and _is_subset_of_members(options.file, require_target(options)):
         raise SettingError(f"{options.file} names members: name the file to write, too")
     if options.every is not None:
         return _run_schedule(options)
     if options.keep is not None:
         raise SettingError("--keep requires --every")
-    with writable(options.file) as path:
-        taken = asyncio.run(_take(options, path))
-    _tell(replace(taken, path=options.file), options, beside(options.file))
+    with output_path(options.file) as path:
+        taken = asyncio.run(_take_backup(options, path))
+    _print_backup_summary(replace(taken, path=options.file), options, message_stream(options.file))
     return 0
 
 
-def _are_among(given: str, named: str) -> bool:
+def _is_subset_of_members(candidate: str, members: str) -> bool:
     """Return whether `candidate` is a list of server addresses that all appear in `members`."""
     try:
-        wanted, known = ({member.address for member in parse_servers(text)} for text in (given, named))
+        wanted, known = ({member.address for member in parse_servers(text)} for text in (candidate, members))
     except ConfigurationError:  # a file name or a shared directory
         return False
     return wanted <= known
 
 
-async def _take(options: Namespace, path: str | Path) -> Backup:
-    async with reached(options) as (members, way):
-        return await RaftClient(members, **way).backup(path, force=options.force, timeout=options.timeout)
+async def _take_backup(options: Namespace, path: str | Path) -> Backup:
+    async with reach_servers(options) as (members, client_options):
+        return await RaftClient(members, **client_options).backup(path, force=options.force, timeout=options.timeout)
 
 
-def _tell(backup: Backup, options: Namespace, to: TextIO | None = None) -> None:
+def _print_backup_summary(backup: Backup, options: Namespace, file: TextIO | None = None) -> None:
     cluster = backup.cluster_id.hex()
     text = f"{backup.path}: the state of cluster {cluster[:8]} at index {backup.index}, {backup.size} bytes"
     facts = {"path": backup.path, "index": backup.index, "size": backup.size, "cluster_id": cluster}
-    tell(options, text, facts, to)
+    print_result(options, text, facts, file)
 
 
 # -- --every -----------------------------------------------------------------------------------------------------------
@@ -143,7 +145,7 @@ def _tell(backup: Backup, options: Namespace, to: TextIO | None = None) -> None:
 def _run_schedule(options: Namespace) -> int:
     if is_stdout(options.file):
         raise SettingError("--every writes many backups: name a directory")
-    if options.every < EVERY_MIN_S:
+    if options.every < INTERVAL_MIN_SECONDS:
         raise SettingError(f"--every must be at least a minute, not {options.every:g} s")
     directory = Path(options.file)
     try:
@@ -153,31 +155,36 @@ def _run_schedule(options: Namespace) -> int:
     log_to_stderr("warning", TextFormatter(SETTINGS))
 
     async def take(path: Path) -> None:
-        _tell(await _take(options, path), options)
+        _print_backup_summary(await _take_backup(options, path), options)
 
-    async def tell(note: BackupNote) -> None:
+    async def publish_note(note: BackupNote) -> None:
         async with (
-            reached(options) as (members, way),
+            reach_servers(options) as (members, way),
             CopycatClient(members, timeout=options.timeout, **way) as client,
         ):
-            await (await client.create(PATH, DistributedAtomicValue[BackupNote])).set(note)
+            await (await client.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])).set(note)
 
     schedule = BackupSchedule(
-        directory, every_s=options.every, keep=options.keep or KEPT, take=take, tell=tell, clock=SystemClock()
+        directory,
+        every_s=options.every,
+        keep=options.keep or DEFAULT_BACKUPS_TO_KEEP,
+        take_backup=take,
+        publish_note=publish_note,
+        clock=SystemClock(),
     )
     asyncio.run(_ScheduleService(schedule).run())
     return 0
 
 
-NAME: Final = "copycat-%Y%m%dT%H%M%SZ.backup"
+FILE_NAME_FORMAT: Final = "copycat-%Y%m%dT%H%M%SZ.backup"
 
-WHOLE: Final = re.compile(r"copycat-\d{8}T\d{6}Z\.backup")
+COMPLETE_FILE_PATTERN: Final = re.compile(r"copycat-\d{8}T\d{6}Z\.backup")
 
-PART: Final = re.compile(rf"{WHOLE.pattern}\.part")
+PARTIAL_FILE_PATTERN: Final = re.compile(rf"{COMPLETE_FILE_PATTERN.pattern}\.part")
 
-LOOK_S: Final = 60.0
+CLOCK_CHECK_SECONDS: Final = 60.0
 
-FAILURES_TOLD: Final = 2
+FAILURES_BEFORE_REPORT: Final = 2
 """The number of consecutive failed backups after which the problem is reported to the cluster, not only logged."""
 
 
@@ -195,96 +202,107 @@ class BackupSchedule:
         *,
         every_s: float,
         keep: int,
-        take: Callable[[Path], Awaitable[object]],
-        tell: Callable[[BackupNote], Awaitable[object]],
+        take_backup: Callable[[Path], Awaitable[object]],
+        publish_note: Callable[[BackupNote], Awaitable[object]],
         clock: Clock,
     ) -> None:
         self._directory = directory
-        self._every_s = every_s
-        self._keep = keep
-        self._take = take
-        self._tell = tell
+        self._interval_seconds = every_s
+        self._backups_to_keep = keep
+        self._take_backup = take_backup
+        self._publish_note = publish_note
         self._clock = clock
-        self._failures = 0
-        self._pauses = Backoff(60.0, 900.0)
-        self._again_at = 0.0  # the earliest time of the next attempt after a failure
+        self._consecutive_failures = 0
+        self._backoff = Backoff(60.0, 900.0)
+        self._retry_at = 0.0  # the earliest time of the next attempt after a failure
         # The start time of the newest backup that this process took.
-        self._taken: datetime | None = None
+        self._last_own_backup_time: datetime | None = None
 
     async def run(self) -> NoReturn:
         """Take backups on schedule until cancelled. A cancelled backup leaves no partial file."""
         while True:
-            while (rest := self._due_at() - self._now()) > 0:  # noqa: ASYNC110  # polls the wall clock
-                await asyncio.sleep(min(rest, LOOK_S))
-            await self._attempt()
+            while (remaining := self._next_backup_time() - self._now()) > 0:  # noqa: ASYNC110  # polls the wall clock
+                await asyncio.sleep(min(remaining, CLOCK_CHECK_SECONDS))
+            await self._attempt_backup()
 
     def _now(self) -> float:
         return self._clock.wall_ms() / 1000
 
-    def _due_at(self) -> float:
+    def _next_backup_time(self) -> float:
         """Return the Unix time at which the next backup is due."""
-        last = self._last()
-        return max(self._now() if last is None else last.timestamp() + self._every_s, self._again_at)
+        last = self._last_backup_time()
+        return max(self._now() if last is None else last.timestamp() + self._interval_seconds, self._retry_at)
 
-    def _last(self) -> datetime | None:
+    def _last_backup_time(self) -> datetime | None:
         """Return the start time of the newest backup, or None if there is no backup.
 
         Backups dated in the future are ignored, because the clock was wrong when they were taken. This process's last
         backup counts even if its file has been moved elsewhere.
         """
         now = datetime.fromtimestamp(self._now(), UTC)
-        known = [time for time in (*map(_time_of, self._there()), self._taken) if time is not None and time <= now]
+        known = [
+            time
+            for time in (*map(_parse_backup_time, self._list_files()), self._last_own_backup_time)
+            if time is not None and time <= now
+        ]
         return max(known, default=None)
 
-    def _there(self, names: re.Pattern[str] = WHOLE) -> list[str]:
-        return sorted(each.name for each in self._directory.glob("*") if names.fullmatch(each.name))
+    def _list_files(self, pattern: re.Pattern[str] = COMPLETE_FILE_PATTERN) -> list[str]:
+        return sorted(each.name for each in self._directory.glob("*") if pattern.fullmatch(each.name))
 
-    async def _attempt(self) -> None:
+    async def _attempt_backup(self) -> None:
         now = datetime.fromtimestamp(int(self._now()), UTC)
-        last = self._last()
-        if not self._failures and last is not None and (now - last).total_seconds() > LATE * self._every_s:
+        last = self._last_backup_time()
+        if (
+            not self._consecutive_failures
+            and last is not None
+            and (now - last).total_seconds() > OVERDUE_INTERVALS * self._interval_seconds
+        ):
             _log.warning("backups were missed: the last one is of %s. One is taken now", last)
-        name = now.strftime(NAME)
+        name = now.strftime(FILE_NAME_FORMAT)
         problem = None
         try:
-            await self._take(self._directory / name)
+            await self._take_backup(self._directory / name)
         except CopycatError as error:
-            rest = min(self._pauses.next_delay(), self._every_s)
-            self._failures += 1
-            self._again_at = self._now() + rest
-            _log.error("no backup: %s. It is tried again in %.0f s", error, rest)
-            problem = str(error) if self._failures >= FAILURES_TOLD else None
+            delay = min(self._backoff.next_delay(), self._interval_seconds)
+            self._consecutive_failures += 1
+            self._retry_at = self._now() + delay
+            _log.error("no backup: %s. It is tried again in %.0f s", error, delay)
+            problem = str(error) if self._consecutive_failures >= FAILURES_BEFORE_REPORT else None
         else:
-            self._failures = 0
-            self._again_at = 0.0
-            self._taken = now
-            self._pauses.reset()
-            self._remove_old(name)
-        newest = self._last()
-        note = BackupNote(every_s=self._every_s, last=None if newest is None else str(newest), problem=problem)
+            self._consecutive_failures = 0
+            self._retry_at = 0.0
+            self._last_own_backup_time = now
+            self._backoff.reset()
+            self._remove_old_backups(name)
+        newest = self._last_backup_time()
+        note = BackupNote(every_s=self._interval_seconds, last=None if newest is None else str(newest), problem=problem)
         try:
-            await self._tell(note)
+            await self._publish_note(note)
         except CopycatError as error:
             _log.warning("cannot record the newest backup in the cluster, which may report it as missing: %s", error)
 
-    def _remove_old(self, new: str) -> None:
+    def _remove_old_backups(self, new: str) -> None:
         """Remove the oldest backups beyond the retention limit, and partial files left by killed attempts.
 
         Args:
             new: The name of the backup that was just completed, which is never removed.
         """
-        others = [name for name in self._there() if name != new]
-        for name in [*others[: max(0, len(others) + 1 - self._keep)], *self._there(PART)]:
+        others = [name for name in self._list_files() if name != new]
+        for name in [
+            *others[: max(0, len(others) + 1 - self._backups_to_keep)],
+            *self._list_files(PARTIAL_FILE_PATTERN),
+        ]:
             try:
                 (self._directory / name).unlink(missing_ok=True)
             except OSError as error:
                 _log.warning("an old backup cannot be removed: %s", error)
 
 
-def _time_of(name: str) -> datetime | None:
+def _parse_backup_time(name: str) -> datetime | None:
     """Return the start time encoded in a backup's file name, or None if the name has no valid time."""
     try:
-        return datetime.strptime(name, NAME).replace(tzinfo=UTC)
+        return datetime.strptime(name, FILE_NAME_FORMAT).replace(tzinfo=UTC)
     except ValueError:
         return None
 
@@ -296,8 +314,8 @@ class _ScheduleService(Service):
         super().__init__(until_eof=False)
         self._schedule = schedule
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         await self._schedule.run()
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         """Do nothing, because a cancelled backup has already removed its partial file."""

@@ -10,13 +10,21 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from copycat.cli.bench_client import MAP, BenchJob, spawn_client
-from copycat.cli.command import JSON, TLS, Setting, SettingError, Subcommand, positive_duration, positive_integer
-from copycat.cli.measuring import machine, measure, medians
-from copycat.cli.text import figure, markdown_table
+from copycat.cli.bench_client import BENCH_MAP_PATH, BenchJob, spawn_client
+from copycat.cli.command import (
+    JSON_FLAG,
+    TLS_SETTING,
+    Setting,
+    SettingError,
+    Subcommand,
+    positive_duration,
+    positive_integer,
+)
+from copycat.cli.measuring import describe_machine, measure, medians
+from copycat.cli.text import format_number, markdown_table
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, NoLeaderError
-from copycat.raft.inquiry import ask_all, summary
+from copycat.raft.inquiry import fetch_cluster_status, summary
 from copycat.raft.protocol.members import parse_servers
 from copycat.testing.processes import LocalCluster
 
@@ -59,7 +67,7 @@ SETTINGS = (
         metavar="LIST",
         help="measure this running cluster instead; writes to the map copycat-bench, and deletes it afterwards",
     ),
-    TLS,
+    TLS_SETTING,
 )
 
 EPILOG = """\
@@ -71,12 +79,12 @@ process. CPU is the user and system time of whole processes, per operation.
 exit status: 0 success; 1 failed; 2 usage error; 3 no response from the cluster; 130 interrupted.
 """
 
-KEYS = 10_000
+KEYS_PER_CLIENT = 10_000
 """The number of keys that each client writes and reads repeatedly, so that the state stays small as the log grows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Case:
+class BenchCase:
     """One benchmark case: a job, and the number of client processes that run it concurrently."""
 
     name: str
@@ -84,7 +92,7 @@ class Case:
     clients: int = 1
 
 
-def cases_of(options: Namespace, addresses: str) -> list[Case]:
+def build_cases(options: Namespace, addresses: str) -> list[BenchCase]:
     """Return the benchmark cases that the command's settings select."""
     one = BenchJob(
         members=addresses,
@@ -92,19 +100,19 @@ def cases_of(options: Namespace, addresses: str) -> list[Case]:
         in_flight=1,
         seconds=options.seconds,
         value_bytes=options.value_bytes,
-        keys=KEYS,
+        keys=KEYS_PER_CLIENT,
         client=0,
         tls=options.tls,
     )
-    cases = [Case(name="put, one at a time", job=one)]
+    cases = [BenchCase(name="put, one at a time", job=one)]
     for clients in [options.clients] if options.clients else [1, 4]:
         for in_flight in [options.in_flight] if options.in_flight else [256, 1024]:
             name = f"put, {clients} × {in_flight} in flight"
-            cases.append(Case(name=name, job=replace(one, in_flight=in_flight), clients=clients))
-    cases.append(Case(name="get, one at a time", job=replace(one, kind="get")))
+            cases.append(BenchCase(name=name, job=replace(one, in_flight=in_flight), clients=clients))
+    cases.append(BenchCase(name="get, one at a time", job=replace(one, kind="get")))
     in_flight = options.in_flight or 1024
     many = replace(one, kind="get", in_flight=in_flight)
-    cases.append(Case(name=f"get, 1 × {in_flight} in flight", job=many))
+    cases.append(BenchCase(name=f"get, 1 × {in_flight} in flight", job=many))
     return cases
 
 
@@ -119,11 +127,11 @@ class Bench:
         self, addresses: str, servers: Mapping[str, int], progress: Callable[[str], None], tls: str | None = None
     ) -> None:
         self._members = parse_servers(addresses)
-        self._servers = servers
+        self._server_pids = servers
         self._progress = progress
         self._tls = tls
 
-    async def run(self, cases: Sequence[Case], rounds: int) -> list[dict[str, Any]]:
+    async def run(self, cases: Sequence[BenchCase], rounds: int) -> list[dict[str, Any]]:
         """Run every case `rounds` times, and return the median results of each case.
 
         Each round runs all cases, so that a temporary slowdown of the host affects them all.
@@ -135,16 +143,16 @@ class Bench:
                 results[case.name].append(await self._measure(case))
         return [{"case": name, **medians(measured)} for name, measured in results.items()]
 
-    async def _measure(self, case: Case) -> dict[str, Any]:
-        leader = await self._leader()
+    async def _measure(self, case: BenchCase) -> dict[str, Any]:
+        leader = await self._find_leader()
         clients = [await spawn_client(replace(case.job, client=number)) for number in range(case.clients)]
-        figures = await measure(clients, self._servers, leader)
-        if await self._leader() != leader:
+        figures = await measure(clients, self._server_pids, leader)
+        if await self._find_leader() != leader:
             raise CopycatError(f"{case.name}: the leader changed meanwhile; run it again on a quieter machine")
         return figures
 
-    async def _leader(self) -> str:
-        cluster = summary(await ask_all(self._members, 3.0, self._tls))
+    async def _find_leader(self) -> str:
+        cluster = summary(await fetch_cluster_status(self._members, 3.0, self._tls))
         if cluster["leader"] is None:
             raise NoLeaderError(f"there is no leader to measure: {cluster['why_no_leader']}")
         return str(cluster["leader"])
@@ -153,23 +161,25 @@ class Bench:
 # -- the command -------------------------------------------------------------------------------------------------------
 
 
-async def _against(
+async def _bench_cluster(
     addresses: str, servers: Mapping[str, int], options: Namespace, progress: Callable[[str], None]
 ) -> list[dict[str, Any]]:
-    results = await Bench(addresses, servers, progress, options.tls).run(cases_of(options, addresses), options.rounds)
+    results = await Bench(addresses, servers, progress, options.tls).run(
+        build_cases(options, addresses), options.rounds
+    )
     async with CopycatClient(addresses, tls=options.tls) as client:
-        await client.delete(MAP)
+        await client.delete(BENCH_MAP_PATH)
     return results
 
 
-async def _on_this_host(options: Namespace, progress: Callable[[str], None]) -> list[dict[str, Any]]:
+async def _bench_local_cluster(options: Namespace, progress: Callable[[str], None]) -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory(prefix="copycat-bench-") as directory:
         cluster = LocalCluster(Path(directory))
         try:
             cluster.start()
             await cluster.wait_for_leader()
             servers = {name: cluster.process_id(name) for name in cluster.members}
-            return await _against(cluster.addresses, servers, options, progress)
+            return await _bench_cluster(cluster.addresses, servers, options, progress)
         finally:
             cluster.kill()
 
@@ -179,7 +189,7 @@ async def _on_this_host(options: Namespace, progress: Callable[[str], None]) -> 
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_BENCH_",
-    arguments=(JSON,),
+    arguments=(JSON_FLAG,),
 )
 def bench(options: Namespace) -> int:
     """Run the benchmark and print the results."""
@@ -191,28 +201,35 @@ def bench(options: Namespace) -> int:
     if options.tls and not options.members:
         raise SettingError("--tls is for a running cluster: name it with --members")
     if options.members:
-        results = asyncio.run(_against(options.members, {}, options, progress))
+        results = asyncio.run(_bench_cluster(options.members, {}, options, progress))
     else:
-        results = asyncio.run(_on_this_host(options, progress))
+        results = asyncio.run(_bench_local_cluster(options, progress))
     if options.json:
         print(
-            json.dumps({"machine": machine(), "rounds": options.rounds, "seconds": options.seconds, "results": results})
+            json.dumps(
+                {
+                    "machine": describe_machine(),
+                    "rounds": options.rounds,
+                    "seconds": options.seconds,
+                    "results": results,
+                }
+            )
         )
     else:
-        print(describe(results))
+        print(format_results(results))
     return 0
 
 
-def describe(results: Sequence[Mapping[str, Any]]) -> str:
+def format_results(results: Sequence[Mapping[str, Any]]) -> str:
     """Format the benchmark results as a Markdown table."""
     head = ["", "per second", "median ms", "p99 ms", "leader µs", "follower µs", "client µs"]
     rows = [
         [
             result["case"],
-            figure(result["per_second"]),
-            figure(result["median_ms"], 2),
-            figure(result["p99_ms"], 2),
-            *(figure(result[name], 1) for name in ("cpu_us_leader", "cpu_us_follower", "cpu_us_client")),
+            format_number(result["per_second"]),
+            format_number(result["median_ms"], 2),
+            format_number(result["p99_ms"], 2),
+            *(format_number(result[name], 1) for name in ("cpu_us_leader", "cpu_us_follower", "cpu_us_client")),
         ]
         for result in results
     ]

@@ -11,15 +11,15 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from copycat.cli.command import Argument, Subcommand
-from copycat.cli.measuring import Load, Start, bear, spawn
+from copycat.cli.measuring import LoadGenerator, OperationStarter, run_measured_load, spawn
 from copycat.client import CopycatClient
 from copycat.collections.map import DistributedMap
 from copycat.io.transport.tcp import TcpTransport
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.util.loop_thread import new_event_loop
 
-MAP = "copycat-bench"
-CHUNK = 1_000  # concurrent requests while setting up, before the measurement
+BENCH_MAP_PATH = "copycat-bench"
+SETUP_BATCH_SIZE = 1_000  # concurrent requests while setting up, before the measurement
 
 Map = DistributedMap[str, bytes]
 
@@ -63,7 +63,7 @@ async def spawn_client(job: BenchJob) -> asyncio.subprocess.Process:
     return await spawn("copycat", "bench-client", json.dumps(job.as_dict()))
 
 
-async def work(job: BenchJob) -> None:
+async def run_job(job: BenchJob) -> None:
     """Set up the maps, run the measured load, and print the result as JSON.
 
     The clients are closed only after the result is printed, because closing them also uses the servers' CPU.
@@ -80,50 +80,52 @@ async def work(job: BenchJob) -> None:
             client = await stack.enter_async_context(CopycatClient(job.members, transport=transport, tls=tls))
             maps = await open_maps(client, job.maps)
             if number == 0 and (job.fill or job.kind == "get"):
-                await fill(maps, keys, value, f"{job.client} has {job.keys}")
-            starts.append(start_of(job, maps, keys, value, random.Random(f"{job.client} {number}")))
-        print(json.dumps(await bear(Load(starts, job.in_flight), job.seconds)), flush=True)
+                await fill_maps(maps, keys, value, f"{job.client} has {job.keys}")
+            starts.append(make_operation_starter(job, maps, keys, value, random.Random(f"{job.client} {number}")))
+        print(json.dumps(await run_measured_load(LoadGenerator(starts, job.in_flight), job.seconds)), flush=True)
 
 
 async def open_maps(client: CopycatClient, count: int) -> list[Map]:
     """Create or open `count` benchmark maps."""
-    paths = [MAP, *(f"{MAP}-{number}" for number in range(1, count))]
+    paths = [BENCH_MAP_PATH, *(f"{BENCH_MAP_PATH}-{number}" for number in range(1, count))]
     maps: list[Map] = []
-    for start in range(0, count, CHUNK):
-        maps += await asyncio.gather(*(client.create(path, Map) for path in paths[start : start + CHUNK]))
+    for start in range(0, count, SETUP_BATCH_SIZE):
+        maps += await asyncio.gather(*(client.create(path, Map) for path in paths[start : start + SETUP_BATCH_SIZE]))
     return maps
 
 
-async def fill(maps: Sequence[Map], keys: Sequence[str], value: bytes, mark: str) -> None:
+async def fill_maps(maps: Sequence[Map], keys: Sequence[str], value: bytes, marker_key: str) -> None:
     """Write every key to every map, skipping maps in which `marker_key` shows that this was already done."""
-    for start in range(0, len(maps), CHUNK):
-        some = maps[start : start + CHUNK]
-        marks = await asyncio.gather(*(values.get(mark) for values in some))
+    for start in range(0, len(maps), SETUP_BATCH_SIZE):
+        some = maps[start : start + SETUP_BATCH_SIZE]
+        marks = await asyncio.gather(*(values.get(marker_key) for values in some))
         empty = [values for values, found in zip(some, marks, strict=True) if found is None]
-        at_once = max(1, CHUNK // max(1, len(empty)))
+        at_once = max(1, SETUP_BATCH_SIZE // max(1, len(empty)))
         for first in range(0, len(keys), at_once):
             await asyncio.gather(*(each.put(key, value) for each in empty for key in keys[first : first + at_once]))
-        await asyncio.gather(*(values.put(mark, b"") for values in empty))
+        await asyncio.gather(*(values.put(marker_key, b"") for values in empty))
 
 
-def start_of(job: BenchJob, maps: Sequence[Map], keys: Sequence[str], value: bytes, chance: random.Random) -> Start:
+def make_operation_starter(
+    job: BenchJob, maps: Sequence[Map], keys: Sequence[str], value: bytes, rng: random.Random
+) -> OperationStarter:
     """Return a function that starts one put or get of a random key, and returns its future."""
     count = len(keys)
     level = ConsistencyLevel[job.consistency]
     only = maps[0]
 
     def put() -> "Future[Any]":
-        return only.put(keys[int(chance.random() * count)], value)
+        return only.put(keys[int(rng.random() * count)], value)
 
-    def put_anywhere() -> "Future[Any]":
-        return chance.choice(maps).put(keys[int(chance.random() * count)], value)
+    def put_in_random_map() -> "Future[Any]":
+        return rng.choice(maps).put(keys[int(rng.random() * count)], value)
 
     def get() -> "Future[Any]":
-        return only.get(keys[int(chance.random() * count)], consistency=level)
+        return only.get(keys[int(rng.random() * count)], consistency=level)
 
     if job.kind == "get":
         return get
-    return put if len(maps) == 1 else put_anywhere
+    return put if len(maps) == 1 else put_in_random_map
 
 
 @Subcommand(summary="", arguments=(Argument("job", metavar="JSON", help="the job, as JSON"),))
@@ -131,5 +133,5 @@ def bench_client(options: Namespace) -> int:
     """Run the benchmark job that is given as a JSON argument."""
     job = BenchJob(**json.loads(options.job))
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(work(job))
+        runner.run(run_job(job))
     return 0

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 
-from copycat.cli.command import JSON, Setting, SettingError, Subcommand, switch
-from copycat.cli.text import table
+from copycat.cli.command import JSON_FLAG, Setting, SettingError, Subcommand, switch_setting
+from copycat.cli.text import format_table
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import Role
 
-ADMIN = "admin"
-DIRECTORY = "certificates"
+ADMIN_USER = "admin"
+DEFAULT_DIRECTORY = "certificates"
 
 SETTINGS = (
     Setting(
@@ -27,10 +27,10 @@ SETTINGS = (
     Setting(
         name="directory",
         metavar="DIR",
-        default=DIRECTORY,
-        help=f"the directory of the CA, created if missing (default: {DIRECTORY})",
+        default=DEFAULT_DIRECTORY,
+        help=f"the directory of the CA, created if missing (default: {DEFAULT_DIRECTORY})",
     ),
-    switch("renew", "replace the existing files of these members and users"),
+    switch_setting("renew", "replace the existing files of these members and users"),
 )
 
 EPILOG = """\
@@ -48,7 +48,7 @@ JSON: files, which maps each file to its member or user.
 exit status: 0 success; 1 failed (see the message); 2 usage error.
 """
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]{0,63}")  # the same rule as for member ids
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]{0,63}")  # the same rule as for member ids
 
 
 @Subcommand(
@@ -56,24 +56,26 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]{0,63}")  # the same rule as
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_CERTIFICATES_",
-    arguments=(JSON,),
+    arguments=(JSON_FLAG,),
 )
 def certificates(options: Namespace) -> int:
     """Create the certificate files, and print where to copy each of them."""
     directory = Path(options.directory)
-    made = make(directory, wanted_of(options), datetime.now(UTC), renew=options.renew, hosts=hosts_of(options))
+    made = issue_certificates(
+        directory, requested_roles(options), datetime.now(UTC), renew=options.renew, hosts=member_hosts(options)
+    )
     if options.json:
         print(json.dumps({"files": {str(file): f"{role.value} {name}" for file, (role, name) in made.items()}}))
         return 0
-    rows = [[str(file), _place_of(role, name, directory)] for file, (role, name) in made.items()]
-    print(table(["file", "goes to"], rows))
-    if (Role.USER, ADMIN) in made.values() and ADMIN not in options.users:
+    rows = [[str(file), _describe_destination(role, name, directory)] for file, (role, name) in made.items()]
+    print(format_table(["file", "goes to"], rows))
+    if (Role.USER, ADMIN_USER) in made.values() and ADMIN_USER not in options.users:
         print(f"The CA in {directory} is new: members and users of another CA do not trust these files.")
     print(f"{directory / 'ca.key'} stays here, or better offline: with it, anyone can pose as any member or user.")
     return 0
 
 
-def wanted_of(options: Namespace) -> dict[str, Role]:
+def requested_roles(options: Namespace) -> dict[str, Role]:
     """Return the role (member or user) of each name that needs a certificate.
 
     Raises:
@@ -84,20 +86,20 @@ def wanted_of(options: Namespace) -> dict[str, Role]:
     if not wanted:
         raise SettingError("name who is to get a certificate: --members a,b,c --users orders")
     for name in wanted:
-        if not _NAME.fullmatch(name):
+        if not _NAME_PATTERN.fullmatch(name):
             raise SettingError(f"{name!r} is invalid: use 1 to 64 letters, digits or '._:-', a letter or digit first")
     if both := sorted(set(members).intersection(options.users)):
         raise SettingError(f"{both[0]} is a member and a user, and both would have the same file: rename one of them")
     return wanted
 
 
-def hosts_of(options: Namespace) -> dict[str, str]:
+def member_hosts(options: Namespace) -> dict[str, str]:
     """Return the host of each member that --members lists with an address."""
-    places = {name: place for name, _, place in (text.partition("=") for text in options.members) if place}
-    return {name: (place.rpartition(":")[0] or place).strip("[]") for name, place in places.items()}
+    addresses = {name: place for name, _, place in (text.partition("=") for text in options.members) if place}
+    return {name: (place.rpartition(":")[0] or place).strip("[]") for name, place in addresses.items()}
 
 
-def make(
+def issue_certificates(
     directory: Path, wanted: dict[str, Role], now: datetime, *, renew: bool, hosts: Mapping[str, str]
 ) -> dict[Path, tuple[Role, str]]:
     """Write a certificate file for each name in `wanted`, creating a CA first if there is none.
@@ -114,7 +116,7 @@ def make(
             CA is unusable, or the `cryptography` package is missing.
     """
     try:
-        from copycat.cli.authority import KEY_FILE, Authority, host_in, write_secret
+        from copycat.cli.authority import KEY_FILE, CertificateAuthority, read_certificate_host, write_secret
     except ModuleNotFoundError as error:
         raise ConfigurationError(
             f"making certificates needs the package {error.name}: pip install cryptography"
@@ -127,17 +129,21 @@ def make(
             "to make a new CA, name the members, too"
         )
     if is_new:
-        wanted = {**wanted, ADMIN: wanted.get(ADMIN, Role.USER)}
+        wanted = {**wanted, ADMIN_USER: wanted.get(ADMIN_USER, Role.USER)}
     files = {directory / f"{name}.pem": (role, name) for name, role in wanted.items()}
     for file in files:
         if file.exists() and not renew:
             raise ConfigurationError(f"{file} is there already: leave it out, or give --renew to replace it")
         if renew and not file.exists():
             raise ConfigurationError(f"{file} does not exist: leave out --renew to create it")
-    earlier = {name: file if renew else _replaced_file(role, name, directory) for file, (role, name) in files.items()}
-    places = {name: hosts.get(name) or (host_in(file) if file else "") for name, file in earlier.items()}
-    authority = Authority.new(now) if is_new else Authority.read(directory)
-    issued = {file: authority.issue(role, name, now, host=places[name]) for file, (role, name) in files.items()}
+    earlier = {
+        name: file if renew else _predecessor_file(role, name, directory) for file, (role, name) in files.items()
+    }
+    host_by_name = {
+        name: hosts.get(name) or (read_certificate_host(file) if file else "") for name, file in earlier.items()
+    }
+    authority = CertificateAuthority.new(now) if is_new else CertificateAuthority.read(directory)
+    issued = {file: authority.issue(role, name, now, host=host_by_name[name]) for file, (role, name) in files.items()}
     if is_new:
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -149,18 +155,18 @@ def make(
     return files
 
 
-def _replaced_file(role: Role, name: str, directory: Path) -> Path | None:
+def _predecessor_file(role: Role, name: str, directory: Path) -> Path | None:
     """Return the certificate file of the member that `name` replaces, such as b.pem for b.2, or None."""
     replaced, _, number = name.rpartition(".")
     file = directory / f"{replaced}.pem"
     return file if role is Role.MEMBER and number.isdigit() and file.exists() else None
 
 
-def _place_of(role: Role, name: str, directory: Path) -> str:
-    if (file := _replaced_file(role, name, directory)) is not None:
+def _describe_destination(role: Role, name: str, directory: Path) -> str:
+    if (file := _predecessor_file(role, name, directory)) is not None:
         return f"the new host of member {file.stem}: copycat server --id {file.stem} --renew --tls {name}.pem ..."
     if role is Role.MEMBER:
         return f"the host of member {name}: copycat server --id {name} --tls {name}.pem ..."
-    if name == ADMIN:
+    if name == ADMIN_USER:
         return "operators: copycat status --tls admin.pem ..."
     return f'programs of {name}: copycat.open("copycat://...", tls="{name}.pem")'

@@ -10,16 +10,16 @@ from copycat.cli.command import (
     Setting,
     SettingError,
     Subcommand,
-    integer,
-    one_of,
+    make_choice_parser,
+    parse_integer,
     positive_duration,
     positive_integer,
-    tell,
+    print_result,
 )
 from copycat.cli.demo import make_directory
-from copycat.cli.text import figure, table
+from copycat.cli.text import format_number, format_table
 from copycat.util.loop_thread import new_event_loop
-from copycat_trials.chaos.faults import KINDS
+from copycat_trials.chaos.faults import FAULTS_BY_CATEGORY
 from copycat_trials.chaos.run import Settings, Verdict
 from copycat_trials.chaos.run import run as run_chaos
 
@@ -32,10 +32,10 @@ SETTINGS = (
     Setting(
         name="faults",
         metavar="LIST",
-        parse=one_of(*KINDS),
+        parse=make_choice_parser(*FAULTS_BY_CATEGORY),
         is_list=True,
-        default=tuple(KINDS),
-        help=f"the faults to inject: {','.join(KINDS)} (default: all)",
+        default=tuple(FAULTS_BY_CATEGORY),
+        help=f"the faults to inject: {','.join(FAULTS_BY_CATEGORY)} (default: all)",
     ),
     Setting(name="members", metavar="N", parse=positive_integer, default=3, help="the number of servers (default: 3)"),
     Setting(
@@ -48,7 +48,7 @@ SETTINGS = (
     Setting(
         name="seed",
         metavar="N",
-        parse=integer,
+        parse=parse_integer,
         default=0,
         help="the seed for the faults and the client workload (default: 0)",
     ),
@@ -72,23 +72,23 @@ error; 130 interrupted.
 """
 
 
-def describe(verdict: Verdict, directory: Path) -> str:
+def format_verdict(verdict: Verdict, directory: Path) -> str:
     """Format the verdict of a chaos run as text."""
     rows = [
-        ["operations", figure(sum(verdict.operations.values()))],
-        *([f"  {name}", figure(count)] for name, count in verdict.operations.items()),
-        ["changes of leader", figure(verdict.leader_changes)],
-        ["longest stop of writes, s", figure(verdict.longest_stop_seconds, 2)],
-        ["oldest SERIALIZABLE answer, s", figure(verdict.oldest_answer_seconds, 2)],
-        ["members ended by a failing disk", figure(verdict.ended_by_their_disk)],
-        ["client processes", figure(verdict.clients_started)],
-        *([f"fault: {name}", figure(count)] for name, count in verdict.faults.items()),
+        ["operations", format_number(sum(verdict.operations.values()))],
+        *([f"  {name}", format_number(count)] for name, count in verdict.operations.items()),
+        ["changes of leader", format_number(verdict.leader_changes)],
+        ["longest stop of writes, s", format_number(verdict.longest_stop_seconds, 2)],
+        ["oldest SERIALIZABLE answer, s", format_number(verdict.oldest_answer_seconds, 2)],
+        ["members ended by a failing disk", format_number(verdict.ended_by_their_disk)],
+        ["client processes", format_number(verdict.clients_started)],
+        *([f"fault: {name}", format_number(count)] for name, count in verdict.faults.items()),
     ]
     checks = [
-        [each.name, figure(each.checked), figure(each.parts), "ok" if each.is_kept else "BROKEN"]
+        [each.name, format_number(each.checked), format_number(each.parts), "ok" if each.has_passed else "BROKEN"]
         for each in verdict.checks
     ]
-    lines = [table(["", "in all"], rows), "", table(["promise", "checked", "parts", ""], checks), ""]
+    lines = [format_table(["", "in all"], rows), "", format_table(["promise", "checked", "parts", ""], checks), ""]
     lines += [f"not possible here: {what}: {why}" for what, why in verdict.impossible.items()]
     lines += [f"{each.name}: {breach}" for each in verdict.checks for breach in each.breaches]
     lines += [f"{each.name}: there was nothing to check" for each in verdict.checks if not each.checked]
@@ -118,14 +118,14 @@ def chaos(options: Namespace) -> int:
     directory = make_directory(options, "out")
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            verdict = runner.run(_play(directory, settings))
+            verdict = runner.run(_run_with_sigterm_handler(directory, settings))
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None
-    tell(options, describe(verdict, directory), {**verdict.as_dict(), "directory": str(directory)})
+    print_result(options, format_verdict(verdict, directory), {**verdict.as_dict(), "directory": str(directory)})
     return 0 if verdict.is_good else 1
 
 
-async def _play(directory: Path, settings: Settings) -> Verdict:
+async def _run_with_sigterm_handler(directory: Path, settings: Settings) -> Verdict:
     """Run the chaos test, treating SIGTERM like Ctrl-C, which kills all child processes, even paused ones."""
     task = asyncio.current_task()
     if task is not None:

@@ -33,16 +33,16 @@ from copycat.errors import (
     SessionExpiredError,
     TransportError,
 )
-from copycat.util.options import SIZES, TIMES, Range, amount_of
+from copycat.util.options import BYTES_PER_UNIT, MICROSECONDS_PER_UNIT, Range, parse_quantity
 
 # -- settings ----------------------------------------------------------------------------------------------------------
 
-PREFIX = "COPYCAT_"
+ENVIRONMENT_PREFIX = "COPYCAT_"
 CONFIG_VARIABLE = "COPYCAT_CONFIG"
 
 BYTE_ORDER_MARK = "\ufeff"
 # UTF-32 comes before UTF-16, because its little-endian byte order mark starts with the same bytes.
-ENCODINGS = (
+ENCODINGS_BY_BOM = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -50,8 +50,8 @@ ENCODINGS = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 
-_YES = {"1", "true", "yes", "on"}
-_NO = {"0", "false", "no", "off", ""}
+_TRUE_WORDS = {"1", "true", "yes", "on"}
+_FALSE_WORDS = {"0", "false", "no", "off", ""}
 
 
 class SettingError(ConfigurationError):
@@ -80,18 +80,18 @@ class Setting(Struct, frozen=True, kw_only=True):
     is_switch: bool = False
     is_list: bool = False
     is_required: bool = False
-    is_daring: bool = False
-    unless: str = ""
+    is_destructive: bool = False
+    required_unless: str = ""
 
     @property
-    def attribute(self) -> str:
+    def attribute_name(self) -> str:
         return self.name.replace("-", "_")
 
     def variable(self, prefix: str) -> str:
         """Return the name of this setting's environment variable."""
-        return prefix + self.attribute.upper()
+        return prefix + self.attribute_name.upper()
 
-    def read(self, given: Any, source: str) -> Any:
+    def parse_value(self, given: Any, source: str) -> Any:
         """Parse a raw value from a flag, an environment variable or the configuration file.
 
         Raises:
@@ -99,18 +99,18 @@ class Setting(Struct, frozen=True, kw_only=True):
         """
         try:
             if self.is_switch:
-                return _boolean(clean(given))
+                return _parse_boolean(clean_value(given))
             if isinstance(given, dict):
                 raise ValueError("expected a string, not a table")
-            text = ",".join(map(clean, given)) if isinstance(given, list) else clean(given)
+            text = ",".join(map(clean_value, given)) if isinstance(given, list) else clean_value(given)
             return [self.parse(part) for part in text.split(",") if part] if self.is_list else self.parse(text)
         except ValueError as error:
             raise SettingError(f"{source}: {error}") from error
 
 
-def switch(name: str, help: str, *, is_daring: bool = False) -> Setting:
+def switch_setting(name: str, help: str, *, is_destructive: bool = False) -> Setting:
     """Create a boolean setting that is off by default."""
-    return Setting(name=name, is_switch=True, default=False, help=help, is_daring=is_daring)
+    return Setting(name=name, is_switch=True, default=False, help=help, is_destructive=is_destructive)
 
 
 def add_flags(parser: ArgumentParser, settings: Sequence[Setting]) -> None:
@@ -131,8 +131,8 @@ def add_flags(parser: ArgumentParser, settings: Sequence[Setting]) -> None:
     )
 
 
-def resolve(
-    settings: Sequence[Setting], given: Namespace, *, command: str, prefix: str, environment: Mapping[str, str]
+def resolve_settings(
+    settings: Sequence[Setting], options: Namespace, *, command: str, prefix: str, environment: Mapping[str, str]
 ) -> None:
     """Store the final value of every setting in `options`, which initially holds the parsed flags.
 
@@ -141,38 +141,47 @@ def resolve(
             missing.
     """
     environment = {name.removeprefix(BYTE_ORDER_MARK): value for name, value in environment.items()}
-    file = clean(given.config or environment.get(CONFIG_VARIABLE) or "")
-    table = read_table(Path(file), command, settings) if file else {}
+    file = clean_value(options.config or environment.get(CONFIG_VARIABLE) or "")
+    table = read_config_table(Path(file), command, settings) if file else {}
     for setting in settings:
         variable = setting.variable(prefix)
         sources = (
-            (getattr(given, setting.attribute), f"--{setting.name}"),
+            (getattr(options, setting.attribute_name), f"--{setting.name}"),
             (environment.get(variable), variable),
-            (table.get(setting.attribute), f"{file} [{command}] {setting.name}"),
+            (table.get(setting.attribute_name), f"{file} [{command}] {setting.name}"),
         )
         found = next(((value, source) for value, source in sources if value is not None), None)
-        if found is None and setting.is_required and not (setting.unless and getattr(given, setting.unless)):
+        if (
+            found is None
+            and setting.is_required
+            and not (setting.required_unless and getattr(options, setting.required_unless))
+        ):
             raise SettingError(
                 f"{setting.name} is missing: give --{setting.name}, or {variable} in the environment, or "
                 f"{setting.name} under [{command}] in a file named with --config"
             )
-        setattr(given, setting.attribute, setting.default if found is None else setting.read(*found))
-        if setting.is_daring and getattr(given, setting.attribute) and found is not None and found[1] == variable:
+        setattr(options, setting.attribute_name, setting.default if found is None else setting.parse_value(*found))
+        if (
+            setting.is_destructive
+            and getattr(options, setting.attribute_name)
+            and found is not None
+            and found[1] == variable
+        ):
             print(f"copycat {command}: {variable} in the environment means --{setting.name}", file=sys.stderr)
 
 
-def with_flags(text: str, settings: Sequence[Setting]) -> str:
+def replace_arguments_with_flags(text: str, settings: Sequence[Setting]) -> str:
     """Rewrite Python argument names in a library message as command-line flags: `join=True` becomes `--join`.
 
     Arguments inside a call, such as `copycat.open(directory, shared=True)`, are left unchanged. The exception is
     `transport=TcpTransport(...)`, because the command creates its transport from flags.
     """
-    attributes = tuple(setting.attribute for setting in settings)
-    return _arguments_of(attributes).sub(_as_flag, text) if attributes else text
+    attributes = tuple(setting.attribute_name for setting in settings)
+    return _argument_pattern(attributes).sub(_format_match_as_flag, text) if attributes else text
 
 
 @functools.cache
-def _arguments_of(attributes: tuple[str, ...]) -> re.Pattern[str]:
+def _argument_pattern(attributes: tuple[str, ...]) -> re.Pattern[str]:
     """Return a pattern that matches the given Python argument names in a message.
 
     It matches `name=` with an optional value, and also a bare name that contains an underscore and so cannot be an
@@ -187,12 +196,12 @@ def _arguments_of(attributes: tuple[str, ...]) -> re.Pattern[str]:
     )
 
 
-def _as_flag(found: re.Match[str]) -> str:
+def _format_match_as_flag(found: re.Match[str]) -> str:
     name = found["made"] or found["given"] or found["alone"]
     return f"--{name.replace('_', '-')}" + (f" {found['value']}" if found["value"] else "")
 
 
-def read_table(file: Path, command: str, settings: Sequence[Setting]) -> dict[str, Any]:
+def read_config_table(file: Path, command: str, settings: Sequence[Setting]) -> dict[str, Any]:
     """Read the subcommand's table from a TOML configuration file.
 
     Returns:
@@ -204,7 +213,9 @@ def read_table(file: Path, command: str, settings: Sequence[Setting]) -> dict[st
     import tomllib  # imported lazily: few commands use a configuration file
 
     try:
-        content = tomllib.loads(_decode(file, sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()))
+        content = tomllib.loads(
+            _decode_config_file(file, sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes())
+        )
     except OSError as error:
         raise SettingError(f"{file} cannot be read: {error.strerror}") from error
     except tomllib.TOMLDecodeError as error:
@@ -212,20 +223,20 @@ def read_table(file: Path, command: str, settings: Sequence[Setting]) -> dict[st
     table = content.get(command, {})
     if not isinstance(table, dict):
         raise SettingError(f"{file}: {command} is a value, not a table; write [{command}]")
-    known = {setting.attribute for setting in settings}
-    outside = [name for name, value in content.items() if name.replace("-", "_") in known and type(value) is not dict]
+    known = {setting.attribute_name for setting in settings}
+    misplaced = [name for name, value in content.items() if name.replace("-", "_") in known and type(value) is not dict]
     # Only warn: such keys were always ignored, and a server with such a file must still start after an upgrade.
-    if outside:
-        print(f"{file}: {', '.join(outside)} is ignored there: write [{command}] above it", file=sys.stderr)
+    if misplaced:
+        print(f"{file}: {', '.join(misplaced)} is ignored there: write [{command}] above it", file=sys.stderr)
     found = {name.replace("-", "_"): value for name, value in table.items()}
     unknown = sorted(set(found) - known)
     if unknown:
-        takes = ", ".join(setting.name for setting in settings)
-        raise SettingError(f"{file} [{command}]: there is no setting {', '.join(unknown)}; it takes {takes}")
+        valid_names = ", ".join(setting.name for setting in settings)
+        raise SettingError(f"{file} [{command}]: there is no setting {', '.join(unknown)}; it takes {valid_names}")
     return found
 
 
-def clean(given: object) -> str:
+def clean_value(given: object) -> str:
     """Return a value as text, without a leading byte order mark or trailing line breaks.
 
     Windows editors and scripts, and files that hold secrets, often add these characters. They are kept if a directory
@@ -236,13 +247,13 @@ def clean(given: object) -> str:
     return text if cleaned != text and os.path.isdir(text) else cleaned
 
 
-def _decode(file: Path, data: bytes) -> str:
+def _decode_config_file(file: Path, data: bytes) -> str:
     """Decode a file as UTF-8, or as its byte order mark indicates, and normalize the line endings.
 
     Raises:
         SettingError: If the file cannot be decoded.
     """
-    encoding = next((name for mark, name in ENCODINGS if data.startswith(mark)), "utf-8")
+    encoding = next((name for mark, name in ENCODINGS_BY_BOM if data.startswith(mark)), "utf-8")
     if encoding == "utf-8" and b"\0" in data:
         raise SettingError(f"{file} looks like UTF-16 without a byte order mark: save it as UTF-8")
     try:
@@ -272,12 +283,12 @@ def positive_number(text: str) -> float:
     return number
 
 
-def duration(text: str) -> float:
+def parse_duration(text: str) -> float:
     """Parse a duration such as 30, 500ms, 90s, 15m, 6h or 1d, and return seconds. A bare number means seconds."""
-    microseconds = amount_of(f"{text}s" if text[-1:].isdigit() else text, TIMES)
+    microseconds = parse_quantity(f"{text}s" if text[-1:].isdigit() else text, MICROSECONDS_PER_UNIT)
     if microseconds is None:
         raise ValueError(f"{text!r} is not a duration: write seconds, or 90s, 15m, 6h, 1d")
-    return microseconds / TIMES["s"]
+    return microseconds / MICROSECONDS_PER_UNIT["s"]
 
 
 def positive_duration(text: str) -> float:
@@ -285,7 +296,7 @@ def positive_duration(text: str) -> float:
     try:
         return positive_number(text)
     except ValueError:
-        if seconds := duration(text):
+        if seconds := parse_duration(text):
             return seconds
         raise
 
@@ -297,40 +308,40 @@ def positive_integer(text: str) -> int:
     return int(text)
 
 
-UNITS: Final = {
-    "bytes": (SIZES, "B", "a size such as 64MiB"),
-    "MiB": (SIZES, "MiB", "a size such as 2GiB"),
-    "microseconds": (TIMES, "us", "a time such as 0.5ms"),
-    "ms": (TIMES, "ms", "a time such as 2s"),
-    "seconds": (TIMES, "s", "a time such as 10m"),
+UNIT_CONVERSIONS: Final = {
+    "bytes": (BYTES_PER_UNIT, "B", "a size such as 64MiB"),
+    "MiB": (BYTES_PER_UNIT, "MiB", "a size such as 2GiB"),
+    "microseconds": (MICROSECONDS_PER_UNIT, "us", "a time such as 0.5ms"),
+    "ms": (MICROSECONDS_PER_UNIT, "ms", "a time such as 2s"),
+    "seconds": (MICROSECONDS_PER_UNIT, "s", "a time such as 10m"),
 }
 """Maps a setting's unit to a tuple: the accepted unit suffixes, the suffix implied by a bare number, and an example."""
 
 
-def number_in(within: Range) -> Callable[[str], float]:
+def make_number_parser(bounds: Range) -> Callable[[str], float]:
     """Return a parser for numbers within `bounds`.
 
     The parser accepts a whole number, or a size or duration with a unit suffix, which may convert to a fraction. Its
     error message names the expected unit, in case the user assumed a different unit.
     """
-    units, own, example = UNITS.get(within.unit, ({}, "", ""))
-    span = f"from {ceil(within.least)} " + (f"to {int(within.most)}" if within.most < inf else "on")
-    words = " ".join(filter(None, ["a whole number", within.unit and f"of {within.unit}", span]))
+    units, base_unit, example = UNIT_CONVERSIONS.get(bounds.unit, ({}, "", ""))
+    span = f"from {ceil(bounds.minimum)} " + (f"to {int(bounds.maximum)}" if bounds.maximum < inf else "on")
+    words = " ".join(filter(None, ["a whole number", bounds.unit and f"of {bounds.unit}", span]))
 
     def read(text: str) -> float:
         number = nan
         if text.isascii() and text.isdigit():
             number = int(text)
-        elif (amount := amount_of(text, units)) is not None:
-            number = amount / units[own] if amount % units[own] else amount // units[own]
-        if not within.has(number):
+        elif (amount := parse_quantity(text, units)) is not None:
+            number = amount / units[base_unit] if amount % units[base_unit] else amount // units[base_unit]
+        if not bounds.contains(number):
             raise ValueError(f"{text!r} is not {words}" + (f", or {example} within that" if example else ""))
         return number
 
     return read
 
 
-def integer(text: str) -> int:
+def parse_integer(text: str) -> int:
     """Parse an integer, which may be zero or negative."""
     try:
         return int(text)
@@ -338,20 +349,20 @@ def integer(text: str) -> int:
         raise ValueError(f"{text!r} is not an integer") from None
 
 
-def named_or_none(text: str) -> str | None:
+def empty_to_none(text: str) -> str | None:
     """Return the text, or None if it is empty, as when an environment variable is set to ""."""
     return text or None
 
 
-TLS = Setting(
+TLS_SETTING = Setting(
     name="tls",
     metavar="FILE",
-    parse=named_or_none,
+    parse=empty_to_none,
     help="use TLS, with a file from `copycat certificates`, or a directory with tls.crt, tls.key and ca.crt",
 )
-SOME_MEMBERS = Setting(name="members", metavar="LIST", help="some or all members: host:port,... or id=host:port,...")
-SERVERS = replace(SOME_MEMBERS, help=f"{SOME_MEMBERS.help}; or a shared data directory")
-RESOURCES = Setting(
+MEMBERS_SETTING = Setting(name="members", metavar="LIST", help="some or all members: host:port,... or id=host:port,...")
+MEMBERS_OR_DIRECTORY_SETTING = replace(MEMBERS_SETTING, help=f"{MEMBERS_SETTING.help}; or a shared data directory")
+RESOURCES_SETTING = Setting(
     name="resources",
     metavar="MODULE:CLASS",
     is_list=True,
@@ -359,10 +370,10 @@ RESOURCES = Setting(
     help="a custom resource or state machine class that the shared directory uses; may be repeated",
 )
 """The --resources setting, needed by commands that may have to serve a shared directory themselves."""
-CLUSTER = (SERVERS, RESOURCES, TLS)
+CLUSTER_SETTINGS = (MEMBERS_OR_DIRECTORY_SETTING, RESOURCES_SETTING, TLS_SETTING)
 
 
-def resources_of(names: Sequence[str]) -> list[Any]:
+def import_resource_classes(names: Sequence[str]) -> list[Any]:
     """Import the classes that `--resources` names. The working directory is added to the module search path."""
     from copycat.resource.loading import load_resources  # imported lazily: few commands need it
 
@@ -371,15 +382,15 @@ def resources_of(names: Sequence[str]) -> list[Any]:
     return [resource for name in names for resource in load_resources(name)]
 
 
-FORCE = switch("force", "overwrite an existing file", is_daring=True)
+FORCE_SETTING = switch_setting("force", "overwrite an existing file", is_destructive=True)
 
 
-def timeout(default: float, help: str) -> Setting:
+def timeout_setting(default: float, help: str) -> Setting:
     """Create a --timeout setting, in seconds."""
     return Setting(name="timeout", metavar="SECONDS", parse=positive_duration, default=default, help=help)
 
 
-def one_of(*names: str) -> Callable[[str], str]:
+def make_choice_parser(*names: str) -> Callable[[str], str]:
     """Return a case-insensitive parser that accepts only the given names."""
 
     def read(text: str) -> str:
@@ -390,10 +401,10 @@ def one_of(*names: str) -> Callable[[str], str]:
     return read
 
 
-def _boolean(text: str) -> bool:
-    if text.lower() in _YES:
+def _parse_boolean(text: str) -> bool:
+    if text.lower() in _TRUE_WORDS:
         return True
-    if text.lower() in _NO:
+    if text.lower() in _FALSE_WORDS:
         return False
     raise ValueError(f"{text!r} is neither yes nor no")
 
@@ -401,7 +412,9 @@ def _boolean(text: str) -> bool:
 # -- logging -----------------------------------------------------------------------------------------------------------
 
 
-KNOWN = frozenset({*vars(logging.makeLogRecord({})), "message", "asctime", "taskName", "event", "color_message"})
+STANDARD_RECORD_ATTRIBUTES = frozenset(
+    {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName", "event", "color_message"}
+)
 """Attributes of a log record that are left out of the `extra` field of JSON log lines.
 
 uvicorn adds `color_message`, which repeats the message.
@@ -425,7 +438,7 @@ class TextFormatter(logging.Formatter):
         return super().format(record)
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  # overrides logging.Formatter
-        record.message = with_flags(record.message, self._settings)
+        record.message = replace_arguments_with_flags(record.message, self._settings)
         return super().formatMessage(record)
 
 
@@ -446,7 +459,9 @@ class JsonFormatter(logging.Formatter):
         self._settings = settings
 
     def format(self, record: logging.LogRecord) -> str:
-        extra: dict[str, Any] = {name: value for name, value in vars(record).items() if name not in KNOWN}
+        extra: dict[str, Any] = {
+            name: value for name, value in vars(record).items() if name not in STANDARD_RECORD_ATTRIBUTES
+        }
         if extra.get("member") == self._member:
             del extra["member"]
         extra["logger"] = record.name
@@ -457,7 +472,7 @@ class JsonFormatter(logging.Formatter):
             "level": record.levelname,
             "event": getattr(record, "event", None),
             "member": self._member,
-            "message": with_flags(record.getMessage(), self._settings),
+            "message": replace_arguments_with_flags(record.getMessage(), self._settings),
             "extra": extra,
         }
         return json.dumps(line, ensure_ascii=False, default=str)
@@ -480,7 +495,7 @@ def log_to_stderr(level: str, formatter: logging.Formatter) -> None:
 
 
 @contextmanager
-def quiet() -> Iterator[None]:
+def suppress_logging() -> Iterator[None]:
     """Suppress Copycat's log output within the `with` block, except for the warning about an unexpanded path.
 
     The log is meant for programmers. Users of the command line get an error message instead.
@@ -501,17 +516,17 @@ def quiet() -> Iterator[None]:
 # -- commands ----------------------------------------------------------------------------------------------------------
 
 
-FAILED: Final = 1
+EXIT_FAILED: Final = 1
 """The exit status for a failed command, including when the requested key or resource does not exist."""
-WRONG_USAGE: Final = 2
-NO_ANSWER: Final = 3
+EXIT_WRONG_USAGE: Final = 2
+EXIT_UNAVAILABLE: Final = 3
 """The exit status when the cluster is unreachable, has no leader, or refuses the request.
 
 It differs from `EXIT_FAILED` so that scripts can distinguish an outage from a missing key.
 """
 INTERRUPTED: Final = 130
 
-_NO_ANSWER: Final = (
+_UNAVAILABLE_ERRORS: Final = (
     RetryableError,
     IndeterminateError,
     SessionExpiredError,
@@ -523,17 +538,17 @@ _NO_ANSWER: Final = (
 class Argument:
     """The parameters for `ArgumentParser.add_argument`, for an argument that comes only from the command line."""
 
-    def __init__(self, *names: str, **described: Any) -> None:
+    def __init__(self, *names: str, **keywords: Any) -> None:
         self.names = names
-        self.described = described
+        self.keywords = keywords
 
 
-JSON = Argument("--json", action="store_true", help="print one JSON object")
-JSON_LINES = Argument("--json", action="store_true", help="print one JSON object per line")
-ADDRESSES = Argument("addresses", metavar="MEMBERS", nargs="?", help="the same as --members")
+JSON_FLAG = Argument("--json", action="store_true", help="print one JSON object")
+JSON_LINES_FLAG = Argument("--json", action="store_true", help="print one JSON object per line")
+ADDRESSES_ARGUMENT = Argument("addresses", metavar="MEMBERS", nargs="?", help="the same as --members")
 
 
-def _undecorated(_options: Namespace) -> int:
+def _not_implemented(_options: Namespace) -> int:
     """Raise NotImplementedError. This is the default of `Subcommand.run` until a function is decorated."""
     raise NotImplementedError
 
@@ -555,30 +570,30 @@ class Subcommand(Struct, frozen=True, kw_only=True):
     settings: Sequence[Setting] = ()
     arguments: Sequence[Argument] = ()
     epilog: str = ""
-    prefix: str = PREFIX
+    prefix: str = ENVIRONMENT_PREFIX
     runs_program: bool = False
     name: str = ""
-    run: Callable[[Namespace], int] = _undecorated
+    run: Callable[[Namespace], int] = _not_implemented
 
     def __call__(self, run: Callable[[Namespace], int]) -> "Subcommand":
         return replace(self, run=run, name=run.__name__.rstrip("_").replace("_", "-"))
 
-    def tell(self, error: CopycatError) -> None:
+    def print_error(self, error: CopycatError) -> None:
         """Print an error to stderr, with flags in place of Python argument names, and name the flag that caused it."""
-        text = with_flags(str(error), self.settings).removeprefix(f"{self.name}: ")
+        text = replace_arguments_with_flags(str(error), self.settings).removeprefix(f"{self.name}: ")
         option = error.option if isinstance(error, ConfigurationError) else ""
-        flag = next((f"--{each.name}" for each in self.settings if each.attribute == option), "")
+        flag = next((f"--{each.name}" for each in self.settings if each.attribute_name == option), "")
         if flag not in text:
             text = f"{flag}: {text}"
         # The message comes from a server and may contain user-supplied names, so keep it on one line.
-        if isinstance(error, _NO_ANSWER):
-            from copycat.raft.protocol.rights import one_line
+        if isinstance(error, _UNAVAILABLE_ERRORS):
+            from copycat.raft.protocol.rights import escape_unprintable
 
-            text = one_line(text)
+            text = escape_unprintable(text)
         print(f"copycat {self.name}: {text}", file=sys.stderr)
 
 
-def tell(options: Namespace, text: str, facts: object, to: TextIO | None = None) -> int:
+def print_result(options: Namespace, text: str, json_value: object, file: TextIO | None = None) -> int:
     """Print and flush a command's result: `json_value` as JSON if --json was given, and `text` otherwise.
 
     Args:
@@ -587,10 +602,10 @@ def tell(options: Namespace, text: str, facts: object, to: TextIO | None = None)
     Returns:
         The exit status 0.
     """
-    print(json.dumps(facts) if options.json else text, file=to, flush=True)
+    print(json.dumps(json_value) if options.json else text, file=file, flush=True)
     return 0
 
 
-def status_of(error: CopycatError) -> int:
+def exit_status_for(error: CopycatError) -> int:
     """Return the exit status for a command that fails with `error`."""
-    return NO_ANSWER if isinstance(error, _NO_ANSWER) else FAILED
+    return EXIT_UNAVAILABLE if isinstance(error, _UNAVAILABLE_ERRORS) else EXIT_FAILED

@@ -13,10 +13,10 @@ example: copycat completion bash >> ~/.bashrc
 exit status: 0 success; 2 usage error.
 """
 
-ZSH = "autoload -U +X compinit && compinit; autoload -U +X bashcompinit && bashcompinit"
+ZSH_PREAMBLE = "autoload -U +X compinit && compinit; autoload -U +X bashcompinit && bashcompinit"
 """The commands that let zsh use a bash completion script."""
 
-BASH = """\
+BASH_TEMPLATE = """\
 _copycat() {{
     local words
     case $COMP_CWORD:${{COMP_WORDS[1]}} in
@@ -28,7 +28,7 @@ _copycat() {{
 complete -o default -F _copycat copycat"""
 
 
-def words_of(parser: ArgumentParser) -> list[str]:
+def completion_words(parser: ArgumentParser) -> list[str]:
     """Return a subcommand's long flags, and the choices of its positional arguments."""
     words: list[str] = []
     for action in parser._actions:  # argparse has no public API for this
@@ -38,13 +38,13 @@ def words_of(parser: ArgumentParser) -> list[str]:
     return words
 
 
-def bash(words: Mapping[str, Sequence[str]]) -> str:
+def bash_script(words: Mapping[str, Sequence[str]]) -> str:
     """Return the completion script for bash."""
     cases = "\n".join(f'        *:{name}) words="{" ".join(some)}" ;;' for name, some in words.items())
-    return BASH.format(commands=" ".join(words), cases=cases)
+    return BASH_TEMPLATE.format(commands=" ".join(words), cases=cases)
 
 
-def fish(words: Mapping[str, Sequence[str]]) -> str:
+def fish_script(words: Mapping[str, Sequence[str]]) -> str:
     """Return the completion script for fish."""
     lines = [f"complete -c copycat -n __fish_use_subcommand -f -a '{' '.join(words)}'"]
     for name, some in words.items():
@@ -62,6 +62,10 @@ def completion(options: Namespace) -> int:
     from copycat.cli.main import NAMES, load, make_parsers
 
     listed = [command for command in map(load, NAMES) if command.summary]
-    words = {name: words_of(parser) for name, parser in make_parsers(listed)[1].items()}
-    print({"bash": bash, "zsh": lambda words: f"{ZSH}\n{bash(words)}", "fish": fish}[options.shell](words))
+    words = {name: completion_words(parser) for name, parser in make_parsers(listed)[1].items()}
+    print(
+        {"bash": bash_script, "zsh": lambda words: f"{ZSH_PREAMBLE}\n{bash_script(words)}", "fish": fish_script}[
+            options.shell
+        ](words)
+    )
     return 0

@@ -6,21 +6,21 @@ from contextlib import AsyncExitStack
 from typing import Final, Self
 
 from copycat.cli.command import (
-    CLUSTER,
+    CLUSTER_SETTINGS,
     Argument,
     Subcommand,
     TextFormatter,
     log_to_stderr,
-    tell,
+    print_result,
 )
-from copycat.cli.servers import named, reached
+from copycat.cli.servers import reach_servers, require_target
 from copycat.cli.service import Service
 from copycat.client import CopycatClient
 from copycat.util.address import Address
 from copycat.web.console import Console
 from copycat.web.serving import HttpServer
 
-HOST: Final = "127.0.0.1"
+LISTEN_HOST: Final = "127.0.0.1"
 PORT: Final = 5080
 PORT_MAX: Final = 65_535
 
@@ -37,7 +37,7 @@ exit status: 0 interrupted; 1 cannot listen on the port; 2 usage error; 3 the cl
 """
 
 
-class PatientClient(CopycatClient):
+class NoOpenTimeoutClient(CopycatClient):
     """A client whose `open` waits indefinitely for a leader, while the console shows why there is no leader."""
 
     async def open(self) -> Self:
@@ -52,25 +52,25 @@ class ConsoleService(Service):
     def __init__(self, options: Namespace) -> None:
         super().__init__(until_eof=False)
         self._options = options
-        self._ends = AsyncExitStack()
+        self._exit_stack = AsyncExitStack()
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         options = self._options
-        ends = self._ends
-        members, way = await ends.enter_async_context(reached(options))
-        client = PatientClient(members, **way)
-        server = HttpServer(Console(client, acts=options.actions), Address(HOST, options.port))
+        stack = self._exit_stack
+        members, client_options = await stack.enter_async_context(reach_servers(options))
+        client = NoOpenTimeoutClient(members, **client_options)
+        server = HttpServer(Console(client, acts=options.actions), Address(LISTEN_HOST, options.port))
         server.start()
-        ends.push_async_callback(server.stop)
+        stack.push_async_callback(server.stop)
         url = f"http://{server.address}/"
-        tell(options, f"the console is at {url}", {"url": url})
-        await ends.enter_async_context(client)
+        print_result(options, f"the console is at {url}", {"url": url})
+        await stack.enter_async_context(client)
 
-    async def end(self) -> None:
-        await self._ends.aclose()
+    async def close(self) -> None:
+        await self._exit_stack.aclose()
 
 
-def _port(text: str) -> int:
+def _parse_port(text: str) -> int:
     """Parse a port number for argparse, raising ArgumentTypeError if it is invalid."""
     if not (text.isascii() and text.isdigit() and int(text) <= PORT_MAX):
         raise ArgumentTypeError(f"{text!r} is not a port from 0 to {PORT_MAX}")
@@ -79,10 +79,12 @@ def _port(text: str) -> int:
 
 @Subcommand(
     summary="show the cluster in a browser on this computer",
-    settings=CLUSTER,
+    settings=CLUSTER_SETTINGS,
     epilog=EPILOG,
     arguments=(
-        Argument("--port", type=_port, default=PORT, help=f"the local port (default: {PORT}); 0 picks a free port"),
+        Argument(
+            "--port", type=_parse_port, default=PORT, help=f"the local port (default: {PORT}); 0 picks a free port"
+        ),
         Argument(
             "--actions",
             action="store_true",
@@ -93,7 +95,7 @@ def _port(text: str) -> int:
 )
 def console(options: Namespace) -> int:
     """Serve the web console until the process receives a signal."""
-    named(options)
-    log_to_stderr("error", TextFormatter(CLUSTER))
+    require_target(options)
+    log_to_stderr("error", TextFormatter(CLUSTER_SETTINGS))
     asyncio.run(ConsoleService(options).run())
     return 0

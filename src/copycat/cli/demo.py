@@ -15,14 +15,14 @@ from types import TracebackType
 from typing import Any, Self
 
 from copycat.cli.command import Argument, Setting, SettingError, Subcommand, positive_duration
-from copycat.cli.text import figure, table
-from copycat.cli.writers import ClientJob, Pace, Row, Tally, Writer, open_jobs, open_writers, read_back
+from copycat.cli.text import format_number, format_table
+from copycat.cli.writers import AckTracker, ClientJob, ResultRow, Writer, WriteRate, open_jobs, open_writers, read_back
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError
-from copycat.raft.inquiry import ask, summary
-from copycat.testing.processes import LOOPBACK, PATIENCE_S, LocalCluster
+from copycat.raft.inquiry import fetch_member_status, summary
+from copycat.testing.processes import LOOPBACK, WAIT_TIMEOUT_S, LocalCluster
 from copycat.util.loop_thread import new_event_loop
-from copycat.util.place import directory_of
+from copycat.util.place import parse_directory
 
 SETTINGS = (
     Setting(
@@ -32,7 +32,7 @@ SETTINGS = (
         default=5.0,
         help="how long to write before the first server is killed (default: 5)",
     ),
-    Setting(name="data", metavar="DIR", parse=directory_of, help="an empty directory for the data, which is kept"),
+    Setting(name="data", metavar="DIR", parse=parse_directory, help="an empty directory for the data, which is kept"),
 )
 
 EPILOG = """\
@@ -46,18 +46,18 @@ exit status: 0 nothing was lost or duplicated; 1 a write was lost or duplicated,
 error; 130 interrupted.
 """
 
-STEPS = 5
-CLIENTS = 8
+STEP_COUNT = 5
+CLIENT_COUNT = 8
 KEYS_MAX = 400_000
 """The maximum number of keys written at full speed, so that reading them back stays quick."""
 
-FULL_BATCH = 128
-CALM_BATCH, CALM_REST_S = 8, 0.005
+FULL_SPEED_BATCH_SIZE = 128
+THROTTLED_BATCH_SIZE, THROTTLED_DELAY_SECONDS = 8, 0.005
 """Writers are throttled while servers are killed, because only the timing of acknowledgements matters then."""
 
-SETTLE_S = 0.5
-LOOK_S = 0.1
-ASK_EVERY = 3
+SETTLE_SECONDS = 0.5
+REFRESH_SECONDS = 0.1
+REFRESHES_PER_STATUS_QUERY = 3
 
 
 # -- output: permanent lines, and one status line that is updated in place ---------------------------------------------
@@ -76,21 +76,21 @@ class View:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.live("")
+        self.set_status_line("")
 
-    def step(self, number: int, text: str) -> None:
+    def show_step(self, number: int, text: str) -> None:
         """Show the heading of a new step of the demo."""
 
-    def note(self, text: str) -> None:
+    def show_note(self, text: str) -> None:
         """Show a permanent line under the current step."""
 
-    def live(self, text: str) -> None:
+    def set_status_line(self, text: str) -> None:
         """Replace the text of the status line, which is updated in place. An empty text clears it."""
 
-    def table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    def show_table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         """Show rows under the given column headings."""
 
-    def end(self, text: str, *, is_good: bool) -> None:
+    def show_verdict(self, text: str, *, is_good: bool) -> None:
         """Show the final line, which says whether any data was lost or duplicated."""
 
 
@@ -98,27 +98,27 @@ class PlainView(View):
     """Shows the demo's progress as plain text. The status line appears only on a terminal."""
 
     def __init__(self) -> None:
-        self._moves = sys.stdout.isatty()
+        self._is_terminal = sys.stdout.isatty()
 
-    def step(self, number: int, text: str) -> None:
-        self._print(f" {number}/{STEPS} {text}")
+    def show_step(self, number: int, text: str) -> None:
+        self._print(f" {number}/{STEP_COUNT} {text}")
 
-    def note(self, text: str) -> None:
+    def show_note(self, text: str) -> None:
         self._print(INDENT + text)
 
-    def live(self, text: str) -> None:
-        if self._moves:
+    def set_status_line(self, text: str) -> None:
+        if self._is_terminal:
             print(f"\r\x1b[K{INDENT + text if text else ''}", end="", flush=True)
 
-    def table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-        for line in table(head, rows).splitlines():
+    def show_table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+        for line in format_table(head, rows).splitlines():
             self._print(INDENT + line)
 
-    def end(self, text: str, *, is_good: bool) -> None:
+    def show_verdict(self, text: str, *, is_good: bool) -> None:
         self._print(f" {text}")
 
     def _print(self, line: str) -> None:
-        self.live("")
+        self.set_status_line("")
         print(line, flush=True)
 
 
@@ -142,36 +142,38 @@ class RichView(View):
         super().__exit__(kind, error, trace)
         self._live.stop()
 
-    def step(self, number: int, text: str) -> None:
-        self.live("")
-        self._console.print(self._text(f" {number}/{STEPS} ", "bold cyan"), self._text(text, "bold"), sep="")
+    def show_step(self, number: int, text: str) -> None:
+        self.set_status_line("")
+        self._console.print(
+            self._styled_text(f" {number}/{STEP_COUNT} ", "bold cyan"), self._styled_text(text, "bold"), sep=""
+        )
 
-    def note(self, text: str) -> None:
-        self._console.print(self._text(INDENT + text))
+    def show_note(self, text: str) -> None:
+        self._console.print(self._styled_text(INDENT + text))
 
-    def live(self, text: str) -> None:
-        self._live.update(self._text(INDENT + text if text else "", "green"))
+    def set_status_line(self, text: str) -> None:
+        self._live.update(self._styled_text(INDENT + text if text else "", "green"))
 
-    def table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-        first, *rest = table(head, rows).splitlines()
-        self._console.print(self._text(INDENT + first, "dim"))
+    def show_table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+        first, *rest = format_table(head, rows).splitlines()
+        self._console.print(self._styled_text(INDENT + first, "dim"))
         for line in rest:
-            self._console.print(self._text(INDENT + line))
+            self._console.print(self._styled_text(INDENT + line))
 
-    def end(self, text: str, *, is_good: bool) -> None:
+    def show_verdict(self, text: str, *, is_good: bool) -> None:
         first, _, rest = text.partition(". ")
         style = "bold green" if is_good else "bold red"
-        self._console.print(self._text(f" {first}.", style), self._text(f" {rest}"), sep="")
+        self._console.print(self._styled_text(f" {first}.", style), self._styled_text(f" {rest}"), sep="")
 
-    def _text(self, text: str, style: str = "") -> Any:
+    def _styled_text(self, text: str, style: str = "") -> Any:
         from rich.text import Text
 
         return Text(text, style=style)
 
 
-def make_view(*, for_programs: bool) -> View:
+def make_view(*, silent: bool) -> View:
     """Return a silent view if requested, a colour view on a terminal with `rich` installed, or a plain view."""
-    if for_programs:
+    if silent:
         return View()
     if sys.stdout.isatty():
         try:
@@ -197,15 +199,15 @@ class DemoReport:
         unacknowledged: The number of puts that failed or whose outcome is unknown.
     """
 
-    rows: dict[str, Row] = field(default_factory=dict)
+    rows: dict[str, ResultRow] = field(default_factory=dict)
     unacknowledged: int = 0
     writes_per_second: float = 0.0
     fail_over_seconds: float = 0.0
     catch_up_seconds: float = 0.0
 
     @property
-    def total(self) -> Row:
-        return sum(self.rows.values(), Row())
+    def total(self) -> ResultRow:
+        return sum(self.rows.values(), ResultRow())
 
     @property
     def is_good(self) -> bool:
@@ -224,15 +226,15 @@ class Demo:
         self._cluster = cluster
         self._view = view
         self._seconds = seconds
-        self._sabotage = sabotage
-        self._tally = Tally()
-        self._pace = Pace(batch=FULL_BATCH)
+        self._should_corrupt_value = sabotage
+        self._ack_tracker = AckTracker()
+        self._write_rate = WriteRate(batch=FULL_SPEED_BATCH_SIZE)
         self._writers: list[Writer] = []
         self._jobs: list[ClientJob] = []
         self._report = DemoReport()
-        self._state: dict[str, Any] = {"leader": None, "term": 0}
+        self._cluster_status: dict[str, Any] = {"leader": None, "term": 0}
         # The start time and duration of the full-speed phase, while that phase lasts.
-        self._first_phase: tuple[float, float] | None = None
+        self._full_speed_phase: tuple[float, float] | None = None
 
     async def run(self) -> DemoReport:
         """Run all steps and return the report.
@@ -240,111 +242,121 @@ class Demo:
         Raises:
             CopycatError: If the demo cannot continue. The servers may still be running.
         """
-        await self._start()
+        await self._start_cluster()
         try:
             async with asyncio.TaskGroup() as tasks:
-                watch = tasks.create_task(self._watch())
-                writing = [tasks.create_task(writer.run(self._pace, self._tally)) for writer in self._writers]
-                writing += [tasks.create_task(job.run(self._pace)) for job in self._jobs]
-                await self._write()
+                watch = tasks.create_task(self._refresh_status_line())
+                writing = [
+                    tasks.create_task(writer.run(self._write_rate, self._ack_tracker)) for writer in self._writers
+                ]
+                writing += [tasks.create_task(job.run(self._write_rate)) for job in self._jobs]
+                await self._write_at_full_speed()
                 await self._kill_leader()
                 await self._kill_all()
                 await self._stop_writing(writing)
                 watch.cancel()
         except BaseExceptionGroup as group:
-            raise _first(group) from group
+            raise _first_leaf_exception(group) from group
         await self._read_back()
         return self._report
 
-    async def _start(self) -> None:
+    async def _start_cluster(self) -> None:
         names = list(self._cluster.members)
-        self._view.step(1, f"three servers on {LOOPBACK}, data in {self._cluster.directory}")
-        self._view.live("starting")
+        self._view.show_step(1, f"three servers on {LOOPBACK}, data in {self._cluster.directory}")
+        self._view.set_status_line("starting")
         self._cluster.start()
-        self._state = cluster = await self._cluster.wait_for_leader()
+        self._cluster_status = cluster = await self._cluster.wait_for_leader()
         leader = cluster["leader"]
         term = cluster["term"]
         roles = (f"{name} LEADER term {term}" if name == leader else f"{name} follower" for name in names)
-        self._view.note("   ".join(roles))
-        self._writers = await open_writers(self._cluster.addresses, CLIENTS)
+        self._view.show_note("   ".join(roles))
+        self._writers = await open_writers(self._cluster.addresses, CLIENT_COUNT)
         self._jobs = await open_jobs([writer.client for writer in self._writers])
 
-    async def _write(self) -> None:
-        self._view.step(2, f"{CLIENTS} clients: maps, a counter, a lock, an election, a topic")
+    async def _write_at_full_speed(self) -> None:
+        self._view.show_step(2, f"{CLIENT_COUNT} clients: maps, a counter, a lock, an election, a topic")
         loop = asyncio.get_running_loop()
         start = loop.time()
-        self._first_phase = start, self._seconds
+        self._full_speed_phase = start, self._seconds
         # No event to wait for.
-        while loop.time() < start + self._seconds and self._tally.acknowledged < KEYS_MAX:  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_S / 2)
+        while loop.time() < start + self._seconds and self._ack_tracker.acknowledged < KEYS_MAX:  # noqa: ASYNC110
+            await asyncio.sleep(REFRESH_SECONDS / 2)
         # On a busy host, the first writes may take longer than the whole phase.
-        if not self._tally.acknowledged:
+        if not self._ack_tracker.acknowledged:
             await self._wait_for_writes()
-        acknowledged = self._tally.acknowledged
+        acknowledged = self._ack_tracker.acknowledged
         passed = loop.time() - start
-        self._first_phase = None
-        self._pace.batch, self._pace.rest = CALM_BATCH, CALM_REST_S
+        self._full_speed_phase = None
+        self._write_rate.batch, self._write_rate.rest = THROTTLED_BATCH_SIZE, THROTTLED_DELAY_SECONDS
         self._report.writes_per_second = rate = acknowledged / passed
-        self._view.note(f"{bar(1)} {figure(acknowledged)} acknowledged   {figure(rate)} writes/s")
+        self._view.show_note(
+            f"{progress_bar(1)} {format_number(acknowledged)} acknowledged   {format_number(rate)} writes/s"
+        )
 
     async def _kill_leader(self) -> None:
         leader = (await self._cluster.wait_for_leader())["leader"]
         survivors = [name for name in self._cluster.members if name != leader]
-        self._view.step(3, f"kill -9 {leader} (the leader)")
+        self._view.show_step(3, f"kill -9 {leader} (the leader)")
         loop = asyncio.get_running_loop()
-        self._tally.longest_gap = 0.0
+        self._ack_tracker.longest_gap = 0.0
         self._cluster.kill([leader])
         cluster = await self._cluster.wait_for_leader(survivors)
         await self._wait_for_writes()
-        self._report.fail_over_seconds = gap = self._tally.longest_gap
-        self._view.note(f"writes stopped for {gap:.2f} s; {cluster['leader']} leads term {cluster['term']}")
+        self._report.fail_over_seconds = gap = self._ack_tracker.longest_gap
+        self._view.show_note(f"writes stopped for {gap:.2f} s; {cluster['leader']} leads term {cluster['term']}")
         started = loop.time()
         self._cluster.start([leader])
-        await self._cluster.wait_until(lambda: self._caught_up(leader, cluster["leader"]), f"{leader} to catch up")
+        await self._cluster.wait_until(
+            lambda: self._status_if_caught_up(leader, cluster["leader"]), f"{leader} to catch up"
+        )
         self._report.catch_up_seconds = passed = loop.time() - started
-        self._view.note(f"{leader} is back, and caught up {passed:.2f} s after its start")
+        self._view.show_note(f"{leader} is back, and caught up {passed:.2f} s after its start")
 
-    async def _caught_up(self, late: str, leader: str) -> dict[str, Any] | None:
+    async def _status_if_caught_up(self, member: str, leader: str) -> dict[str, Any] | None:
         """Return the status of `member` if it has reached the leader's applied index, and None otherwise."""
-        ahead = await ask(self._cluster.members[leader], 1.0)
-        behind = await ask(self._cluster.members[late], 1.0)
+        ahead = await fetch_member_status(self._cluster.members[leader], 1.0)
+        behind = await fetch_member_status(self._cluster.members[member], 1.0)
         reached = behind.get("applied_index", -1) >= ahead.get("applied_index", float("inf"))
         return behind if reached else None
 
     async def _kill_all(self) -> None:
         names = list(self._cluster.members)
-        self._view.step(4, f"kill -9 {', '.join(names[:-1])} and {names[-1]}")
+        self._view.show_step(4, f"kill -9 {', '.join(names[:-1])} and {names[-1]}")
         self._cluster.kill()
         self._cluster.start()
         cluster = await self._cluster.wait_for_leader()
         await self._wait_for_writes()
-        self._view.note(f"all restarted; {cluster['leader']} leads term {cluster['term']}, and the writes continue")
+        self._view.show_note(
+            f"all restarted; {cluster['leader']} leads term {cluster['term']}, and the writes continue"
+        )
 
     async def _wait_for_writes(self) -> None:
         """Wait until writes are acknowledged again, and then for another `SETTLE_SECONDS`."""
-        before = self._tally.acknowledged
+        before = self._ack_tracker.acknowledged
 
-        async def come() -> dict[str, Any] | None:
-            return {} if self._tally.acknowledged > before else None
+        async def has_new_acks() -> dict[str, Any] | None:
+            return {} if self._ack_tracker.acknowledged > before else None
 
-        await self._cluster.wait_until(come, "writes to be acknowledged again")
-        await asyncio.sleep(SETTLE_S)
+        await self._cluster.wait_until(has_new_acks, "writes to be acknowledged again")
+        await asyncio.sleep(SETTLE_SECONDS)
 
     async def _stop_writing(self, writing: Sequence["asyncio.Task[None]"]) -> None:
-        self._pace.is_over = True
-        _, unfinished = await asyncio.wait(writing, timeout=PATIENCE_S)
+        self._write_rate.is_over = True
+        _, unfinished = await asyncio.wait(writing, timeout=WAIT_TIMEOUT_S)
         if unfinished:
-            raise DemoError(f"{len(unfinished)} of {len(writing)} tasks got no answer within {PATIENCE_S:g} s")
+            raise DemoError(f"{len(unfinished)} of {len(writing)} tasks got no answer within {WAIT_TIMEOUT_S:g} s")
 
     async def _read_back(self) -> None:
-        self._view.step(5, "reading everything back")
-        if self._sabotage:
-            await self._alter_one()
-        keys = Row()
-        chains = Row()
+        self._view.show_step(5, "reading everything back")
+        if self._should_corrupt_value:
+            await self._corrupt_one_value()
+        keys = ResultRow()
+        chains = ResultRow()
         async with CopycatClient(self._cluster.addresses) as reader:
             for writer in self._writers:
-                self._view.live(f"{bar(keys.acknowledged / self._tally.acknowledged)} {writer.name}")
+                self._view.set_status_line(
+                    f"{progress_bar(keys.acknowledged / self._ack_tracker.acknowledged)} {writer.name}"
+                )
                 unique, chained = await read_back(reader, writer)
                 keys = keys + unique
                 chains = chains + chained
@@ -353,62 +365,69 @@ class Demo:
         self._report.unacknowledged = sum(writer.unacknowledged for writer in self._writers)
         await asyncio.gather(*(writer.client.close() for writer in self._writers))
 
-    async def _alter_one(self) -> None:
+    async def _corrupt_one_value(self) -> None:
         writer = self._writers[0]
         await writer.map.put(f"key-{writer.acknowledged[0]}", "altered")
 
-    async def _watch(self) -> None:
+    async def _refresh_status_line(self) -> None:
         """Keep updating the status line with the write rate and the current leader, until cancelled."""
         loop = asyncio.get_running_loop()
-        seen: deque[tuple[float, int]] = deque(maxlen=round(1 / LOOK_S))
+        seen: deque[tuple[float, int]] = deque(maxlen=round(1 / REFRESH_SECONDS))
         while True:
-            for _ in range(ASK_EVERY):
+            for _ in range(REFRESHES_PER_STATUS_QUERY):
                 now = loop.time()
-                count = self._tally.acknowledged
+                count = self._ack_tracker.acknowledged
                 seen.append((now, count))
                 passed = now - seen[0][0]
                 rate = (count - seen[0][1]) / passed if passed else 0.0
-                self._view.live(f"{self._bar(now, count)}{figure(count)} acknowledged   {self._describe(rate)}")
-                await asyncio.sleep(LOOK_S)
-            self._state = summary(await self._cluster.answers())
+                self._view.set_status_line(
+                    f"{self._progress_prefix(now, count)}{format_number(count)} acknowledged   "
+                    f"{self._describe_rate_and_leader(rate)}"
+                )
+                await asyncio.sleep(REFRESH_SECONDS)
+            self._cluster_status = summary(await self._cluster.query_statuses())
 
-    def _bar(self, now: float, count: int) -> str:
-        if self._first_phase is None:
+    def _progress_prefix(self, now: float, count: int) -> str:
+        if self._full_speed_phase is None:
             return ""
-        start, length = self._first_phase
-        return f"{bar(max((now - start) / length, count / KEYS_MAX))} "
+        start, length = self._full_speed_phase
+        return f"{progress_bar(max((now - start) / length, count / KEYS_MAX))} "
 
-    def _describe(self, rate: float) -> str:
-        leader = f"{self._state['leader']} leads term {self._state['term']}" if self._state["leader"] else "no leader"
-        return f"{figure(rate)} writes/s   {leader}"
+    def _describe_rate_and_leader(self, rate: float) -> str:
+        leader = (
+            f"{self._cluster_status['leader']} leads term {self._cluster_status['term']}"
+            if self._cluster_status["leader"]
+            else "no leader"
+        )
+        return f"{format_number(rate)} writes/s   {leader}"
 
 
-def bar(fraction: float) -> str:
+def progress_bar(fraction: float) -> str:
     """Return a text progress bar for a fraction between 0 and 1."""
     done = round(min(1.0, max(0.0, fraction)) * BAR_WIDTH)
     return "█" * done + "░" * (BAR_WIDTH - done)
 
 
-def show(view: View, report: DemoReport) -> None:
+def show_report(view: View, report: DemoReport) -> None:
     """Show the final table of results, and the verdict."""
     rows = [
-        [name, *(figure(number) for number in (row.acknowledged, row.found, row.lost, row.duplicated))]
+        [name, *(format_number(number) for number in (row.acknowledged, row.found, row.lost, row.duplicated))]
         for name, row in {**report.rows, "total": report.total}.items()
     ]
-    view.live("")
-    view.table(["", "acknowledged", "found", "lost", "duplicated"], rows)
-    view.note(f"fail-over {report.fail_over_seconds:.2f} s   {figure(report.writes_per_second)} writes/s")
+    view.set_status_line("")
+    view.show_table(["", "acknowledged", "found", "lost", "duplicated"], rows)
+    view.show_note(f"fail-over {report.fail_over_seconds:.2f} s   {format_number(report.writes_per_second)} writes/s")
     if report.is_good:
-        view.end(
+        view.show_verdict(
             'Nothing lost. Next: copycat.open("data/") in Python (README.md), or servers: copycat server --help',
             is_good=True,
         )
     else:
         total = report.total
-        view.end(f"Lost {total.lost}, duplicated {total.duplicated}. That must not be.", is_good=False)
+        view.show_verdict(f"Lost {total.lost}, duplicated {total.duplicated}. That must not be.", is_good=False)
 
 
-async def play(directory: Path, view: View, *, seconds: float, sabotage: bool) -> DemoReport:
+async def run_demo(directory: Path, view: View, *, seconds: float, sabotage: bool) -> DemoReport:
     """Run the demo, and kill all its servers afterwards, even if it fails."""
     task = asyncio.current_task()
     if task is not None:
@@ -456,9 +475,9 @@ def demo(options: Namespace) -> int:
     directory = make_directory(options, "data")
     keep = True
     try:
-        with make_view(for_programs=options.json) as view, asyncio.Runner(loop_factory=new_event_loop) as runner:
-            report = runner.run(play(directory, view, seconds=options.seconds, sabotage=options.sabotage))
-            show(view, report)
+        with make_view(silent=options.json) as view, asyncio.Runner(loop_factory=new_event_loop) as runner:
+            report = runner.run(run_demo(directory, view, seconds=options.seconds, sabotage=options.sabotage))
+            show_report(view, report)
         keep = not report.is_good or options.data is not None
         if options.json:
             print(json.dumps({**report.as_dict(), "directory": str(directory) if keep else None}))
@@ -477,7 +496,7 @@ def demo(options: Namespace) -> int:
             print(f" The data are in {directory}", file=sys.stderr)
 
 
-def _first(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def _first_leaf_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the first exception in a possibly nested exception group."""
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):

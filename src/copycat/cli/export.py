@@ -9,23 +9,23 @@ from pathlib import Path
 from typing import Final
 
 from copycat.cli.command import (
-    ADDRESSES,
-    CLUSTER,
-    FORCE,
+    ADDRESSES_ARGUMENT,
+    CLUSTER_SETTINGS,
+    FORCE_SETTING,
     Argument,
     Setting,
     SettingError,
     Subcommand,
-    timeout,
+    timeout_setting,
 )
-from copycat.cli.files import is_stdout, readable, writable
-from copycat.cli.servers import reached
+from copycat.cli.files import input_path, is_stdout, output_path
+from copycat.cli.servers import reach_servers
 from copycat.errors import StorageError
-from copycat.portable.exporting import BACKUP, Export, NewFile, temporary_directory, write_export
-from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
+from copycat.portable.exporting import BACKUP_FILE_NAME, AtomicFileWriter, Export, temporary_directory, write_export
+from copycat.raft.client.client import BACKUP_TIMEOUT_SECONDS, RaftClient
 
 SETTINGS = (
-    *CLUSTER,
+    *CLUSTER_SETTINGS,
     Setting(name="backup", metavar="FILE", help="export this backup instead of a running cluster; - is stdin"),
     Setting(
         name="names",
@@ -42,8 +42,10 @@ SETTINGS = (
         help="only resources of these types: map, set, value, or the name of a custom type; may be repeated",
     ),
     Setting(name="output", metavar="FILE", help="write to this file instead of stdout; it appears once it is complete"),
-    FORCE,
-    timeout(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
+    FORCE_SETTING,
+    timeout_setting(
+        BACKUP_TIMEOUT_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"
+    ),
 )
 
 EPILOG = """\
@@ -58,7 +60,7 @@ JSON: path, index, resources, entries and left_out. The summary goes to stderr, 
 exit status: 0 success; 1 failed (see the message); 2 usage error; 3 no response from the cluster.
 """
 
-WORDS: Final = {
+LEFT_OUT_LABELS: Final = {
     "ephemeral": "ephemeral entries",
     "locks": "locks",
     "elections": "elections",
@@ -73,7 +75,7 @@ WORDS: Final = {
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
-        ADDRESSES,
+        ADDRESSES_ARGUMENT,
         Argument("--json", action="store_true", help="print the summary as one JSON object"),
     ),
 )
@@ -83,39 +85,39 @@ def export(options: Namespace) -> int:
     named = options.addresses or options.members
     if not (named or options.backup) or (options.addresses and options.backup):
         raise SettingError("name either the members: copycat export host:port,...; or a backup: --backup FILE")
-    with nullcontext() if _goes_out(options) else writable(options.output) as path:
-        told = _export(options, None if path is None else NewFile(path, force=options.force))
-    print(describe(told, options), file=sys.stderr if _goes_out(options) else sys.stdout)
+    with nullcontext() if _writes_to_stdout(options) else output_path(options.output) as path:
+        result = _export(options, None if path is None else AtomicFileWriter(path, force=options.force))
+    print(format_summary(result, options), file=sys.stderr if _writes_to_stdout(options) else sys.stdout)
     return 0
 
 
-def _goes_out(options: Namespace) -> bool:
+def _writes_to_stdout(options: Namespace) -> bool:
     """Return whether the export is streamed to stdout instead of written to a file."""
     return not options.output or is_stdout(options.output)
 
 
-def _export(options: Namespace, target: NewFile | None) -> Export:
+def _export(options: Namespace, target: AtomicFileWriter | None) -> Export:
     if options.backup:
-        with readable(options.backup) as backup:
-            return _write(backup, target, options)
+        with input_path(options.backup) as backup:
+            return _export_backup(backup, target, options)
     with temporary_directory() as directory:
-        backup = str(Path(directory) / BACKUP)
-        asyncio.run(_fetch(backup, options))
-        return _write(backup, target, options)
+        backup = str(Path(directory) / BACKUP_FILE_NAME)
+        asyncio.run(_fetch_backup(backup, options))
+        return _export_backup(backup, target, options)
 
 
-async def _fetch(backup: str, options: Namespace) -> None:
-    async with reached(options) as (members, way):
+async def _fetch_backup(backup: str, options: Namespace) -> None:
+    async with reach_servers(options) as (members, way):
         await RaftClient(members, **way).backup(backup, timeout=options.timeout)
 
 
-def _write(backup: str, target: NewFile | None, options: Namespace) -> Export:
+def _export_backup(backup: str, target: AtomicFileWriter | None, options: Namespace) -> Export:
     with nullcontext() if target is None else target:
-        write = _write_out if target is None else target.write
+        write = _write_to_stdout if target is None else target.write
         return write_export(backup, write, names=options.names, types=options.type)
 
 
-def _write_out(lines: bytes) -> None:
+def _write_to_stdout(lines: bytes) -> None:
     if sys.stdout is None:
         raise StorageError("stdout is closed: name a file with --output")
     try:
@@ -127,13 +129,20 @@ def _write_out(lines: bytes) -> None:
         raise StorageError(f"stdout cannot be written: {error.strerror}; the export is incomplete") from error
 
 
-def describe(told: Export, options: Namespace) -> str:
+def format_summary(result: Export, options: Namespace) -> str:
     """Format the summary of an export as text, or as JSON with --json."""
     if options.json:
-        found = {"index": told.index, "resources": told.resources, "entries": told.entries, "left_out": told.left_out}
+        found = {
+            "index": result.index,
+            "resources": result.resources,
+            "entries": result.entries,
+            "left_out": result.left_out,
+        }
         return json.dumps({"path": options.output, **found})
-    left_out = ", ".join(f"{words} {told.left_out[each]:,}" for each, words in WORDS.items() if told.left_out[each])
+    left_out = ", ".join(
+        f"{words} {result.left_out[each]:,}" for each, words in LEFT_OUT_LABELS.items() if result.left_out[each]
+    )
     return (
-        f"{options.output or 'exported'}: the state at index {told.index}; resources {told.resources:,}, entries "
-        f"{told.entries:,}" + (f"; left out: {left_out}" if left_out else "")
+        f"{options.output or 'exported'}: the state at index {result.index}; resources {result.resources:,}, entries "
+        f"{result.entries:,}" + (f"; left out: {left_out}" if left_out else "")
     )

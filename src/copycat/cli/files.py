@@ -18,14 +18,14 @@ from typing import IO, Final, TextIO
 from copycat.errors import CopycatError, StorageError
 from copycat.util.waiting import Backoff
 
-STREAM: Final = "-"
+STDIO_NAME: Final = "-"
 
-READER_SECONDS: Final = 10.0
+PIPE_READER_TIMEOUT_SECONDS: Final = 10.0
 """How long to wait for a process to open a named pipe for reading, so that a nightly job fails rather than hangs."""
 
 
 @contextmanager
-def readable(name: str) -> Iterator[str]:
+def input_path(name: str) -> Iterator[str]:
     """Yield a path from which the input `name` can be read repeatedly.
 
     A stream, such as stdin or a pipe, is first copied to a temporary file. Any other name is yielded unchanged, even if
@@ -34,16 +34,16 @@ def readable(name: str) -> Iterator[str]:
     Raises:
         StorageError: If the stream cannot be read.
     """
-    if name != STREAM and not _is_stream(name):
+    if name != STDIO_NAME and not _is_stream(name):
         yield name
         return
-    if name == STREAM and sys.stdin is None:
+    if name == STDIO_NAME and sys.stdin is None:
         raise StorageError("stdin is closed: name a file, or redirect one with <")
-    with _aside(name) as path:
+    with _temporary_file_path(name) as path:
         try:
             with (
                 open(path, "wb") as copy,
-                nullcontext(sys.stdin.buffer) if name == STREAM else open(name, "rb") as source,
+                nullcontext(sys.stdin.buffer) if name == STDIO_NAME else open(name, "rb") as source,
             ):
                 copyfileobj(source, copy)
         except OSError as error:
@@ -52,7 +52,7 @@ def readable(name: str) -> Iterator[str]:
 
 
 @contextmanager
-def writable(name: str) -> Iterator[str]:
+def output_path(name: str) -> Iterator[str]:
     """Yield the path to which the output for `name` should be written.
 
     A symbolic link is resolved. For a stream, such as stdout or a pipe, the path is a temporary file, which is copied
@@ -67,10 +67,13 @@ def writable(name: str) -> Iterator[str]:
         return
     if is_out and sys.stdout is None:
         raise StorageError("stdout is closed: name a file")
-    with _aside(name) as path:
+    with _temporary_file_path(name) as path:
         yield path
         try:
-            with open(path, "rb") as whole, nullcontext(sys.stdout.buffer) if is_out else _opened(name) as target:
+            with (
+                open(path, "rb") as whole,
+                nullcontext(sys.stdout.buffer) if is_out else _open_stream_for_writing(name) as target,
+            ):
                 copyfileobj(whole, target)
                 target.flush()
         except BrokenPipeError:
@@ -79,23 +82,23 @@ def writable(name: str) -> Iterator[str]:
             raise StorageError(f"{name} cannot be written: {error.strerror}; the output is incomplete") from error
 
 
-def _opened(name: str) -> IO[bytes]:
+def _open_stream_for_writing(name: str) -> IO[bytes]:
     """Open a stream for writing. For a named pipe, wait until another process opens it for reading.
 
     Raises:
         OSError: If the stream cannot be opened, or no reader appears within `PIPE_READER_TIMEOUT_SECONDS`.
     """
-    pauses = Backoff(0.05)
-    until = time.monotonic() + READER_SECONDS
+    backoff = Backoff(0.05)
+    deadline = time.monotonic() + PIPE_READER_TIMEOUT_SECONDS
     while True:
         try:
             descriptor = os.open(name, os.O_WRONLY | os.O_NONBLOCK)
         except OSError as error:
             if error.errno != errno.ENXIO:
                 raise
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise OSError(error.errno, "no process reads it") from error
-            pauses.block()
+            backoff.block()
             continue
         os.set_blocking(descriptor, True)
         return open(descriptor, "wb")
@@ -104,12 +107,12 @@ def _opened(name: str) -> IO[bytes]:
 def is_stdout(name: str) -> bool:
     """Return whether `name` refers to stdout: `-`, /dev/stdout, or the file to which stdout is redirected."""
     try:
-        return name == STREAM or os.path.samestat(os.stat(name), os.fstat(1))
+        return name == STDIO_NAME or os.path.samestat(os.stat(name), os.fstat(1))
     except OSError:
         return False
 
 
-def beside(name: str | None) -> TextIO:
+def message_stream(name: str | None) -> TextIO:
     """Return the stream for status messages: stderr if the output file `name` is stdout, and stdout otherwise."""
     return sys.stderr if name is not None and is_stdout(name) else sys.stdout
 
@@ -123,7 +126,7 @@ def _is_stream(name: str) -> bool:
 
 
 @contextmanager
-def _aside(name: str) -> Iterator[str]:
+def _temporary_file_path(name: str) -> Iterator[str]:
     """Yield a path in a private temporary directory, which is removed afterwards.
 
     If the `with` block raises a CopycatError, the temporary path in its message is replaced with `name`.

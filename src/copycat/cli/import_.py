@@ -7,31 +7,31 @@ from argparse import Namespace
 from typing import Final
 
 from copycat.cli.command import (
-    ADDRESSES,
-    JSON,
-    SERVERS,
-    TLS,
+    ADDRESSES_ARGUMENT,
+    JSON_FLAG,
+    MEMBERS_OR_DIRECTORY_SETTING,
+    TLS_SETTING,
     Argument,
     Setting,
     SettingError,
     Subcommand,
-    quiet,
-    resources_of,
-    switch,
-    tell,
-    timeout,
+    import_resource_classes,
+    print_result,
+    suppress_logging,
+    switch_setting,
+    timeout_setting,
 )
-from copycat.cli.files import readable
-from copycat.cli.servers import named, reached
+from copycat.cli.files import input_path
+from copycat.cli.servers import reach_servers, require_target
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError
 from copycat.portable.importing import Import, import_state
 
 SETTINGS = (
-    SERVERS,
-    TLS,
-    switch("merge", "overwrite existing entries, and keep the others"),
-    switch("replace", "clear the imported resources first", is_daring=True),
+    MEMBERS_OR_DIRECTORY_SETTING,
+    TLS_SETTING,
+    switch_setting("merge", "overwrite existing entries, and keep the others"),
+    switch_setting("replace", "clear the imported resources first", is_destructive=True),
     Setting(
         name="resources",
         metavar="MODULE:CLASS",
@@ -39,8 +39,8 @@ SETTINGS = (
         default=(),
         help="a custom resource class that implements import_state; may be repeated",
     ),
-    switch("skip", "skip resources of types that cannot be imported"),
-    timeout(30.0, "how long to wait for each response, once connected (default: 30)"),
+    switch_setting("skip", "skip resources of types that cannot be imported"),
+    timeout_setting(30.0, "how long to wait for each response, once connected (default: 30)"),
 )
 
 EPILOG = """\
@@ -56,22 +56,22 @@ exit status: 0 success; 1 failed (the message says whether any data was written)
 cluster.
 """
 
-AGAIN: Final = "Run the same command again to continue: writing an entry twice is harmless"
+RETRY_HINT: Final = "Run the same command again to continue: writing an entry twice is harmless"
 
 
 class ImportProgress:
     """Counts the imported entries, and shows the count on stderr if that is a terminal."""
 
     def __init__(self) -> None:
-        self.written = 0
+        self.entries_written = 0
 
-    def take(self, written: int) -> None:
-        self.written = written
+    def update(self, written: int) -> None:
+        self.entries_written = written
         if sys.stderr.isatty():
             print(f"\r{written:,} entries", end="", file=sys.stderr, flush=True)
 
-    def end(self) -> None:
-        if self.written and sys.stderr.isatty():
+    def clear(self) -> None:
+        if self.entries_written and sys.stderr.isatty():
             print("\r\033[K", end="", file=sys.stderr, flush=True)
 
 
@@ -81,48 +81,48 @@ class ImportProgress:
     epilog=EPILOG,
     arguments=(
         Argument("file", metavar="FILE", help="a file that copycat export wrote; - reads stdin"),
-        ADDRESSES,
-        JSON,
+        ADDRESSES_ARGUMENT,
+        JSON_FLAG,
     ),
 )
 def import_(options: Namespace) -> int:
     """Verify the export file, import it into the cluster, and print a summary."""
-    named(options)
+    require_target(options)
     if options.merge and options.replace:
         raise SettingError("give either --merge or --replace, to keep or to remove the existing entries")
     progress = ImportProgress()
     try:
-        with quiet(), readable(options.file) as source:
+        with suppress_logging(), input_path(options.file) as source:
             # Fail early, before connecting to a server.
             if not os.path.exists(source):
                 raise StorageError(f"{source} cannot be read: No such file or directory")
             done = asyncio.run(_import(options, source, progress))
     except KeyboardInterrupt:
-        print(f"interrupted. {AGAIN}", file=sys.stderr)
+        print(f"interrupted. {RETRY_HINT}", file=sys.stderr)
         raise
     except CopycatError as error:
-        if progress.written:
-            error.args = (f"{error}. {progress.written:,} entries or more are written. {AGAIN}",)
+        if progress.entries_written:
+            error.args = (f"{error}. {progress.entries_written:,} entries or more are written. {RETRY_HINT}",)
         raise
     finally:
-        progress.end()
+        progress.clear()
     skipped = f"; skipped: {', '.join(done.skipped)}" if done.skipped else ""
     text = f"{options.file}: written; resources {done.resources:,}, entries {done.entries:,}{skipped}"
-    tell(options, text, {"resources": done.resources, "entries": done.entries, "skipped": done.skipped})
+    print_result(options, text, {"resources": done.resources, "entries": done.entries, "skipped": done.skipped})
     return 0
 
 
 async def _import(options: Namespace, source: str, progress: ImportProgress) -> Import:
     async with (
-        reached(options) as (members, way),
-        CopycatClient(members, timeout=options.timeout, **way) as client,
+        reach_servers(options) as (members, client_options),
+        CopycatClient(members, timeout=options.timeout, **client_options) as client,
     ):
         return await import_state(
             client,
             source,
             merge=options.merge,
             replace=options.replace,
-            resources=resources_of(options.resources),
+            resources=import_resource_classes(options.resources),
             skip=options.skip,
-            on_progress=progress.take,
+            on_progress=progress.update,
         )

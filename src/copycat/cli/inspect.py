@@ -12,32 +12,33 @@ from typing import Any
 
 import msgspec
 
-from copycat.cli.command import Argument, Setting, SettingError, Subcommand, resources_of
-from copycat.cli.files import readable
-from copycat.cli.text import table
+from copycat.adapters.base import ADAPTERS
+from copycat.adapters.json_form import to_readable_json, value_to_json
+from copycat.builtin_resources import machine_factory
+from copycat.cli.command import Argument, Setting, SettingError, Subcommand, import_resource_classes
+from copycat.cli.files import input_path
+from copycat.cli.text import format_table
 from copycat.errors import ConfigurationError, ProtocolError, UnknownResourceError
 from copycat.io.serializer import Serializer
 from copycat.io.storage.inspection import Inspection, inspect_directory, inspect_file
 from copycat.io.storage.metadata import FILE_NAMES
 from copycat.io.storage.record import Block
-from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, ReadOnlyDisk, explain, holder_of
-from copycat.kinds.kind import KINDS
-from copycat.kinds.notation import plainly, show_value
-from copycat.raft.machine.access import OWN
+from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, ReadOnlyDisk, find_lock_holder, to_storage_error
+from copycat.raft.machine.access import SET_SESSION_OWNER
 from copycat.raft.machine.executor import LogExecutor, Machines
 from copycat.raft.machine.host import MachineHost, ReplicaContext
 from copycat.raft.machine.single import SingleMachine
-from copycat.raft.offline.answers import answers
-from copycat.raft.offline.replay import configuration_of, oldest_state, records_of, replay
+from copycat.raft.offline.replay import blocks_in_range, latest_configuration, oldest_state, replay
+from copycat.raft.offline.replay_results import replay_commands
 from copycat.raft.protocol.entries import (
+    COMMAND_RECORDING_MARKER,
     KEEP_ALIVE,
-    RECORDS,
     REGISTER,
     BlockKind,
     Item,
     ItemKind,
     client_name,
-    is_call,
+    is_argument_count,
     is_command,
     iterate_items,
     unpack_types,
@@ -48,7 +49,6 @@ from copycat.raft.protocol.state_machine import StateMachine
 from copycat.raft.server.machines import MakeMachines
 from copycat.resource.operations import CATALOG
 from copycat.resource.state import rows
-from copycat.shipped import machines_for
 
 MACHINE_SETTINGS = (
     Setting(
@@ -84,7 +84,7 @@ JSON: metadata, configuration, first_index, last_index, faulty_from, segments, s
 exit status: 0 no damage; 1 something is damaged, or was not found; 2 usage error.
 """
 
-OF_A_MEMBER = (LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
+DATA_DIRECTORY_FILES = (LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
 """Files in a data directory that cannot be inspected on their own. The same applies to log segments."""
 
 
@@ -112,21 +112,21 @@ def inspect(options: Namespace) -> int:
         raise SettingError("--resource requires --at INDEX")
     if options.records is not None and options.at is not None:
         raise SettingError("give either --records or --at: what the log holds, or the state at an index")
-    with readable(options.path) as path:
+    with input_path(options.path) as path:
         disk = ReadOnlyDisk()
-        found = find(disk, path)
+        found = inspect_path(disk, path)
         if options.records is not None:
-            _records(disk, found, options)
+            _print_records(disk, found, options)
         elif options.at is not None:
-            _state(disk, found, options)
+            _print_state(disk, found, options)
         else:
-            configuration, index = configuration_of(disk, found)
-            seen = as_dict(found, configuration, index) | {"path": options.path}
-            print(json.dumps(seen) if options.json else describe(seen))
+            configuration, index = latest_configuration(disk, found)
+            seen = inspection_as_dict(found, configuration, index) | {"path": options.path}
+            print(json.dumps(seen) if options.json else format_inspection(seen))
         return 1 if found.damages else 0
 
 
-def machines_of_options(options: Namespace) -> MakeMachines:
+def create_machine_factory(options: Namespace) -> MakeMachines:
     """Return a factory for the state machines that --resources or --machine names.
 
     Raises:
@@ -134,20 +134,20 @@ def machines_of_options(options: Namespace) -> MakeMachines:
         ConfigurationError: If a class cannot be loaded, or is not a state machine.
     """
     if options.machine is None:
-        return machines_for(resources_of(options.resources))
+        return machine_factory(import_resource_classes(options.resources))
     if options.resources:
         raise SettingError("give either --resources or --machine: servers have one state machine, or resources")
-    kind = resources_of([options.machine])[0]
-    if not isinstance(kind, type) or not issubclass(kind, StateMachine):
-        raise ConfigurationError(f"--machine {options.machine}: {kind!r} is not a StateMachine class")
-    return partial(_single, kind)
+    cls = import_resource_classes([options.machine])[0]
+    if not isinstance(cls, type) or not issubclass(cls, StateMachine):
+        raise ConfigurationError(f"--machine {options.machine}: {cls!r} is not a StateMachine class")
+    return partial(_create_single_machine, cls)
 
 
-def _single(kind: type[StateMachine], context: ReplicaContext, codec: ValueCodec) -> Machines:
-    return SingleMachine(kind(), context, codec)
+def _create_single_machine(cls: type[StateMachine], context: ReplicaContext, codec: ValueCodec) -> Machines:
+    return SingleMachine(cls(), context, codec)
 
 
-def find(disk: ReadOnlyDisk, where: str) -> Inspection:
+def inspect_path(disk: ReadOnlyDisk, where: str) -> Inspection:
     """Inspect a data directory, or a snapshot or backup file.
 
     Raises:
@@ -157,14 +157,14 @@ def find(disk: ReadOnlyDisk, where: str) -> Inspection:
     path = Path(where)
     try:
         if path.is_file():
-            if (path.parent / LOCK_FILE).exists() and (path.name in OF_A_MEMBER or path.suffix == ".log"):
+            if (path.parent / LOCK_FILE).exists() and (path.name in DATA_DIRECTORY_FILES or path.suffix == ".log"):
                 raise ConfigurationError(f"{where} belongs to a data directory: inspect {path.parent} instead")
             return inspect_file(disk, where)
         if not path.is_dir():
             raise ConfigurationError(f"{where} is neither a data directory nor a file: name one that exists")
-        found = inspect_directory(disk, where, in_use_by=holder_of(str(path / LOCK_FILE)))
+        found = inspect_directory(disk, where, in_use_by=find_lock_holder(str(path / LOCK_FILE)))
     except OSError as error:
-        raise explain(where, error) from error
+        raise to_storage_error(where, error) from error
     if found.metadata is None and not (found.segments or found.snapshots or found.damages):
         raise ConfigurationError(f"{where} holds no data of a member: name the directory given to a server as --data")
     return found
@@ -173,11 +173,13 @@ def find(disk: ReadOnlyDisk, where: str) -> Inspection:
 # -- a directory or a file ---------------------------------------------------------------------------------------------
 
 
-def as_dict(found: Inspection, configuration: Configuration | None, configuration_index: int) -> dict[str, Any]:
+def inspection_as_dict(
+    found: Inspection, configuration: Configuration | None, configuration_index: int
+) -> dict[str, Any]:
     """Return the result of an inspection as a JSON object."""
     metadata = found.metadata
     return {
-        "path": found.where,
+        "path": found.path,
         "in_use_by": found.in_use_by,
         "metadata": None
         if metadata is None
@@ -215,13 +217,13 @@ def as_dict(found: Inspection, configuration: Configuration | None, configuratio
             }
             for report in found.snapshots
         ],
-        "leftovers": found.leftovers,
+        "leftovers": found.leftover_files,
         "notes": found.notes,
         "damages": [asdict(damage) for damage in found.damages],
     }
 
 
-def describe(seen: Mapping[str, Any]) -> str:
+def format_inspection(seen: Mapping[str, Any]) -> str:
     """Format the result of `inspection_as_dict` as text."""
     parts = [seen["path"]]
     metadata = seen["metadata"]
@@ -237,11 +239,11 @@ def describe(seen: Mapping[str, Any]) -> str:
     if configuration is not None:
         parts.append(f"members since index {configuration['index']}: {', '.join(configuration['members'])}")
     if seen["segments"]:
-        parts.append(_log_line(seen))
+        parts.append(_format_log_range(seen))
         head = ["segment", "generation", "first", "last", "records", "size", "chain", "state"]
         rows = [
             [
-                _name(report["path"]),
+                _basename(report["path"]),
                 str(report["generation"]),
                 str(report["first_index"]),
                 str(report["last_index"]),
@@ -252,18 +254,18 @@ def describe(seen: Mapping[str, Any]) -> str:
             ]
             for report in seen["segments"]
         ]
-        parts.append("\n" + table(head, rows))
+        parts.append("\n" + format_table(head, rows))
     if seen["snapshots"]:
         head = ["snapshot", "index", "term", "size", "chunks", "state"]
         rows = [
             [
-                _name(each["path"]),
+                _basename(each["path"]),
                 *(str(each[fact]) for fact in ("index", "term", "size", "chunks")),
                 "sound" if each["is_sound"] else "damaged",
             ]
             for each in seen["snapshots"]
         ]
-        parts.append("\n" + table(head, rows))
+        parts.append("\n" + format_table(head, rows))
     parts += [f"\n{path}: {what}" for path, what in seen["leftovers"].items()]
     parts += [f"\nnote: {note}" for note in seen["notes"]]
     for damage in seen["damages"]:
@@ -274,23 +276,23 @@ def describe(seen: Mapping[str, Any]) -> str:
     return "\n".join(parts)
 
 
-def _log_line(seen: Mapping[str, Any]) -> str:
+def _format_log_range(seen: Mapping[str, Any]) -> str:
     if seen["last_index"] < seen["first_index"]:
         return f"log: empty after index {seen['last_index']}"
     return f"log: {seen['first_index']} to {seen['last_index']}"
 
 
-def _name(path: str) -> str:
+def _basename(path: str) -> str:
     return path.rpartition("/")[2]
 
 
 # -- --records ---------------------------------------------------------------------------------------------------------
 
 
-def _records(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
-    first, last = _range(options.records, found)
-    blocks = records_of(disk, found, first, last)
-    calls = _calls(disk, found, options, first, last) if options.resources else {}
+def _print_records(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
+    first, last = _parse_index_range(options.records, found)
+    blocks = blocks_in_range(disk, found, first, last)
+    calls = _replay_calls(disk, found, options, first, last) if options.resources else {}
     for block in blocks:
         seen = block_as_dict(block)
         if options.resources:
@@ -299,11 +301,13 @@ def _records(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
         print(json.dumps(seen) if options.json else describe_block(seen))
 
 
-def _calls(disk: ReadOnlyDisk, found: Inspection, options: Namespace, first: int, last: int | None) -> dict[int, str]:
+def _replay_calls(
+    disk: ReadOnlyDisk, found: Inspection, options: Namespace, first: int, last: int | None
+) -> dict[int, str]:
     """Replay the log, and return the call and result of each command to a user-defined resource, by log index."""
-    executor = oldest_state(found, machines_of_options(options), Serializer())
+    executor = oldest_state(found, create_machine_factory(options), Serializer())
     calls: dict[int, str] = {}
-    for each in answers(disk, found, executor):
+    for each in replay_commands(disk, found, executor):
         if last is not None and each.index > last:
             break
         if each.index >= first:
@@ -311,7 +315,7 @@ def _calls(disk: ReadOnlyDisk, found: Inspection, options: Namespace, first: int
     return calls
 
 
-def _range(wanted: str, found: Inspection) -> tuple[int, int | None]:
+def _parse_index_range(wanted: str, found: Inspection) -> tuple[int, int | None]:
     """Parse FROM or FROM:TO into the first and last index. An empty string means the whole log."""
     first, _, last = wanted.partition(":")
     if not all(part == "" or part.isdecimal() for part in (first, last)):
@@ -333,20 +337,20 @@ def block_as_dict(block: Block) -> dict[str, Any]:
         "wall_time": datetime.fromtimestamp(block.wall_ms / 1000, UTC).isoformat(timespec="milliseconds"),
         "kind": next((kind.name for kind in BlockKind if kind == block.kind), str(block.kind)),
         "size": block.size,
-        "items": _items(block),
+        "items": _describe_items(block),
     }
 
 
-def _items(block: Block) -> list[str]:
+def _describe_items(block: Block) -> list[str]:
     if block.kind != BlockKind.ITEMS:
         return []
     try:
-        return [_item(item) for item in iterate_items(block.body)]
+        return [_describe_item(item) for item in iterate_items(block.body)]
     except (ProtocolError, StructError) as error:
         return [f"items that cannot be read: {error}"]
 
 
-def _item(item: Item) -> str:
+def _describe_item(item: Item) -> str:
     """Return a one-line description of an item in a log block, such as a batch of commands or a keep-alive."""
     kind, session, sequence, ack, count, blob = item
     if kind == ItemKind.COMMANDS:
@@ -365,7 +369,11 @@ def _item(item: Item) -> str:
     if kind == ItemKind.TYPES:
         recorded = unpack_types(blob)
         types = ", ".join(f"{name} {version}" for name, version in recorded if not is_command((name, version)))
-        commands = ", ".join(each[0] for each in recorded if is_command(each) and each != RECORDS and not is_call(each))
+        commands = ", ".join(
+            each[0]
+            for each in recorded
+            if is_command(each) and each != COMMAND_RECORDING_MARKER and not is_argument_count(each)
+        )
         return f"types: {types}{f'; commands: {commands}' if commands else ''}"
     if kind == ItemKind.CHECK:
         return "members compare their states"
@@ -373,7 +381,7 @@ def _item(item: Item) -> str:
         return f"levels from here on: {', '.join(f'{name} {level}' for name, level in unpack_types(blob))}"
     if kind == ItemKind.ACCESS:
         act, name, _, arguments = msgspec.msgpack.decode(blob)
-        if act == OWN:
+        if act == SET_SESSION_OWNER:
             return f"{name} owns {'that session' if isinstance(arguments[0], bytes) else f'session {arguments[0]}'}"
         return f"{name or 'a caller without a certificate'} asks for: {' '.join(map(str, [act, *arguments]))}"
     return f"an item of kind {kind}, which this release does not know"
@@ -393,10 +401,10 @@ def describe_block(seen: Mapping[str, Any]) -> str:
 # -- --at --------------------------------------------------------------------------------------------------------------
 
 
-def _state(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
-    index = None if options.at == "end" else _index(options.at)
-    executor = replay(disk, found, machines_of_options(options), Serializer(), index)
-    views = StateViews(executor)
+def _print_state(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
+    index = None if options.at == "end" else _parse_index(options.at)
+    executor = replay(disk, found, create_machine_factory(options), Serializer(), index)
+    views = StateInspector(executor)
     seen: dict[str, Any] = {"index": executor.applied_index, "log_time_ms": executor.context.time}
     if options.resource is None:
         seen |= {"resources": views.resources(), "sessions": views.sessions()}
@@ -411,7 +419,7 @@ def _state(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
     print(json.dumps(seen) if options.json else describe_state(seen))
 
 
-def _index(given: str) -> int:
+def _parse_index(given: str) -> int:
     if not given.isdecimal():
         raise SettingError(f"--at {given}: write an index, or 'end'")
     return int(given)
@@ -426,11 +434,11 @@ def describe_state(seen: Mapping[str, Any]) -> str:
         [repr(each["path"]), each["type"], str(each["version"]), str(each["id"]), str(each["size_bytes"])]
         for each in seen["resources"]
     ]
-    resources = table(["resource", "type", "version", "id", "bytes"], rows) if rows else "no resources"
+    resources = format_table(["resource", "type", "version", "id", "bytes"], rows) if rows else "no resources"
     return f"{head}, {len(seen['sessions'])} sessions:\n{resources}"
 
 
-class StateViews:
+class StateInspector:
     """Exposes a replica's resources, sessions and state as JSON values."""
 
     def __init__(self, executor: LogExecutor) -> None:
@@ -441,7 +449,7 @@ class StateViews:
         return [
             {"path": path, "type": host.machine.type_name, "version": host.machine.type_version, "id": host.target}
             | {"size_bytes": sum(len(part) for part in host.snapshot())}
-            for path, host in self._hosts().items()
+            for path, host in self._hosts_by_path().items()
         ]
 
     def sessions(self) -> list[dict[str, Any]]:
@@ -464,16 +472,20 @@ class StateViews:
         Raises:
             KeyError: If there is no such resource.
         """
-        host = self._hosts()[path]
+        host = self._hosts_by_path()[path]
         parts = [*host.snapshot()]
-        kind = KINDS.get(host.machine.type_name)
+        adapter = ADAPTERS.get(host.machine.type_name)
         is_declared = type(host.machine).snapshot is StateMachine.snapshot  # the state consists of annotated attributes
-        if kind is None and not is_declared:
-            return [plainly(show_value, part) for part in parts]
+        if adapter is None and not is_declared:
+            return [to_readable_json(value_to_json, part) for part in parts]
         decoded = map(self._executor.machines.codec.decode_state, parts)
-        return {name: plainly(show_value, value) for name, value in decoded} if kind is None else kind.state([*decoded])
+        return (
+            {name: to_readable_json(value_to_json, value) for name, value in decoded}
+            if adapter is None
+            else adapter.inspect_state([*decoded])
+        )
 
-    def _hosts(self) -> dict[str, MachineHost]:
+    def _hosts_by_path(self) -> dict[str, MachineHost]:
         """Return the host of each state machine by resource path. A single state machine has the path ""."""
         hosts = self._executor.machines.hosts
         catalog = hosts[CATALOG]

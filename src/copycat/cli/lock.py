@@ -13,20 +13,20 @@ from signal import Signals
 from typing import Any, Final
 
 from copycat.cli.command import (
-    CLUSTER,
-    PREFIX,
+    CLUSTER_SETTINGS,
+    ENVIRONMENT_PREFIX,
     Argument,
     Setting,
     SettingError,
     Subcommand,
-    duration,
+    parse_duration,
     positive_duration,
     positive_integer,
-    quiet,
+    suppress_logging,
 )
 from copycat.cli.output import write_in_background
-from copycat.cli.servers import named, reached
-from copycat.cli.shell import GUARD, Shell, entry_at, resource_at
+from copycat.cli.servers import reach_servers, require_target
+from copycat.cli.shell import GUARD_SETTING, ShellClient, get_catalog_entry, open_existing_resource
 from copycat.coordination import (
     DistributedLeaderElection,
     DistributedLock,
@@ -43,17 +43,17 @@ from copycat.errors import (
     ResourceTypeError,
     SessionExpiredError,
 )
-from copycat.raft.protocol.rights import one_line
-from copycat.util.loop_thread import on_own_thread
+from copycat.raft.protocol.rights import escape_unprintable
+from copycat.util.loop_thread import run_in_new_thread
 from copycat.util.process import process_name
 from copycat.util.waiting import Backoff
 
 SETTINGS = (
-    *CLUSTER,
+    *CLUSTER_SETTINGS,
     Setting(
         name="timeout",
         metavar="SECONDS",
-        parse=duration,
+        parse=parse_duration,
         help="how long to wait for the lock (default: no limit); 0 means do not wait",
     ),
     Setting(
@@ -78,13 +78,13 @@ SETTINGS = (
     ),
 )
 
-NOT_FREE, FAILED, NOT_RUNNABLE, NOT_FOUND = 124, 125, 126, 127
+EXIT_LOCK_TIMEOUT, EXIT_LOCK_FAILED, EXIT_NOT_RUNNABLE, EXIT_NOT_FOUND = 124, 125, 126, 127
 """The exit statuses of `copycat lock` itself, as opposed to its program. They follow `timeout` and `env`."""
 
-SIGNALLED: Final = 128
+EXIT_SIGNAL_BASE: Final = 128
 """If a signal kills the program, the exit status is this number plus the signal's number, as in shells."""
 
-TIMES: Final = 3
+SESSION_TIMEOUT_FACTOR_MIN: Final = 3
 """The minimum ratio of --session-timeout to --kill-after.
 
 A client sends three keep-alives per session timeout. In normal operation, the session is therefore always guaranteed
@@ -116,52 +116,53 @@ program cannot be run; 127 the program was not found; 2 usage error.
 )
 def lock(options: Namespace) -> int:
     """Acquire the lock, run the program, and return its exit status."""
-    named(options)
-    if options.session_timeout < TIMES * options.kill_after:
+    require_target(options)
+    if options.session_timeout < SESSION_TIMEOUT_FACTOR_MIN * options.kill_after:
         raise SettingError(
-            f"--session-timeout {options.session_timeout:g} is too short: {TIMES} times --kill-after at least, so that "
-            f"the program has ended when another gets the lock: {TIMES * options.kill_after:g} s"
+            f"--session-timeout {options.session_timeout:g} is too short: {SESSION_TIMEOUT_FACTOR_MIN} times "
+            "--kill-after at least, so that the program has ended when another gets the lock: "
+            f"{SESSION_TIMEOUT_FACTOR_MIN * options.kill_after:g} s"
         )
     if not options.program:
         raise SettingError(f"say what to run, after --: copycat lock {options.name} -- ./nightly.sh")
     # Otherwise a blocked write to stderr could keep the program running after the lock is lost.
     write_in_background(logging.Formatter())
     try:
-        with quiet():
-            return asyncio.run(_Holder(options).run())
+        with suppress_logging():
+            return asyncio.run(_LockedProgramRunner(options).run())
     except SettingError:
         raise
     except CopycatError as error:
-        print(f"copycat lock: {one_line(str(error))}", file=sys.stderr)
-        return NOT_FREE if isinstance(error, LockTimeoutError) else FAILED
+        print(f"copycat lock: {escape_unprintable(str(error))}", file=sys.stderr)
+        return EXIT_LOCK_TIMEOUT if isinstance(error, LockTimeoutError) else EXIT_LOCK_FAILED
 
 
-ENDING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+TERMINATING_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 """The signals that terminate this process while it waits for the lock."""
 
-TO_ALL: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP, signal.SIGWINCH)
+GROUP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP, signal.SIGWINCH)
 """The signals that are forwarded to the program's whole process group.
 
 A terminal sends these to a whole group, too. SIGTERM is included because a shell that waits for a child does not
 forward it.
 """
 
-TO_IT: Final = (signal.SIGUSR1, signal.SIGUSR2)
+PROGRAM_ONLY_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2)
 """The signals that are forwarded only to the program, because they would kill children that do not expect them."""
 
-PASSED_ON: Final = (*TO_ALL, *TO_IT, signal.SIGCONT)
+FORWARDED_SIGNALS: Final = (*GROUP_SIGNALS, *PROGRAM_ONLY_SIGNALS, signal.SIGCONT)
 
-NOTICE_SECONDS: Final = 1.0
+WAITING_NOTICE_DELAY_SECONDS: Final = 1.0
 
 
-class _Holder:
+class _LockedProgramRunner:
     """Acquires the lock, and holds it while the program runs."""
 
     def __init__(self, options: Namespace) -> None:
         self._options = options
         self._task: asyncio.Task[Any] | None = None
-        self._running: tuple[Program, Grant] | None = None
-        self._stopped_by: Signals | None = None
+        self._program_and_grant: tuple[ChildProgram, Grant] | None = None
+        self._stop_signal: Signals | None = None
 
     async def run(self) -> int:
         """Run the program under the lock, and return the exit status.
@@ -170,58 +171,61 @@ class _Holder:
             CopycatError: If the lock cannot be acquired, or is lost before the program exits.
         """
         self._task = asyncio.current_task()
-        self._listen(ENDING)
+        self._install_signal_handlers(TERMINATING_SIGNALS)
         try:
-            return await self._hold()
+            return await self._run_under_lock()
         except asyncio.CancelledError:
-            if self._stopped_by is None or self._task is None:
+            if self._stop_signal is None or self._task is None:
                 raise
             self._task.uncancel()
-            return SIGNALLED + self._stopped_by
+            return EXIT_SIGNAL_BASE + self._stop_signal
 
-    async def _hold(self) -> int:
+    async def _run_under_lock(self) -> int:
         options, (command, *_) = self._options, self._options.program
         name = process_name(command)
         seconds = options.session_timeout
         async with (
-            reached(options) as (members, way),
-            Shell(members, name=name, session_timeout=seconds, **way) as shell,
+            reach_servers(options) as (members, client_options),
+            ShellClient(members, name=name, session_timeout=seconds, **client_options) as shell,
             AsyncExitStack() as stack,
         ):
-            held = await self._wait(shell, stack)
-            given = {"COPYCAT_TOKEN": f"{held.token}", GUARD.variable(PREFIX): f"{options.name}:{held.token}"}
+            held = await self._acquire_lock(shell, stack)
+            variables = {
+                "COPYCAT_TOKEN": f"{held.token}",
+                GUARD_SETTING.variable(ENVIRONMENT_PREFIX): f"{options.name}:{held.token}",
+            }
             # Install the handlers before the program starts, so that suspending this process also suspends the program.
-            self._listen(PASSED_ON)
+            self._install_signal_handlers(FORWARDED_SIGNALS)
             try:
-                program = Program(options.program, os.environ | given, options.kill_after)
+                program = ChildProgram(options.program, os.environ | variables, options.kill_after)
             except OSError as error:
                 print(f"copycat lock: {error.filename or command} cannot be run: {error.strerror}", file=sys.stderr)
-                return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE
-            self._running = program, held
+                return EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_RUNNABLE
+            self._program_and_grant = program, held
             try:
-                return await self._see_through(program, shell)
+                return await self._wait_for_program(program, shell)
             finally:
                 if program.is_running:
                     print(f"copycat lock: ending {command}", file=sys.stderr)
-                    await program.end()
-                self._running = None
+                    await program.terminate()
+                self._program_and_grant = None
                 program.close()
 
-    async def _see_through(self, program: "Program", shell: Shell) -> int:
+    async def _wait_for_program(self, program: "ChildProgram", shell: ShellClient) -> int:
         """Wait for the program to exit, and return its exit status.
 
         Raises:
             LockLostError: If the session may expire so soon that there is only just enough time to stop the program.
         """
-        patience = self._options.kill_after
-        while (certain := shell.certain_for) > patience:
-            status = await program.wait(certain - patience)
+        grace_seconds = self._options.kill_after
+        while (certain := shell.certain_for) > grace_seconds:
+            status = await program.wait(certain - grace_seconds)
             if status is not None:
                 return status
         when = f"in {certain:.1f} s" if certain else "now"
         raise LockLostError(f"{shell.why_no_contact}; another may have {self._options.name!r} {when}")
 
-    async def _wait(self, shell: Shell, stack: AsyncExitStack) -> Grant:
+    async def _acquire_lock(self, shell: ShellClient, stack: AsyncExitStack) -> Grant:
         """Wait for the lock, and hold it until `stack` is closed.
 
         Raises:
@@ -229,71 +233,71 @@ class _Holder:
         """
         loop = asyncio.get_running_loop()
         timeout = self._options.timeout
-        until = None if timeout is None else loop.time() + timeout
-        scope = await self._scopes(shell)
-        notice = loop.call_later(NOTICE_SECONDS, self._notice)
+        deadline = None if timeout is None else loop.time() + timeout
+        scope = await self._get_scope_factory(shell)
+        notice = loop.call_later(WAITING_NOTICE_DELAY_SECONDS, self._print_waiting_notice)
         try:
             while True:
-                rest = None if until is None else max(0.0, until - loop.time())
+                remaining = None if deadline is None else max(0.0, deadline - loop.time())
                 try:
-                    return await stack.enter_async_context(scope(timeout=rest))
+                    return await stack.enter_async_context(scope(timeout=remaining))
                 # The position in the wait queue was lost with the session, so wait again in a new session.
                 except (SessionExpiredError, LostError):
                     continue
         finally:
             notice.cancel()
 
-    async def _scopes(self, shell: Shell) -> Callable[..., HeldScope[Any]]:
+    async def _get_scope_factory(self, shell: ShellClient) -> Callable[..., HeldScope[Any]]:
         """Return the method that acquires the resource, such as `lock.hold` or `election.lead`.
 
         If there is no resource at the path, create a lock, or a semaphore if --limit is given.
         """
         path = self._options.name
         limit = self._options.limit
-        if await entry_at(shell, path) is None:
+        if await get_catalog_entry(shell, path) is None:
             await shell.create(path, DistributedLock if limit is None else DistributedSemaphore)
-        kind, handle = await resource_at(shell, path)
+        adapter, handle = await open_existing_resource(shell, path)
         if isinstance(handle, DistributedSemaphore) and limit is not None:
             return partial(handle.hold, limit=limit)
         if isinstance(handle, DistributedSemaphore):
             raise ResourceTypeError(f"{path!r} is a semaphore: say how many may hold it at a time, with --limit N")
         if limit is not None:
-            raise ResourceTypeError(f"{path!r} is a {kind.name}, and only a semaphore has a --limit")
+            raise ResourceTypeError(f"{path!r} is a {adapter.name}, and only a semaphore has a --limit")
         if isinstance(handle, DistributedLock):
             return handle.hold
         if isinstance(handle, DistributedLeaderElection):
             return handle.lead
         if isinstance(handle, DistributedReadWriteLock):
             return handle.write
-        raise ResourceTypeError(f"{path!r} is a {kind.name}, which cannot be held: choose another name")
+        raise ResourceTypeError(f"{path!r} is a {adapter.name}, which cannot be held: choose another name")
 
-    def _notice(self) -> None:
+    def _print_waiting_notice(self) -> None:
         if sys.stderr.isatty():
             print(f"copycat lock: waiting for {self._options.name!r}", file=sys.stderr)
 
-    def _listen(self, signals: Iterable[Signals]) -> None:
+    def _install_signal_handlers(self, signals: Iterable[Signals]) -> None:
         """Handle the given signals, except for signals that are already ignored, for example because of `nohup`."""
         for number in signals:
             if signal.getsignal(number) is not signal.SIG_IGN:
-                asyncio.get_running_loop().add_signal_handler(number, self._hear, number)
+                asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
 
-    def _hear(self, number: Signals) -> None:
+    def _on_signal(self, number: Signals) -> None:
         """Forward a signal to the program. If no program is running, a terminating signal cancels the command."""
-        if self._running is not None:
-            program, held = self._running
+        if self._program_and_grant is not None:
+            program, held = self._program_and_grant
             # Do not resume a program whose lock was lost while it was suspended.
             if number != signal.SIGCONT or not held.lost:
-                program.send(number)
-        elif number in ENDING and self._task is not None:
-            self._stopped_by = number
+                program.send_signal(number)
+        elif number in TERMINATING_SIGNALS and self._task is not None:
+            self._stop_signal = number
             self._task.cancel()
 
 
-DEFAULTS: Final = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)
+SIGNALS_TO_RESET: Final = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)
 """The signals that Python or this module ignores. A child process would inherit that, so they are reset for it."""
 
 
-class Program:
+class ChildProgram:
     """The child process that runs while the lock is held. The constructor starts it.
 
     The program and its descendants form one process group, so that they can be terminated together. The terminal
@@ -310,35 +314,35 @@ class Program:
         OSError: If the program cannot be started.
     """
 
-    def __init__(self, arguments: list[str], environment: Mapping[str, str], patience: float) -> None:
-        self._patience = patience
+    def __init__(self, arguments: list[str], environment: Mapping[str, str], grace_seconds: float) -> None:
+        self._grace_seconds = grace_seconds
         self._loop = asyncio.get_running_loop()
-        self._terminal: int | None = None
+        self._terminal_fd: int | None = None
         self._is_suspended = False
         # Otherwise changing the terminal's foreground group would stop this process.
         signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-        self._guard = _Guard(patience)
+        self._watchdog = _Watchdog(grace_seconds)
         try:
-            self._pid = os.posix_spawnp(arguments[0], arguments, environment, setpgroup=0, setsigdef=DEFAULTS)
+            self._pid = os.posix_spawnp(arguments[0], arguments, environment, setpgroup=0, setsigdef=SIGNALS_TO_RESET)
         except OSError:
-            self._guard.dismiss()
+            self._watchdog.stop()
             raise
-        self._guard.begin(self._pid)
+        self._watchdog.watch_group(self._pid)
         with suppress(OSError):  # there may be no terminal
-            self._terminal = os.open("/dev/tty", os.O_RDWR | os.O_CLOEXEC)
-        self._ended = on_own_thread(self._see_through, "copycat-program")
+            self._terminal_fd = os.open("/dev/tty", os.O_RDWR | os.O_CLOEXEC)
+        self._wait_status_future = run_in_new_thread(self._wait_for_exit, "copycat-program")
 
     @property
     def is_running(self) -> bool:
         """Whether the program has not exited yet."""
-        return not self._ended.done()
+        return not self._wait_status_future.done()
 
-    def send(self, number: Signals) -> None:
+    def send_signal(self, number: Signals) -> None:
         """Send a signal to the program's process group, or only to the program for SIGUSR1 and SIGUSR2."""
         if number in (signal.SIGTSTP, signal.SIGCONT):
             self._is_suspended = number == signal.SIGTSTP
         try:
-            if number in TO_IT:
+            if number in PROGRAM_ONLY_SIGNALS:
                 os.kill(self._pid, number)
             else:
                 os.killpg(self._pid, number)
@@ -347,11 +351,11 @@ class Program:
 
     def close(self) -> None:
         """Stop the watchdog and take back the terminal, after the program has exited."""
-        self._guard.dismiss()
-        if self._terminal is not None:
-            self._pass_terminal((self._pid,), os.getpgrp())
-            os.close(self._terminal)
-            self._terminal = None
+        self._watchdog.stop()
+        if self._terminal_fd is not None:
+            self._set_foreground_group((self._pid,), os.getpgrp())
+            os.close(self._terminal_fd)
+            self._terminal_fd = None
 
     async def wait(self, seconds: float | None = None) -> int | None:
         """Wait for the program to exit.
@@ -360,35 +364,35 @@ class Program:
             The exit status, 128 plus the signal's number if a signal killed the program, or None if the program is
             still running after `seconds`.
         """
-        await asyncio.wait([self._ended], timeout=seconds)
-        if not self._ended.done():
+        await asyncio.wait([self._wait_status_future], timeout=seconds)
+        if not self._wait_status_future.done():
             return None
-        status = os.waitstatus_to_exitcode(self._ended.result())
-        return status if status >= 0 else SIGNALLED - status
+        status = os.waitstatus_to_exitcode(self._wait_status_future.result())
+        return status if status >= 0 else EXIT_SIGNAL_BASE - status
 
-    async def end(self) -> None:
+    async def terminate(self) -> None:
         """Terminate the program's process group with SIGTERM, followed by SIGKILL after the grace period.
 
         Cancellation is deferred until the program has exited.
         """
-        self.send(signal.SIGTERM)
-        self.send(signal.SIGCONT)  # it may be stopped
-        until = self._loop.time() + self._patience
+        self.send_signal(signal.SIGTERM)
+        self.send_signal(signal.SIGCONT)  # it may be stopped
+        deadline = self._loop.time() + self._grace_seconds
         is_killed = False
         cancelled = None
-        pauses = Backoff(0.05)
-        while not (self._ended.done() and (is_killed or not self._is_there())):
-            if self._loop.time() >= until:
-                self.send(signal.SIGKILL)
+        backoff = Backoff(0.05)
+        while not (self._wait_status_future.done() and (is_killed or not self._group_exists())):
+            if self._loop.time() >= deadline:
+                self.send_signal(signal.SIGKILL)
                 is_killed = True
             try:
-                await pauses.pause()
+                await backoff.pause()
             except asyncio.CancelledError as error:
                 cancelled = error
         if cancelled is not None:
             raise cancelled
 
-    def _is_there(self) -> bool:
+    def _group_exists(self) -> bool:
         """Return whether any process of the program's process group still exists."""
         try:
             os.killpg(self._pid, 0)
@@ -398,7 +402,7 @@ class Program:
             pass
         return True
 
-    def _see_through(self) -> int:
+    def _wait_for_exit(self) -> int:
         """Block until the program exits, and return its wait status.
 
         This runs on its own thread, and notifies the event loop whenever a signal stops the program.
@@ -407,76 +411,80 @@ class Program:
             _, status = os.waitpid(self._pid, os.WUNTRACED)
             if not os.WIFSTOPPED(status):
                 return status
-            self._loop.call_soon_threadsafe(partial(self._stopped, os.WSTOPSIG(status)))
+            self._loop.call_soon_threadsafe(partial(self._on_stopped, os.WSTOPSIG(status)))
 
-    def _stopped(self, number: int) -> None:
+    def _on_stopped(self, number: int) -> None:
         """Handle job control after the signal `number` has stopped the program.
 
         If the program needs the terminal, give it the terminal and resume it. Otherwise stop this process's group, too.
         A program that a user stopped with SIGSTOP is left alone.
         """
-        if number in (signal.SIGTTIN, signal.SIGTTOU) and self._pass_terminal((os.getpgrp(), self._pid), self._pid):
+        if number in (signal.SIGTTIN, signal.SIGTTOU) and self._set_foreground_group(
+            (os.getpgrp(), self._pid), self._pid
+        ):
             is_suspended = self._is_suspended
-            self.send(signal.SIGCONT)
+            self.send_signal(signal.SIGCONT)
             # SIGTSTP arrived while the program was already stopped, and SIGCONT has discarded it.
             if is_suspended:
-                self.send(signal.SIGTSTP)
-        elif number != signal.SIGSTOP and self._terminal is not None:
+                self.send_signal(signal.SIGTSTP)
+        elif number != signal.SIGSTOP and self._terminal_fd is not None:
             # Stop the whole job, as the terminal would. The shell reports that, and can resume the job.
-            self._pass_terminal((self._pid,), os.getpgrp())
+            self._set_foreground_group((self._pid,), os.getpgrp())
             os.killpg(os.getpgrp(), signal.SIGSTOP)
 
-    def _pass_terminal(self, owners: tuple[int, ...], heir: int) -> bool:
+    def _set_foreground_group(self, owners: tuple[int, ...], new_group: int) -> bool:
         """Make `new_group` the terminal's foreground process group, if the current foreground group is in `owners`.
 
         Returns:
             Whether the terminal was handed over.
         """
-        if self._terminal is None:
+        if self._terminal_fd is None:
             return False
         try:
-            if os.tcgetpgrp(self._terminal) not in owners:
+            if os.tcgetpgrp(self._terminal_fd) not in owners:
                 return False
-            os.tcsetpgrp(self._terminal, heir)
+            os.tcsetpgrp(self._terminal_fd, new_group)
         except OSError:  # the terminal was closed
             return False
         return True
 
 
-WATCHMAN: Final = 'read -r group && { read -r _; kill -s TERM -- "-$group"; sleep "$1"; kill -s KILL -- "-$group"; }'
+WATCHDOG_SCRIPT: Final = (
+    'read -r group && { read -r _; kill -s TERM -- "-$group"; sleep "$1"; kill -s KILL -- "-$group"; }'
+)
 """A shell script that reads a process group id from stdin, waits for end of file, and then kills that group."""
 
 
-class _Guard:
+class _Watchdog:
     """Terminates the program's process group if this process is killed.
 
     A small shell script waits for end of file on a pipe that only this process writes to.
     """
 
-    def __init__(self, patience: float) -> None:
-        end, self._mine = os.pipe()
+    def __init__(self, grace_seconds: float) -> None:
+        read_fd, self._pipe_write_fd = os.pipe()
         try:
             self._pid = os.posix_spawn(
                 "/bin/sh",
-                ["sh", "-c", WATCHMAN, "sh", f"{patience:g}"],
+                ["sh", "-c", WATCHDOG_SCRIPT, "sh", f"{grace_seconds:g}"],
                 os.environ,
                 file_actions=[
-                    (os.POSIX_SPAWN_DUP2, end, 0),
+                    (os.POSIX_SPAWN_DUP2, read_fd, 0),
                     (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
                     (os.POSIX_SPAWN_DUP2, 1, 2),
                 ],
                 setpgroup=0,
-                setsigdef=DEFAULTS,
+                setsigdef=SIGNALS_TO_RESET,
             )
         finally:
-            os.close(end)
+            os.close(read_fd)
 
-    def begin(self, group: int) -> None:
+    def watch_group(self, group: int) -> None:
         """Send the watchdog the id of the process group to terminate."""
-        os.write(self._mine, b"%d\n" % group)
+        os.write(self._pipe_write_fd, b"%d\n" % group)
 
-    def dismiss(self) -> None:
+    def stop(self) -> None:
         """Kill the watchdog process without affecting the program's process group."""
         os.kill(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)
-        os.close(self._mine)
+        os.close(self._pipe_write_fd)

@@ -9,25 +9,33 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from copycat.cli.command import JSON, JSON_LINES, Argument, Setting, Subcommand, number_in, tell
-from copycat.cli.shell import (
-    CALLS_MAX,
-    SETTINGS,
-    STALE,
-    STATUSES,
-    UNREADABLE,
-    Listed,
-    Shell,
-    resource_at,
-    run_in_session,
-    short_name,
+from copycat.adapters.base import ADAPTERS, format_inline
+from copycat.cli.command import (
+    JSON_FLAG,
+    JSON_LINES_FLAG,
+    Argument,
+    Setting,
+    Subcommand,
+    make_number_parser,
+    print_result,
 )
-from copycat.cli.text import table
+from copycat.cli.shell import (
+    CONCURRENT_CALLS_MAX,
+    EXIT_STATUS_HELP,
+    SETTINGS,
+    STALE_SETTING,
+    UNREADABLE_TEXT,
+    ListedResource,
+    ShellClient,
+    open_existing_resource,
+    run_in_session,
+    short_type_name,
+)
+from copycat.cli.text import format_table
 from copycat.coordination import DistributedQueue
-from copycat.coordination.claim_queue import LINE, LINE_MAX, UNKNOWN_AGE
 from copycat.coordination.queue_machine import LENGTHS
+from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
 from copycat.errors import ConfigurationError, PermissionDeniedError, ResourceTypeError, UnknownResourceError
-from copycat.kinds.kind import KINDS, in_line
 from copycat.util.options import Range
 
 EPILOG = f"""\
@@ -40,13 +48,15 @@ JSON: path, type, holding and waiting (counts), and holders and line (the first 
 has session, name, token and age_ms. age_ms is null only for requests made before the feature levels of 0.10 were
 active.
 
-{STATUSES}"""
+{EXIT_STATUS_HELP}"""
 
-HELD: Final = {name for name, kind in KINDS.items() if kind.is_claimed and kind.is_fleeting}
-SHOWN_MAX: Final = 3
+LOCK_TYPE_NAMES: Final = {
+    name for name, kind in ADAPTERS.items() if kind.has_wait_queue and kind.has_only_session_state
+}
+SESSIONS_SHOWN_MAX: Final = 3
 
 
-class PathClaims(NamedTuple):
+class LockState(NamedTuple):
     """The holders and waiters of one lock, election or semaphore.
 
     Attributes:
@@ -58,70 +68,75 @@ class PathClaims(NamedTuple):
 
     path: str
     type_name: str
-    holding: int | None
-    waiting: int | None
+    holder_count: int | None
+    waiter_count: int | None
     holders: list[list[int]]
     line: list[list[int]]
 
 
 @Subcommand(
     summary="list locks and elections with their holders and waiters",
-    settings=(*SETTINGS, STALE),
+    settings=(*SETTINGS, STALE_SETTING),
     epilog=EPILOG,
     arguments=(
         Argument("prefix", metavar="PREFIX", nargs="?", default="", help="only paths with this prefix"),
-        JSON_LINES,
+        JSON_LINES_FLAG,
     ),
 )
 def locks(options: Namespace) -> int:
     """Print each lock, election and semaphore with its holders and waiters."""
-    found, names, scope = run_in_session(options, _list)
+    found, names, scope = run_in_session(options, _list_locks)
     if options.json:
         for each in found:
-            claims = {name: [_as_dict(claim, names) for claim in getattr(each, name)] for name in ("holders", "line")}
-            counts = {"holding": each.holding, "waiting": each.waiting}
-            tell(options, "", {"path": each.path, "type": short_name(each.type_name), **counts, **claims})
+            claims = {
+                name: [_request_as_dict(claim, names) for claim in getattr(each, name)] for name in ("holders", "line")
+            }
+            counts = {"holding": each.holder_count, "waiting": each.waiter_count}
+            print_result(options, "", {"path": each.path, "type": short_type_name(each.type_name), **counts, **claims})
     elif found:
-        print(table(["path", "type", "held by", "waiting"], [describe(each, names) for each in found]))
+        print(format_table(["path", "type", "held by", "waiting"], [format_lock_row(each, names) for each in found]))
     else:
         print(f"there are none{scope}")
     return 0
 
 
-def describe(claims: PathClaims, names: Mapping[int, str]) -> list[str]:
+def format_lock_row(state: LockState, names: Mapping[int, str]) -> list[str]:
     """Return the table row for one lock: its path, type, holders and waiters."""
 
-    def who(session: int, age_ms: int) -> str:
-        return names.get(session, f"session {session}") + _since(age_ms)
+    def describe_session(session: int, age_ms: int) -> str:
+        return names.get(session, f"session {session}") + _format_age_suffix(age_ms)
 
-    if claims.holding is None or claims.waiting is None:
-        return [claims.path, short_name(claims.type_name), UNREADABLE]
-    holders = [f"{who(session, age_ms)}, token {token}" for session, _, age_ms, token in claims.holders[:SHOWN_MAX]]
-    line = [who(session, age_ms) for session, _, age_ms, _ in claims.line[:SHOWN_MAX]]
+    if state.holder_count is None or state.waiter_count is None:
+        return [state.path, short_type_name(state.type_name), UNREADABLE_TEXT]
+    holders = [
+        f"{describe_session(session, age_ms)}, token {token}"
+        for session, _, age_ms, token in state.holders[:SESSIONS_SHOWN_MAX]
+    ]
+    line = [describe_session(session, age_ms) for session, _, age_ms, _ in state.line[:SESSIONS_SHOWN_MAX]]
     return [
-        claims.path,
-        short_name(claims.type_name),
-        _listed(holders, claims.holding),
-        _listed(line, claims.waiting),
+        state.path,
+        short_type_name(state.type_name),
+        _join_truncated(holders, state.holder_count),
+        _join_truncated(line, state.waiter_count),
     ]
 
 
-def _listed(names: list[str], count: int) -> str:
+def _join_truncated(names: list[str], count: int) -> str:
     return "; ".join([*names, *([f"{count - len(names):,} more"] if count > len(names) else [])])
 
 
-def _since(age_ms: int) -> str:
-    return "" if age_ms == UNKNOWN_AGE else f" for {_lasting(age_ms / 1000)}"
+def _format_age_suffix(age_ms: int) -> str:
+    return "" if age_ms == UNKNOWN_AGE else f" for {_format_duration(age_ms / 1000)}"
 
 
-def _lasting(seconds: float | None) -> str:
+def _format_duration(seconds: float | None) -> str:
     if seconds is None:
         return "unknown"
     return f"{int(seconds)} s" if seconds < 120 else f"{int(seconds) // 60} min"
 
 
-def _as_dict(claim: list[int], names: Mapping[int, str]) -> dict[str, Any]:
-    session, _, age_ms, token = claim
+def _request_as_dict(request: list[int], names: Mapping[int, str]) -> dict[str, Any]:
+    session, _, age_ms, token = request
     return {
         "session": session,
         "name": names.get(session),
@@ -130,31 +145,31 @@ def _as_dict(claim: list[int], names: Mapping[int, str]) -> dict[str, Any]:
     }
 
 
-async def _list(shell: Shell, options: Namespace) -> tuple[list[PathClaims], dict[int, str], str]:
+async def _list_locks(shell: ShellClient, options: Namespace) -> tuple[list[LockState], dict[int, str], str]:
     """Return the state of each lock, the names of the sessions involved, and the qualifier for an empty listing."""
-    there = [each for each in await shell.entries(options.prefix) if each.type_name in HELD]
-    found: list[PathClaims] = []
-    for start in range(0, len(there), CALLS_MAX):
-        some = there[start : start + CALLS_MAX]
-        answers = await asyncio.gather(*(_ask(shell, each) for each in some))
+    listed = [each for each in await shell.list_resources(options.prefix) if each.type_name in LOCK_TYPE_NAMES]
+    found: list[LockState] = []
+    for start in range(0, len(listed), CONCURRENT_CALLS_MAX):
+        some = listed[start : start + CONCURRENT_CALLS_MAX]
+        answers = await asyncio.gather(*(_query_lock_state(shell, each) for each in some))
         found += [
-            PathClaims(each.path, each.type_name, *answer)
+            LockState(each.path, each.type_name, *answer)
             for each, answer in zip(some, answers, strict=True)
             if answer is not None
         ]
-    sessions = await shell.sessions(claim[0] for each in found for claim in (*each.holders, *each.line))
+    sessions = await shell.describe_sessions(claim[0] for each in found for claim in (*each.holders, *each.line))
     names = {id_: name for id_, (_, name) in sessions.items() if name}
-    return found, names, "" if found else await shell.scope()
+    return found, names, "" if found else await shell.permission_qualifier()
 
 
-async def _ask(shell: Shell, listed: Listed) -> Any:
+async def _query_lock_state(shell: ShellClient, listed: ListedResource) -> Any:
     """Return the counts and lists of a lock's holders and waiters, or None if the lock was deleted in the meantime."""
     hidden: tuple[Any, ...] = None, None, [], []
     if not listed.is_readable:
         return hidden
     try:
-        _, handle = await resource_at(shell, listed.path)
-        return await handle.query(LINE, LINE_MAX, what="locks")
+        _, handle = await open_existing_resource(shell, listed.path)
+        return await handle.query(LIST_REQUESTS, LISTED_REQUESTS_MAX, what="locks")
     except UnknownResourceError:
         return None
     except PermissionDeniedError:
@@ -176,7 +191,7 @@ happens if the lock has changed hands since. The command needs the read and admi
 
 JSON: path, token, session, name and within_ms.
 
-{STATUSES}"""
+{EXIT_STATUS_HELP}"""
 
 
 @Subcommand(
@@ -186,7 +201,7 @@ JSON: path, token, session, name and within_ms.
     arguments=(
         Argument("path", metavar="NAME", help="the path of a lock, an election, a semaphore or a queue"),
         Argument("token", metavar="TOKEN", nargs="?", type=int, help="the fencing token of the holder to release"),
-        JSON,
+        JSON_FLAG,
     ),
 )
 def release(options: Namespace) -> int:
@@ -194,31 +209,34 @@ def release(options: Namespace) -> int:
     return run_in_session(options, _release)
 
 
-async def _release(shell: Shell, options: Namespace) -> int:
+async def _release(shell: ShellClient, options: Namespace) -> int:
     path = options.path
-    kind, handle = await resource_at(shell, path)
-    if not kind.is_claimed:
-        raise ResourceTypeError(f"{path!r} is a {kind.name}, which cannot be held")
-    claims: list[Any] = await handle.query(LINE, LINE_MAX, what="release")
+    adapter, handle = await open_existing_resource(shell, path)
+    if not adapter.has_wait_queue:
+        raise ResourceTypeError(f"{path!r} is a {adapter.name}, which cannot be held")
+    claims: list[Any] = await handle.query(LIST_REQUESTS, LISTED_REQUESTS_MAX, what="release")
     holding, _, holders, _ = claims
-    meant = [(session, token) for session, _, _, token in holders if options.token in (None, token)]
-    if len(meant) != 1:
-        raise ConfigurationError(f"{_why_no_holder(path, holding, options.token)}; nothing was released")
-    ((session, token),) = meant
-    timeout_ms, name = (await shell.sessions([session])).get(session, (None, ""))
+    matching = [(session, token) for session, _, _, token in holders if options.token in (None, token)]
+    if len(matching) != 1:
+        raise ConfigurationError(f"{_explain_no_matching_holder(path, holding, options.token)}; nothing was released")
+    ((session, token),) = matching
+    timeout_ms, name = (await shell.describe_sessions([session])).get(session, (None, ""))
     await shell.end_session(session)
     when = "when that has timed out" if timeout_ms is None else f"in about {timeout_ms / 1000:g} s"
-    text = f"the session of {in_line(name) or f'client {session}'} is ended: {path!r}, token {token}, passes on {when}"
+    text = (
+        f"the session of {format_inline(name) or f'client {session}'} is ended: {path!r}, token {token}, passes on "
+        f"{when}"
+    )
     facts = {"path": path, "token": token, "session": session, "name": name or None, "within_ms": timeout_ms}
-    return tell(options, text, facts)
+    return print_result(options, text, facts)
 
 
-def _why_no_holder(path: str, holding: int, token: int | None) -> str:
+def _explain_no_matching_holder(path: str, holding: int, token: int | None) -> str:
     if not holding:
         return f"{path!r} is not held"
     if token is None:
         return f"{path!r} has {holding:,} holders: name the token of one, which copycat locks --json shows"
-    among = f" among its first {LINE_MAX} holders" if holding > LINE_MAX else ""
+    among = f" among its first {LISTED_REQUESTS_MAX} holders" if holding > LISTED_REQUESTS_MAX else ""
     return f"{path!r} is not held by token {token}{among}: copycat locks shows who holds it now"
 
 
@@ -234,12 +252,12 @@ were set aside because they failed too often. The command does not take any item
 JSON: state (taken, waiting or dead), id, item and attempts. A taken item also has age in seconds, session and worker; a
 waiting item has age and delay; a dead item has why.
 
-{STATUSES}"""
+{EXIT_STATUS_HELP}"""
 
-LIMIT = Setting(
+LIMIT_SETTING = Setting(
     name="limit",
     metavar="N",
-    parse=number_in(Range(1, 1000)),
+    parse=make_number_parser(Range(1, 1000)),
     default=20,
     help="the maximum number of items in each list (default: 20)",
 )
@@ -247,30 +265,30 @@ LIMIT = Setting(
 
 @Subcommand(
     summary="list the items of a queue: taken, waiting and set aside",
-    settings=(*SETTINGS, STALE, LIMIT),
+    settings=(*SETTINGS, STALE_SETTING, LIMIT_SETTING),
     epilog=QUEUE_EPILOG,
-    arguments=(Argument("path", metavar="PATH", help="the path of a queue"), JSON_LINES),
+    arguments=(Argument("path", metavar="PATH", help="the path of a queue"), JSON_LINES_FLAG),
 )
 def queue(options: Namespace) -> int:
     """Print the taken, waiting and dead-lettered items of a queue."""
-    lists = run_in_session(options, _items)
+    lists = run_in_session(options, _fetch_queue_items)
     if options.json:
         for state, (_, items) in lists.items():
             for item in items:
-                fields = ("id", "item", "attempts", *STATES[state].fields)
-                tell(options, "", {"state": state, **{name: getattr(item, name) for name in fields}})
+                fields = ("id", "item", "attempts", *ITEM_STATE_FORMATS[state].fields)
+                print_result(options, "", {"state": state, **{name: getattr(item, name) for name in fields}})
         return 0
     parts = []
     for state, (count, items) in lists.items():
-        shown = STATES[state]
+        shown = ITEM_STATE_FORMATS[state]
         title = f"{shown.title}: {count:,}" + (f", of which the first {len(items):,}" if len(items) < count else "")
-        rows = [[str(each.id), in_line(each.item), str(each.attempts), *shown.cells(each)] for each in items]
-        parts.append(f"{title}\n{table(['id', 'item', 'attempts', *shown.heads], rows)}" if rows else title)
+        rows = [[str(each.id), format_inline(each.item), str(each.attempts), *shown.cells(each)] for each in items]
+        parts.append(f"{title}\n{format_table(['id', 'item', 'attempts', *shown.headings], rows)}" if rows else title)
     print("\n\n".join(parts))
     return 0
 
 
-class ItemState(NamedTuple):
+class ItemStateFormat(NamedTuple):
     """Describes how `copycat queue` prints the items in one state: taken, waiting or dead-lettered.
 
     Attributes:
@@ -281,35 +299,35 @@ class ItemState(NamedTuple):
 
     title: str
     fields: tuple[str, ...]
-    heads: tuple[str, ...]
+    headings: tuple[str, ...]
     cells: Callable[[Any], tuple[str, ...]]
 
 
-STATES: Final = {
-    "taken": ItemState(
+ITEM_STATE_FORMATS: Final = {
+    "taken": ItemStateFormat(
         "taken",
         ("age", "session", "worker"),
         ("for", "by"),
-        lambda item: (_lasting(item.age), item.worker or f"session {item.session}"),
+        lambda item: (_format_duration(item.age), item.worker or f"session {item.session}"),
     ),
-    "waiting": ItemState(
+    "waiting": ItemStateFormat(
         "waiting",
         ("age", "delay"),
         ("for", "due"),
-        lambda item: (_lasting(item.age), f"in {_lasting(item.delay)}" if item.delay else "now"),
+        lambda item: (_format_duration(item.age), f"in {_format_duration(item.delay)}" if item.delay else "now"),
     ),
-    "dead": ItemState("set aside", ("why",), ("last error",), lambda item: (item.why,)),
+    "dead": ItemStateFormat("set aside", ("why",), ("last error",), lambda item: (item.why,)),
 }
 
 
-async def _items(shell: Shell, options: Namespace) -> dict[str, tuple[int, Sequence[Any]]]:
+async def _fetch_queue_items(shell: ShellClient, options: Namespace) -> dict[str, tuple[int, Sequence[Any]]]:
     """Return the total count and the first `options.limit` items for each state: taken, waiting and dead."""
-    kind, handle = await resource_at(shell, options.path)
+    kind, handle = await open_existing_resource(shell, options.path)
     if not isinstance(handle, DistributedQueue):
         raise ResourceTypeError(f"{options.path!r} is a {kind.name}, not a queue: copycat get {options.path}")
     lengths: list[int] = await handle.query(LENGTHS, what="queue")
-    claims: list[Any] = await handle.query(LINE, 1, what="queue")
-    (waiting, aside), taken = lengths, claims[0]
+    claims: list[Any] = await handle.query(LIST_REQUESTS, 1, what="queue")
+    (waiting, dead_lettered), taken = lengths, claims[0]
     dead = []
     async for item in handle.dead():
         dead.append(item)
@@ -318,5 +336,5 @@ async def _items(shell: Shell, options: Namespace) -> dict[str, tuple[int, Seque
     return {
         "taken": (taken, await handle.taken(options.limit)),
         "waiting": (waiting, await handle.waiting(options.limit)),
-        "dead": (aside, dead),
+        "dead": (dead_lettered, dead),
     }

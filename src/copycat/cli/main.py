@@ -13,16 +13,16 @@ from importlib import import_module
 from keyword import iskeyword
 
 from copycat import __version__
-from copycat.cli import at_once  # noqa: F401  # imported first, for its signal handlers
+from copycat.cli import pid1_signals  # noqa: F401  # imported first, for its signal handlers
 from copycat.cli.command import (
-    FAILED,
+    EXIT_FAILED,
+    EXIT_WRONG_USAGE,
     INTERRUPTED,
-    WRONG_USAGE,
     SettingError,
     Subcommand,
     add_flags,
-    resolve,
-    status_of,
+    exit_status_for,
+    resolve_settings,
 )
 from copycat.errors import CopycatError
 
@@ -63,10 +63,10 @@ NAMES = {
 }
 """Maps each subcommand to the module that defines a function of the same name, in the order of `copycat --help`."""
 
-HIDDEN = ("bench-client", "delete")
+HIDDEN_COMMANDS = ("bench-client", "delete")
 """Subcommands that the help omits: one that only `copycat bench` starts, and the former name of `remove`."""
 
-ELSEWHERE = {
+COMMAND_SUGGESTIONS = {
     "ls": "resources",
     "list": "resources",
     "set": "put",
@@ -86,7 +86,7 @@ exit status: 0 success; 1 not found, or failed (see the message); 2 usage error;
 interrupted.
 """
 
-NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+NO_SPACE_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 """Error numbers that mean that a file cannot grow.
 
 If such an error reaches `main`, it comes from stdout, because the code that writes any other file reports its own
@@ -123,31 +123,31 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return INTERRUPTED
 
 
-def _run(given: list[str]) -> int:
+def _run(arguments: list[str]) -> int:
     # Print the version without importing any subcommand.
-    if given in (["version"], ["--version"]):
+    if arguments in (["version"], ["--version"]):
         print(f"copycat {__version__}")
         return 0
     # Import only the requested subcommand. Without the simulator and the drawing code, a server starts sooner and uses
     # less memory.
-    known = [load(name) for name in NAMES if name in given[:1]]
-    parser, parsers = make_parsers(known or map(load, NAMES))
-    if not given:
+    commands = [load(name) for name in NAMES if name in arguments[:1]]
+    parser, parsers = make_parsers(commands or map(load, NAMES))
+    if not arguments:
         parser.print_help(sys.stderr)
-        return WRONG_USAGE
-    if not known and given[0] not in ("-h", "--help"):
-        parser.error(_no_command(given))
+        return EXIT_WRONG_USAGE
+    if not commands and arguments[0] not in ("-h", "--help"):
+        parser.error(_explain_unknown_command(arguments))
     program: list[str] = []
-    if "--" in given and any(each.runs_program for each in known):
-        end = given.index("--")
-        given, program = given[:end], given[end + 1 :]
+    if "--" in arguments and any(each.runs_program for each in commands):
+        end = arguments.index("--")
+        arguments, program = arguments[:end], arguments[end + 1 :]
     # Use the subcommand's own parser, so that a usage error shows the usage of that subcommand.
-    if known:
-        parser = parsers[given.pop(0)]
-    options = read(parser, given, Namespace(program=program))
+    if commands:
+        parser = parsers[arguments.pop(0)]
+    options = parse_arguments(parser, arguments, Namespace(program=program))
     command: Subcommand = options.command
     try:
-        resolve(command.settings, options, command=command.name, prefix=command.prefix, environment=os.environ)
+        resolve_settings(command.settings, options, command=command.name, prefix=command.prefix, environment=os.environ)
         status = command.run(options)
         if sys.stdout is not None:
             # Flush now, while an error can still be reported.
@@ -156,54 +156,56 @@ def _run(given: list[str]) -> int:
     except SettingError as error:
         parsers[command.name].error(str(error))
     except CopycatError as error:
-        command.tell(error)
-        return status_of(error)
+        command.print_error(error)
+        return exit_status_for(error)
     except BrokenPipeError:  # the reader, such as `head`, has closed the pipe
-        _drop_output()
+        _discard_stdout()
     except UnicodeEncodeError as error:
-        lacking = error.object[error.start : error.end]
-        _tell_unwritten(
-            command, f"{error.encoding} cannot encode {lacking!a}: set PYTHONIOENCODING=utf-8, or use --json"
+        unencodable = error.object[error.start : error.end]
+        _report_output_error(
+            command, f"{error.encoding} cannot encode {unencodable!a}: set PYTHONIOENCODING=utf-8, or use --json"
         )
     except OSError as error:
-        if error.errno not in NO_ROOM:
+        if error.errno not in NO_SPACE_ERRNOS:
             raise
-        _drop_output()
-        _tell_unwritten(command, f"{error.strerror}")
-    return FAILED
+        _discard_stdout()
+        _report_output_error(command, f"{error.strerror}")
+    return EXIT_FAILED
 
 
-def _no_command(given: Sequence[str]) -> str:
+def _explain_unknown_command(arguments: Sequence[str]) -> str:
     """Return the error message for a first argument that is not a subcommand."""
     from difflib import get_close_matches
 
-    first, *rest = given
+    first, *rest = arguments
     if first.startswith("-"):
         command = next((each for each in rest if each in NAMES), "COMMAND")
         return f"{first} must come after the command: copycat {command} {first} ..."
-    likely = ELSEWHERE.get(first) or next(iter(get_close_matches(first, set(NAMES) - set(HIDDEN), 1)), None)
+    likely = COMMAND_SUGGESTIONS.get(first) or next(
+        iter(get_close_matches(first, set(NAMES) - set(HIDDEN_COMMANDS), 1)), None
+    )
     return f"there is no command {first!r}" + (f": did you mean {likely}?" if likely else "; copycat --help lists them")
 
 
-def _tell_unwritten(command: Subcommand, why: str) -> None:
-    text = f"its output cannot be written: {why}. The operation itself may have succeeded"
+def _report_output_error(command: Subcommand, reason: str) -> None:
+    text = f"its output cannot be written: {reason}. The operation itself may have succeeded"
     print(f"copycat {command.name}: {text}", file=sys.stderr)
 
 
-def _drop_output() -> None:
+def _discard_stdout() -> None:
     """Redirect stdout to /dev/null, so that the flush at exit does not fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def read(parser: ArgumentParser, given: Sequence[str], options: Namespace) -> Namespace:
+def parse_arguments(parser: ArgumentParser, arguments: Sequence[str], options: Namespace) -> Namespace:
     """Parse the arguments, allowing options between positional arguments: `put users v --text 1.10`."""
     try:
-        return parser.parse_intermixed_args(given, options)
+        return parser.parse_intermixed_args(arguments, options)
     except TypeError:  # intermixed parsing does not support subparsers
-        return parser.parse_args(given, options)
+        return parser.parse_args(arguments, options)
 
 
-class _Parser(ArgumentParser):
+class _ParserWithExample(ArgumentParser):
     """An argument parser that appends an example to the usage line, which is all that a usage error shows."""
 
     def format_usage(self) -> str:
@@ -213,7 +215,7 @@ class _Parser(ArgumentParser):
         return usage if example in usage else f"{usage}{example}\n"
 
 
-class _ListOfCommands(RawDescriptionHelpFormatter):
+class _CommandListFormatter(RawDescriptionHelpFormatter):
     """A help formatter that leaves enough room for the longest subcommand name.
 
     argparse indents subcommand names further than it assumes when it measures them, and would wrap the longest line.
@@ -231,18 +233,18 @@ def load(name: str) -> Subcommand:
     return command
 
 
-def make_parsers(known: Iterable[Subcommand]) -> tuple[ArgumentParser, dict[str, ArgumentParser]]:
+def make_parsers(subcommands: Iterable[Subcommand]) -> tuple[ArgumentParser, dict[str, ArgumentParser]]:
     """Return the top-level parser of `copycat`, and the parsers of the given subcommands by name."""
-    parser = _Parser(
+    parser = _ParserWithExample(
         prog="copycat",
         description="Your Python processes agree: replicated locks, leaders, maps and state machines.",
         epilog=EPILOG,
-        formatter_class=_ListOfCommands,
+        formatter_class=_CommandListFormatter,
     )
     parser.add_argument("--version", action="version", version=f"copycat {__version__}")
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True, prog=parser.prog)
     parsers: dict[str, ArgumentParser] = {}
-    for command in known:
+    for command in subcommands:
         if command.summary:
             child = commands.add_parser(command.name, help=command.summary)
         else:
@@ -253,7 +255,7 @@ def make_parsers(known: Iterable[Subcommand]) -> tuple[ArgumentParser, dict[str,
         child.formatter_class = RawDescriptionHelpFormatter
         parsers[command.name] = child
         for each in command.arguments:
-            child.add_argument(*each.names, **each.described)
+            child.add_argument(*each.names, **each.keywords)
         add_flags(child, command.settings)
         child.set_defaults(command=command)
     return parser, parsers

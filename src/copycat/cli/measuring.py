@@ -22,30 +22,30 @@ from copycat import __version__
 from copycat.errors import CopycatError
 from copycat.testing.processes import clean_environment
 
-READY = "ready"
-GO = "go"
+READY_MESSAGE = "ready"
+GO_MESSAGE = "go"
 WARM_UP_S = 0.3  # or the length of the measurement, if that is shorter
 
-Start = Callable[[], "Future[Any]"]
+OperationStarter = Callable[[], "Future[Any]"]
 """A function that starts one operation and returns its future."""
 
-Figures = dict[str, Any]
+Measurements = dict[str, Any]
 """Measured values by name. A value is None if it cannot be measured on this system."""
 
 
-class Load:
+class LoadGenerator:
     """Keeps a fixed number of operations in flight, by starting a new operation whenever one completes.
 
     Args:
         starts: Functions that each start one operation. The operations in flight are divided evenly among them.
     """
 
-    def __init__(self, starts: Sequence[Start], in_flight: int) -> None:
-        self._starts = starts
-        self._in_flight = in_flight
-        self._under_way = 0
-        self._ends = 0.0
-        self._over: Future[None]
+    def __init__(self, starts: Sequence[OperationStarter], in_flight: int) -> None:
+        self._starters = starts
+        self._in_flight_target = in_flight
+        self._pending_count = 0
+        self._deadline = 0.0
+        self._finished: Future[None]
         self.latencies: list[float] = []
 
     async def run(self, seconds: float) -> float:
@@ -53,63 +53,63 @@ class Load:
 
         If an operation fails, raise its error.
         """
-        self._over = asyncio.get_running_loop().create_future()
+        self._finished = asyncio.get_running_loop().create_future()
         self.latencies = []
-        began = time.perf_counter()
-        self._ends = began + seconds
-        self._under_way = self._in_flight
-        for number in range(self._in_flight):
-            self._begin(self._starts[number % len(self._starts)], began)
-        await self._over
-        return time.perf_counter() - began
+        started = time.perf_counter()
+        self._deadline = started + seconds
+        self._pending_count = self._in_flight_target
+        for number in range(self._in_flight_target):
+            self._start_operation(self._starters[number % len(self._starters)], started)
+        await self._finished
+        return time.perf_counter() - started
 
-    def _begin(self, start: Start, now: float) -> None:
-        start().add_done_callback(partial(self._done, start, now))
+    def _start_operation(self, start: OperationStarter, now: float) -> None:
+        start().add_done_callback(partial(self._on_operation_done, start, now))
 
-    def _done(self, start: Start, began: float, future: "Future[Any]") -> None:
+    def _on_operation_done(self, start: OperationStarter, started: float, future: "Future[Any]") -> None:
         now = time.perf_counter()
         error = future.exception()
         if error is None:
-            self.latencies.append(now - began)
-            if now < self._ends:
-                start().add_done_callback(partial(self._done, start, now))
+            self.latencies.append(now - started)
+            if now < self._deadline:
+                start().add_done_callback(partial(self._on_operation_done, start, now))
                 return
-        self._under_way -= 1
-        if self._over.done():
+        self._pending_count -= 1
+        if self._finished.done():
             return
         if error is not None:
-            self._ends = 0.0
-            self._over.set_exception(error)
-        elif not self._under_way:
-            self._over.set_result(None)
+            self._deadline = 0.0
+            self._finished.set_exception(error)
+        elif not self._pending_count:
+            self._finished.set_result(None)
 
 
 # -- in a client process -----------------------------------------------------------------------------------------------
 
 
-async def bear(load: Load, seconds: float) -> Figures:
+async def run_measured_load(load: LoadGenerator, seconds: float) -> Measurements:
     """Warm up, wait for the parent's start signal, and return the latencies and CPU time of one measured run."""
     await load.run(min(WARM_UP_S, seconds))
-    await told_to_go()
+    await wait_for_go()
     cpu = time.process_time()
     took = await load.run(seconds)
     cpu = time.process_time() - cpu
-    return {"seconds": took, "cpu_seconds": cpu, **summary(load.latencies)}
+    return {"seconds": took, "cpu_seconds": cpu, **summarize_latencies(load.latencies)}
 
 
-async def told_to_go() -> None:
+async def wait_for_go() -> None:
     """Print "ready", and wait until the parent process sends "go" on stdin.
 
     Raises:
         CopycatError: If the parent process has exited.
     """
-    print(READY, flush=True)
-    heard = await asyncio.to_thread(sys.stdin.readline)
-    if heard.strip() != GO:
+    print(READY_MESSAGE, flush=True)
+    line = await asyncio.to_thread(sys.stdin.readline)
+    if line.strip() != GO_MESSAGE:
         raise CopycatError("the process that started this client has ended")
 
 
-def summary(latencies: Sequence[float]) -> Figures:
+def summarize_latencies(latencies: Sequence[float]) -> Measurements:
     """Return the number of latencies, and their median, 99th and 99.9th percentiles in milliseconds."""
     ordered = sorted(latencies)
     return {
@@ -140,32 +140,32 @@ async def spawn(module: str, *arguments: str, cwd: Path | None = None) -> asynci
     )
 
 
-def tell(client: asyncio.subprocess.Process, word: str) -> None:
+def send_line(client: asyncio.subprocess.Process, word: str) -> None:
     """Write one line to the stdin of a client process."""
     if client.stdin is not None:
         client.stdin.write(f"{word}\n".encode())
 
 
-async def expect(client: asyncio.subprocess.Process, word: str) -> None:
+async def expect_line(client: asyncio.subprocess.Process, word: str) -> None:
     """Read one line from a client process, and check that it equals `word`.
 
     Raises:
         CopycatError: If the client prints something else or exits.
     """
-    heard = await hear(client)
-    if heard != word:
-        raise CopycatError(f"a client process said {heard!r} instead of {word!r}; what went wrong is on stderr")
+    line = await read_line(client)
+    if line != word:
+        raise CopycatError(f"a client process said {line!r} instead of {word!r}; what went wrong is on stderr")
 
 
-async def answer(client: asyncio.subprocess.Process) -> Figures:
+async def read_result(client: asyncio.subprocess.Process) -> Measurements:
     """Read the JSON result that a client process prints before it exits."""
-    heard = await hear(client)
-    if not heard:
+    line = await read_line(client)
+    if not line:
         raise CopycatError("a client process ended without a result; what went wrong is on stderr")
-    return dict(json.loads(heard))
+    return dict(json.loads(line))
 
 
-async def end(clients: Sequence[asyncio.subprocess.Process]) -> None:
+async def kill_clients(clients: Sequence[asyncio.subprocess.Process]) -> None:
     """Kill the client processes that are still running, and wait for them to exit."""
     for client in clients:
         if client.returncode is None:
@@ -173,24 +173,24 @@ async def end(clients: Sequence[asyncio.subprocess.Process]) -> None:
             await client.wait()
 
 
-async def hear(client: asyncio.subprocess.Process) -> str:
+async def read_line(client: asyncio.subprocess.Process) -> str:
     """Return the next line from the stdout of a client process, or "" if the process has exited."""
     return (await client.stdout.readline()).decode().strip() if client.stdout is not None else ""
 
 
-Usage = dict[str, float | None]
+CpuSecondsByMember = dict[str, float | None]
 """CPU seconds by member id. A value is None if the operating system does not report it."""
 
 
-def nothing() -> None:
+def do_nothing() -> None:
     """Do nothing. This is the default `on_start` callback of `measure_each`."""
 
 
 async def measure_each(
     clients: Sequence[asyncio.subprocess.Process],
     servers: Mapping[str, int],
-    begin: Callable[[], object] = nothing,
-) -> tuple[list[Figures], Usage]:
+    on_start: Callable[[], object] = do_nothing,
+) -> tuple[list[Measurements], CpuSecondsByMember]:
     """Start the load in all the newly spawned client processes at the same time, and collect their results.
 
     Args:
@@ -201,32 +201,32 @@ async def measure_each(
         The result of each client, and the CPU time that each server used during the measurement.
     """
     try:
-        await asyncio.gather(*(expect(client, READY) for client in clients))
+        await asyncio.gather(*(expect_line(client, READY_MESSAGE) for client in clients))
         before = {name: cpu_seconds(process_id) for name, process_id in servers.items()}
         for client in clients:
-            tell(client, GO)
-        begin()
-        found = await asyncio.gather(*(answer(client) for client in clients))
+            send_line(client, GO_MESSAGE)
+        on_start()
+        found = await asyncio.gather(*(read_result(client) for client in clients))
         after = {name: cpu_seconds(process_id) for name, process_id in servers.items()}
         await asyncio.gather(*(client.wait() for client in clients))
     finally:
-        await end(clients)
+        await kill_clients(clients)
     return found, {name: difference(before[name], after[name]) for name in servers}
 
 
 async def measure(
     clients: Sequence[asyncio.subprocess.Process], servers: Mapping[str, int], leader: str | None
-) -> Figures:
+) -> Measurements:
     """Run the client processes, and return their combined results with the servers' CPU time per operation.
 
     Args:
         leader: The leader's member id, which is a key of `servers`.
     """
     found, used = await measure_each(clients, servers)
-    return {**together(found), **costs(used, leader, sum(each["count"] for each in found))}
+    return {**combine_client_results(found), **server_cpu_costs(used, leader, sum(each["count"] for each in found))}
 
 
-def together(found: Sequence[Figures]) -> Figures:
+def combine_client_results(found: Sequence[Measurements]) -> Measurements:
     """Combine the results of concurrent clients. Rates are summed, and tail latencies come from the slowest client."""
     count = sum(each["count"] for each in found)
     return {
@@ -234,25 +234,25 @@ def together(found: Sequence[Figures]) -> Figures:
         "median_ms": statistics.median(each["median_ms"] for each in found),
         "p99_ms": max(each["p99_ms"] for each in found),
         "p999_ms": max(each["p999_ms"] for each in found),
-        "cpu_us_client": per_operation(sum(each["cpu_seconds"] for each in found), count),
+        "cpu_us_client": microseconds_per_operation(sum(each["cpu_seconds"] for each in found), count),
     }
 
 
-def costs(used: Usage, leader: str | None, count: int) -> Figures:
+def server_cpu_costs(used: CpuSecondsByMember, leader: str | None, count: int) -> Measurements:
     """Return the CPU microseconds per operation for the leader, an average follower, and all servers together."""
     followers = [seconds for name, seconds in used.items() if name != leader]
     average = mean(list(used.values()))
     return {
-        "cpu_us_leader": per_operation(used.get(leader or ""), count),
-        "cpu_us_follower": per_operation(mean(followers), count),
-        "cpu_us_servers": per_operation(None if average is None else average * len(used), count),
+        "cpu_us_leader": microseconds_per_operation(used.get(leader or ""), count),
+        "cpu_us_follower": microseconds_per_operation(mean(followers), count),
+        "cpu_us_servers": microseconds_per_operation(None if average is None else average * len(used), count),
     }
 
 
 # -- numbers -----------------------------------------------------------------------------------------------------------
 
 
-def medians(measured: Sequence[Mapping[str, Any]]) -> Figures:
+def medians(measured: Sequence[Mapping[str, Any]]) -> Measurements:
     """Return the median of each measurement across rounds, or None for a measurement that some round lacks."""
     figures = {}
     for name in measured[0]:
@@ -272,12 +272,12 @@ def mean(values: Sequence[float | None]) -> float | None:
     return statistics.fmean(known) if known and len(known) == len(values) else None
 
 
-def per_operation(seconds: float | None, count: int) -> float | None:
+def microseconds_per_operation(seconds: float | None, count: int) -> float | None:
     """Convert a total in seconds to microseconds per operation, or return None if that is undefined."""
     return None if seconds is None or not count else seconds * 1e6 / count
 
 
-def machine() -> Figures:
+def describe_machine() -> Measurements:
     """Return the Copycat and Python versions, the platform and the CPU count of this host."""
     return {
         "copycat": __version__,

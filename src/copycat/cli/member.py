@@ -5,18 +5,27 @@ from argparse import Namespace
 from collections.abc import Mapping
 from typing import Any
 
-from copycat.cli.command import JSON, SOME_MEMBERS, TLS, Argument, SettingError, Subcommand, tell, timeout
-from copycat.cli.servers import members_of, named
+from copycat.cli.command import (
+    JSON_FLAG,
+    MEMBERS_SETTING,
+    TLS_SETTING,
+    Argument,
+    SettingError,
+    Subcommand,
+    print_result,
+    timeout_setting,
+)
+from copycat.cli.servers import parse_member_addresses, require_target
 from copycat.errors import NOT_ALLOWED, AuthenticationError, NoLeaderError
 from copycat.io.transport.tcp import TcpTransport
-from copycat.raft.inquiry import ask_all, change_members, has_answered, summary
+from copycat.raft.inquiry import change_members, fetch_cluster_status, is_status, summary
 from copycat.raft.protocol.members import Change, ChangeOutcome, ChangeRequest, decode_configuration
 from copycat.util.waiting import Backoff
 
 SETTINGS = (
-    SOME_MEMBERS,
-    TLS,
-    timeout(30.0, "how long to keep trying (default: 30)"),
+    MEMBERS_SETTING,
+    TLS_SETTING,
+    timeout_setting(30.0, "how long to keep trying (default: 30)"),
 )
 
 EPILOG = """\
@@ -35,28 +44,28 @@ exit status: 0 success, even if nothing had to change; 1 failed (see the message
 cluster, or it cannot make the change now.
 """
 
-LOOK_SECONDS = 1.0  # per member
-AGAIN_SECONDS = 2.0  # after this long, the leader has abandoned the transfer
+STATUS_TIMEOUT_SECONDS = 1.0  # per member
+TRANSFER_RETRY_SECONDS = 2.0  # after this long, the leader has abandoned the transfer
 
 ACTIONS = {str(each): each for each in Change if each is not Change.ADD}
 
 
-async def ask(options: Namespace, seconds: float) -> ChangeOutcome:
+async def request_change(options: Namespace, seconds: float) -> ChangeOutcome:
     """Request the membership change or leadership transfer that `options` describes, with a timeout of `seconds`.
 
     Errors from `change_members` propagate.
     """
-    members = members_of(options.members)
+    members = parse_member_addresses(options.members)
     addresses = [member.endpoint for member in members]
     transport = TcpTransport(tls=options.tls)
     try:
-        asked = ChangeRequest(ACTIONS[options.action], options.member)
-        return await change_members(transport, addresses, asked, seconds)
+        request = ChangeRequest(ACTIONS[options.action], options.member)
+        return await change_members(transport, addresses, request, seconds)
     finally:
         await transport.close()
 
 
-async def transfer(options: Namespace) -> tuple[ChangeOutcome, str]:
+async def transfer_leadership(options: Namespace) -> tuple[ChangeOutcome, str]:
     """Transfer leadership to the member in `options.member`, or to any other member if that is empty.
 
     The leader only confirms that it has started the transfer, and abandons it if the transferee does not catch up. The
@@ -68,42 +77,48 @@ async def transfer(options: Namespace) -> tuple[ChangeOutcome, str]:
     Raises:
         NoLeaderError: If the transfer does not complete before the timeout. The message gives the reason.
     """
-    members = members_of(options.members)
-    wanted = options.member
+    members = parse_member_addresses(options.members)
+    transferee = options.member
     loop = asyncio.get_running_loop()
     deadline = loop.time() + options.timeout
-    before = None
+    old_leader = None
     outcome = None
-    asked_at = 0.0
-    pauses = Backoff(0.1)
+    requested_at = 0.0
+    backoff = Backoff(0.1)
     while True:
-        cluster = summary(await ask_all(members, min(LOOK_SECONDS, options.timeout), options.tls))
+        cluster = summary(
+            await fetch_cluster_status(members, min(STATUS_TIMEOUT_SECONDS, options.timeout), options.tls)
+        )
         leader = cluster["leader"]
-        if outcome is not None and leader is not None and (leader == wanted if wanted else leader != before):
+        if (
+            outcome is not None
+            and leader is not None
+            and (leader == transferee if transferee else leader != old_leader)
+        ):
             return outcome, leader
-        _require_welcome(cluster["members"])
-        before = before or leader
+        _raise_if_unauthenticated(cluster["members"])
+        old_leader = old_leader or leader
         now = loop.time()
         if now >= deadline:
             raise NoLeaderError(
-                f"transfer {wanted or 'to another member'}: not done within {options.timeout:g} s: "
-                f"{_why_not(cluster, wanted)}"
+                f"transfer {transferee or 'to another member'}: not done within {options.timeout:g} s: "
+                f"{_explain_failed_transfer(cluster, transferee)}"
             )
-        if leader is not None and (outcome is None or now >= asked_at + AGAIN_SECONDS):
-            outcome = await ask(options, deadline - now)
-            asked_at = now
-        await pauses.pause()
+        if leader is not None and (outcome is None or now >= requested_at + TRANSFER_RETRY_SECONDS):
+            outcome = await request_change(options, deadline - now)
+            requested_at = now
+        await backoff.pause()
 
 
-def _require_welcome(members: Mapping[str, Mapping[str, Any]]) -> None:
+def _raise_if_unauthenticated(members: Mapping[str, Mapping[str, Any]]) -> None:
     """Raise AuthenticationError if no member responded and at least one refused for lack of a certificate."""
-    reasons = ["" if has_answered(answer) else answer["unreachable"] for answer in members.values()]
+    reasons = ["" if is_status(answer) else answer["unreachable"] for answer in members.values()]
     refusals = [NOT_ALLOWED + reason.partition(NOT_ALLOWED)[2] for reason in reasons if NOT_ALLOWED in reason]
     if refusals and all(reasons):
         raise AuthenticationError(refusals[0])
 
 
-def _why_not(cluster: Mapping[str, Any], wanted: str) -> str:
+def _explain_failed_transfer(cluster: Mapping[str, Any], transferee: str) -> str:
     """Return the reason why leadership was not transferred, based on the cluster's status."""
     if cluster["leader"] is None:
         return f"there is no leader: {cluster['why_no_leader']}"
@@ -111,7 +126,7 @@ def _why_not(cluster: Mapping[str, Any], wanted: str) -> str:
     silent = [
         f"{name} does not answer: {answer['unreachable']}"
         for name, answer in others.items()
-        if name == (wanted or name) and not has_answered(answer)
+        if name == (transferee or name) and not is_status(answer)
     ]
     reason = "; ".join(silent) or "no other member is both reachable and caught up"
     return f"{cluster['leader']} still leads: {reason}"
@@ -124,22 +139,22 @@ def _why_not(cluster: Mapping[str, Any], wanted: str) -> str:
     arguments=(
         Argument("action", choices=sorted(ACTIONS), help="the change to make"),
         Argument("member", metavar="ID", nargs="?", default="", help="the member to change"),
-        JSON,
+        JSON_FLAG,
     ),
 )
 def member(options: Namespace) -> int:
     """Request the membership change or leadership transfer, and print the result."""
-    named(options)
+    require_target(options)
     if not options.member and options.action != Change.TRANSFER:
         raise SettingError(f"name the member to {options.action}: copycat member {options.action} ID")
     if options.action == Change.TRANSFER:
-        outcome, leader = asyncio.run(transfer(options))
-        told = {"index": outcome.index, "members": None, "passive": None, "leader": leader}
-        return tell(options, f"{leader} leads", told)
-    outcome = asyncio.run(ask(options, options.timeout))
+        outcome, leader = asyncio.run(transfer_leadership(options))
+        result = {"index": outcome.index, "members": None, "passive": None, "leader": leader}
+        return print_result(options, f"{leader} leads", result)
+    outcome = asyncio.run(request_change(options, options.timeout))
     configuration = decode_configuration(outcome.configuration)
     members = configuration.members
     passive = configuration.passive
     without = f"; without a vote {', '.join(passive)}" if passive else ""
     text = f"members as of index {outcome.index}: {', '.join(members)}{without}"
-    return tell(options, text, {"index": outcome.index, "members": members, "passive": passive})
+    return print_result(options, text, {"index": outcome.index, "members": members, "passive": passive})

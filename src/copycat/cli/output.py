@@ -22,8 +22,8 @@ BUFFER_BYTES: Final = 1 << 20
 On overflow the oldest lines are dropped, because the newest lines explain why a process exited.
 """
 
-EXIT_SECONDS: Final = 0.9
-LAST_BYTES: Final = 16 << 10
+DRAIN_TIMEOUT_SECONDS: Final = 0.9
+FINAL_DRAIN_BYTES: Final = 16 << 10
 """The number of most recent bytes that are still written at exit if the whole buffer cannot be drained in time.
 
 The reader gets `DRAIN_TIMEOUT_SECONDS` for the whole buffer, and as long again for these bytes. Both periods fit into
@@ -40,28 +40,28 @@ def write_in_background(formatter: logging.Formatter) -> None:
         formatter: Formats the line on stderr that reports how many lines were dropped.
     """
 
-    def notice(count: int, name: str) -> str:
+    def format_dropped_notice(count: int, name: str) -> str:
         text = f"dropped {count:,} lines of {name}, which was not read or could not be written"
         facts = {"name": __name__, "levelno": logging.WARNING, "levelname": "WARNING", "msg": text}
         return formatter.format(logging.makeLogRecord(facts | {"event": "lines_dropped", "lines": count})) + "\n"
 
     def report_on_stderr(count: int) -> bytes:  # programs parse stdout
         if sys.stderr is not None:
-            sys.stderr.write(notice(count, "stdout"))
+            sys.stderr.write(format_dropped_notice(count, "stdout"))
         return b""
 
     errors = None
     if (stderr := sys.__stderr__) is not None and stderr is sys.stderr:
-        errors = BackgroundWriter(stderr.fileno(), lambda count: notice(count, "stderr").encode())
-        sys.stderr = _as_text(errors, stderr)
+        errors = BackgroundWriter(stderr.fileno(), lambda count: format_dropped_notice(count, "stderr").encode())
+        sys.stderr = _wrap_in_text_stream(errors, stderr)
     if (stdout := sys.__stdout__) is not None and stdout is sys.stdout:
         if errors is not None and os.path.sameopenfile(errors.fileno(), stdout.fileno()):
-            sys.stdout = _as_text(errors, stdout)  # one buffer keeps the lines in order
+            sys.stdout = _wrap_in_text_stream(errors, stdout)  # one buffer keeps the lines in order
         else:
-            sys.stdout = _as_text(BackgroundWriter(stdout.fileno(), report_on_stderr), stdout)
+            sys.stdout = _wrap_in_text_stream(BackgroundWriter(stdout.fileno(), report_on_stderr), stdout)
 
 
-def _as_text(writer: Any, original: TextIO) -> TextIO:
+def _wrap_in_text_stream(writer: Any, original: TextIO) -> TextIO:
     original.flush()
     return io.TextIOWrapper(writer, original.encoding, original.errors, line_buffering=True)
 
@@ -97,11 +97,11 @@ class BackgroundWriter(io.RawIOBase):
     def __init__(self, descriptor: int, on_dropped: Callable[[int], bytes]) -> None:
         self._descriptor = descriptor
         self._on_dropped = on_dropped
-        self._process = os.getpid()
-        self._changed = threading.Condition()  # reentrant, because a finalizer may print at any moment
+        self._owner_pid = os.getpid()
+        self._condition = threading.Condition()  # reentrant, because a finalizer may print at any moment
         self._buffer: deque[bytes] = deque()
         self._buffer_bytes = 0
-        self._dropped = 0
+        self._dropped_lines = 0
         self._is_writing = False
         self._is_stalled = False  # `drain` timed out, and nothing has been written since
         threading.Thread(target=self._run, name="copycat-output", daemon=True).start()
@@ -118,31 +118,31 @@ class BackgroundWriter(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         """Add `data` to the buffer, and drop the oldest lines if it is full."""
-        if os.getpid() != self._process:  # the child of a fork has no thread
+        if os.getpid() != self._owner_pid:  # the child of a fork has no thread
             self._write_all(data)
         elif data:
-            with self._changed:
+            with self._condition:
                 self._buffer.append(bytes(data))
                 self._buffer_bytes += len(data)
                 self._trim(BUFFER_BYTES)
-                self._changed.notify_all()
+                self._condition.notify_all()
         return len(data)
 
     def drain(self) -> None:
         """Wait until the buffer is written, but for at most twice `DRAIN_TIMEOUT_SECONDS`."""
-        if os.getpid() != self._process:
+        if os.getpid() != self._owner_pid:
             return
-        with self._changed:
-            if not (self._is_stalled or self._changed.wait_for(self._is_drained, EXIT_SECONDS)):
-                self._trim(LAST_BYTES)
-                self._is_stalled = not self._changed.wait_for(self._is_drained, EXIT_SECONDS)
+        with self._condition:
+            if not (self._is_stalled or self._condition.wait_for(self._is_drained, DRAIN_TIMEOUT_SECONDS)):
+                self._trim(FINAL_DRAIN_BYTES)
+                self._is_stalled = not self._condition.wait_for(self._is_drained, DRAIN_TIMEOUT_SECONDS)
 
     def _is_drained(self) -> bool:
         return not (self._buffer or self._is_writing)
 
     def _trim(self, size: int) -> None:
         while self._buffer_bytes > size and len(self._buffer) > 1:
-            self._dropped += self._pop().count(b"\n")
+            self._dropped_lines += self._pop().count(b"\n")
 
     def _pop(self) -> bytes:
         data = self._buffer.popleft()
@@ -151,26 +151,26 @@ class BackgroundWriter(io.RawIOBase):
 
     def _run(self) -> None:
         while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._buffer)
+            with self._condition:
+                self._condition.wait_for(lambda: self._buffer)
                 data = self._pop()
                 # The thread may get the GIL only every few milliseconds, so it writes many lines at once. A pipe that
                 # other processes share keeps only PIPE_BUF bytes together, so it writes more only to catch up.
                 size = max(select.PIPE_BUF, self._buffer_bytes // 16)
                 while self._buffer and len(data) + len(self._buffer[0]) <= size:
                     data += self._pop()
-                dropped = self._dropped
-                self._dropped = 0
+                dropped = self._dropped_lines
+                self._dropped_lines = 0
                 self._is_writing = True
             if dropped and self._write_all(self._on_dropped(dropped)):
                 dropped = 0
             if not self._write_all(data):
                 dropped += data.count(b"\n")
-            with self._changed:
-                self._dropped += dropped
+            with self._condition:
+                self._dropped_lines += dropped
                 self._is_writing = False
                 self._is_stalled = False
-                self._changed.notify_all()
+                self._condition.notify_all()
 
     def _write_all(self, data: bytes) -> bool:
         """Write all of `data`, blocking as needed. Return False if the reader has exited or the disk is full."""

@@ -4,21 +4,21 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
-from copycat.cli.command import FORCE, JSON, Argument, Setting, Subcommand, switch, tell
-from copycat.cli.files import beside, writable
-from copycat.cli.inspect import MACHINE_SETTINGS, find, machines_of_options
+from copycat.cli.command import FORCE_SETTING, JSON_FLAG, Argument, Setting, Subcommand, print_result, switch_setting
+from copycat.cli.files import message_stream, output_path
+from copycat.cli.inspect import MACHINE_SETTINGS, create_machine_factory, inspect_path
 from copycat.errors import ConfigurationError, StorageError
 from copycat.io.serializer import Serializer
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.inspection import Inspection
 from copycat.io.storage.snapshots import BackupFile
-from copycat.io.storage.storage import LOCK_FILE, ReadOnlyDisk, require_stopped
-from copycat.raft.offline.repair import survey, write_backup
+from copycat.io.storage.storage import LOCK_FILE, ReadOnlyDisk, require_not_in_use
+from copycat.raft.offline.repair import plan_repair, write_backup
 
 SETTINGS = (
     Setting(name="to", metavar="FILE", help="the backup to write, which must not exist; - is stdout", is_required=True),
-    FORCE,
-    switch("accept-loss", "write the backup even if acknowledged data is or may be lost", is_daring=True),
+    FORCE_SETTING,
+    switch_setting("accept-loss", "write the backup even if acknowledged data is or may be lost", is_destructive=True),
     *MACHINE_SETTINGS,
 )
 
@@ -43,44 +43,46 @@ exit status: 0 the backup was written; 1 refused (see the message); 2 usage erro
     epilog=EPILOG,
     arguments=(
         Argument("directories", metavar="DIR", nargs="+", help="data directories of stopped members"),
-        JSON,
+        JSON_FLAG,
     ),
 )
 def repair(options: Namespace) -> int:
     """Write a backup from the most complete data directory, and report any data loss."""
-    with writable(options.to) as path:
-        text, told = _repair(options, path)
-    return tell(options, text, told, beside(options.to))
+    with output_path(options.to) as path:
+        text, result = _repair(options, path)
+    return print_result(options, text, result, message_stream(options.to))
 
 
 def _repair(options: Namespace, path: str) -> tuple[str, dict[str, Any]]:
     """Write the backup to `path`, and return its summary as text and as a JSON object."""
     disk = ReadOnlyDisk()
     target = BackupFile(OsDisk(), path, force=options.force)
-    salvage = survey(disk, [_stopped(disk, directory) for directory in options.directories])
+    salvage = plan_repair(disk, [_inspect_stopped_directory(disk, directory) for directory in options.directories])
     lost = "\n".join(["lost:", *(f"- {loss}" for loss in salvage.losses)]) if salvage.losses else ""
     if lost and not options.accept_loss:
         raise StorageError(
-            f"with the state at index {salvage.best.end.index}, the best there is here, something is {lost}\n"
+            f"with the state at index {salvage.best.log_end.index}, the best there is here, something is {lost}\n"
             "If there is no better backup, and no other directory of these members, give --accept-loss"
         )
-    file = write_backup(disk, salvage, machines_of_options(options), Serializer(), target)
-    told = {
+    file = write_backup(disk, salvage, create_machine_factory(options), Serializer(), target)
+    result = {
         "path": options.to,
         "index": file.header.index,
         "size": file.size,
-        "from": salvage.best.found.where,
+        "from": salvage.best.inspection.path,
         "losses": salvage.losses,
     }
     text = (
-        f"{options.to}: the state at index {file.header.index}, {file.size} bytes, from {salvage.best.found.where}\n"
-        f"{lost or 'nothing that was acknowledged is lost'}\nmake a new cluster of it: copycat restore"
+        f"{options.to}: the state at index {file.header.index}, {file.size} bytes, from "
+        f"{salvage.best.inspection.path}\n"
+        f"{lost or 'nothing that was acknowledged is lost'}\n"
+        "make a new cluster of it: copycat restore"
     )
-    return text, told
+    return text, result
 
 
-def _stopped(disk: ReadOnlyDisk, directory: str) -> Inspection:
+def _inspect_stopped_directory(disk: ReadOnlyDisk, directory: str) -> Inspection:
     if not Path(directory).is_dir():
         raise ConfigurationError(f"{directory} is not a directory: name the one given to a server as --data")
-    require_stopped(directory, str(Path(directory) / LOCK_FILE))
-    return find(disk, directory)
+    require_not_in_use(directory, str(Path(directory) / LOCK_FILE))
+    return inspect_path(disk, directory)

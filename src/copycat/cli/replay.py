@@ -10,16 +10,24 @@ from contextlib import contextmanager
 from dataclasses import astuple
 from pathlib import Path
 
-from copycat.cli.command import FAILED, JSON, Argument, Setting, SettingError, Subcommand, resources_of
-from copycat.cli.files import readable
-from copycat.cli.inspect import MACHINE_SETTINGS, find, machines_of_options
+from copycat.builtin_resources import machine_factory
+from copycat.cli.command import (
+    EXIT_FAILED,
+    JSON_FLAG,
+    Argument,
+    Setting,
+    SettingError,
+    Subcommand,
+    import_resource_classes,
+)
+from copycat.cli.files import input_path
+from copycat.cli.inspect import MACHINE_SETTINGS, create_machine_factory, inspect_path
 from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.serializer import Serializer
 from copycat.io.storage.storage import ReadOnlyDisk
-from copycat.raft.offline.answers import ReplayedCommand, answers, digests_of_states
 from copycat.raft.offline.replay import oldest_state
+from copycat.raft.offline.replay_results import ReplayedCommand, replay_commands, state_digests
 from copycat.raft.server.machines import MakeMachines
-from copycat.shipped import machines_for
 
 EPILOG = """\
 example: copycat replay data/a --resources acme.bank:Bank
@@ -35,7 +43,7 @@ exit status: 0 no difference; 1 a member with these classes would halt, or compu
 where); 2 usage error.
 """
 
-OWN_SETTINGS = (
+REPLAY_SETTINGS = (
     *(each for each in MACHINE_SETTINGS if each.name == "resources"),
     Setting(
         name="old", metavar="FOLDER", help="a folder with the modules of the earlier release, to compare results with"
@@ -45,11 +53,11 @@ OWN_SETTINGS = (
 
 @Subcommand(
     summary="test a new release of your classes on real data",
-    settings=OWN_SETTINGS,
+    settings=REPLAY_SETTINGS,
     epilog=EPILOG,
     arguments=(
         Argument("path", metavar="DIR|FILE", help="a member's data directory, or a snapshot or backup"),
-        JSON,
+        JSON_FLAG,
     ),
 )
 def replay(options: Namespace) -> int:
@@ -57,11 +65,11 @@ def replay(options: Namespace) -> int:
     if not options.resources:
         raise SettingError("--resources is needed: name the classes to test with this data")
     options.machine = None
-    with readable(options.path) as options.path:
+    with input_path(options.path) as options.path:
         return _replay(options)
 
 
-class Rehearsal:
+class LogReplay:
     """Applies a stored log with one release of the user's classes.
 
     `state_digests` is filled in once `results` has been exhausted.
@@ -69,46 +77,46 @@ class Rehearsal:
 
     def __init__(self, path: str, machines: MakeMachines) -> None:
         self._disk = ReadOnlyDisk()
-        self._found = find(self._disk, path)
-        self._executor = oldest_state(self._found, machines, Serializer())
+        self._inspection = inspect_path(self._disk, path)
+        self._executor = oldest_state(self._inspection, machines, Serializer())
         self.first_index = self._executor.applied_index + 1
-        self.last_index = self._found.last_index
-        self.states: dict[str, str] = {}
+        self.last_index = self._inspection.last_index
+        self.state_digests: dict[str, str] = {}
 
     @property
-    def answers(self) -> Iterator[ReplayedCommand]:
+    def results(self) -> Iterator[ReplayedCommand]:
         """Apply the log, and yield the result of each command in order. Raise any error that would halt a member."""
-        yield from answers(self._disk, self._found, self._executor)
-        self.states = digests_of_states(self._executor)
+        yield from replay_commands(self._disk, self._inspection, self._executor)
+        self.state_digests = state_digests(self._executor)
 
 
 def _replay(options: Namespace) -> int:
-    rehearsal = Rehearsal(options.path, machines_of_options(options))
+    log_replay = LogReplay(options.path, create_machine_factory(options))
     if options.old is None:
-        count, found = _find_misunderstood(rehearsal)
+        count, found = _find_unsupported_command(log_replay)
     else:
-        with _earlier(options) as lines:
-            count, found = _compare(rehearsal, lines)
+        with _run_old_release(options) as lines:
+            count, found = _compare_with_old_release(log_replay, lines)
     if options.json:
-        indices = {"first_index": rehearsal.first_index, "last_index": rehearsal.last_index}
+        indices = {"first_index": log_replay.first_index, "last_index": log_replay.last_index}
         print(json.dumps({**indices, "commands": count, "difference": found or None}))
-        return FAILED if found else 0
+        return EXIT_FAILED if found else 0
     if found:
         print(found)
-        return FAILED
-    log = f"from index {rehearsal.first_index} to {rehearsal.last_index}" if count else "no log, but the state"
+        return EXIT_FAILED
+    log = f"from index {log_replay.first_index} to {log_replay.last_index}" if count else "no log, but the state"
     compared = ", and each answers as before" if options.old is not None else ""
     print(f"all is well: {log}, {count:,} commands of your own resources{compared}")
     return 0
 
 
-def _find_misunderstood(rehearsal: Rehearsal) -> tuple[int, str]:
+def _find_unsupported_command(log_replay: LogReplay) -> tuple[int, str]:
     """Return the number of commands, and a message about the first that the new classes do not support, or ""."""
     count = 0
     found = ""
-    for answer in rehearsal.answers:
+    for answer in log_replay.results:
         count += 1
-        if not answer.is_understood and not found:
+        if not answer.is_supported and not found:
             found = (
                 f"index {answer.index}: {answer.call} {answer.result}; nothing is done. If the earlier release did "
                 "something there, its effect would be lost: --old FOLDER compares the two"
@@ -116,30 +124,30 @@ def _find_misunderstood(rehearsal: Rehearsal) -> tuple[int, str]:
     return count, found
 
 
-def _compare(rehearsal: Rehearsal, lines: Iterator[str]) -> tuple[int, str]:
+def _compare_with_old_release(log_replay: LogReplay, lines: Iterator[str]) -> tuple[int, str]:
     """Compare each command's result and the final state with the old release's output in `lines`.
 
     Returns:
         The number of commands compared, and a description of the first difference, or "" if there is none.
     """
     count = 0
-    for count, answer in enumerate(rehearsal.answers, 1):
-        said = _read(next(lines, ""))
-        before = ReplayedCommand(*said) if isinstance(said, list) else None
+    for count, answer in enumerate(log_replay.results, 1):
+        parsed = _parse_old_release_line(next(lines, ""))
+        before = ReplayedCommand(*parsed) if isinstance(parsed, list) else None
         if before is None:
             raise ConfigurationError(f"the earlier release stopped before index {answer.index}")
         if (answer.index, answer.digest) != (before.index, before.digest):
             return count, f"index {answer.index}: {answer.call} {answer.result}; before, it {before.result}"
-    said = _read(next(lines, ""))
-    states = said.get("states") if isinstance(said, dict) else None
+    parsed = _parse_old_release_line(next(lines, ""))
+    states = parsed.get("states") if isinstance(parsed, dict) else None
     if not isinstance(states, dict):
         raise ConfigurationError("the earlier release did not reach the end of the log")
-    names = dict.fromkeys([*states, *rehearsal.states])
-    apart = [name for name in names if states.get(name) != rehearsal.states.get(name)]
-    return count, f"every command answers as before, but the state differs: {'; '.join(apart)}" if apart else ""
+    names = dict.fromkeys([*states, *log_replay.state_digests])
+    differing = [name for name in names if states.get(name) != log_replay.state_digests.get(name)]
+    return count, f"every command answers as before, but the state differs: {'; '.join(differing)}" if differing else ""
 
 
-def _read(line: str) -> object:
+def _parse_old_release_line(line: str) -> object:
     """Parse one JSON line from the old release's process. Return None at the end of its output.
 
     Raises:
@@ -147,14 +155,14 @@ def _read(line: str) -> object:
     """
     if not line:
         return None
-    said: object = json.loads(line)
-    if isinstance(said, dict) and "error" in said:
-        raise ConfigurationError(f"the earlier release cannot apply this log: {said['error']}")
-    return said
+    parsed: object = json.loads(line)
+    if isinstance(parsed, dict) and "error" in parsed:
+        raise ConfigurationError(f"the earlier release cannot apply this log: {parsed['error']}")
+    return parsed
 
 
 @contextmanager
-def _earlier(options: Namespace) -> Iterator[Iterator[str]]:
+def _run_old_release(options: Namespace) -> Iterator[Iterator[str]]:
     """Replay the log with the old release's classes in a subprocess, and yield an iterator over its output lines.
 
     A separate process is needed because the modules of both releases have the same names. It runs `_print_results`.
@@ -173,16 +181,16 @@ def _earlier(options: Namespace) -> Iterator[Iterator[str]]:
             process.kill()
 
 
-def _print_answers(path: str, *resources: str) -> None:
+def _print_results(path: str, *resources: str) -> None:
     """Print one JSON line with the result of each command, and a last line with digests of the final state."""
     try:
-        rehearsal = Rehearsal(path, machines_for(resources_of(resources)))
-        for answer in rehearsal.answers:
+        log_replay = LogReplay(path, machine_factory(import_resource_classes(resources)))
+        for answer in log_replay.results:
             print(json.dumps(astuple(answer)))
-        print(json.dumps({"states": rehearsal.states}))
+        print(json.dumps({"states": log_replay.state_digests}))
     except CopycatError as error:
         print(json.dumps({"error": str(error)}))
 
 
 if __name__ == "__main__":
-    _print_answers(*sys.argv[1:])
+    _print_results(*sys.argv[1:])

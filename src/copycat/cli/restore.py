@@ -8,40 +8,40 @@ from argparse import Namespace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from copycat.cli.command import JSON, Argument, Setting, SettingError, Subcommand, switch, tell
-from copycat.cli.files import readable
-from copycat.cli.inspect import MACHINE_SETTINGS, machines_of_options
+from copycat.cli.command import JSON_FLAG, Argument, Setting, SettingError, Subcommand, print_result, switch_setting
+from copycat.cli.files import input_path
+from copycat.cli.inspect import MACHINE_SETTINGS, create_machine_factory
 from copycat.io.serializer import Serializer
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
 from copycat.io.transport.local import LocalTransport
 from copycat.portable.exporting import temporary_directory, write_export
-from copycat.raft.offline.restore import read_backup, require_free, write_directory
-from copycat.raft.protocol.members import ALONE, Member, parse_members
+from copycat.raft.offline.restore import read_backup, require_empty_directory, write_directory
+from copycat.raft.protocol.members import STANDALONE_MEMBER, Member, parse_members
 from copycat.raft.protocol.rights import Mode
 from copycat.raft.server.server import RaftServer
 from copycat.util.clock import SystemClock
-from copycat.util.place import directory_of
+from copycat.util.place import parse_directory
 
 SETTINGS = (
-    switch("check", "write nothing: check that the backup can be restored, and show its contents"),
+    switch_setting("check", "write nothing: check that the backup can be restored, and show its contents"),
     Setting(name="id", help="the member to restore, which must be in --members"),
     Setting(
         name="members",
         metavar="LIST",
         help="every member of the new cluster: a=host:port,b=host:port,...",
         is_required=True,
-        unless="check",
+        required_unless="check",
     ),
     Setting(
         name="data",
         metavar="DIR",
-        parse=directory_of,
+        parse=parse_directory,
         help="the data directory to create, which must be new or empty",
         is_required=True,
-        unless="check",
+        required_unless="check",
     ),
-    switch("all", "create the directories of all members on this host, each named after its id, under --data"),
-    switch(
+    switch_setting("all", "create the directories of all members on this host, each named after its id, under --data"),
+    switch_setting(
         "without-permissions",
         "turn permissions off in the new cluster, for example if it has no certificates; use for all members or none",
     ),
@@ -68,11 +68,11 @@ entries.
 exit status: 0 success; 1 refused, and nothing was written (see the message); 2 usage error.
 """
 
-PERMISSIONS = """\
+PERMISSIONS_WARNING = """\
 permissions are on in this state: clients need certificates, and that of user admin may do everything. Where there are
 none, as in a test, restore every member with --without-permissions."""
 
-UNSURE = """\
+CLOCK_BEHIND_WARNING = """\
 The clock of this host is behind the backup. If this backup or a later one was restored before, the fencing
 tokens issued since then may be repeated: set the clock and restore again."""
 
@@ -83,76 +83,84 @@ tokens issued since then may be repeated: set the clock and restore again."""
     epilog=EPILOG,
     arguments=(
         Argument("file", metavar="FILE", help="a backup, or a snapshot from a data directory; - is stdin"),
-        JSON,
+        JSON_FLAG,
     ),
 )
 def restore(options: Namespace) -> int:
     """Restore a backup into new data directories, or only verify it with --check."""
-    with readable(options.file) as path:
-        return check(options, path) if options.check else _restore(options, path)
+    with input_path(options.file) as path:
+        return check_backup(options, path) if options.check else _restore(options, path)
 
 
 def _restore(options: Namespace, path: str) -> int:
     members = parse_members(options.members)
-    chosen = _chosen(options, members)
+    chosen = _select_members(options, members)
     storages = {member: Storage(Path(options.data) / member.id if options.all else options.data) for member in chosen}
     restored = read_backup(
         ReadOnlyDisk(),
         path,
-        machines_of_options(options),
+        create_machine_factory(options),
         Serializer(),
         SystemClock().wall_ms(),
         without_permissions=options.without_permissions,
     )
     for storage in storages.values():
-        require_free(storage, restored)
+        require_empty_directory(storage, restored)
     try:
         for member, storage in storages.items():
             write_directory(storage, restored, member, members, random.SystemRandom())
     except KeyboardInterrupt:
         print("interrupted: not every member is restored; run the same command again", file=sys.stderr)
         raise
-    if restored.gap.is_unsure:
-        print(UNSURE, file=sys.stderr)
+    if restored.gap.is_clock_behind:
+        print(CLOCK_BEHIND_WARNING, file=sys.stderr)
     needs_certificates = restored.executor.access.mode == Mode.ON
     if needs_certificates:
-        print(PERMISSIONS, file=sys.stderr)
-    made = {member.id: storage.directory for member, storage in storages.items()}
+        print(PERMISSIONS_WARNING, file=sys.stderr)
+    directories = {member.id: storage.directory for member, storage in storages.items()}
     if options.json:
-        told = {"backup_index": restored.backup.index, "index": restored.base.index, "directories": made}
-        return tell(options, "", told | {"begins_with": restored.digest.hex()})
+        result = {"backup_index": restored.backup.index, "index": restored.base.index, "directories": directories}
+        return print_result(options, "", result | {"begins_with": restored.digest.hex()})
     print(
         f"{options.file}: the state at index {restored.backup.index} of cluster "
         f"{restored.backup.cluster_id.hex()[:8] or 'unknown'} continues after index {restored.gap.last_index} in "
-        f"{', '.join(made.values())}"
+        f"{', '.join(directories.values())}"
     )
     listed = ",".join(map(str, members))
-    own = [part for each in options.resources for part in ("--resources", each)]
+    resource_flags = [part for each in options.resources for part in ("--resources", each)]
     if options.machine is not None:
         print(f"when every member is restored, start your own program on each, with members {listed}")
         return 0
     print("when every member is restored, start each:")
-    for name, directory in made.items():
+    for name, directory in directories.items():
         tls = ["--tls", f"{name}.pem"] if needs_certificates else []
-        words = ["copycat", "server", "--id", name, "--members", listed, "--data", directory, *tls, *own]
+        words = ["copycat", "server", "--id", name, "--members", listed, "--data", directory, *tls, *resource_flags]
         print(f"  {shlex.join(words)}")
     return 0
 
 
-def check(options: Namespace, path: str) -> int:
+def check_backup(options: Namespace, path: str) -> int:
     """Verify a backup by restoring it into a temporary directory and starting a server there, and print a summary."""
-    make_machines = machines_of_options(options)
+    make_machines = create_machine_factory(options)
     restored = read_backup(ReadOnlyDisk(), path, make_machines, Serializer(), SystemClock().wall_ms())
     with temporary_directory() as directory:
         storage = Storage(directory, free_space_min=0)
-        write_directory(storage, restored, ALONE, [ALONE], random.SystemRandom())
+        write_directory(storage, restored, STANDALONE_MEMBER, [STANDALONE_MEMBER], random.SystemRandom())
         asyncio.run(
-            _start(RaftServer(ALONE, [ALONE], machines=make_machines, storage=storage, transport=LocalTransport()))
+            _start_and_stop(
+                RaftServer(
+                    STANDALONE_MEMBER,
+                    [STANDALONE_MEMBER],
+                    machines=make_machines,
+                    storage=storage,
+                    transport=LocalTransport(),
+                )
+            )
         )
     backup = restored.backup
     wall_ms = restored.executor.context.wall_ms
     time = datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(sep=" ", timespec="seconds") if wall_ms else None
-    held = None if options.machine is not None else write_export(path, len)
+    export = None if options.machine is not None else write_export(path, len)
     # Count all resources except the catalog. The export's count would omit locks.
     resources = len(restored.executor.machines.hosts) - 1
     facts = {
@@ -160,25 +168,25 @@ def check(options: Namespace, path: str) -> int:
         "index": backup.index,
         "cluster_id": backup.cluster_id.hex(),
         "written": time,
-        "resources": None if held is None else resources,
-        "entries": None if held is None else held.entries,
+        "resources": None if export is None else resources,
+        "entries": None if export is None else export.entries,
     }
     text = (
         f"{options.file} can be restored: the state at index {backup.index} of cluster "
         f"{backup.cluster_id.hex()[:8] or 'unknown'}"
         + (f", last written at {time}" if time else "")
-        + (f"; resources {resources:,}, entries {held.entries:,}" if held is not None else "")
+        + (f"; resources {resources:,}, entries {export.entries:,}" if export is not None else "")
     )
-    return tell(options, text, facts)
+    return print_result(options, text, facts)
 
 
-async def _start(server: RaftServer) -> None:
+async def _start_and_stop(server: RaftServer) -> None:
     """Start the server, wait until it has loaded its directory and become leader, and stop it again."""
     async with server:
         pass
 
 
-def _chosen(options: Namespace, members: tuple[Member, ...]) -> list[Member]:
+def _select_members(options: Namespace, members: tuple[Member, ...]) -> list[Member]:
     if options.all == (options.id is not None):
         raise SettingError("say which member to make: either --id, or --all for one host")
     chosen = [member for member in members if options.all or member.id == options.id]

@@ -18,26 +18,27 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from copycat.builtin_resources import make_server
 from copycat.cli.command import (
-    FAILED,
-    RESOURCES,
-    WRONG_USAGE,
+    EXIT_FAILED,
+    EXIT_WRONG_USAGE,
+    RESOURCES_SETTING,
     Argument,
     JsonFormatter,
     Setting,
     SettingError,
     Subcommand,
     TextFormatter,
-    duration,
+    empty_to_none,
+    exit_status_for,
+    import_resource_classes,
     log_to_stderr,
-    named_or_none,
-    number_in,
-    one_of,
-    resources_of,
-    status_of,
-    switch,
+    make_choice_parser,
+    make_number_parser,
+    parse_duration,
+    switch_setting,
 )
-from copycat.cli.etcd import ETCD_SETTINGS, EtcdPort, why_etcd_open
+from copycat.cli.etcd import ETCD_SETTINGS, MemberEtcdGateway, check_etcd_left_open
 from copycat.cli.service import Service
 from copycat.errors import (
     NOT_ALLOWED,
@@ -48,40 +49,39 @@ from copycat.errors import (
     InvariantError,
     NoLeaderError,
 )
-from copycat.io.storage.metadata import read_copies
+from copycat.io.storage.metadata import read_metadata_copies
 from copycat.io.storage.storage import (
     MEBIBYTE,
     ReadOnlyDisk,
     Storage,
     StorageLevel,
 )
-from copycat.io.storage.storage import RANGES as STORAGE_RANGES
+from copycat.io.storage.storage import SIZE_OPTION_RANGES as STORAGE_RANGES
 from copycat.io.transport.local import LocalTransport
 from copycat.io.transport.tcp import TcpTransport
-from copycat.io.transport.tls import ForeignCredentials
+from copycat.io.transport.tls import ThirdPartyServerCredentials
 from copycat.io.transport.transport import Transport
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.events import Event
-from copycat.raft.inquiry import Answers, ask_all, has_answered
-from copycat.raft.protocol.members import ALONE, NO_ADDRESS, Member, parse_members
-from copycat.raft.server.disk import HALTED_STATUS, end_process
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_status
+from copycat.raft.protocol.members import NO_ADDRESS_MESSAGE, STANDALONE_MEMBER, Member, parse_members
+from copycat.raft.server.disk import HALTED_EXIT_STATUS, exit_on_disk_failure
 from copycat.raft.server.driver import Driver, Observer
-from copycat.raft.server.incoming import listen_to_refuse
-from copycat.raft.server.memory import usual_limit
+from copycat.raft.server.incoming import listen_and_refuse
+from copycat.raft.server.memory import default_memory_limit
 from copycat.raft.server.options import MemberOptions, listen_address
 from copycat.raft.server.server import RaftServer
 from copycat.resource.loading import machines_of
 from copycat.shared.copycat import SharedCopycat
-from copycat.shared.holder import Doors, Duty
-from copycat.shipped import make_server
+from copycat.shared.holder import ServerEndpoints, ServingPriority
 from copycat.util.address import Address
 from copycat.util.clock import Clock, SystemClock
 from copycat.util.large_pages import use_large_pages
-from copycat.util.lazy_import import spare_collector
+from copycat.util.lazy_import import tune_garbage_collector
 from copycat.util.loop_thread import new_event_loop
-from copycat.util.open_files import open_as_many_as_allowed
+from copycat.util.open_files import raise_open_file_limit
 from copycat.util.options import Range
-from copycat.util.place import directory_of
+from copycat.util.place import parse_directory
 
 if TYPE_CHECKING:
     from copycat.web.serving import HttpServer
@@ -97,7 +97,7 @@ This is more than any machine has. It also equals 64 MiB counted in bytes, so a 
 bytes is rejected instead of disabling the limit.
 """
 
-RANGES: Final = {
+OPTION_RANGES: Final = {
     **MemberOptions.RANGES,
     **STORAGE_RANGES,
     # RaftConfig validates these two against each other.
@@ -106,7 +106,9 @@ RANGES: Final = {
 METAVARS: Final = {"MiB": "MIB", "ms": "MS", "seconds": "SECONDS", "": "N"}
 
 
-def option(kind: Any, name: str, *, flag: str = "", usual: str = "", **given: Any) -> Setting:
+def setting_from_option(
+    cls: Any, name: str, *, flag: str = "", default_text: str = "", **setting_fields: Any
+) -> Setting:
     """Create the setting for the constructor parameter `name` of `cls`.
 
     The setting takes its default from the signature, its range from `OPTION_RANGES`, and its help text from the first
@@ -117,76 +119,78 @@ def option(kind: Any, name: str, *, flag: str = "", usual: str = "", **given: An
         default_text: A description of the default for the help text, if the default is not a fixed number.
         **setting_fields: Further fields of the `Setting`.
     """
-    declared = signature(kind).parameters[name]
-    default = None if usual or declared.default is declared.empty else declared.default
-    found = re.search(rf"\n *{name}: (.+?)\.(?:\s|$)", kind.__doc__ or "", re.DOTALL)
+    declared = signature(cls).parameters[name]
+    default = None if default_text or declared.default is declared.empty else declared.default
+    found = re.search(rf"\n *{name}: (.+?)\.(?:\s|$)", cls.__doc__ or "", re.DOTALL)
     text = " ".join(found[1].split()) if found else ""  # python -OO strips docstrings
     text = re.sub(r"`(\w+)`", lambda other: f"--{other[1].replace('_', '-')}", text)
     text = re.sub(r"^[A-Z](?=[a-z ])", lambda first: first[0].lower(), text)  # help texts start in lower case
     flag = flag or name.removesuffix("_ms").replace("_", "-")
     if isinstance(default, bool):
-        return switch(flag, text)
-    if (within := RANGES.get(name)) is not None:
-        if within.unit == "bytes":
-            within = Range(within.least / MEBIBYTE, min(within.most / MEBIBYTE, MEBIBYTES_MAX), "MiB")
+        return switch_setting(flag, text)
+    if (bounds := OPTION_RANGES.get(name)) is not None:
+        if bounds.unit == "bytes":
+            bounds = Range(bounds.minimum / MEBIBYTE, min(bounds.maximum / MEBIBYTE, MEBIBYTES_MAX), "MiB")
             default = default and default // MEBIBYTE
         if default is not None:
-            usual = f"{default:g} {within.unit.replace('seconds', 's')}"
-        given |= {"parse": number_in(within), "metavar": METAVARS[within.unit]}
-    if usual:
-        text = re.sub(r"(?=;)|$", f" (default: {usual})", text, count=1)
-    return Setting(name=flag, help=text, default=default, **given)
+            default_text = f"{default:g} {bounds.unit.replace('seconds', 's')}"
+        setting_fields |= {"parse": make_number_parser(bounds), "metavar": METAVARS[bounds.unit]}
+    if default_text:
+        text = re.sub(r"(?=;)|$", f" (default: {default_text})", text, count=1)
+    return Setting(name=flag, help=text, default=default, **setting_fields)
 
 
 SETTINGS = (
-    switch(
+    switch_setting(
         "shared",
         "share --data with programs on this host that open it with shared=True; --id and --members become optional",
     ),
-    option(MemberOptions, "member", flag="id", is_required=True, unless="shared"),
-    option(MemberOptions, "members", metavar="LIST", is_required=True, unless="shared"),
+    setting_from_option(MemberOptions, "member", flag="id", is_required=True, required_unless="shared"),
+    setting_from_option(MemberOptions, "members", metavar="LIST", is_required=True, required_unless="shared"),
     Setting(
-        name="data", metavar="DIR", parse=directory_of, help="the data directory of this member; created if missing"
+        name="data", metavar="DIR", parse=parse_directory, help="the data directory of this member; created if missing"
     ),
-    switch("memory", "keep data in memory instead of on disk: it is lost when the process exits"),
-    option(MemberOptions, "listen", metavar="HOST:PORT"),
-    option(MemberOptions, "join"),
-    switch(
+    switch_setting("memory", "keep data in memory instead of on disk: it is lost when the process exits"),
+    setting_from_option(MemberOptions, "listen", metavar="HOST:PORT"),
+    setting_from_option(MemberOptions, "join"),
+    switch_setting(
         "renew",
         "if the directory is empty and this id was removed from the cluster, join under a new id, such as a.2 for a",
     ),
-    switch("no-vote", "with --join: remain a passive member, which has no vote and serves only SERIALIZABLE reads"),
+    switch_setting(
+        "no-vote", "with --join: remain a passive member, which has no vote and serves only SERIALIZABLE reads"
+    ),
     replace(
-        RESOURCES,
+        RESOURCES_SETTING,
         help="a custom resource or state machine class; may be repeated; must be the same on every member",
     ),
-    option(RaftConfig, "election_timeout_ms"),
-    option(RaftConfig, "heartbeat_ms", usual="a fifth of the election timeout"),
+    setting_from_option(RaftConfig, "election_timeout_ms"),
+    setting_from_option(RaftConfig, "heartbeat_ms", default_text="a fifth of the election timeout"),
     Setting(
         name="awake",
         metavar="US",
-        parse=number_in(Range(0, AWAKE_MAX_US, "microseconds")),
+        parse=make_number_parser(Range(0, AWAKE_MAX_US, "microseconds")),
         default=0,
         help="microseconds to busy-poll for the next command before sleeping, while commands arrive in quick "
         f"succession (default: 0); at most {AWAKE_MAX_US}; with spare CPUs, 500 reduces latency",
     ),
-    option(MemberOptions, "tls", metavar="FILE", parse=named_or_none),
-    option(MemberOptions, "tls_optional"),
-    option(TcpTransport, "insecure"),
+    setting_from_option(MemberOptions, "tls", metavar="FILE", parse=empty_to_none),
+    setting_from_option(MemberOptions, "tls_optional"),
+    setting_from_option(TcpTransport, "insecure"),
     *ETCD_SETTINGS,
-    option(Storage, "snapshot_log_size"),
-    option(Storage, "free_space_min"),
-    option(MemberOptions, "memory_limit", usual="four fifths of the machine or container"),
-    option(MemberOptions, "check_interval"),
-    option(MemberOptions, "level_max"),
-    option(MemberOptions, "level_after"),
+    setting_from_option(Storage, "snapshot_log_size"),
+    setting_from_option(Storage, "free_space_min"),
+    setting_from_option(MemberOptions, "memory_limit", default_text="four fifths of the machine or container"),
+    setting_from_option(MemberOptions, "check_interval"),
+    setting_from_option(MemberOptions, "level_max"),
+    setting_from_option(MemberOptions, "level_after"),
     Setting(
         name="http",
         metavar="HOST:PORT",
         parse=Address.parse,
         help="serve /livez, /readyz, /metrics, and a console for browsers on this host; needs uvicorn",
     ),
-    switch("http-actions", "with --http: let the console transfer leadership, take snapshots and end sessions"),
+    switch_setting("http-actions", "with --http: let the console transfer leadership, take snapshots and end sessions"),
     Setting(
         name="metrics",
         metavar="HOST:PORT",
@@ -196,7 +200,7 @@ SETTINGS = (
     Setting(
         name="stay",
         metavar="TIME",
-        parse=duration,
+        parse=parse_duration,
         default=0.0,
         help="for containers: how long the process stays live but not ready after the member was removed or has "
         "halted, such as 1m (default: 0)",
@@ -204,14 +208,14 @@ SETTINGS = (
     Setting(
         name="log-level",
         metavar="LEVEL",
-        parse=one_of("debug", "info", "warning", "error"),
+        parse=make_choice_parser("debug", "info", "warning", "error"),
         default="warning",
         help="debug, info, warning (the default) or error; the log goes to stderr",
     ),
     Setting(
         name="log-format",
         metavar="FORMAT",
-        parse=one_of("text", "json"),
+        parse=make_choice_parser("text", "json"),
         default="text",
         help="text (the default), or json for one object per line",
     ),
@@ -230,7 +234,7 @@ exit status: 0 stopped by a signal; 1 could not start (see the message); 2 usage
 member was removed or has halted: find out why before you restart it.
 """
 
-LASTING: Final = (ForeignDirectoryError, CorruptionError, InvariantError)
+PERMANENT_ERRORS: Final = (ForeignDirectoryError, CorruptionError, InvariantError)
 """Errors about a data directory that would recur on every start, unlike a port or directory that is in use."""
 
 
@@ -246,53 +250,53 @@ LASTING: Final = (ForeignDirectoryError, CorruptionError, InvariantError)
 )
 def server(options: Namespace) -> int:
     """Run one member until the process receives a signal."""
-    log_to_stderr(options.log_level, formatter_of(options))
+    log_to_stderr(options.log_level, create_formatter(options))
     # Always log audit records: by the time someone needs them, it is too late to turn them on.
     logging.getLogger("copycat.audit").setLevel(logging.INFO)
     if options.log_format != "json":
-        return _serve(options, options.command.tell)
+        return _serve(options, options.command.print_error)
     logging.captureWarnings(capture=True)
     try:
-        return _serve(options, _log_end)
+        return _serve(options, _log_fatal_error)
     except CopycatError as error:
-        _log_end(error)
-        return WRONG_USAGE if isinstance(error, SettingError) else status_of(error)
+        _log_fatal_error(error)
+        return EXIT_WRONG_USAGE if isinstance(error, SettingError) else exit_status_for(error)
     except Exception:
         _log.critical("the server is exiting because of an internal error", exc_info=True, extra={"event": "ended"})
-        return FAILED
+        return EXIT_FAILED
 
 
-def _log_end(error: CopycatError) -> None:
+def _log_fatal_error(error: CopycatError) -> None:
     _log.critical("%s", error, extra={"event": "ended"})
 
 
-def _serve(options: Namespace, tell: Callable[[CopycatError], None]) -> int:
+def _serve(options: Namespace, report_error: Callable[[CopycatError], None]) -> int:
     """Run the service and return the exit status.
 
     Args:
         report_error: Called with the error if the member has halted or its directory is permanently unusable. Other
             errors are raised.
     """
-    open_as_many_as_allowed()
+    raise_open_file_limit()
     if options.http_actions and options.http is None:
         raise SettingError("--http-actions requires --http HOST:PORT")
     if options.metrics is not None and options.tls is None:
         raise SettingError("--metrics requires --tls FILE; without certificates, --http serves /metrics")
     if options.renew and not options.shared:
-        renew(options, storage_of(options))
+        renew_member_id(options, create_storage(options))
     elif not options.shared:
-        resume(options)
+        resume_renewed_id(options)
     service = SharedService(options) if options.shared else MemberService(options)
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(service.run())
     except CopycatError as error:
-        if not (service.has_halted or isinstance(error, LASTING)):
+        if not (service.has_halted or isinstance(error, PERMANENT_ERRORS)):
             raise
-        tell(error)
+        report_error(error)
         if options.stay:
             asyncio.run(HaltedService(options, str(error), service.address).run())
-        return HALTED_STATUS
+        return HALTED_EXIT_STATUS
     return 0
 
 
@@ -301,47 +305,47 @@ class MemberService(Service):
 
     def __init__(self, options: Namespace) -> None:
         super().__init__(until_eof=options.until_eof)
-        self._transport = transport_of(options)
-        self._etcd = None if options.etcd is None else EtcdPort(options)
-        doors = () if self._etcd is None else self._etcd.doors
-        self._server = server_of(options, transport=self._transport, doors=doors, on_fatal=self._on_fatal)
+        self._transport = create_transport(options)
+        self._etcd = None if options.etcd is None else MemberEtcdGateway(options)
+        endpoints = () if self._etcd is None else self._etcd.endpoints
+        self._server = create_server(options, transport=self._transport, doors=endpoints, on_fatal=self._on_fatal)
         if self._etcd is not None:
-            self._server.health.checks["etcd_open"] = why_etcd_open
-        if self._etcd is not None and (shown := self._etcd.certificate) is not None:
-            self._server.health.certificates["--etcd-tls"] = lambda: shown.ends_at
+            self._server.health.checks["etcd_open"] = check_etcd_left_open
+        if self._etcd is not None and (certificate := self._etcd.certificate) is not None:
+            self._server.health.certificates["--etcd-tls"] = lambda: certificate.expires_at
         self._options = options
-        self._http = AsyncExitStack()
+        self._http_servers = AsyncExitStack()
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         # Start HTTP first, because reading the directory may take a long time.
-        answer_http(self._options, self._server, self._http)
+        start_http_servers(self._options, self._server, self._http_servers)
         # Do not wait for a leader before reporting readiness: the other members may be started only afterwards.
         with suppress(NoLeaderError):
             await self._server.open(timeout=0)
-        self.is_listening()
+        self.notify_ready()
         await self._server.wait_for_leader(timeout=None)
-        warn_of_permissions(self._server)
+        warn_if_permissions_lack_tls(self._server)
         if self._etcd is not None:
-            await self._etcd.open(self._server.judge)
-        spare_collector()
+            await self._etcd.open(self._server.authorizer)
+        tune_garbage_collector()
         use_large_pages()
         status = self._server.status()
         if self._options.json:
             print(json.dumps(status.as_dict()), flush=True)
             return
         where = "memory" if self._options.memory else self._options.data
-        announce(
+        print_ready_line(
             self._options,
             f"{status.id} serves {self._server.address} in cluster {status.cluster_id[:8]}, data in {where}; "
             f"{'it' if status.leader == status.id else status.leader} leads term {status.term}",
         )
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         if self._etcd is not None:
             await self._etcd.close()
         await self._server.close()
         await self._transport.close()
-        await self._http.aclose()
+        await self._http_servers.aclose()
 
     @property
     def address(self) -> Address:
@@ -354,14 +358,14 @@ class MemberService(Service):
         return self._server.failure is not None
 
     def _on_fatal(self, error: BaseException) -> None:
-        end_process(error)
-        is_told = isinstance(error, CopycatError)
-        self.fail(error if is_told else InvariantError(f"member {self._options.id} has halted: {error!r}"))
+        exit_on_disk_failure(error)
+        is_copycat_error = isinstance(error, CopycatError)
+        self.fail(error if is_copycat_error else InvariantError(f"member {self._options.id} has halted: {error!r}"))
 
 
-def warn_of_permissions(server: RaftServer) -> None:
+def warn_if_permissions_lack_tls(server: RaftServer) -> None:
     """Log a warning if permissions are enforced without TLS, because no client can then authenticate."""
-    if server.certificate is None and server.judge.is_strict:
+    if server.certificate is None and server.authorizer.enforces_permissions:
         _log.warning(
             "permissions are on, and without --tls no client can show who it is: clients find nothing here. Start "
             "every member with --tls, or restore a backup with --without-permissions"
@@ -386,51 +390,53 @@ class SharedService(Service):
             raise SettingError("--renew is for a member that has its directory for itself: leave out --shared")
         if (options.id is None) != (options.members is None):
             raise SettingError("--id and --members must be given together")
-        storage = storage_of(options)
+        storage = create_storage(options)
         if options.members is None:
-            options.id = ALONE
-            options.members = [ALONE]
-            self._transport: Transport = LocalTransport(refusal=NO_ADDRESS)
+            options.id = STANDALONE_MEMBER
+            options.members = [STANDALONE_MEMBER]
+            self._transport: Transport = LocalTransport(refusal=NO_ADDRESS_MESSAGE)
         else:
-            self._transport = transport_of(options)
+            self._transport = create_transport(options)
 
-        def make(doors: Doors, on_fatal: Callable[[BaseException], None]) -> RaftServer:
-            return server_of(options, storage, transport=self._transport, doors=doors, on_fatal=on_fatal)
+        def create_member_server(doors: ServerEndpoints, on_fatal: Callable[[BaseException], None]) -> RaftServer:
+            return create_server(options, storage, transport=self._transport, doors=doors, on_fatal=on_fatal)
 
-        names = [machine.type_name for machine in machines_of(resources_of(options.resources))]
+        names = [machine.type_name for machine in machines_of(import_resource_classes(options.resources))]
         self._copycat = SharedCopycat(
             storage,
-            make,
+            create_member_server,
             transport=self._transport,
             timeout=None,
-            names=names if options.members == [ALONE] else None,
-            duty=Duty.SERVER,
+            names=names if options.members == [STANDALONE_MEMBER] else None,
+            priority=ServingPriority.SERVER,
         )
         self._options = options
-        self._http = AsyncExitStack()
+        self._http_servers = AsyncExitStack()
 
-    async def begin(self) -> None:
-        answer_http(self._options, self._copycat, self._http)
+    async def start(self) -> None:
+        start_http_servers(self._options, self._copycat, self._http_servers)
         await self._copycat.open()
-        self.is_listening()
-        spare_collector()
+        self.notify_ready()
+        tune_garbage_collector()
         status = await self._copycat.status()
         if self._options.json:
             print(json.dumps(status), flush=True)
             return
         who = (
-            "this process" if self._copycat.holds else f"{self._copycat.holder}, and this one continues when that ends,"
+            "this process"
+            if self._copycat.holds
+            else f"{self._copycat.serving_process}, and this one continues when that ends,"
         )
-        announce(
+        print_ready_line(
             self._options,
             f"{who} holds {self._options.data} for the programs that share it; "
             f"{status['leader']} leads term {status['term']}",
         )
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         await self._copycat.close()
         await self._transport.close()
-        await self._http.aclose()
+        await self._http_servers.aclose()
 
 
 class HaltedService(Service):
@@ -446,47 +452,47 @@ class HaltedService(Service):
         address: The address on which the member listened.
     """
 
-    def __init__(self, options: Namespace, why: str, address: Address | None) -> None:
+    def __init__(self, options: Namespace, reason: str, address: Address | None) -> None:
         super().__init__(until_eof=False)
         self._options = options
-        self._why = why
+        self._reason = reason
         self._address = address
-        self._transport = transport_of(options)
+        self._transport = create_transport(options)
         self._http: HttpServer | None = None
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         if self._options.http is not None:
             from copycat.web.application import HaltedApplication
             from copycat.web.serving import HttpServer
 
-            self._http = HttpServer(HaltedApplication(self._why), self._options.http)
+            self._http = HttpServer(HaltedApplication(self._reason), self._options.http)
             self._http.start()
         if self._address is not None:
-            await listen_to_refuse(self._transport, self._address, self._why)
-        asyncio.get_running_loop().call_later(self._options.stay, self._stop)
+            await listen_and_refuse(self._transport, self._address, self._reason)
+        asyncio.get_running_loop().call_later(self._options.stay, self._request_stop)
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         await self._transport.close()
         if self._http is not None:
             await self._http.stop()
 
 
-def formatter_of(options: Namespace) -> logging.Formatter:
+def create_formatter(options: Namespace) -> logging.Formatter:
     """Create the log formatter that --log-format selects."""
     if options.log_format == "json":
-        return JsonFormatter(options.id or ALONE.id, SETTINGS)
+        return JsonFormatter(options.id or STANDALONE_MEMBER.id, SETTINGS)
     return TextFormatter(SETTINGS)
 
 
-def announce(options: Namespace, text: str) -> None:
+def print_ready_line(options: Namespace, text: str) -> None:
     """Print the line that announces that the server is ready, as a JSON log record if the log format is JSON."""
     if options.log_format == "json":
         record = _log.makeRecord(_log.name, logging.INFO, "", 0, text, (), None, extra={"event": "serving"})
-        text = formatter_of(options).format(record)
+        text = create_formatter(options).format(record)
     print(text, flush=True)
 
 
-def answer_http(options: Namespace, subject: RaftServer | SharedCopycat, ends: AsyncExitStack) -> None:
+def start_http_servers(options: Namespace, subject: RaftServer | SharedCopycat, stack: AsyncExitStack) -> None:
     """Start the HTTP servers for health checks, metrics and the console, as --http and --metrics request.
 
     Args:
@@ -507,14 +513,14 @@ def answer_http(options: Namespace, subject: RaftServer | SharedCopycat, ends: A
         console = Console(subject, acts=options.http_actions)
         servers.append(HttpServer(MemberApplication(subject, console), options.http))
     if options.metrics is not None:
-        tls = ForeignCredentials(Path(options.tls), insists=False)
+        tls = ThirdPartyServerCredentials(Path(options.tls), require_client_certificate=False)
         servers.append(HttpServer(MetricsApplication(subject), options.metrics, tls=tls))
     for each in servers:
         each.start()
-        ends.push_async_callback(each.stop)
+        stack.push_async_callback(each.stop)
 
 
-def storage_of(options: Namespace) -> Storage:
+def create_storage(options: Namespace) -> Storage:
     """Create the storage from the command's settings.
 
     Raises:
@@ -522,14 +528,14 @@ def storage_of(options: Namespace) -> Storage:
     """
     if options.memory == (options.data is not None):
         raise SettingError("say where data is kept: either --data DIR, or --memory to lose it with the process")
-    kept = {
+    sizes = {
         "snapshot_log_size": round(options.snapshot_log_size * MEBIBYTE),
         "free_space_min": round(options.free_space_min * MEBIBYTE),
     }
-    return Storage(level=StorageLevel.MEMORY, **kept) if options.memory else Storage(options.data, **kept)
+    return Storage(level=StorageLevel.MEMORY, **sizes) if options.memory else Storage(options.data, **sizes)
 
 
-def transport_of(options: Namespace) -> TcpTransport:
+def create_transport(options: Namespace) -> TcpTransport:
     """Create the TCP transport from the command's settings.
 
     Raises:
@@ -540,7 +546,7 @@ def transport_of(options: Namespace) -> TcpTransport:
     return TcpTransport(tls=options.tls, tls_optional=options.tls_optional, insecure=options.insecure)
 
 
-def server_of(options: Namespace, storage: Storage | None = None, **more: Any) -> RaftServer:
+def create_server(options: Namespace, storage: Storage | None = None, **more: Any) -> RaftServer:
     """Create the Raft server from the command's settings, without opening it.
 
     Raises:
@@ -552,20 +558,20 @@ def server_of(options: Namespace, storage: Storage | None = None, **more: Any) -
     return make_server(
         options.id,
         options.members,
-        resources=resources_of(options.resources),
-        storage=storage if storage is not None else storage_of(options),
+        resources=import_resource_classes(options.resources),
+        storage=storage if storage is not None else create_storage(options),
         listen=options.listen,
         join=options.join,
         vote=not options.no_vote,
         check_interval=options.check_interval,
         level_max=options.level_max,
         level_after=options.level_after,
-        memory_limit=usual_limit() if options.memory_limit is None else round(options.memory_limit * MEBIBYTE),
+        memory_limit=default_memory_limit() if options.memory_limit is None else round(options.memory_limit * MEBIBYTE),
         config=RaftConfig(
             election_timeout_ms=round(options.election_timeout),
             heartbeat_ms=round(options.heartbeat or 0),
         ),
-        observer=Wakefulness(options.awake, SystemClock()) if options.awake else None,
+        observer=BusyPoller(options.awake, SystemClock()) if options.awake else None,
         **more,
     )
 
@@ -573,10 +579,10 @@ def server_of(options: Namespace, storage: Storage | None = None, **more: Any) -
 # -- --renew: choose the id of a server whose directory may have been lost ---------------------------------------------
 
 
-ANSWER_SECONDS = 3.0
+STATUS_TIMEOUT_SECONDS = 3.0
 
 
-def renew(options: Namespace, storage: Storage) -> None:
+def renew_member_id(options: Namespace, storage: Storage) -> None:
     """Implement --renew: choose the member's id for this start, and update `id`, `members` and `join` in `options`.
 
     A host or a pod keeps its name and address when it loses its disk. But a member id can never be reused, because a
@@ -594,30 +600,30 @@ def renew(options: Namespace, storage: Storage) -> None:
         return  # the server reports this error when it starts
     lock = storage.lock()
     try:
-        keeper = storage.open_metadata()
-        metadata = keeper.load()
-        if metadata is not None and not is_same(metadata.member_id, own.id):
+        store = storage.open_metadata()
+        metadata = store.load()
+        if metadata is not None and not is_same_or_renewed_id(metadata.member_id, own.id):
             return  # the server reports this error, too
         chosen = own.id
         joins = False
         if metadata is not None and (metadata.cluster_id or metadata.begins_with):
             chosen = metadata.member_id
         else:
-            before = metadata.member_id if metadata is not None else None
+            stored_id = metadata.member_id if metadata is not None else None
             others = [member for member in members if member != own]
-            answers = asyncio.run(ask_all(others, ANSWER_SECONDS, options.tls)) if others else {}
-            chosen, joins = choose(own.id, before, answers)
-            if metadata is not None and before != chosen:
+            answers = asyncio.run(fetch_cluster_status(others, STATUS_TIMEOUT_SECONDS, options.tls)) if others else {}
+            chosen, joins = choose_member_id(own.id, stored_id, answers)
+            if metadata is not None and stored_id != chosen:
                 # Start afresh as a new member. The directory belongs to no cluster, so nothing is lost.
                 new = replace(metadata, member_id=chosen, incarnation=os.urandom(16), term=0, vote="", lives={})
-                keeper.save(new)
+                store.save(new)
     finally:
         lock.close()
     options.id, options.join = chosen, options.join or joins
     options.members = [Member(chosen, own.host, own.port) if member == own else member for member in members]
 
 
-def resume(options: Namespace) -> None:
+def resume_renewed_id(options: Namespace) -> None:
     """Use the renewed id stored in the data directory, such as b.2, even if the server starts without --renew.
 
     This neither locks nor writes the directory. It ignores errors, which the server reports when it starts.
@@ -625,11 +631,11 @@ def resume(options: Namespace) -> None:
     if options.data is None:
         return
     try:
-        copies = read_copies(ReadOnlyDisk(), options.data).values()
+        copies = read_metadata_copies(ReadOnlyDisk(), options.data).values()
     except (CopycatError, OSError):
         return
     newest = max((each for each in copies if each is not None), key=lambda each: each.sequence, default=None)
-    if newest is None or not newest.cluster_id or not is_same(newest.member_id, options.id):
+    if newest is None or not newest.cluster_id or not is_same_or_renewed_id(newest.member_id, options.id):
         return
     members = parse_members(options.members)
     if newest.member_id not in [member.id for member in members]:
@@ -639,12 +645,12 @@ def resume(options: Namespace) -> None:
         options.id = newest.member_id
 
 
-def is_same(name: str, own: str) -> bool:
+def is_same_or_renewed_id(member_id: str, base_id: str) -> bool:
     """Return whether `member_id` is `base_id` or a renewed form of it, such as b.2 for b."""
-    return name == own or re.fullmatch(rf"{re.escape(own)}\.\d+", name) is not None
+    return member_id == base_id or re.fullmatch(rf"{re.escape(base_id)}\.\d+", member_id) is not None
 
 
-def choose(own: str, before: str | None, answers: Answers) -> tuple[str, bool]:
+def choose_member_id(base_id: str, stored_id: str | None, statuses: StatusByMember) -> tuple[str, bool]:
     """Choose the member id for a data directory that does not belong to a cluster yet.
 
     Args:
@@ -658,46 +664,48 @@ def choose(own: str, before: str | None, answers: Answers) -> tuple[str, bool]:
     Raises:
         ConfigurationError: If the other members refuse this server's certificate.
     """
-    formed = [answer for answer in answers.values() if has_answered(answer) and answer.get("cluster_id")]
+    formed = [answer for answer in statuses.values() if is_status(answer) and answer.get("cluster_id")]
     if not formed:
         refusals = [
-            answer["unreachable"] for answer in answers.values() if NOT_ALLOWED in answer.get("unreachable", "")
+            answer["unreachable"] for answer in statuses.values() if NOT_ALLOWED in answer.get("unreachable", "")
         ]
         if refusals:
             raise ConfigurationError(
-                f"{refusals[0]}. If {own} was removed, its certificate was, too: make one for the id that comes next, "
-                f"such as {next_id(own, [own])}"
+                f"{refusals[0]}. If {base_id} was removed, its certificate was, too: make one for the id that comes "
+                f"next, such as {next_id(base_id, [base_id])}"
             )
-        return before or own, before not in (None, own)
+        return stored_id or base_id, stored_id not in (None, base_id)
     newest = max(formed, key=lambda answer: (answer["term"], answer["commit_index"]))
     removed: Sequence[str] = newest.get("removed", ())
-    present = [name for name in newest["members"] if is_same(name, own)]
+    present = [name for name in newest["members"] if is_same_or_renewed_id(name, base_id)]
     if present:
         # Either this server is that member, or an operator must remove that member first.
         return present[0], False
-    if before is not None and before not in removed:
-        return before, True
-    return (next_id(own, removed) if own in removed else own), True
+    if stored_id is not None and stored_id not in removed:
+        return stored_id, True
+    return (next_id(base_id, removed) if base_id in removed else base_id), True
 
 
-def next_id(own: str, taken: Iterable[str]) -> str:
+def next_id(base_id: str, taken: Iterable[str]) -> str:
     """Return the next unused renewed id: b.2 after b, and b.3 after b.2."""
-    numbers = [int(name.rpartition(".")[2]) for name in taken if name != own and is_same(name, own)]
-    return f"{own}.{max(numbers, default=1) + 1}"
+    numbers = [
+        int(name.rpartition(".")[2]) for name in taken if name != base_id and is_same_or_renewed_id(name, base_id)
+    ]
+    return f"{base_id}.{max(numbers, default=1) + 1}"
 
 
 # -- --awake: busy-poll between commands that arrive in quick succession -----------------------------------------------
 
 
-TRUST_MAX = 8
+POLL_SCORE_MAX = 8
 
-CROWDED_SECONDS = 0.001
+CONTENDED_YIELD_SECONDS = 0.001
 """If `sched_yield` takes longer than this, other processes need the CPU, and busy polling pauses."""
 
-PAUSE_SECONDS = 1.0
+POLL_COOLDOWN_SECONDS = 1.0
 
 
-class Wakefulness(Observer):
+class BusyPoller(Observer):
     """Keeps the event loop polling for up to `microseconds` after each batch of Raft events, instead of sleeping.
 
     A CPU that has just woken up runs several times more slowly for a moment, and a single command passes through
@@ -706,43 +714,43 @@ class Wakefulness(Observer):
     """
 
     def __init__(self, microseconds: float, clock: Clock) -> None:
-        self._patience = microseconds / 1e6
+        self._poll_seconds = microseconds / 1e6
         self._clock = clock
         # The end of the polling period, which is tracked even while polling is off. It is 0 during a batch.
-        self._awake_until = 0.0
+        self._poll_deadline = 0.0
         # Polling is on while the score is positive. It rises by 1 for a batch that arrives before the deadline, and
         # falls by 2 for a later batch.
-        self._trust = 0
-        self._pauses_until = 0.0
-        self.is_looking = False
+        self._score = 0
+        self._cooldown_deadline = 0.0
+        self.is_poll_scheduled = False
 
     def began(self, driver: Driver) -> None:
         self._driver = driver
         self._loop = asyncio.get_running_loop()
 
     def stepping(self, driver: Driver, events: Sequence[Event]) -> None:
-        if self._awake_until:
-            came_in_time = self._clock.monotonic() < self._awake_until
-            self._trust = min(self._trust + 1, TRUST_MAX) if came_in_time else max(self._trust - 2, 0)
-            self._awake_until = 0.0
-        if not self.is_looking:
-            self._look_soon()
+        if self._poll_deadline:
+            came_in_time = self._clock.monotonic() < self._poll_deadline
+            self._score = min(self._score + 1, POLL_SCORE_MAX) if came_in_time else max(self._score - 2, 0)
+            self._poll_deadline = 0.0
+        if not self.is_poll_scheduled:
+            self._schedule_poll()
 
-    def _look_soon(self) -> None:
-        self.is_looking = True
-        self._loop.call_soon(self._look)
+    def _schedule_poll(self) -> None:
+        self.is_poll_scheduled = True
+        self._loop.call_soon(self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Yield the CPU and schedule another poll, if polling should continue.
 
         The event loop checks for I/O between two calls, without sleeping.
         """
         now = self._clock.monotonic()
-        if not self._awake_until:  # a batch has just ended
-            self._awake_until = now + self._patience
-        self.is_looking = False
-        if self._trust and self._pauses_until <= now < self._awake_until and self._driver.is_running:
+        if not self._poll_deadline:  # a batch has just ended
+            self._poll_deadline = now + self._poll_seconds
+        self.is_poll_scheduled = False
+        if self._score and self._cooldown_deadline <= now < self._poll_deadline and self._driver.is_running:
             os.sched_yield()
-            if self._clock.monotonic() - now > CROWDED_SECONDS:
-                self._pauses_until = now + PAUSE_SECONDS
-            self._look_soon()
+            if self._clock.monotonic() - now > CONTENDED_YIELD_SECONDS:
+                self._cooldown_deadline = now + POLL_COOLDOWN_SECONDS
+            self._schedule_poll()

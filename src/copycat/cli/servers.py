@@ -9,13 +9,13 @@ from copycat.cli.command import SettingError
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import TlsSource
 from copycat.raft.protocol.members import Member, parse_servers
-from copycat.util.place import SCHEME, DataDirectory, Servers, directory_of, place_of
+from copycat.util.place import SCHEME, DataDirectory, Servers, parse_directory, parse_location
 
-Way = tuple[tuple[Member, ...], dict[str, Any]]
+ConnectionInfo = tuple[tuple[Member, ...], dict[str, Any]]
 """The members to connect to, and the client's keyword argument for reaching them (`tls` or `transport`)."""
 
 
-def named(options: Namespace) -> str:
+def require_target(options: Namespace) -> str:
     """Return the server addresses or the directory that the user gave to the command.
 
     Raises:
@@ -31,23 +31,23 @@ def named(options: Namespace) -> str:
     return given
 
 
-def reached(options: Namespace) -> AbstractAsyncContextManager[Way]:
+def reach_servers(options: Namespace) -> AbstractAsyncContextManager[ConnectionInfo]:
     """Return a context manager that yields the members and client arguments for the command's target.
 
     If the target is a shared directory, this process keeps the directory open within the context, and serves it if no
     other process does.
     """
-    place = place_named(named(options))
-    if isinstance(place, Servers):
-        return nullcontext(servers_of(named(options), options.tls))
+    location = parse_target(require_target(options))
+    if isinstance(location, Servers):
+        return nullcontext(resolve_servers(require_target(options), options.tls))
     # Imported lazily, because it loads the whole server.
-    from copycat.cli.guest import sharing
+    from copycat.cli.shared_directory import open_shared_directory
     from copycat.io.transport.tcp import TcpTransport
 
-    return sharing(place.path, TcpTransport(tls=options.tls), options.resources)
+    return open_shared_directory(location.path, TcpTransport(tls=options.tls), options.resources)
 
 
-def servers_of(named: str, tls: TlsSource | None) -> Way:
+def resolve_servers(target: str, tls: TlsSource | None) -> ConnectionInfo:
     """Return the members and client arguments for `target`, without opening a directory.
 
     Args:
@@ -57,16 +57,16 @@ def servers_of(named: str, tls: TlsSource | None) -> Way:
         SettingError: If `target` is invalid.
         ConnectError: If `target` is a directory that no process has open, or that its process does not share.
     """
-    place = place_named(named)
-    if isinstance(place, Servers):
-        return members_of(named, "and there is no such directory"), {"tls": place.tls or tls}
-    from copycat.cli.guest import holder_of_shared  # imported lazily: it loads the whole server
+    location = parse_target(target)
+    if isinstance(location, Servers):
+        return parse_member_addresses(target, "and there is no such directory"), {"tls": location.tls or tls}
+    from copycat.cli.shared_directory import find_serving_process  # imported lazily: it loads the whole server
     from copycat.io.transport.tcp import TcpTransport
 
-    return holder_of_shared(place.path, TcpTransport(tls=tls))
+    return find_serving_process(location.path, TcpTransport(tls=tls))
 
 
-def members_of(named: str, nor: str = "") -> tuple[Member, ...]:
+def parse_member_addresses(target: str, error_suffix: str = "") -> tuple[Member, ...]:
     """Parse a list of server addresses into members.
 
     Args:
@@ -75,29 +75,29 @@ def members_of(named: str, nor: str = "") -> tuple[Member, ...]:
     Raises:
         SettingError: If `target` is malformed, is a directory, or includes a namespace.
     """
-    place = place_named(named)
-    if isinstance(place, DataDirectory):
-        raise SettingError(f"{named!r} is a directory: name the servers as host:port,...")
-    if place.namespace:
+    location = parse_target(target)
+    if isinstance(location, DataDirectory):
+        raise SettingError(f"{target!r} is a directory: name the servers as host:port,...")
+    if location.namespace:
         raise SettingError(
-            f"{named!r} names a namespace, and commands see the whole cluster: write {SCHEME + place.members!r}, and "
-            f"begin paths with {place.namespace + '/'!r}"
+            f"{target!r} names a namespace, and commands see the whole cluster: write {SCHEME + location.members!r}, "
+            f"and begin paths with {location.namespace + '/'!r}"
         )
     try:
-        return parse_servers(place.members)
+        return parse_servers(location.members)
     except ConfigurationError as error:
-        raise SettingError(", ".join(filter(None, [str(error), nor]))) from None
+        raise SettingError(", ".join(filter(None, [str(error), error_suffix]))) from None
 
 
-def place_named(named: str) -> DataDirectory | Servers:
+def parse_target(target: str) -> DataDirectory | Servers:
     """Parse a location as `copycat.open` does, but also accept server addresses without `copycat://`.
 
     Text without a scheme means a directory if that directory exists, and server addresses otherwise.
     """
     try:
-        if "://" in named:
-            return place_of(named)
-        directory = directory_of(named)
+        if "://" in target:
+            return parse_location(target)
+        directory = parse_directory(target)
     except ConfigurationError as error:
         raise SettingError(str(error)) from None
-    return DataDirectory(directory) if os.path.isdir(directory) else Servers(named)
+    return DataDirectory(directory) if os.path.isdir(directory) else Servers(target)

@@ -11,7 +11,7 @@ import socket
 import sys
 from typing import Any
 
-from copycat.cli.at_once import SIGNALS, end_at_once
+from copycat.cli.pid1_signals import STOP_SIGNALS, install_pid1_signal_handlers
 
 
 class Service:
@@ -27,7 +27,7 @@ class Service:
         self._is_stopping = False
         self._failure: BaseException | None = None
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Start serving.
 
         An implementation calls `notify_ready` as soon as it accepts connections, and prints a message once startup is
@@ -35,78 +35,78 @@ class Service:
         """
         raise NotImplementedError
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         """Release all resources. This is called even if `start` failed or was cancelled."""
         raise NotImplementedError
 
-    def is_listening(self) -> None:
+    def notify_ready(self) -> None:
         """Notify systemd that the service is ready, and start sending watchdog pings."""
-        notify("READY=1")
-        keep_watchdog_quiet(asyncio.get_running_loop())
+        notify_systemd("READY=1")
+        ping_watchdog_periodically(asyncio.get_running_loop())
 
     async def run(self) -> None:
         """Start the service and run it until it is stopped. Raise the error if it fails during or after startup."""
         self._task = asyncio.current_task()
         loop = asyncio.get_running_loop()
-        for number in SIGNALS:
-            loop.add_signal_handler(number, self._stop)
+        for number in STOP_SIGNALS:
+            loop.add_signal_handler(number, self._request_stop)
         if self._until_eof:
             loop.add_reader(sys.stdin.fileno(), self._on_stdin)
         try:
-            await self.begin()
+            await self.start()
             await loop.create_future()  # until `_request_stop` cancels this task
         except asyncio.CancelledError:
             if self._task is None or not self._is_stopping:
                 raise
             self._task.uncancel()
         finally:
-            await self.end()
+            await self.close()
         if self._failure is not None:
             raise self._failure
 
     def fail(self, error: BaseException) -> None:
         """Stop the service because of `error`, which `run` raises after closing."""
         self._failure = error
-        self._stop()
+        self._request_stop()
 
-    def _stop(self) -> None:
+    def _request_stop(self) -> None:
         """Start shutting down, and restore the default signal handling so that a second signal exits immediately."""
         loop = asyncio.get_running_loop()
-        for number in SIGNALS:
+        for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
-        end_at_once()
+        install_pid1_signal_handlers()
         if self._until_eof:
             loop.remove_reader(sys.stdin.fileno())
         if self._task is not None and not self._is_stopping:
-            notify("STOPPING=1")
+            notify_systemd("STOPPING=1")
             self._is_stopping = True
             self._task.cancel()
 
     def _on_stdin(self) -> None:
         if not os.read(sys.stdin.fileno(), 4096):
-            self._stop()
+            self._request_stop()
 
 
-SOCKET = "NOTIFY_SOCKET"
-WATCHDOG = "WATCHDOG_USEC"
-WATCHDOG_PROCESS = "WATCHDOG_PID"
+NOTIFY_SOCKET_VARIABLE = "NOTIFY_SOCKET"
+WATCHDOG_USEC_VARIABLE = "WATCHDOG_USEC"
+WATCHDOG_PID_VARIABLE = "WATCHDOG_PID"
 
 
-def notify(word: str) -> None:
+def notify_systemd(state: str) -> None:
     """Send "READY=1", "WATCHDOG=1" or "STOPPING=1" to systemd, if systemd supervises this process."""
-    path = os.environ.get(SOCKET, "")
+    path = os.environ.get(NOTIFY_SOCKET_VARIABLE, "")
     if not path:
         return
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as door:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         try:
-            door.sendto(word.encode(), "\0" + path[1:] if path.startswith("@") else path)
+            sock.sendto(state.encode(), "\0" + path[1:] if path.startswith("@") else path)
         except OSError:
             pass  # the supervisor has exited; keep running without it
 
 
-def keep_watchdog_quiet(loop: asyncio.AbstractEventLoop) -> None:
+def ping_watchdog_periodically(loop: asyncio.AbstractEventLoop) -> None:
     """Ping systemd's watchdog from `loop` twice per watchdog interval, if the watchdog is enabled for this process."""
-    microseconds = os.environ.get(WATCHDOG, "")
-    if microseconds.isdigit() and os.environ.get(WATCHDOG_PROCESS, str(os.getpid())) == str(os.getpid()):
-        notify("WATCHDOG=1")
-        loop.call_later(int(microseconds) / 2e6, keep_watchdog_quiet, loop)
+    microseconds = os.environ.get(WATCHDOG_USEC_VARIABLE, "")
+    if microseconds.isdigit() and os.environ.get(WATCHDOG_PID_VARIABLE, str(os.getpid())) == str(os.getpid()):
+        notify_systemd("WATCHDOG=1")
+        loop.call_later(int(microseconds) / 2e6, ping_watchdog_periodically, loop)

@@ -20,24 +20,24 @@ from typing import Any
 
 from copycat import __version__
 from copycat.cli.command import (
-    JSON,
+    JSON_FLAG,
     Setting,
     SettingError,
     Subcommand,
-    integer,
-    one_of,
+    make_choice_parser,
+    parse_integer,
     positive_duration,
     positive_integer,
 )
-from copycat.cli.files import beside, readable, writable
-from copycat.cli.text import figure, table
+from copycat.cli.files import input_path, message_stream, output_path
+from copycat.cli.text import format_number, format_table
 from copycat.testing.simulator.marks import MARKS
 from copycat_trials.faults import FAULTS
-from copycat_trials.seeds.run import COUNTERS, SECONDS, Report, run_seed
+from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, REPORT_COUNTERS, Report, run_seed
 from copycat_trials.seeds.schedules import SCHEDULES, run_schedule
 from copycat_trials.seeds.script import Script, ScriptError, parse
-from copycat_trials.seeds.settings import CIRCUMSTANCES
-from copycat_trials.seeds.shrink import TRIES, shrink
+from copycat_trials.seeds.settings import SEED_CONDITIONS
+from copycat_trials.seeds.shrink import SHRINK_RUNS_MAX, shrink
 
 SETTINGS = (
     Setting(
@@ -49,20 +49,20 @@ SETTINGS = (
     Setting(
         name="seed",
         metavar="N",
-        parse=integer,
+        parse=parse_integer,
         help="the first seed (default: 0); without --seeds, run only this seed and print its full report",
     ),
     Setting(
         name="seconds",
         metavar="S",
         parse=positive_duration,
-        default=SECONDS,
+        default=FAULT_PHASE_SECONDS,
         help="simulated seconds of faults (default: 60)",
     ),
     Setting(
         name="schedule",
         metavar="NAME",
-        parse=one_of(*SCHEDULES),
+        parse=make_choice_parser(*SCHEDULES),
         help=f"run this scenario, varied by each seed, instead of random faults: {', '.join(SCHEDULES)}",
     ),
     Setting(name="jobs", metavar="N", parse=positive_integer, help="the number of processes (default: one per CPU)"),
@@ -72,8 +72,8 @@ SETTINGS = (
         name="tries",
         metavar="N",
         parse=positive_integer,
-        default=TRIES,
-        help=f"the maximum number of runs for --shrink (default: {TRIES})",
+        default=SHRINK_RUNS_MAX,
+        help=f"the maximum number of runs for --shrink (default: {SHRINK_RUNS_MAX})",
     ),
     Setting(name="write", metavar="FILE", help="save the run as a script, or with --shrink the smallest failing run"),
 )
@@ -89,11 +89,11 @@ With --schedule, one of these scenarios runs instead, and the seed decides its t
 {schedules}
 
 exit status: 0 all guarantees held; 1 a seed failed, or fault coverage was too low to prove anything; 2 usage error.
-""".format(schedules="\n".join(f"  {name:9} {schedule.about}" for name, schedule in SCHEDULES.items()))
+""".format(schedules="\n".join(f"  {name:9} {schedule.description}" for name, schedule in SCHEDULES.items()))
 
-PROGRESS_SECONDS = 10.0
+PROGRESS_INTERVAL_SECONDS = 10.0
 
-FEW = 100
+COVERAGE_SEEDS_MIN = 100
 """The minimum number of seeds for which fault coverage is checked. It is also the default number of seeds."""
 
 
@@ -102,43 +102,47 @@ FEW = 100
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_SIMULATE_",
-    arguments=(JSON,),
+    arguments=(JSON_FLAG,),
 )
 def simulate(options: Namespace) -> int:
     """Run the simulations, and return 0 if no seed failed and the fault coverage was sufficient."""
-    is_one = options.script or options.shrink or options.write
-    if options.schedule is not None and (is_one or options.seconds != SECONDS):
+    is_single_run = options.script or options.shrink or options.write
+    if options.schedule is not None and (is_single_run or options.seconds != FAULT_PHASE_SECONDS):
         raise SettingError("--schedule cannot be combined with --seconds, --script, --shrink or --write")
-    if is_one:
+    if is_single_run:
         return run_script(options)
     first = options.seed if options.seed is not None else 0
-    count = options.seeds or (1 if options.seed is not None else FEW)
+    count = options.seeds or (1 if options.seed is not None else COVERAGE_SEEDS_MIN)
     jobs = min(count, options.jobs or os.cpu_count() or 1)
-    started = told = time.monotonic()
+    started = last_progress = time.monotonic()
     reports: list[Report] = []
     for report in run_all(range(first, first + count), options.seconds, jobs, options.schedule):
         reports.append(report)
         if options.json:
             continue
         if report.problems or count == 1:
-            said = describe(report) if count == 1 else failure(report, options.seconds, options.schedule)
-            print(said, flush=True)
-        if time.monotonic() - told > PROGRESS_SECONDS and len(reports) < count:
-            told = time.monotonic()
+            text = format_report(report) if count == 1 else format_failure(report, options.seconds, options.schedule)
+            print(text, flush=True)
+        if time.monotonic() - last_progress > PROGRESS_INTERVAL_SECONDS and len(reports) < count:
+            last_progress = time.monotonic()
             failed = sum(bool(each.problems) for each in reports)
-            print(f"{figure(len(reports))} of {figure(count)} seeds, {failed} failed", file=sys.stderr, flush=True)
+            print(
+                f"{format_number(len(reports))} of {format_number(count)} seeds, {failed} failed",
+                file=sys.stderr,
+                flush=True,
+            )
     # A schedule causes only its own scenario, so pass 0 seconds to skip the coverage check.
-    whole = summary(reports, options.seconds if options.schedule is None else 0, time.monotonic() - started)
+    totals = summarize_reports(reports, options.seconds if options.schedule is None else 0, time.monotonic() - started)
     if options.json:
-        print(json.dumps({**whole, "reports": [report.as_dict() for report in reports]}))
+        print(json.dumps({**totals, "reports": [report.as_dict() for report in reports]}))
     elif count > 1:
-        print(_shown(whole))
-    return 1 if whole["failed"] or whole["shortcomings"] else 0
+        print(_format_summary(totals))
+    return 1 if totals["failed"] or totals["shortcomings"] else 0
 
 
 def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | None = None) -> Iterator[Report]:
     """Simulate each seed, using `jobs` processes, and yield the reports in the order of `seeds`."""
-    work = partial(_run, seconds=seconds, schedule=schedule)
+    work = partial(_run_one_seed, seconds=seconds, schedule=schedule)
     if jobs == 1:
         yield from map(work, seeds)
         return
@@ -162,59 +166,65 @@ def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | Non
             raise
 
 
-def _run(seed: int, seconds: float, schedule: str | None) -> Report:
+def _run_one_seed(seed: int, seconds: float, schedule: str | None) -> Report:
     logging.disable(logging.CRITICAL)  # a cluster under faults logs a lot
     return run_seed(seed, seconds=seconds) if schedule is None else run_schedule(schedule, seed)
 
 
-def describe(report: Report) -> str:
+def format_report(report: Report) -> str:
     """Format the report of one seed as text."""
     lines = [
         f"seed {report.seed}: {'failed' if report.problems else 'ok'}, trace {report.trace}",
         f"  {report.settings}",
-        f"  {figure(report.seconds, 1)} simulated s, {figure(report.events)} events, {report.elections} elections, "
-        f"operations {report.invoked}: ok {report.ok}, fail {report.fail}, unknown {report.unknown}",
+        f"  {format_number(report.seconds, 1)} simulated s, {format_number(report.events)} events, {report.elections} "
+        f"elections, operations {report.invoked}: ok {report.ok}, fail {report.fail}, unknown {report.unknown}",
         *(f"  {count:6} × {what}" for what, count in sorted(report.faults.items())),
         *(f"  {problem}" for problem in report.problems),
     ]
     return "\n".join(lines)
 
 
-def failure(report: Report, seconds: float, schedule: str | None = None) -> str:
+def format_failure(report: Report, seconds: float, schedule: str | None = None) -> str:
     """Format the problems of a failed seed, with the command that reproduces them."""
-    again = f"copycat simulate --seed {report.seed}"
+    command = f"copycat simulate --seed {report.seed}"
     if schedule is not None:
-        again += f" --schedule {schedule}"
-    elif seconds != SECONDS:
-        again += f" --seconds {seconds:g}"
+        command += f" --schedule {schedule}"
+    elif seconds != FAULT_PHASE_SECONDS:
+        command += f" --seconds {seconds:g}"
     return "\n".join(
         [
-            f"seed {report.seed} failed; run it again: {again}",
+            f"seed {report.seed} failed; run it again: {command}",
             *(f"  {each}" for each in report.problems),
-            *([f"  make it small: {again} --shrink"] if schedule is None else []),
+            *([f"  make it small: {command} --shrink"] if schedule is None else []),
         ]
     )
 
 
-def _shown(whole: dict[str, Any]) -> str:
-    rows = [[name.replace("_", " "), figure(value)] for name, value in whole.items() if isinstance(value, int | float)]
-    rows += [[f"{part}: {what}", figure(count)] for part in COUNTERS for what, count in whole[part].items()]
-    lines = [table(["", "in all"], rows)]
-    lines += [f"too little happened: {what}" for what in whole["shortcomings"]]
-    lines.append(f"{len(whole['failed'])} of {whole['seeds']} seeds failed")
+def _format_summary(totals: dict[str, Any]) -> str:
+    rows = [
+        [name.replace("_", " "), format_number(value)]
+        for name, value in totals.items()
+        if isinstance(value, int | float)
+    ]
+    rows += [
+        [f"{part}: {what}", format_number(count)] for part in REPORT_COUNTERS for what, count in totals[part].items()
+    ]
+    lines = [format_table(["", "in all"], rows)]
+    lines += [f"too little happened: {what}" for what in totals["shortcomings"]]
+    lines.append(f"{len(totals['failed'])} of {totals['seeds']} seeds failed")
     return "\n".join(lines)
 
 
-def summary(reports: Sequence[Report], seconds: float, real_seconds: float) -> dict[str, Any]:
+def summarize_reports(reports: Sequence[Report], seconds: float, real_seconds: float) -> dict[str, Any]:
     """Aggregate the reports of all seeds into one JSON object."""
-    counters = {name: sum((getattr(report, name) for report in reports), Counter[str]()) for name in COUNTERS}
+    counters = {name: sum((getattr(report, name) for report in reports), Counter[str]()) for name in REPORT_COUNTERS}
     simulated = sum(report.seconds for report in reports)
     cpu = sum(report.cpu_seconds for report in reports)
     return {
         "version": __version__,
         "seeds": len(reports),
         "failed": [report.seed for report in reports if report.problems],
-        "shortcomings": shortcomings(reports, seconds),
+        "shortcomings": find_coverage_gaps(reports, seconds),
         "simulated_seconds": round(simulated, 3),
         "real_seconds": round(real_seconds, 3),
         "cpu_seconds": round(cpu, 3),
@@ -229,12 +239,12 @@ def summary(reports: Sequence[Report], seconds: float, real_seconds: float) -> d
         },
         "median_seconds": median(report.seconds for report in reports),
         "median_invoked": median(report.invoked for report in reports),
-        **_outages(sorted(seconds for report in reports for seconds in report.outages)),
+        **_summarize_outages(sorted(seconds for report in reports for seconds in report.outages)),
         **{name: dict(sorted(counter.items())) for name, counter in counters.items()},
     }
 
 
-def _outages(seconds: Sequence[float]) -> dict[str, int]:
+def _summarize_outages(seconds: Sequence[float]) -> dict[str, int]:
     """Return statistics on the time without a leader, given the sorted durations of all measured outages."""
     if not seconds:
         return {}
@@ -246,27 +256,35 @@ def _outages(seconds: Sequence[float]) -> dict[str, int]:
     }
 
 
-def shortcomings(reports: Sequence[Report], seconds: float) -> list[str]:
+def find_coverage_gaps(reports: Sequence[Report], seconds: float) -> list[str]:
     """Return a description of each fault or condition that occurred too rarely for the runs to be meaningful.
 
     The list is empty for fewer than `COVERAGE_SEEDS_MIN` seeds, or for runs shorter than the default.
     """
-    if len(reports) < FEW or seconds < SECONDS:
+    if len(reports) < COVERAGE_SEEDS_MIN or seconds < FAULT_PHASE_SECONDS:
         return []
     changes = sum(report.elections > 1 for report in reports)
     happened = Counter(name for report in reports for name in {action.fault for action in report.actions})
     reached = Counter(mark for report in reports for mark in report.marks)
-    borne = {what: sum(holds(report.settings) for report in reports) for what, holds in CIRCUMSTANCES.items()}
+    circumstance_counts = {
+        what: sum(holds(report.settings) for report in reports) for what, holds in SEED_CONDITIONS.items()
+    }
     undecided = sum(report.checked["unknown verdicts"] for report in reports)
     invoked = sum(report.invoked for report in reports)
     ok = sum(report.ok for report in reports)
     demands = [
-        (median(report.seconds for report in reports) >= SECONDS, f"a median of less than {SECONDS:g} simulated s"),
+        (
+            median(report.seconds for report in reports) >= FAULT_PHASE_SECONDS,
+            f"a median of less than {FAULT_PHASE_SECONDS:g} simulated s",
+        ),
         (median(report.invoked for report in reports) >= 200, "a median of less than 200 operations"),
         (ok >= 0.6 * invoked, f"only {ok} of {invoked} operations acknowledged"),
         (changes >= 0.7 * len(reports), f"another leader in only {changes} of {len(reports)} seeds"),
         *((happened[name] >= 0.05 * len(reports), f"the fault {name!r} in {happened[name]} seeds") for name in FAULTS),
-        *((borne[what] >= 0.05 * len(reports), f"{what}, in {borne[what]} seeds") for what in CIRCUMSTANCES),
+        *(
+            (circumstance_counts[what] >= 0.05 * len(reports), f"{what}, in {circumstance_counts[what]} seeds")
+            for what in SEED_CONDITIONS
+        ),
         *((reached[mark] > 0, f"never: {mark}") for mark in MARKS),
         (undecided == 0, f"{undecided} histories that the checker did not decide in time"),
     ]
@@ -284,36 +302,36 @@ def run_script(options: Namespace) -> int:
     """
     if options.seeds is not None and options.seeds != 1:
         raise SettingError("--script, --shrink and --write are about one simulation: name it with --seed, not --seeds")
-    if options.script and options.seconds != SECONDS:
+    if options.script and options.seconds != FAULT_PHASE_SECONDS:
         raise SettingError("a script sets its own duration: leave out --seconds")
     logging.disable(logging.CRITICAL)  # a cluster under faults logs a lot
     if options.script:
-        with readable(options.script) as path:
-            given = _read(Path(path))
+        with input_path(options.script) as path:
+            given = _read_script(Path(path))
         report = (given if options.seed is None else replace(given, seed=options.seed)).run()
     else:
         report = run_seed(options.seed or 0, seconds=options.seconds)
 
-    messages = beside(options.write)
+    messages = message_stream(options.write)
 
-    def tell(text: str) -> None:
+    def print_message(text: str) -> None:
         if not options.json:
             print(text, file=messages, flush=True)
 
-    tell(describe(report))
+    print_message(format_report(report))
     script = Script.of(report)
     if options.shrink and report.problems:
-        script = shrink(script, tries=options.tries, tell=tell)
-        tell(f"\n{script}")
+        script = shrink(script, tries=options.tries, tell=print_message)
+        print_message(f"\n{script}")
     if options.write:
-        with writable(options.write) as path:
-            _write(Path(path), script)
+        with output_path(options.write) as path:
+            _write_script(Path(path), script)
     if options.json:
         print(json.dumps({**report.as_dict(), "script": str(script)}), file=messages)
     return 1 if report.problems else 0
 
 
-def _read(file: Path) -> Script:
+def _read_script(file: Path) -> Script:
     try:
         return parse(file.read_text(encoding="utf-8"))
     except OSError as error:
@@ -322,7 +340,7 @@ def _read(file: Path) -> Script:
         raise SettingError(f"{file}: {error}") from error
 
 
-def _write(file: Path, script: Script) -> None:
+def _write_script(file: Path, script: Script) -> None:
     try:
         file.write_text(str(script), encoding="utf-8")
     except OSError as error:

@@ -8,34 +8,34 @@ from functools import partial
 from typing import Any
 
 from copycat.cli.command import (
-    ADDRESSES,
-    FAILED,
-    JSON,
-    NO_ANSWER,
-    SERVERS,
-    TLS,
+    ADDRESSES_ARGUMENT,
+    EXIT_FAILED,
+    EXIT_UNAVAILABLE,
+    JSON_FLAG,
+    MEMBERS_OR_DIRECTORY_SETTING,
+    TLS_SETTING,
     Setting,
     Subcommand,
-    duration,
-    tell,
-    timeout,
-    with_flags,
+    parse_duration,
+    print_result,
+    replace_arguments_with_flags,
+    timeout_setting,
 )
-from copycat.cli.servers import named, servers_of
-from copycat.cli.text import table
-from copycat.raft.inquiry import Answers, ask_all, has_answered, summary, why_refused
-from copycat.raft.protocol.health import said_together
-from copycat.raft.protocol.rights import one_line
+from copycat.cli.servers import require_target, resolve_servers
+from copycat.cli.text import format_table
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_status, summary, why_certificate_refused
+from copycat.raft.protocol.health import merge_problem_texts
+from copycat.raft.protocol.rights import escape_unprintable
 from copycat.util.waiting import Backoff
 
 SETTINGS = (
-    SERVERS,
-    TLS,
-    timeout(3.0, "how long to wait for each member (default: 3)"),
+    MEMBERS_OR_DIRECTORY_SETTING,
+    TLS_SETTING,
+    timeout_setting(3.0, "how long to wait for each member (default: 3)"),
     Setting(
         name="wait",
         metavar="SECONDS",
-        parse=duration,
+        parse=parse_duration,
         help="wait up to this long until every member is ready, for example between two restarts",
     ),
 )
@@ -68,45 +68,45 @@ COLUMNS = {
 }
 
 
-PROBLEMS = ("failure", "snapshot_problem", "space_problem", "memory_problem", "check_problem")
+LEGACY_PROBLEM_FIELDS = ("failure", "snapshot_problem", "space_problem", "memory_problem", "check_problem")
 """The status fields in which earlier releases report problems, because they have no `problems` list."""
 
-REFUSING = {
+WRITE_REFUSAL_TEXTS = {
     "low_space": ", and takes no writes: there is too little disk space",
     "low_memory": ", and takes only what removes something: it has reached its memory limit",
 }
 
 
-def describe(cluster: Mapping[str, Any]) -> str:
+def format_cluster_status(cluster: Mapping[str, Any]) -> str:
     """Format a cluster's status as a table of members, followed by lines on the leader and on any problems."""
     rows = []
     for name, answer in cluster["members"].items():
-        if has_answered(answer):
+        if is_status(answer):
             # Some fields are visible only to users with the administer right.
             rows.append([str(answer.get(field, "")) for field in COLUMNS.values()])
         else:
-            rows.append([name, _why_silent(answer)])
+            rows.append([name, _explain_unreachable(answer)])
     if cluster["leader"]:
-        line = f"{cluster['leader']} leads term {cluster['term']}{REFUSING.get(cluster['refuses_for'], '')}"
-    elif refusal := why_refused(cluster["members"]):
+        line = f"{cluster['leader']} leads term {cluster['term']}{WRITE_REFUSAL_TEXTS.get(cluster['refuses_for'], '')}"
+    elif refusal := why_certificate_refused(cluster["members"]):
         line = refusal
     else:
-        is_silent = not any(map(has_answered, cluster["members"].values()))  # the table already shows why
+        is_silent = not any(map(is_status, cluster["members"].values()))  # the table already shows why
         line = f"no leader: {'no member answered' if is_silent else cluster['why_no_leader']}"
     # Feature levels cannot rise without a leader.
-    levels = levels_of(cluster["members"]) if cluster["leader"] else []
-    lines = [*levels, *certificates_of(cluster["members"]), *problems_of(cluster["members"])]
-    return "\n".join([table(list(COLUMNS), rows), *map(one_line, [line, *lines])])
+    levels = feature_level_lines(cluster["members"]) if cluster["leader"] else []
+    lines = [*levels, *certificate_lines(cluster["members"]), *problem_lines(cluster["members"])]
+    return "\n".join([format_table(list(COLUMNS), rows), *map(escape_unprintable, [line, *lines])])
 
 
-def _why_silent(answer: Mapping[str, Any]) -> str:
+def _explain_unreachable(answer: Mapping[str, Any]) -> str:
     if reached_by := answer.get("reached_by"):
         who = f"{' and '.join(reached_by)} {'reach' if len(reached_by) > 1 else 'reaches'} it"
         return f"{who}, and this host does not: {answer['unreachable']}"
     return f"unreachable: {answer['unreachable']}"
 
 
-def problems_of(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def problem_lines(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Return one line for each reported problem, with the members that report it and the suggested action."""
     # Maps (problem, suggested action) to each reporting member's text.
     reported: dict[tuple[str, str], dict[str, str]] = {}
@@ -116,60 +116,68 @@ def problems_of(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
             problems = [each for each in answer["problems"] if each["name"] != "no_leader"]
             found = [(each["name"], f". {each['todo']}", each["text"]) for each in problems]
         else:
-            found = [(answer[field], "", answer[field]) for field in PROBLEMS if answer.get(field)]
+            found = [(answer[field], "", answer[field]) for field in LEGACY_PROBLEM_FIELDS if answer.get(field)]
         is_listed = any(each["name"] == "certificate_ends" for each in answer.get("problems", ()))
         if (problem := answer.get("certificate_problem")) and not is_listed:  # earlier releases never list it
             found.append((problem, "", problem))
         for kind, todo, text in found:
             reported.setdefault((kind, todo), {})[name] = text
-    return [f"{', '.join(told)}: {said_together(told.values())}{todo}" for (_, todo), told in reported.items()]
+    return [f"{', '.join(texts)}: {merge_problem_texts(texts.values())}{todo}" for (_, todo), texts in reported.items()]
 
 
-def certificates_of(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def certificate_lines(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Return lines that show when the members' certificates expire, and how many connections still lack TLS."""
     days = {name: answer["certificate_until"] for name, answer in members.items() if answer.get("certificate_until")}
-    unnamed = {name: answer["connections_unnamed"] for name, answer in members.items() if name in days}
+    plaintext_counts = {name: answer["connections_unnamed"] for name, answer in members.items() if name in days}
     lines = []
     if days:
-        who = {day: [name for name in days if days[name] == day] for day in sorted(set(days.values()))}
-        told = [f"{day} ({', '.join(names)})" for day, names in who.items()] if len(who) > 1 else list(who)
-        lines.append(f"certificates are good until {', '.join(told)}")
-    if any(unnamed.values()):
-        lines.append(f"connections without TLS: {', '.join(f'{name} {count}' for name, count in unnamed.items())}")
+        members_by_day = {day: [name for name in days if days[name] == day] for day in sorted(set(days.values()))}
+        expiry_texts = (
+            [f"{day} ({', '.join(names)})" for day, names in members_by_day.items()]
+            if len(members_by_day) > 1
+            else list(members_by_day)
+        )
+        lines.append(f"certificates are good until {', '.join(expiry_texts)}")
+    if any(plaintext_counts.values()):
+        lines.append(
+            f"connections without TLS: {', '.join(f'{name} {count}' for name, count in plaintext_counts.items())}"
+        )
     return lines
 
 
-def levels_of(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def feature_level_lines(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Return a line for each feature level that is below the highest level that some member supports.
 
     The line gives the active level and the members that hold it back. Members whose release does not report feature
     levels count as level 1.
     """
-    present = {name: answer for name, answer in members.items() if has_answered(answer)}
-    known = {name: answer.get("levels_known", {}) for name, answer in present.items()}
+    present = {name: answer for name, answer in members.items() if is_status(answer)}
+    supported = {name: answer.get("levels_known", {}) for name, answer in present.items()}
     lines = []
-    for name in sorted({name for levels in known.values() for name in levels}):
-        now = max(answer.get("levels", {}).get(name, 1) for answer in present.values())
-        newest = max(levels.get(name, 1) for levels in known.values())
-        if newest > now:
+    for name in sorted({name for levels in supported.values() for name in levels}):
+        active = max(answer.get("levels", {}).get(name, 1) for answer in present.values())
+        newest = max(levels.get(name, 1) for levels in supported.values())
+        if newest > active:
             behind = [
-                f"{each} knows {levels.get(name, 1)}" for each, levels in known.items() if levels.get(name, 1) <= now
+                f"{each} knows {levels.get(name, 1)}"
+                for each, levels in supported.items()
+                if levels.get(name, 1) <= active
             ]
-            holding = [
+            capped = [
                 f"{each} was started with level-max {answer['level_max']}"
                 for each, answer in present.items()
-                if 0 < answer.get("level_max", 0) <= now
+                if 0 < answer.get("level_max", 0) <= active
             ]
             silent = [f"{each} does not answer" for each in members if each not in present]
-            why = "; ".join([*behind, *holding, *silent]) or "it rises when nothing has changed for ten minutes"
-            lines.append(f"level {now} of {name}, and {newest} is possible: {why}")
+            why = "; ".join([*behind, *capped, *silent]) or "it rises when nothing has changed for ten minutes"
+            lines.append(f"level {active} of {name}, and {newest} is possible: {why}")
     return lines
 
 
 READY_ROLES = ("leader", "follower", "passive")
 
 
-def why_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | None:
+def explain_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | None:
     """Return the reason why some member is not ready to serve, or None if all members are ready.
 
     Args:
@@ -179,7 +187,7 @@ def why_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | None:
     if cluster["leader"] is None:
         return f"there is no leader: {cluster['why_no_leader']}"
     for name, answer in cluster["members"].items():
-        if not has_answered(answer):
+        if not is_status(answer):
             if "reached_by" in answer:
                 return f"{name} cannot be asked from here, so name its address, too: {answer['unreachable']}"
             return f"{name} does not answer: {answer['unreachable']}"
@@ -193,36 +201,38 @@ def why_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | None:
             return f"{name} lacks some of what is committed"
     leader = cluster["leader"]
     # The leader may connect to a member only after that member has responded to this command.
-    told = cluster["members"].get(leader, {})
-    for name, reason in told.get("unreachable", {}).items():
+    leader_status = cluster["members"].get(leader, {})
+    for name, reason in leader_status.get("unreachable", {}).items():
         return f"{leader}, which leads, does not reach {name} yet: {reason}"
-    for problem in told.get("problems", ()):
+    for problem in leader_status.get("problems", ()):
         is_missed = problem["name"] == "no_spare" and "not reached" in problem["text"]  # as opposed to removed
         if is_missed and not problem.get("seems_over", True):  # earlier releases lack this field
             return f"{leader}, which leads, says: {problem['text']}"
     return None
 
 
-async def wait_until_ready(ask: Callable[[], Awaitable[Answers]], seconds: float) -> tuple[dict[str, Any], str | None]:
+async def wait_until_ready(
+    query_statuses: Callable[[], Awaitable[StatusByMember]], seconds: float
+) -> tuple[dict[str, Any], str | None]:
     """Poll the members until all are ready, or until `seconds` have passed.
 
     Returns:
         The last cluster status, and the reason why a member is not ready, which is None on success.
     """
     loop = asyncio.get_running_loop()
-    began = loop.time()
+    started = loop.time()
     commit_index = 0
     # The delay grows by a tenth of the elapsed time, so that polling does not burden the members.
-    pauses = Backoff(0.2, 2.0, 1.1)
+    backoff = Backoff(0.2, 2.0, 1.1)
     while True:
-        cluster = summary(await ask())
+        cluster = summary(await query_statuses())
         if commit_index == 0 and cluster["leader"] is not None:
             commit_index = cluster["members"].get(cluster["leader"], {}).get("commit_index", 0)
-        why = why_not_ready(cluster, commit_index)
-        passed = loop.time() - began
-        if why is None or passed >= seconds:
+        why = explain_not_ready(cluster, commit_index)
+        elapsed = loop.time() - started
+        if why is None or elapsed >= seconds:
             return cluster, why
-        await asyncio.sleep(min(pauses.next_delay(), seconds - passed))
+        await asyncio.sleep(min(backoff.next_delay(), seconds - elapsed))
 
 
 @Subcommand(
@@ -230,23 +240,23 @@ async def wait_until_ready(ask: Callable[[], Awaitable[Answers]], seconds: float
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
-        ADDRESSES,
-        JSON,
+        ADDRESSES_ARGUMENT,
+        JSON_FLAG,
     ),
 )
 def status(options: Namespace) -> int:
     """Query all members, and print their status."""
-    members, way = servers_of(named(options), options.tls)
+    members, client_options = resolve_servers(require_target(options), options.tls)
     if options.wait is None:
-        cluster = summary(asyncio.run(ask_all(members, options.timeout, **way)))
+        cluster = summary(asyncio.run(fetch_cluster_status(members, options.timeout, **client_options)))
         why = None
     else:
-        asked = partial(ask_all, members, options.timeout, **way)
-        cluster, why = asyncio.run(wait_until_ready(asked, options.wait))
-    tell(options, with_flags(describe(cluster), SETTINGS), cluster)
+        query_statuses = partial(fetch_cluster_status, members, options.timeout, **client_options)
+        cluster, why = asyncio.run(wait_until_ready(query_statuses, options.wait))
+    print_result(options, replace_arguments_with_flags(format_cluster_status(cluster), SETTINGS), cluster)
     if why is not None:
-        told = f"not every member was ready within {options.wait:g} s: {one_line(why)}"
-        print(f"copycat status: {told}", file=sys.stderr)
-    if not any(map(has_answered, cluster["members"].values())):
-        return NO_ANSWER
-    return 0 if cluster["leader"] and why is None else FAILED
+        message = f"not every member was ready within {options.wait:g} s: {escape_unprintable(why)}"
+        print(f"copycat status: {message}", file=sys.stderr)
+    if not any(map(is_status, cluster["members"].values())):
+        return EXIT_UNAVAILABLE
+    return 0 if cluster["leader"] and why is None else EXIT_FAILED

@@ -2,37 +2,37 @@
 
 from collections.abc import Sequence
 
-from copycat.kinds.kind import in_line
+from copycat.adapters.base import format_inline
 
 
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format rows as a text table with aligned columns, with numeric columns aligned to the right.
 
     A row may have fewer cells than there are headings. Its last cell then extends across the remaining columns. Line
     breaks in cells are escaped, so cells may contain user-supplied text.
     """
-    rows = [[in_line(cell) for cell in row] for row in rows]
-    full = [row for row in rows if len(row) == len(head)]
-    widths = [max(len(row[at]) for row in [head, *full]) for at in range(len(head))]
+    rows = [[format_inline(cell) for cell in row] for row in rows]
+    full = [row for row in rows if len(row) == len(headings)]
+    widths = [max(len(row[at]) for row in [headings, *full]) for at in range(len(headings))]
     widths[0] = max([widths[0], *(len(row[0]) for row in rows)])
-    to_the_right = [bool(full) and all(_is_number(row[at]) for row in full) for at in range(len(head))]
+    to_the_right = [bool(full) and all(_is_number(row[at]) for row in full) for at in range(len(headings))]
     lines = []
-    for row in [head, *rows]:
+    for row in [headings, *rows]:
         cells = [
-            cell.rjust(width) if right and len(row) == len(head) else cell.ljust(width)
+            cell.rjust(width) if right and len(row) == len(headings) else cell.ljust(width)
             for cell, width, right in zip(row, widths, to_the_right, strict=False)
         ]
         lines.append("   ".join(cells).rstrip())
     return "\n".join(lines)
 
 
-def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format rows as a Markdown table, with the first column aligned left and the other columns aligned right."""
-    lines = [head, ["---", *["---:"] * (len(head) - 1)], *rows]
+    lines = [headings, ["---", *["---:"] * (len(headings) - 1)], *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def figure(number: float | None, digits: int = 0) -> str:
+def format_number(number: float | None, digits: int = 0) -> str:
     """Format a number with thousands separators, or return "–" for None."""
     return "–" if number is None else f"{number:,.{digits}f}"
 

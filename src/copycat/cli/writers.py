@@ -26,34 +26,34 @@ from copycat.collections.map import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedTopic, Term
 from copycat.errors import CopycatError, IndeterminateError, Outcome, RetryableError, SessionError
 
-CHAIN = "chain"
+CHAIN_KEY = "chain"
 SESSION_TIMEOUT_S = 15.0
-READ_CHUNK = 2_000
+READ_BATCH_SIZE = 2_000
 
 Map = DistributedMap[str, str]
 
 
 @dataclass(slots=True)
-class Tally:
+class AckTracker:
     """Counts the acknowledged writes of all writers, and tracks the longest gap between acknowledgements.
 
     Times are in seconds, on the event loop's clock.
     """
 
     acknowledged: int = 0
-    last: float = 0.0
+    last_ack_time: float = 0.0
     longest_gap: float = 0.0
 
     def add(self, count: int, now: float) -> None:
         """Record that `count` more writes were acknowledged at time `now`."""
         if self.acknowledged:
-            self.longest_gap = max(self.longest_gap, now - self.last)
-        self.last = now
+            self.longest_gap = max(self.longest_gap, now - self.last_ack_time)
+        self.last_ack_time = now
         self.acknowledged += count
 
 
 @dataclass(slots=True, kw_only=True)
-class Pace:
+class WriteRate:
     """Controls how fast the demo's writers write.
 
     Attributes:
@@ -68,7 +68,7 @@ class Pace:
 
 
 @dataclass(slots=True)
-class Row:
+class ResultRow:
     """One row of the demo's result table: how many operations were acknowledged, found, lost and duplicated."""
 
     acknowledged: int = 0
@@ -76,8 +76,8 @@ class Row:
     lost: int = 0
     duplicated: int = 0
 
-    def __add__(self, other: "Row") -> "Row":
-        return Row(
+    def __add__(self, other: "ResultRow") -> "ResultRow":
+        return ResultRow(
             self.acknowledged + other.acknowledged,
             self.found + other.found,
             self.lost + other.lost,
@@ -95,24 +95,24 @@ class Writer:
     next_key: int = 0
     acknowledged: list[int] = field(default_factory=list)
     keys_duplicated: int = 0
-    chain_next: int = 1
+    next_chain_value: int = 1
     chain_acknowledged: list[int] = field(default_factory=list)
     chain_unsure: set[int] = field(default_factory=set)
     chain_lost: int = 0
     chain_duplicated: int = 0
 
-    async def run(self, pace: Pace, tally: Tally) -> None:
+    async def run(self, pace: WriteRate, tally: AckTracker) -> None:
         """Write batches of puts until `pace.is_over` is set. Raise any error that an outage does not explain."""
         loop = asyncio.get_running_loop()
         while not pace.is_over:
             first = self.next_key
-            link = self.chain_next
+            link = self.next_chain_value
             self.next_key += pace.batch
-            puts = [self.map.put(key_of(number), self.value_of(number)) for number in range(first, self.next_key)]
-            chained = self.map.put(CHAIN, str(link))
+            puts = [self.map.put(unique_key(number), self.value_of(number)) for number in range(first, self.next_key)]
+            chained = self.map.put(CHAIN_KEY, str(link))
             *results, previous = await asyncio.gather(*puts, chained, return_exceptions=True)
-            outcomes = map(self._take, range(first, self.next_key), results)
-            done = sum(outcomes, start=int(self._take_chained(link, previous)))
+            outcomes = map(self._record_unique_put, range(first, self.next_key), results)
+            done = sum(outcomes, start=int(self._record_chain_put(link, previous)))
             if done:
                 tally.add(done, loop.time())
             if pace.rest or not done:
@@ -121,13 +121,13 @@ class Writer:
     @property
     def unacknowledged(self) -> int:
         """The number of puts that failed or whose outcome is unknown."""
-        return self.next_key - len(self.acknowledged) + self.chain_next - 1 - len(self.chain_acknowledged)
+        return self.next_key - len(self.acknowledged) + self.next_chain_value - 1 - len(self.chain_acknowledged)
 
     def value_of(self, number: int) -> str:
         """Return the 100-character value for the key with this number. Every key has a different value."""
         return f"{self.name}/{number}".ljust(100, ".")
 
-    def _take(self, number: int, result: Any) -> bool:
+    def _record_unique_put(self, number: int, result: Any) -> bool:
         """Record the outcome of a put to a unique key, and return whether it was acknowledged."""
         if isinstance(result, BaseException):
             _raise_unless_expected(result)
@@ -137,15 +137,15 @@ class Writer:
             self.keys_duplicated += 1
         return True
 
-    def _take_chained(self, link: int, previous: Any) -> bool:
+    def _record_chain_put(self, link: int, previous: Any) -> bool:
         if isinstance(previous, BaseException):
             _raise_unless_expected(previous)
             if isinstance(previous, CopycatError) and previous.outcome is Outcome.NOT_APPLIED:
                 return False
             self.chain_unsure.add(link)
-            self.chain_next = link + 1
+            self.next_chain_value = link + 1
             return False
-        self.chain_next = link + 1
+        self.next_chain_value = link + 1
         self.chain_acknowledged.append(link)
         before = int(previous or 0)
         if before >= link:
@@ -156,36 +156,36 @@ class Writer:
         return True
 
 
-def key_of(number: int) -> str:
+def unique_key(number: int) -> str:
     """Return the map key with the given number."""
     return f"key-{number}"
 
 
-async def read_back(client: CopycatClient, writer: Writer) -> tuple[Row, Row]:
+async def read_back(client: CopycatClient, writer: Writer) -> tuple[ResultRow, ResultRow]:
     """Compare the writer's acknowledged puts with the values that `client` reads.
 
     Returns:
         One result row for the unique keys, and one for the chained key.
     """
     values = await client.create(writer.map.path, DistributedMap[str, str])
-    keys = Row(acknowledged=len(writer.acknowledged), duplicated=writer.keys_duplicated)
-    for start in range(0, len(writer.acknowledged), READ_CHUNK):
-        chunk = writer.acknowledged[start : start + READ_CHUNK]
-        found = await asyncio.gather(*(values.get(key_of(number)) for number in chunk))
+    keys = ResultRow(acknowledged=len(writer.acknowledged), duplicated=writer.keys_duplicated)
+    for start in range(0, len(writer.acknowledged), READ_BATCH_SIZE):
+        chunk = writer.acknowledged[start : start + READ_BATCH_SIZE]
+        found = await asyncio.gather(*(values.get(unique_key(number)) for number in chunk))
         keys.found += sum(value == writer.value_of(number) for number, value in zip(chunk, found, strict=True))
     keys.lost = keys.acknowledged - keys.found
-    end = int(await values.get(CHAIN) or 0)
-    return keys, _chain_row(writer, end)
+    end = int(await values.get(CHAIN_KEY) or 0)
+    return keys, _chain_result_row(writer, end)
 
 
-def _chain_row(writer: Writer, end: int) -> Row:
+def _chain_result_row(writer: Writer, end: int) -> ResultRow:
     links = len(writer.chain_acknowledged)
     missing = sum(link > end for link in writer.chain_acknowledged)
     # The stored value must come from the last acknowledged put, or from a later put whose outcome is unknown.
     last = max(writer.chain_acknowledged, default=0)
     is_foreign = end > last and end not in writer.chain_unsure
     lost = min(links, writer.chain_lost + missing)
-    return Row(links, links - lost, lost, writer.chain_duplicated + is_foreign)
+    return ResultRow(links, links - lost, lost, writer.chain_duplicated + is_foreign)
 
 
 def _raise_unless_expected(error: BaseException) -> None:
@@ -197,20 +197,20 @@ def _raise_unless_expected(error: BaseException) -> None:
 async def open_writers(addresses: str, count: int) -> list[Writer]:
     """Open `count` clients, each with its own map."""
 
-    async def make(number: int) -> Writer:
+    async def open_writer(number: int) -> Writer:
         name = f"demo-{number}"
         client = CopycatClient(addresses, session_timeout=SESSION_TIMEOUT_S, timeout=None)
         await client.open()
         return Writer(name, client, await client.create(name, DistributedMap[str, str]))
 
-    return list(await asyncio.gather(*(make(number) for number in range(1, count + 1))))
+    return list(await asyncio.gather(*(open_writer(number) for number in range(1, count + 1))))
 
 
-REST_S = 0.02
-TERM_S = 1.0  # how long an elected publisher leads before it resigns
-HEAR_S = 10.0  # how long to wait at the end for messages in flight
+JOB_DELAY_SECONDS = 0.02
+LEADERSHIP_SECONDS = 1.0  # how long an elected publisher leads before it resigns
+DELIVERY_TIMEOUT_SECONDS = 10.0  # how long to wait at the end for messages in flight
 
-TURN = "turn"
+LOCK_COUNTER_KEY = "turn"
 
 
 class ClientJob(Protocol):
@@ -218,27 +218,27 @@ class ClientJob(Protocol):
 
     name: str
 
-    async def run(self, pace: Pace) -> None: ...
+    async def run(self, pace: WriteRate) -> None: ...
 
-    async def read_back(self, reader: CopycatClient) -> Row:
+    async def read_back(self, reader: CopycatClient) -> ResultRow:
         """Compare the acknowledged operations with the data that `reader` reads."""
 
 
 @dataclass(slots=True)
-class Counting:
+class CounterJob:
     """Increments a shared counter with compare-and-set. The final value must match the number of successes."""
 
     values: list[DistributedAtomicValue[int]]
     name: str = "counter"
     acknowledged: int = 0
-    unsure: int = 0
+    indeterminate: int = 0
 
-    async def run(self, pace: Pace) -> None:
+    async def run(self, pace: WriteRate) -> None:
         async with asyncio.TaskGroup() as tasks:
             for value in self.values:
-                tasks.create_task(self._count(value, pace))
+                tasks.create_task(self._increment_repeatedly(value, pace))
 
-    async def _count(self, value: DistributedAtomicValue[int], pace: Pace) -> None:
+    async def _increment_repeatedly(self, value: DistributedAtomicValue[int], pace: WriteRate) -> None:
         while not pace.is_over:
             try:
                 now = await value.get()
@@ -246,18 +246,18 @@ class Counting:
                 # A separate statement, because other tasks change the count during the await.
                 self.acknowledged += done
             except IndeterminateError:
-                self.unsure += 1
+                self.indeterminate += 1
             except (RetryableError, SessionError):
                 pass
-            await asyncio.sleep(REST_S)
+            await asyncio.sleep(JOB_DELAY_SECONDS)
 
-    async def read_back(self, reader: CopycatClient) -> Row:
+    async def read_back(self, reader: CopycatClient) -> ResultRow:
         value = await reader.create(self.values[0].path, DistributedAtomicValue[int])
-        return compare(self.acknowledged, self.unsure, await value.get() or 0)
+        return compare_counts(self.acknowledged, self.indeterminate, await value.get() or 0)
 
 
 @dataclass(slots=True)
-class TakingTurns:
+class LockJob:
     """Increments a counter by read-modify-write under a lock, so that two simultaneous holders would lose an update.
 
     A fencing token that is not greater than the previous holder's token counts as a duplicate.
@@ -266,36 +266,38 @@ class TakingTurns:
     locks: list[tuple[DistributedLock, DistributedMap[str, list[int]]]]
     name: str = "lock"
     acknowledged: int = 0
-    unsure: int = 0
+    indeterminate: int = 0
     out_of_order: int = 0
 
-    async def run(self, pace: Pace) -> None:
+    async def run(self, pace: WriteRate) -> None:
         async with asyncio.TaskGroup() as tasks:
             for lock, notes in self.locks:
-                tasks.create_task(self._take_turns(lock, notes, pace))
+                tasks.create_task(self._increment_under_lock(lock, notes, pace))
 
-    async def _take_turns(self, lock: DistributedLock, notes: DistributedMap[str, list[int]], pace: Pace) -> None:
+    async def _increment_under_lock(
+        self, lock: DistributedLock, notes: DistributedMap[str, list[int]], pace: WriteRate
+    ) -> None:
         while not pace.is_over:
             try:
                 async with lock.hold() as held:
-                    token, turns = await notes.get(TURN) or [0, 0]
+                    token, turns = await notes.get(LOCK_COUNTER_KEY) or [0, 0]
                     self.out_of_order += held.token <= token
-                    await notes.put(TURN, [held.token, turns + 1])
+                    await notes.put(LOCK_COUNTER_KEY, [held.token, turns + 1])
                 self.acknowledged += 1
             except (IndeterminateError, RetryableError, SessionError):
-                self.unsure += 1
-            await asyncio.sleep(REST_S)
+                self.indeterminate += 1
+            await asyncio.sleep(JOB_DELAY_SECONDS)
 
-    async def read_back(self, reader: CopycatClient) -> Row:
+    async def read_back(self, reader: CopycatClient) -> ResultRow:
         notes = await reader.create(self.locks[0][1].path, DistributedMap[str, list[int]])
-        _, turns = await notes.get(TURN) or [0, 0]
-        row = compare(self.acknowledged, self.unsure, turns)
+        _, turns = await notes.get(LOCK_COUNTER_KEY) or [0, 0]
+        row = compare_counts(self.acknowledged, self.indeterminate, turns)
         row.duplicated += self.out_of_order
         return row
 
 
 @dataclass(slots=True)
-class Publishing:
+class TopicJob:
     """Elects a leader that publishes numbered messages, tagged with its epoch, on a topic.
 
     Every subscriber must receive each message exactly once, and all in the same order.
@@ -304,88 +306,90 @@ class Publishing:
     elections: list[tuple[DistributedLeaderElection, DistributedTopic[list[int]]]]
     name: str = "topic"
     acknowledged: list[tuple[int, int]] = field(default_factory=list)
-    unsure: set[tuple[int, int]] = field(default_factory=set)
-    heard: list[list[tuple[int, int]]] = field(default_factory=list)  # one list per subscriber
+    indeterminate: set[tuple[int, int]] = field(default_factory=set)
+    received: list[list[tuple[int, int]]] = field(default_factory=list)  # one list per subscriber
     gaps: int = 0
-    patience: float = HEAR_S
+    delivery_timeout: float = DELIVERY_TIMEOUT_SECONDS
 
-    async def listen(self) -> None:
+    async def subscribe(self) -> None:
         """Subscribe every client to the topic, and record the messages that each receives."""
         for _, topic in self.elections:
-            heard: list[tuple[int, int]] = []
-            self.heard.append(heard)
-            await topic.on_message(partial(_note, heard), on_gap=self._gap)
+            received: list[tuple[int, int]] = []
+            self.received.append(received)
+            await topic.on_message(partial(_record_message, received), on_gap=self._on_gap)
 
-    def _gap(self) -> None:
+    def _on_gap(self) -> None:
         self.gaps += 1
 
-    async def run(self, pace: Pace) -> None:
+    async def run(self, pace: WriteRate) -> None:
         async with asyncio.TaskGroup() as tasks:
             for election, topic in self.elections:
-                tasks.create_task(self._stand(election, topic, pace))
+                tasks.create_task(self._campaign_and_publish(election, topic, pace))
 
-    async def _stand(self, election: DistributedLeaderElection, topic: DistributedTopic[list[int]], pace: Pace) -> None:
+    async def _campaign_and_publish(
+        self, election: DistributedLeaderElection, topic: DistributedTopic[list[int]], pace: WriteRate
+    ) -> None:
         async def lead(term: Term) -> None:
             loop = asyncio.get_running_loop()
-            end = loop.time() + TERM_S
+            end = loop.time() + LEADERSHIP_SECONDS
             number = 0
             while loop.time() < end and not pace.is_over:
                 number += 1
                 message = term.epoch, number
-                self.unsure.add(message)
+                self.indeterminate.add(message)
                 await topic.publish(list(message))
-                self.unsure.discard(message)
+                self.indeterminate.discard(message)
                 self.acknowledged.append(message)
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(JOB_DELAY_SECONDS)
 
         while not pace.is_over:
             try:
                 await election.run(lead)
             except (IndeterminateError, RetryableError, SessionError):
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(JOB_DELAY_SECONDS)
 
-    async def read_back(self, reader: CopycatClient) -> Row:
+    async def read_back(self, reader: CopycatClient) -> ResultRow:
         """Compare the messages that each subscriber received with the acknowledged messages. `reader` is unused."""
         expected = set(self.acknowledged)
         try:
-            async with asyncio.timeout(self.patience):
-                while not all(expected <= set(heard) for heard in self.heard):  # noqa: ASYNC110  # no event to wait for
-                    await asyncio.sleep(REST_S)
+            async with asyncio.timeout(self.delivery_timeout):
+                while not all(expected <= set(heard) for heard in self.received):  # noqa: ASYNC110  # no event to wait for
+                    await asyncio.sleep(JOB_DELAY_SECONDS)
         except TimeoutError:
             pass  # missing messages count as lost
-        everywhere = expected.intersection(*map(set, self.heard))
-        repeated = sum(sum(Counter(heard).values()) - len(set(heard)) for heard in self.heard)
-        strange = sum(len(set(heard) - expected - self.unsure) for heard in self.heard)
-        disordered = sum(heard != self.heard[0] for heard in self.heard) if not self.gaps else 0
+        everywhere = expected.intersection(*map(set, self.received))
+        repeated = sum(sum(Counter(heard).values()) - len(set(heard)) for heard in self.received)
+        unexpected = sum(len(set(heard) - expected - self.indeterminate) for heard in self.received)
+        disordered = sum(heard != self.received[0] for heard in self.received) if not self.gaps else 0
         lost = len(expected) - len(everywhere) + disordered
-        return Row(len(expected), len(everywhere), lost, repeated + strange)
+        return ResultRow(len(expected), len(everywhere), lost, repeated + unexpected)
 
 
-def _note(heard: list[tuple[int, int]], message: list[int]) -> None:
+def _record_message(received: list[tuple[int, int]], message: list[int]) -> None:
     epoch, number = message
-    heard.append((epoch, number))
+    received.append((epoch, number))
 
 
-def compare(acknowledged: int, unsure: int, found: int) -> Row:
+def compare_counts(acknowledged: int, indeterminate: int, found: int) -> ResultRow:
     """Return the result row for a counter whose final value is `found`.
 
     The value must be at least `acknowledged`, and may exceed it by the number of operations with an unknown outcome.
     """
     missing = max(0, acknowledged - found)
-    extra = max(0, found - acknowledged - unsure)
-    return Row(acknowledged, acknowledged - missing, missing, extra)
+    extra = max(0, found - acknowledged - indeterminate)
+    return ResultRow(acknowledged, acknowledged - missing, missing, extra)
 
 
 async def open_jobs(clients: Sequence[CopycatClient]) -> list[ClientJob]:
     """Create the counter, lock and topic jobs, each shared by all the given clients."""
-    counting = Counting([])
-    turns = TakingTurns([])
-    publishing = Publishing([])
+    counting = CounterJob([])
+    turns = LockJob([])
+    publishing = TopicJob([])
     for client in clients:
         counting.values.append(await client.create("demo-counter", DistributedAtomicValue[int]))
         lock = await client.create("demo-lock", DistributedLock)
         turns.locks.append((lock, await client.create("demo-turns", DistributedMap[str, list[int]])))
         election = await client.create("demo-election", DistributedLeaderElection)
         publishing.elections.append((election, await client.create("demo-topic", DistributedTopic[list[int]])))
-    await publishing.listen()
+    await publishing.subscribe()
     return [counting, turns, publishing]

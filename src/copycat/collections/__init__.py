@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.collections.cache import CacheFigures, DistributedCache
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from copycat.collections.set import DistributedSet, SetChange, SetMirror, SetWatch
     from copycat.collections.watching import Listing, MapChange, MapMirror
 else:  # import each module only when it is first used
-    __getattr__ = load_later(
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "CacheFigures": "copycat.collections.cache",

@@ -2,9 +2,10 @@
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
+    from copycat.coordination.combined_scope import hold_all
     from copycat.coordination.election import DistributedLeaderElection, Term
     from copycat.coordination.items import DeadItem, HeldItem, Retry, TakenItem, WaitingItem
     from copycat.coordination.lock import DistributedLock, HeldLock
@@ -13,12 +14,11 @@ if TYPE_CHECKING:
     from copycat.coordination.read_write import DistributedReadWriteLock
     from copycat.coordination.scope import HeldScope
     from copycat.coordination.semaphore import DistributedSemaphore, HeldPermits
-    from copycat.coordination.together import hold_all
     from copycat.coordination.topic import DistributedTopic
     from copycat.group import DistributedGroup, Team
 # Import each module only when it is first used. Groups are outside this package because they are built on maps.
 else:
-    __getattr__ = load_later(
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "DeadItem": "copycat.coordination.items",
@@ -39,7 +39,7 @@ else:
             "Team": "copycat.group",
             "Term": "copycat.coordination.election",
             "WaitingItem": "copycat.coordination.items",
-            "hold_all": "copycat.coordination.together",
+            "hold_all": "copycat.coordination.combined_scope",
         },
     )
 

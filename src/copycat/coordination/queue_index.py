@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 
 from copycat.resource import Derived, Executor
 
-SPARE: Final = 64
+STALE_HEAP_ENTRIES_ALLOWED: Final = 64
 """The number of stale entries, beyond one per valid entry, that a heap may contain before it is rebuilt."""
 
 T = TypeVar("T", int, tuple[int, int])
@@ -33,60 +33,64 @@ class ExpiringItems(Derived):
     """
 
     def __init__(self) -> None:
-        self._groups: dict[int, list[int]] = {}  # expiry time -> heap of ids, never empty
-        self._heads: list[tuple[int, int]] = []  # heap of (lowest id, expiry time) of each group, and stale entries
+        self._ids_by_expiry: dict[int, list[int]] = {}  # expiry time -> heap of ids, never empty
+        self._group_heads: list[
+            tuple[int, int]
+        ] = []  # heap of (lowest id, expiry time) of each group, and stale entries
 
-    def add(self, id_: int, until: int) -> None:
+    def add(self, id_: int, expires_at: int) -> None:
         """Add an item that expires at log time `expires_at`."""
-        group = self._groups.setdefault(until, [])
+        group = self._ids_by_expiry.setdefault(expires_at, [])
         heappush(group, id_)
         if group[0] == id_:
-            heappush(self._heads, (id_, until))
+            heappush(self._group_heads, (id_, expires_at))
 
-    def first(self, now: int) -> int | None:
+    def peek(self, now: int) -> int | None:
         """Return the lowest id of an item that has not expired, or None."""
-        heads = self._heads
+        heads = self._group_heads
         while heads and not self._is_valid(heads[0], now):
             heappop(heads)
         return heads[0][0] if heads else None
 
     def pop(self) -> int:
         """Remove and return the id that `peek` has just returned."""
-        id_, until = heappop(self._heads)
-        group = self._groups[until]
+        id_, until = heappop(self._group_heads)
+        group = self._ids_by_expiry[until]
         heappop(group)
         if group:
-            heappush(self._heads, (group[0], until))
+            heappush(self._group_heads, (group[0], until))
         else:
-            del self._groups[until]
+            del self._ids_by_expiry[until]
         return id_
 
     def in_order(self, now: int, limit: int) -> Iterator[int]:
         """Yield the lowest `limit` ids of items that have not expired, in order."""
-        heads = (head for head, _ in groupby(in_order(self._heads)) if self._is_valid(head, now))
-        return islice(merge(*(in_order(self._groups[until]) for _, until in islice(heads, limit))), limit)
+        heads = (head for head, _ in groupby(iter_heap_sorted(self._group_heads)) if self._is_valid(head, now))
+        return islice(
+            merge(*(iter_heap_sorted(self._ids_by_expiry[until]) for _, until in islice(heads, limit))), limit
+        )
 
-    def drop(self, executor: Executor, until: int) -> None:
+    def drop_group(self, executor: Executor, expires_at: int) -> None:
         """Remove all items that expire at exactly the log time `expires_at`."""
-        executor.let_go(self._groups.pop(until, []))
-        if len(self._heads) > SPARE + 2 * len(self._groups):
-            self._heads = [(group[0], each) for each, group in self._groups.items()]
-            heapify(self._heads)
+        executor.let_go(self._ids_by_expiry.pop(expires_at, []))
+        if len(self._group_heads) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(self._ids_by_expiry):
+            self._group_heads = [(group[0], each) for each, group in self._ids_by_expiry.items()]
+            heapify(self._group_heads)
 
     def clear(self, executor: Executor) -> None:
         """Remove all items from the index."""
-        executor.let_go(self._groups)
-        executor.let_go(self._heads)
-        self._groups = {}
-        self._heads = []
+        executor.let_go(self._ids_by_expiry)
+        executor.let_go(self._group_heads)
+        self._ids_by_expiry = {}
+        self._group_heads = []
 
     def _is_valid(self, head: tuple[int, int], now: int) -> bool:
         id_, until = head
-        group = self._groups.get(until)
+        group = self._ids_by_expiry.get(until)
         return until > now and group is not None and group[0] == id_
 
 
-def in_order(heap: list[T]) -> Iterator[T]:
+def iter_heap_sorted(heap: list[T]) -> Iterator[T]:
     """Yield the items of a heap in ascending order without modifying it.
 
     The cost depends only on the number of items yielded, not on the size of the heap.

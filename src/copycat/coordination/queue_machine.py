@@ -19,9 +19,9 @@ from typing import Any, Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from copycat.coordination.claim_pool import PoolClaim, PoolMachine
-from copycat.coordination.claim_queue import DELETED, UNKNOWN_AGE
-from copycat.coordination.queue_index import DeadIds, ExpiringItems, ReadyItems, in_order
+from copycat.coordination.permit_pool import PoolMachine, PoolRequest
+from copycat.coordination.queue_index import DeadIds, ExpiringItems, ReadyItems, iter_heap_sorted
+from copycat.coordination.wait_queue import DELETED, UNKNOWN_AGE
 from copycat.resource import (
     NO_RIGHT,
     Audience,
@@ -40,29 +40,29 @@ PUT: Final = 5  # value, delay in ms, limit on waiting items or 0 -> whether it 
 DONE: Final = 6  # token -> whether it was held
 REVIVE: Final = 7  # id of a dead item, or 0 for all -> the number of items affected
 DISCARD: Final = 8  # like REVIVE
-START: Final = 9  # token -> whether the item is held
+START_LEASE: Final = 9  # token -> whether the item is held
 WRITE: Final = 10  # token of an item to complete or 0, [value, delay in ms, ...] of items to put
 PUT_BACK: Final = 11  # token, delay in ms, whether the attempt counts, reason -> like DONE
 CLEAR: Final = 12  # -> the number of waiting items that were removed
-ADD: Final = 13  # limit on waiting items or 0, item fields -> whether it was put, or QUEUE_FULL
-PASS_ON: Final = 14  # like WRITE, but with ITEM_WIDTH fields for each item to put
+PUT_WITH_OPTIONS: Final = 13  # limit on waiting items or 0, item fields -> whether it was put, or QUEUE_FULL
+DONE_AND_PUT: Final = 14  # like WRITE, but with ITEM_WIDTH fields for each item to put
 DONE_ALL: Final = 15  # [token, ...] -> None, or the position of the first lost token, with nothing completed
-PASS_ALL_ON: Final = 24  # [token, ...] to complete, [item fields, ...] to put -> like DONE_ALL
+DONE_ALL_AND_PUT: Final = 24  # [token, ...] to complete, [item fields, ...] to put -> like DONE_ALL
 LISTEN: Final = 25  # DEAD_LETTERED or EMPTIED
 UNLISTEN: Final = 26  # like LISTEN
 
 SIZE: Final = 18  # -> the number of waiting items
-DEAD: Final = 19  # id -> [id, value, attempts, ...] for a page of the dead items after that id
-DEAD_AND_WHY: Final = 20  # like LIST_DEAD, but with [id, value, attempts, reason, ...]
-NEXT: Final = 21  # limit -> [id, value, attempts, age in ms, delay in ms, ...] of the first waiting items
-TAKEN: Final = 22  # limit -> [id, value, attempts, age in ms, session id, ...] of the longest-held items
-UNFINISHED: Final = 23  # -> the number of waiting and held items
+LIST_DEAD: Final = 19  # id -> [id, value, attempts, ...] for a page of the dead items after that id
+LIST_DEAD_WITH_REASONS: Final = 20  # like LIST_DEAD, but with [id, value, attempts, reason, ...]
+LIST_WAITING: Final = 21  # limit -> [id, value, attempts, age in ms, delay in ms, ...] of the first waiting items
+LIST_TAKEN: Final = 22  # limit -> [id, value, attempts, age in ms, session id, ...] of the longest-held items
+COUNT_UNFINISHED: Final = 23  # -> the number of waiting and held items
 LENGTHS: Final = 27  # -> the numbers of waiting items and of dead items
 
-SET_ASIDE: Final = 4  # event: id, value, attempts, reason
+DEAD_LETTERED: Final = 4  # event: id, value, attempts, reason
 EMPTIED: Final = 5  # event: no items are waiting or held
 
-TOO_MANY: Final = -1
+QUEUE_FULL: Final = -1
 
 ITEM_WIDTH: Final = 5
 """The number of fields per item in the commands that support a time to live and deduplication.
@@ -75,13 +75,13 @@ PAGE_ITEMS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 256 << 10
 """The limits on a page of items, which ends when it reaches either."""
 
-SPARE: Final = 64
+STALE_HEAP_ENTRIES_ALLOWED: Final = 64
 """The number of removed items, beyond one per item in the queue, that the ready heap may contain before pruning."""
 
-PASSED_OVER_MAX: Final = 1000
+EXPIRED_SKIPS_MAX: Final = 1000
 """Before version 5, a request skips at most this many expired items, and then waits until more are removed."""
 
-WHY_MAX: Final = 500
+REASON_CHARS_MAX: Final = 500
 """The maximum number of characters in the failure reason that is stored with an item."""
 
 
@@ -93,14 +93,14 @@ class QueueItem(Struct, gc=False):
 
     Attributes:
         attempts: The number of times that the item has been taken.
-        due: The log time before which the item may not be taken, or 0 if it has no delay.
-        since: The log time at which the item was last put, taken or returned. UNKNOWN_AGE before version 4.
+        ready_at: The log time before which the item may not be taken, or 0 if it has no delay.
+        state_changed_at: The log time at which the item was last put, taken or returned. UNKNOWN_AGE before version 4.
     """
 
     value: bytes
     attempts: int = 0
-    due: int = 0
-    since: int = UNKNOWN_AGE
+    ready_at: int = 0
+    state_changed_at: int = UNKNOWN_AGE
 
 
 class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
@@ -121,51 +121,51 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def __init__(self) -> None:
         super().__init__()
         self._items: dict[int, QueueItem] = {}  # by id; includes held items
-        self._dead: dict[int, QueueItem] = {}
-        self._reasons: dict[int, str] = {}  # the known failure reasons of dead items
-        self._marks = ItemMarks(self._expire, self._forget_id)
-        self._newest = 0  # the id of the most recently put item
+        self._dead_items: dict[int, QueueItem] = {}
+        self._failure_reasons: dict[int, str] = {}  # the known failure reasons of dead items
+        self._item_metadata = ItemMetadataTable(self._expire, self._forget_id)
+        self._last_item_id = 0  # the id of the most recently put item
         self._audience = Audience(may_miss=True)
-        self._ready = ReadyItems()
-        self._expiring = ExpiringItems()
+        self._ready_ids = ReadyItems()
+        self._expiring_ids = ExpiringItems()
         self._dead_ids = DeadIds()
 
     def __len__(self) -> int:
-        return len(self._items) + len(self._dead)
+        return len(self._items) + len(self._dead_items)
 
     def configure(self, executor: Executor) -> None:
         super().configure(executor)
         executor.register_command(PUT, self._put, many=self._put_many)
-        executor.register_command(DONE, self._done, check=self._check_done, needs=Right.LOCK, frees=True)
-        executor.register_command(START, self._start, needs=Right.LOCK, frees=True)
+        executor.register_command(DONE, self._complete_item, check=self._check_done, needs=Right.LOCK, frees=True)
+        executor.register_command(START_LEASE, self._start_lease, needs=Right.LOCK, frees=True)
         # A client with an item to complete already has the LOCK right.
         executor.register_command(WRITE, self._write, check=self._check_write)
         executor.register_command(REVIVE, self._revive)
         executor.register_command(DISCARD, self._discard, frees=True)
         executor.register_command(PUT_BACK, self._put_back_for_later, since=2, needs=Right.LOCK, frees=True)
         executor.register_command(CLEAR, self._clear, since=2, frees=True)
-        executor.register_command(ADD, self._add_one, since=3)
-        executor.register_command(PASS_ON, self._pass_on, check=self._check_pass_on, since=3)
+        executor.register_command(PUT_WITH_OPTIONS, self._put_with_options, since=3)
+        executor.register_command(DONE_AND_PUT, self._done_and_put, check=self._check_done_and_put, since=3)
         executor.register_command(
             DONE_ALL, self._done_all, check=self._check_done_all, since=4, needs=Right.LOCK, frees=True
         )
-        executor.register_command(PASS_ALL_ON, self._pass_all_on, check=self._check_pass_all_on, since=4)
+        executor.register_command(DONE_ALL_AND_PUT, self._done_all_and_put, check=self._check_done_all_and_put, since=4)
         executor.register_command(LISTEN, self._listen, since=4, needs=Right.READ)
         executor.register_command(UNLISTEN, self._unlisten, since=4, needs=NO_RIGHT, frees=True)
         executor.register_query(SIZE, self._size)
-        executor.register_query(DEAD, self._dead_behind)
-        executor.register_query(DEAD_AND_WHY, self._dead_and_why, since=2)
-        executor.register_query(NEXT, self._show_next, since=4)
-        executor.register_query(TAKEN, self._show_taken, since=4)
+        executor.register_query(LIST_DEAD, self._list_dead)
+        executor.register_query(LIST_DEAD_WITH_REASONS, self._list_dead_with_reasons, since=2)
+        executor.register_query(LIST_WAITING, self._list_waiting, since=4)
+        executor.register_query(LIST_TAKEN, self._list_taken, since=4)
         executor.register_query(LENGTHS, self._lengths, since=4)
-        executor.register_query(UNFINISHED, self._unfinished, since=4)
+        executor.register_query(COUNT_UNFINISHED, self._count_unfinished, since=4)
 
     def upgrade(self, version: int) -> None:
         super().upgrade(version)
-        if version == 5 and self._marks:
+        if version == 5 and self._item_metadata:
             # Members may differ in which expired items they have skipped, so the indexes are rebuilt from the items.
             self._rebuild_indexes()
-            self._serve()
+            self._serve_waiters()
 
     @found_sessions
     def close(self, session: Session) -> None:
@@ -174,41 +174,41 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
     def delete(self) -> None:
         self._audience.end(self._executor, DELETED)
-        for each in (self._items, self._dead, self._reasons, self._ready):
+        for each in (self._items, self._dead_items, self._failure_reasons, self._ready_ids):
             self._executor.let_go(each)
-        self._expiring.clear(self._executor)
+        self._expiring_ids.clear(self._executor)
         self._items = {}  # clear the items first, so that releasing the grants does not requeue them
         super().delete()
-        self._marks.clear(self._executor)
+        self._item_metadata.clear(self._executor)
 
     def snapshot(self) -> Iterator[Any]:
         """Return the pool's snapshot parts, followed by the items and their metadata."""
         copy, ages = self._executor.copy, array("q")  # an array is freed in one step, however large it is
 
-        def noted(entries: Iterator[tuple[int, QueueItem]]) -> Iterator[tuple[Any, ...]]:
+        def rows_collecting_ages(entries: Iterator[tuple[int, QueueItem]]) -> Iterator[tuple[Any, ...]]:
             for id_, item in entries:
-                if item.since != UNKNOWN_AGE:
-                    ages.extend((id_, item.since))
-                yield id_, item.value, item.attempts, item.due
+                if item.state_changed_at != UNKNOWN_AGE:
+                    ages.extend((id_, item.state_changed_at))
+                yield id_, item.value, item.attempts, item.ready_at
 
-        items = noted(copy(self._items))
+        items = rows_collecting_ages(copy(self._items))
         numbers = iter(ages)
-        dead = ((id_, item.value, item.attempts, item.due) for id_, item in copy(self._dead))
+        dead = ((id_, item.value, item.attempts, item.ready_at) for id_, item in copy(self._dead_items))
         times = zip(numbers, numbers, strict=True)
         return chain(
             super().snapshot(),
-            section("newest", [[self._newest]]),
+            section("newest", [[self._last_item_id]]),
             section("items", iter_parts(items)),
             section("dead", iter_parts(dead)),
-            section("reasons", iter_parts(copy(self._reasons))),
-            section("marks", self._marks.marks(self._executor)),
-            section("ids", self._marks.done(self._executor)),
+            section("reasons", iter_parts(copy(self._failure_reasons))),
+            section("marks", self._item_metadata.snapshot_items(self._executor)),
+            section("ids", self._item_metadata.snapshot_reserved_keys(self._executor)),
             section("history", iter_parts(times)),  # every release's `copycat export` skips these two sections
             section("audience", self._audience.snapshot()),
         )
 
     def _is_snapshot_exact(self) -> bool:
-        return self._executor.version >= 5 or not self._executor.overdue(self._expire)  # see `_has_enough`
+        return self._executor.version >= 5 or not self._executor.overdue(self._expire)  # see `_can_satisfy`
 
     def _count_ended_entries(self) -> int:
         return self._executor.overdue(self._expire)
@@ -216,32 +216,32 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def restore(self, parts: Iterable[Any]) -> None:
         super().restore(parts)
         self._rebuild_indexes()
-        self._dead_ids += sorted(self._dead)
+        self._dead_ids += sorted(self._dead_items)
 
     def _rebuild_indexes(self) -> None:
-        held = {claim.terms[2] for claim in self._held.values()}
-        ready = sorted([id_ for id_, item in self._items.items() if not item.due and id_ not in held])
-        self._ready = ReadyItems(() if self._marks else ready)
-        if self._marks:
+        held = {claim.terms[2] for claim in self._grants_by_token.values()}
+        ready = sorted([id_ for id_, item in self._items.items() if not item.ready_at and id_ not in held])
+        self._ready_ids = ReadyItems(() if self._item_metadata else ready)
+        if self._item_metadata:
             for id_ in ready:
-                self._make_ready(id_, self._marks.until(id_))
+                self._make_ready(id_, self._item_metadata.expires_at(id_))
 
     def restore_section(self, name: str, part: list[Any]) -> None:
         if name in ("items", "dead"):
-            items = self._items if name == "items" else self._dead
+            items = self._items if name == "items" else self._dead_items
             items.update(zip(part[::4], map(QueueItem, part[1::4], part[2::4], part[3::4]), strict=True))
         elif name == "history":
             items = self._items
             for id_, since in rows(part, 2):
-                items[id_].since = since
+                items[id_].state_changed_at = since
         elif name == "newest":
-            (self._newest,) = part
+            (self._last_item_id,) = part
         elif name == "reasons":
-            self._reasons.update(rows(part, 2))
+            self._failure_reasons.update(rows(part, 2))
         elif name == "marks":
-            self._marks.restore_marks(part)
+            self._item_metadata.restore_items(part)
         elif name == "ids":
-            self._marks.restore_done(part)
+            self._item_metadata.restore_reserved_keys(part)
         elif name == "audience":
             self._audience.restore(self._executor, part)
         else:
@@ -256,128 +256,128 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         if limit and self._size(commit) >= limit:
             return False
         self._add(value, delay_ms)
-        self._serve()
+        self._serve_waiters()
         return True
 
     def _put_many(self, commit: Commit, operations: list[list[Any]], results: list[Any]) -> None:
         """Apply a batch of plain puts on a fast path, if no worker is waiting."""
-        if self._line:
+        if self._wait_queue:
             return
         items = self._items
-        ready = self._ready
-        since = self._now()
+        ready = self._ready_ids
+        since = self._item_timestamp()
         for index, (_, _, _, value, delay_ms, limit) in enumerate(operations, commit.index):
             if value.__class__ is not bytes or not delay_ms.__class__ is limit.__class__ is int or delay_ms or limit:
                 break
-            id_ = self._newest = index if index > self._newest else self._newest + 1
+            id_ = self._last_item_id = index if index > self._last_item_id else self._last_item_id + 1
             items[id_] = QueueItem(value, 0, 0, since)
             heappush(ready, id_)
             results.append(True)
 
-    def _add_one(self, commit: Commit, limit: int, *item: Any) -> bool | int:
-        _check_marked(*item)
-        self._settle(item[3])
+    def _put_with_options(self, commit: Commit, limit: int, *item: Any) -> bool | int:
+        _check_item_with_options(*item)
+        self._free_key_if_expired(item[3])
         if type(limit) is not int or limit < 0:
             raise ValueError("the limit is how many may wait")
-        if self._is_taken(item[3]):
+        if self._is_duplicate(item[3]):
             return False
         if limit and self._size(commit) >= limit:
-            return TOO_MANY
-        self._add_marked(*item)
-        self._serve()
+            return QUEUE_FULL
+        self._add_with_options(*item)
+        self._serve_waiters()
         return True
 
-    def _settle(self, key: bytes | None) -> None:
+    def _free_key_if_expired(self, key: bytes | None) -> None:
         """Free a deduplication key if its item or its reservation has expired. Call this before putting an item."""
         if key is not None:
-            self._marks.settle(self._executor, key)
-            holder = self._marks.holder(key)
-            if holder is not None and self._marks.is_over(self._executor, holder):
+            self._item_metadata.free_key_if_due(self._executor, key)
+            holder = self._item_metadata.key_owner(key)
+            if holder is not None and self._item_metadata.is_expired(self._executor, holder):
                 self._remove_expired(holder)
 
-    def _is_taken(self, key: bytes | None) -> bool:
+    def _is_duplicate(self, key: bytes | None) -> bool:
         """Return whether a deduplication key blocks a new item. The key of a dead item does not, to allow a retry."""
-        holder = None if key is None else self._marks.holder(key)
-        return holder is not None and holder not in self._dead
+        holder = None if key is None else self._item_metadata.key_owner(key)
+        return holder is not None and holder not in self._dead_items
 
-    def _add_marked(self, value: bytes, delay_ms: int, ttl_ms: int, key: bytes | None, keep_ms: int) -> None:
+    def _add_with_options(self, value: bytes, delay_ms: int, ttl_ms: int, key: bytes | None, keep_ms: int) -> None:
         """Add an item with an optional time to live and deduplication key. It replaces a dead item with that key."""
-        holder = None if key is None else self._marks.holder(key)
+        holder = None if key is None else self._item_metadata.key_owner(key)
         if holder is not None:
             self._discard(None, holder)
         self._add(value, delay_ms, self._executor.time + ttl_ms if ttl_ms else 0)
-        self._marks.begin(self._executor, self._newest, key, keep_ms, ttl_ms)
+        self._item_metadata.add(self._executor, self._last_item_id, key, keep_ms, ttl_ms)
 
     def _expire(self, id_: int) -> None:
         """Remove a waiting item whose time to live has elapsed. A timer calls this."""
         self._remove_expired(id_)
-        ready = self._ready
+        ready = self._ready_ids
         items = self._items
         for _ in range(2):  # pop up to two, so that ids that were removed out of order do not accumulate
             if ready and ready[0] not in items:
                 heappop(ready)
-        if len(ready) > SPARE + 2 * len(items):
+        if len(ready) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(items):
             ready[:] = sorted(items.keys() & ready)
-        self._serve()  # before version 5, a request may be waiting because it reached EXPIRED_SKIPS_MAX
+        self._serve_waiters()  # before version 5, a request may be waiting because it reached EXPIRED_SKIPS_MAX
 
     def _forget_id(self, key: bytes) -> None:
         """Free the deduplication key of a completed item when its reservation ends. A timer calls this."""
-        self._marks.forget(key)
+        self._item_metadata.free_key(key)
 
     def _remove_expired(self, id_: int) -> None:
-        self._expiring.drop(self._executor, self._marks.until(id_))
+        self._expiring_ids.drop_group(self._executor, self._item_metadata.expires_at(id_))
         self._remove(id_)
 
     def _remove(self, id_: int, *, is_done: bool = False) -> None:
         del self._items[id_]
-        self._marks.remove(self._executor, id_, is_done=is_done)
-        self._tell_if_empty()
+        self._item_metadata.remove(self._executor, id_, is_done=is_done)
+        self._notify_if_empty()
 
-    def _now(self) -> int:
+    def _item_timestamp(self) -> int:
         """Return the value for `QueueItem.since`: the log time, or UNKNOWN_AGE before version 4."""
         return self._executor.time if self._executor.version >= 4 else UNKNOWN_AGE
 
-    def _add(self, value: bytes, delay_ms: int, until: int = 0) -> None:
+    def _add(self, value: bytes, delay_ms: int, expires_at: int = 0) -> None:
         # Ids must increase even if several items are put at the same index.
-        id_ = self._newest = max(self._executor.index, self._newest + 1)
+        id_ = self._last_item_id = max(self._executor.index, self._last_item_id + 1)
         if delay_ms:
             self._executor.schedule(delay_ms, self._ripen, id_)
-            self._items[id_] = QueueItem(value, 0, self._executor.time + delay_ms, self._now())
+            self._items[id_] = QueueItem(value, 0, self._executor.time + delay_ms, self._item_timestamp())
         else:
-            self._items[id_] = QueueItem(value, 0, 0, self._now())
-            self._make_ready(id_, until)
+            self._items[id_] = QueueItem(value, 0, 0, self._item_timestamp())
+            self._make_ready(id_, expires_at)
 
-    def _make_ready(self, id_: int, until: int) -> None:
+    def _make_ready(self, id_: int, expires_at: int) -> None:
         """Index an item as ready to be taken. `expires_at` is the log time of its expiry, or 0 for no expiry."""
-        if until and self._executor.version >= 5:
-            self._expiring.add(id_, until)
+        if expires_at and self._executor.version >= 5:
+            self._expiring_ids.add(id_, expires_at)
             return
-        heappush(self._ready, id_)
+        heappush(self._ready_ids, id_)
 
     def _ripen(self, id_: int) -> None:
         """Make a delayed item available to workers when its delay has elapsed. A timer calls this."""
         item = self._items.get(id_)
         if item is None:
             return  # the item has been removed, for example by `clear`
-        self._items[id_] = replace(item, due=0)
-        self._make_ready(id_, self._marks.until(id_))
-        self._serve()
+        self._items[id_] = replace(item, ready_at=0)
+        self._make_ready(id_, self._item_metadata.expires_at(id_))
+        self._serve_waiters()
 
-    def _done(self, commit: Commit, token: int) -> bool:
+    def _complete_item(self, commit: Commit, token: int) -> bool:
         if self._check_done(commit, token) is not None:
             return False
-        claim = self._held[token]
+        claim = self._grants_by_token[token]
         self._remove(claim.terms[2], is_done=True)
-        self._give_back(claim)
+        self._end_grant(claim)
         return True
 
     def _write(self, commit: Commit, token: int, items: list[Any]) -> int | None:
         refusal = self._check_write(commit, token, items)
         if refusal is None:
-            self._done(commit, token)
+            self._complete_item(commit, token)
             for item in rows(items, 2):
                 self._add(*item)
-            self._serve()
+            self._serve_waiters()
         return refusal
 
     def _check_write(self, commit: Commit, token: int, items: list[Any]) -> int | None:
@@ -385,68 +385,70 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             _check_item(*item)
         return self._check_done(commit, token) if token else None
 
-    def _pass_on(self, commit: Commit, token: int, items: list[Any]) -> int | None:
-        refusal = self._check_pass_on(commit, token, items)
+    def _done_and_put(self, commit: Commit, token: int, items: list[Any]) -> int | None:
+        refusal = self._check_done_and_put(commit, token, items)
         if refusal is None:
-            self._done(commit, token)
+            self._complete_item(commit, token)
             self._add_all(items)
         return refusal
 
     def _add_all(self, items: list[Any]) -> None:
         for item in rows(items, ITEM_WIDTH):
-            self._settle(item[3])
-            if not self._is_taken(item[3]):
-                self._add_marked(*item)
-        self._serve()
+            self._free_key_if_expired(item[3])
+            if not self._is_duplicate(item[3]):
+                self._add_with_options(*item)
+        self._serve_waiters()
 
-    def _check_pass_on(self, commit: Commit, token: int, items: list[Any]) -> int | None:
+    def _check_done_and_put(self, commit: Commit, token: int, items: list[Any]) -> int | None:
         for item in rows(items, ITEM_WIDTH):
-            _check_marked(*item)
+            _check_item_with_options(*item)
         return self._check_write(commit, token, [])
 
     def _done_all(self, commit: Commit, tokens: list[int]) -> int | None:
-        return self._pass_all_on(commit, tokens, [])
+        return self._done_all_and_put(commit, tokens, [])
 
     def _check_done_all(self, commit: Commit, tokens: list[int]) -> int | None:
         if tokens.__class__ is not list or len({token for token in tokens if type(token) is int}) < len(tokens):
             raise TypeError("what is done is a list of tokens, each of them once")
         return next((place for place, token in enumerate(tokens) if self._check_done(commit, token) is not None), None)
 
-    def _pass_all_on(self, commit: Commit, tokens: list[int], items: list[Any]) -> int | None:
-        refusal = self._check_pass_all_on(commit, tokens, items)
+    def _done_all_and_put(self, commit: Commit, tokens: list[int], items: list[Any]) -> int | None:
+        refusal = self._check_done_all_and_put(commit, tokens, items)
         if refusal is None:
             for token in tokens:
-                self._done(commit, token)
+                self._complete_item(commit, token)
             self._add_all(items)
         return refusal
 
-    def _check_pass_all_on(self, commit: Commit, tokens: list[int], items: list[Any]) -> int | None:
-        self._check_pass_on(commit, 0, items)
+    def _check_done_all_and_put(self, commit: Commit, tokens: list[int], items: list[Any]) -> int | None:
+        self._check_done_and_put(commit, 0, items)
         return self._check_done_all(commit, tokens)
 
     def _put_back_for_later(self, commit: Commit, token: int, delay_ms: int, counts: Any, why: Any) -> bool:
         if type(delay_ms) is not int or type(counts) is not bool or type(why) is not str:
             raise TypeError("an item is put back with a delay, whether that was an attempt, and why")
-        if delay_ms < 0 or len(why) > WHY_MAX:
-            raise ValueError(f"an item is put back now or later, and a reason has {WHY_MAX} characters at most")
+        if delay_ms < 0 or len(why) > REASON_CHARS_MAX:
+            raise ValueError(
+                f"an item is put back now or later, and a reason has {REASON_CHARS_MAX} characters at most"
+            )
         if self._check_done(commit, token) is not None:
             return False
-        claim = self._held[token]
+        claim = self._grants_by_token[token]
         _, attempts, id_ = claim.terms
         item = self._items[id_]
         if counts and item.attempts >= attempts:
-            self._reasons[id_] = why
-            self._set_aside(id_)
+            self._failure_reasons[id_] = why
+            self._dead_letter(id_)
         else:
             due = self._executor.time + delay_ms if delay_ms else 0
             self._items[id_] = QueueItem(item.value, item.attempts - (not counts), due)
-        self._give_back(claim)
-        self._serve()
+        self._end_grant(claim)
+        self._serve_waiters()
         return True
 
     def _clear(self, commit: Commit) -> int:
         """Remove all waiting items, and return their number. Held items are unaffected."""
-        held = {claim.terms[2] for claim in self._held.values()}
+        held = {claim.terms[2] for claim in self._grants_by_token.values()}
         size = self._size(commit)
         # Earlier versions must preserve the insertion order, because it is visible in their snapshots.
         places = sorted(held) if self._executor.version >= 4 else filter(held.__contains__, self._items if held else ())
@@ -454,19 +456,19 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._executor.let_go(self._items)
         self._items = kept
         self._executor.cancel_all(self._expire)
-        self._marks.keep(self._executor, held | self._dead.keys())
-        self._executor.let_go(self._ready)
-        self._ready = ReadyItems()
-        self._expiring.clear(self._executor)
-        self._tell_if_empty()
+        self._item_metadata.retain_only(self._executor, held | self._dead_items.keys())
+        self._executor.let_go(self._ready_ids)
+        self._ready_ids = ReadyItems()
+        self._expiring_ids.clear(self._executor)
+        self._notify_if_empty()
         return size
 
-    def _start(self, commit: Commit, token: int) -> bool:
+    def _start_lease(self, commit: Commit, token: int) -> bool:
         """Start the lease timer of a held item, and return whether the session holds the item.
 
         The worker sends this command when it receives the item, so the lease cannot expire before the worker has it.
         """
-        claim = self._held.get(token)
+        claim = self._grants_by_token.get(token)
         if claim is None or claim.session.id != commit.session.id:
             return False
         lease_ms, *_ = claim.terms
@@ -475,45 +477,45 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return True
 
     def _check_done(self, commit: Commit, token: int) -> int | None:
-        claim = self._held.get(token)
+        claim = self._grants_by_token.get(token)
         return None if claim is not None and claim.session.id == commit.session.id else 0
 
     def _revive(self, commit: Commit, id_: int) -> int:
-        dead = self._take_dead(id_)
+        dead = self._pop_dead_items(id_)
         for each, item in dead.items():
-            self._items[each] = QueueItem(item.value, since=self._now())
-            heappush(self._ready, each)
-        self._serve()
+            self._items[each] = QueueItem(item.value, state_changed_at=self._item_timestamp())
+            heappush(self._ready_ids, each)
+        self._serve_waiters()
         return len(dead)
 
     def _discard(self, _commit: Commit | None, id_: int) -> int:
-        dead = self._take_dead(id_)
+        dead = self._pop_dead_items(id_)
         for each in dead:
-            self._marks.remove(self._executor, each)
+            self._item_metadata.remove(self._executor, each)
         return len(dead)
 
-    def _take_dead(self, id_: int) -> dict[int, QueueItem]:
+    def _pop_dead_items(self, id_: int) -> dict[int, QueueItem]:
         if type(id_) is not int:
             raise TypeError("the id of an item is a whole number")
         if id_:
-            item = self._dead.pop(id_, None)
+            item = self._dead_items.pop(id_, None)
             if item is None:
                 return {}
-            self._reasons.pop(id_, None)
+            self._failure_reasons.pop(id_, None)
             del self._dead_ids[bisect_left(self._dead_ids, id_)]
             return {id_: item}
-        dead, self._dead = self._dead, {}
-        self._reasons.clear()
+        dead, self._dead_items = self._dead_items, {}
+        self._failure_reasons.clear()
         self._dead_ids.clear()
         return dead
 
-    def _set_aside(self, id_: int) -> None:
-        item = self._dead[id_] = replace(self._items.pop(id_), since=UNKNOWN_AGE)
+    def _dead_letter(self, id_: int) -> None:
+        item = self._dead_items[id_] = replace(self._items.pop(id_), state_changed_at=UNKNOWN_AGE)
         insort(self._dead_ids, id_)
-        self._marks.stay(id_)
-        why = self._reasons.get(id_, "")
-        self._audience.publish(self._executor, SET_ASIDE, SET_ASIDE, id_, item.value, item.attempts, why)
-        self._tell_if_empty()
+        self._item_metadata.clear_ttl(id_)
+        why = self._failure_reasons.get(id_, "")
+        self._audience.publish(self._executor, DEAD_LETTERED, DEAD_LETTERED, id_, item.value, item.attempts, why)
+        self._notify_if_empty()
 
     # -- queries and listeners -----------------------------------------------------------------------------------------
 
@@ -523,13 +525,15 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _unlisten(self, commit: Commit, event: int) -> None:
         self._audience.remove(commit, _checked_event(event))
 
-    def _tell_if_empty(self) -> None:
+    def _notify_if_empty(self) -> None:
         if not self._items:
             self._audience.publish(self._executor, EMPTIED, EMPTIED)
 
     def lengths(self) -> tuple[int, int]:
         """Return the number of waiting items and the number of dead items."""
-        return len(self._items) - len(self._held) - self._executor.overdue(self._expire), len(self._dead)
+        return len(self._items) - len(self._grants_by_token) - self._executor.overdue(self._expire), len(
+            self._dead_items
+        )
 
     def _lengths(self, _commit: Commit) -> list[int]:
         return [*self.lengths()]
@@ -537,22 +541,22 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _size(self, _commit: Commit) -> int:
         return self.lengths()[0]
 
-    def _unfinished(self, commit: Commit) -> int:
-        return self._size(commit) + len(self._held)
+    def _count_unfinished(self, commit: Commit) -> int:
+        return self._size(commit) + len(self._grants_by_token)
 
-    def _show_next(self, _commit: Commit, limit: int) -> list[Any]:
+    def _list_waiting(self, _commit: Commit, limit: int) -> list[Any]:
         """Return a page of the waiting items: the ready items in delivery order, and then the delayed items by id."""
         items = self._items
         now = self._executor.time
-        ready = merge(in_order(self._ready), self._expiring.in_order(now, min(limit, PAGE_ITEMS_MAX)))
-        places = chain(ready, (id_ for id_, item in items.items() if item.due))
-        waiting = (id_ for id_ in places if id_ in items and not self._marks.is_over(self._executor, id_))
-        return self._show_items(((id_, max(0, items[id_].due - now)) for id_ in waiting), limit)
+        ready = merge(iter_heap_sorted(self._ready_ids), self._expiring_ids.in_order(now, min(limit, PAGE_ITEMS_MAX)))
+        places = chain(ready, (id_ for id_, item in items.items() if item.ready_at))
+        waiting = (id_ for id_ in places if id_ in items and not self._item_metadata.is_expired(self._executor, id_))
+        return self._build_page(((id_, max(0, items[id_].ready_at - now)) for id_ in waiting), limit)
 
-    def _show_taken(self, _commit: Commit, limit: int) -> list[Any]:
-        return self._show_items(((claim.terms[2], claim.session.id) for claim in self._held.values()), limit)
+    def _list_taken(self, _commit: Commit, limit: int) -> list[Any]:
+        return self._build_page(((claim.terms[2], claim.session.id) for claim in self._grants_by_token.values()), limit)
 
-    def _show_items(self, found: Iterable[tuple[int, int]], limit: int) -> list[Any]:
+    def _build_page(self, found: Iterable[tuple[int, int]], limit: int) -> list[Any]:
         """Build a page of [id, value, attempts, age in ms, extra field] rows.
 
         Args:
@@ -563,27 +567,35 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         now = self._executor.time
         for id_, last in islice(found, min(limit, PAGE_ITEMS_MAX)):
             item = self._items[id_]
-            page += id_, item.value, item.attempts, UNKNOWN_AGE if item.since == UNKNOWN_AGE else now - item.since, last
+            page += (
+                id_,
+                item.value,
+                item.attempts,
+                UNKNOWN_AGE if item.state_changed_at == UNKNOWN_AGE else now - item.state_changed_at,
+                last,
+            )
             size += len(item.value)
             if size >= PAGE_BYTES_MAX:
                 break
         return page
 
-    def _dead_behind(self, _commit: Commit, id_: int) -> list[Any]:
-        return [field for each, item in self._page(id_) for field in (each, item.value, item.attempts)]
+    def _list_dead(self, _commit: Commit, id_: int) -> list[Any]:
+        return [field for each, item in self._iter_dead_page(id_) for field in (each, item.value, item.attempts)]
 
-    def _dead_and_why(self, _commit: Commit, id_: int) -> list[Any]:
-        why = self._reasons
+    def _list_dead_with_reasons(self, _commit: Commit, id_: int) -> list[Any]:
+        why = self._failure_reasons
         return [
-            field for each, item in self._page(id_) for field in (each, item.value, item.attempts, why.get(each, ""))
+            field
+            for each, item in self._iter_dead_page(id_)
+            for field in (each, item.value, item.attempts, why.get(each, ""))
         ]
 
-    def _page(self, id_: int) -> Iterator[tuple[int, QueueItem]]:
+    def _iter_dead_page(self, id_: int) -> Iterator[tuple[int, QueueItem]]:
         """Yield one page of the dead items whose ids are greater than `id_`."""
         size = 0
         first = bisect_right(self._dead_ids, id_)
         for each in self._dead_ids[first : first + PAGE_ITEMS_MAX]:
-            item = self._dead[each]
+            item = self._dead_items[each]
             yield each, item
             size += len(item.value)
             if size >= PAGE_BYTES_MAX:
@@ -592,40 +604,42 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     # -- PoolMachine hooks ---------------------------------------------------------------------------------------------
 
     # Takes this machine's request parameters.
-    def _check(self, lease_ms: int, attempts: int) -> None:  # type: ignore[override]
+    def _validate_terms(self, lease_ms: int, attempts: int) -> None:  # type: ignore[override]
         if type(lease_ms) is not int or type(attempts) is not int:
             raise TypeError("a lease and the number of attempts are whole numbers")
         if lease_ms < 0 or attempts < 1:
             raise ValueError("a lease is not negative, and an item has one attempt at least")
 
-    def _has_enough(self, claim: PoolClaim) -> bool:
-        ready = self._ready
+    def _can_satisfy(self, claim: PoolRequest) -> bool:
+        ready = self._ready_ids
         items = self._items
         # Only before version 5 does `_ready_ids` contain expired items. Snapshots do not record which of them earlier
         # requests have skipped, so a restored member may give a different result. The loop remains because old logs
         # must replay as before.
-        passed_over = 0
-        while ready and ((is_gone := ready[0] not in items) or self._marks.is_over(self._executor, ready[0])):
-            if passed_over == PASSED_OVER_MAX:
+        skipped = 0
+        while ready and (
+            (is_gone := ready[0] not in items) or self._item_metadata.is_expired(self._executor, ready[0])
+        ):
+            if skipped == EXPIRED_SKIPS_MAX:
                 return False
-            passed_over += not is_gone
+            skipped += not is_gone
             heappop(ready)
-        return bool(ready) or self._expiring.first(self._executor.time) is not None
+        return bool(ready) or self._expiring_ids.peek(self._executor.time) is not None
 
-    def _take(self, claim: PoolClaim) -> list[Any]:
+    def _take_from_pool(self, claim: PoolRequest) -> list[Any]:
         lease_ms, _ = claim.terms
-        ready = self._ready
-        expiring = self._expiring.first(self._executor.time)
-        id_ = heappop(ready) if expiring is None or (ready and ready[0] < expiring) else self._expiring.pop()
+        ready = self._ready_ids
+        expiring = self._expiring_ids.peek(self._executor.time)
+        id_ = heappop(ready) if expiring is None or (ready and ready[0] < expiring) else self._expiring_ids.pop()
         claim.terms = (*claim.terms, id_)
-        self._marks.rest(self._executor, id_)
+        self._item_metadata.cancel_expiry_timer(self._executor, id_)
         was = self._items[id_]
-        item = self._items[id_] = QueueItem(was.value, was.attempts + 1, was.due, self._now())
+        item = self._items[id_] = QueueItem(was.value, was.attempts + 1, was.ready_at, self._item_timestamp())
         return [item.attempts, lease_ms, item.value]
 
     def _withdraw(self, commit: Commit, request: int) -> None:
         """Withdraw a request. If it was already granted, the worker never used the item, so undo the attempt."""
-        claim = self._holdings.get(commit.session.id, {}).get((commit.session.id, commit.instance, request))
+        claim = self._grants_by_session.get(commit.session.id, {}).get((commit.session.id, commit.instance, request))
         if claim is not None:
             item = self._items[claim.terms[2]]
             self._items[claim.terms[2]] = replace(item, attempts=item.attempts - 1)
@@ -633,10 +647,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
     def _end_lease(self, token: int) -> None:
         """Take a held item back from its worker because the lease has expired. A timer calls this."""
-        self._give_back(self._held[token])
-        self._serve()
+        self._end_grant(self._grants_by_token[token])
+        self._serve_waiters()
 
-    def _put_back(self, claim: PoolClaim) -> None:
+    def _return_to_pool(self, claim: PoolRequest) -> None:
         """Requeue or dead-letter the item of a request that has ended, unless the item was completed."""
         if claim.timer is not None:
             claim.timer.cancel()
@@ -644,28 +658,28 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         item = self._items.get(id_)
         if item is None:
             return
-        if not item.due and item.attempts >= attempts:
-            self._set_aside(id_)
+        if not item.ready_at and item.attempts >= attempts:
+            self._dead_letter(id_)
             return
         if self._executor.version >= 4:
-            self._marks.stay(id_)
-            self._items[id_] = replace(item, since=self._executor.time)
-        elif not self._marks.wait(self._executor, id_):
+            self._item_metadata.clear_ttl(id_)
+            self._items[id_] = replace(item, state_changed_at=self._executor.time)
+        elif not self._item_metadata.schedule_expiry(self._executor, id_):
             self._remove(id_)
             return
-        if item.due:
-            self._executor.schedule(item.due - self._executor.time, self._ripen, id_)
+        if item.ready_at:
+            self._executor.schedule(item.ready_at - self._executor.time, self._ripen, id_)
         else:
-            heappush(self._ready, id_)
+            heappush(self._ready_ids, id_)
 
 
 def _checked_event(event: object) -> int:
-    if type(event) is not int or event not in (SET_ASIDE, EMPTIED):
+    if type(event) is not int or event not in (DEAD_LETTERED, EMPTIED):
         raise ValueError("a queue tells of items that are set aside, and that it is empty")
     return event
 
 
-def _check_marked(value: object, delay_ms: int, ttl_ms: Any, key: object, keep_ms: Any) -> None:
+def _check_item_with_options(value: object, delay_ms: int, ttl_ms: Any, key: object, keep_ms: Any) -> None:
     """Validate the fields of an item that may have a time to live and a deduplication key."""
     _check_item(value, delay_ms)
     if type(ttl_ms) is not int or type(keep_ms) is not int or not (key is None or key.__class__ is bytes):
@@ -682,7 +696,7 @@ def _check_item(value: object, delay_ms: object) -> None:
         raise ValueError("an item is put now or later")
 
 
-class Mark(NamedTuple):
+class ItemMetadata(NamedTuple):
     """The deduplication key and the expiry of one queue item.
 
     Attributes:
@@ -694,15 +708,15 @@ class Mark(NamedTuple):
 
     key: bytes | None
     keep_ms: int
-    until: int = 0
+    expires_at: int = 0
     timer: int = 0
 
 
-class _Holders(dict[bytes, int], Derived):
+class _ItemIdsByKey(dict[bytes, int], Derived):
     """The id of the item that owns each deduplication key."""
 
 
-class ItemMarks:
+class ItemMetadataTable:
     """Tracks the deduplication keys and the times to live of a queue's items.
 
     A deduplication key belongs to one item at a time, and blocks other items with the same key. It stays reserved while
@@ -715,126 +729,128 @@ class ItemMarks:
         on_key_expired: A state machine method, called with a key when its reservation ends. It should call `free_key`.
     """
 
-    def __init__(self, expire: Callable[[int], None], forget: Callable[[bytes], None]) -> None:
-        self._expire = expire
-        self._forget = forget
-        self._marks: dict[int, Mark] = {}
-        self._holders = _Holders()
-        self._done: dict[bytes, int] = {}  # the reserved keys of completed items, with their timer ids
+    def __init__(self, on_item_expired: Callable[[int], None], on_key_expired: Callable[[bytes], None]) -> None:
+        self._on_item_expired = on_item_expired
+        self._on_key_expired = on_key_expired
+        self._by_item_id: dict[int, ItemMetadata] = {}
+        self._item_ids_by_key = _ItemIdsByKey()
+        self._reserved_keys: dict[bytes, int] = {}  # the reserved keys of completed items, with their timer ids
 
     def __len__(self) -> int:
-        return len(self._marks)
+        return len(self._by_item_id)
 
-    def begin(self, executor: Executor, place: int, key: bytes | None, keep_ms: int, ttl_ms: int) -> None:
+    def add(self, executor: Executor, item_id: int, key: bytes | None, keep_ms: int, ttl_ms: int) -> None:
         """Record the deduplication key and the time to live of a newly put item."""
         if key is not None:
-            self._holders[key] = place
+            self._item_ids_by_key[key] = item_id
         if key is not None or ttl_ms:
-            self._marks[place] = Mark(key, keep_ms, executor.time + ttl_ms if ttl_ms else 0)
-            self.wait(executor, place)
+            self._by_item_id[item_id] = ItemMetadata(key, keep_ms, executor.time + ttl_ms if ttl_ms else 0)
+            self.schedule_expiry(executor, item_id)
 
-    def holder(self, key: bytes) -> int | None:
+    def key_owner(self, key: bytes) -> int | None:
         """Return the id of the item that owns `key`, 0 if a completed item still reserves it, or None if it is free."""
-        return 0 if key in self._done else self._holders.get(key)
+        return 0 if key in self._reserved_keys else self._item_ids_by_key.get(key)
 
-    def until(self, place: int) -> int:
+    def expires_at(self, item_id: int) -> int:
         """Return the log time at which a waiting item expires, or 0 if it never does."""
-        mark = self._marks.get(place)
-        return 0 if mark is None else mark.until
+        mark = self._by_item_id.get(item_id)
+        return 0 if mark is None else mark.expires_at
 
-    def is_over(self, executor: Executor, place: int) -> bool:
+    def is_expired(self, executor: Executor, item_id: int) -> bool:
         """Return whether a waiting item has expired, but is not yet removed because many items expired together."""
-        mark = self._marks.get(place)
-        return mark is not None and mark.timer != 0 and mark.until <= executor.time
+        mark = self._by_item_id.get(item_id)
+        return mark is not None and mark.timer != 0 and mark.expires_at <= executor.time
 
-    def settle(self, executor: Executor, key: bytes) -> None:
+    def free_key_if_due(self, executor: Executor, key: bytes) -> None:
         """Free the key of a completed item if its reservation has ended, even if its timer has not fired yet."""
-        timer = executor.timer(self._done.get(key, 0))
+        timer = executor.timer(self._reserved_keys.get(key, 0))
         if timer is not None and timer.due <= executor.time:
             timer.cancel()
-            self.forget(key)
+            self.free_key(key)
 
-    def wait(self, executor: Executor, place: int) -> bool:
+    def schedule_expiry(self, executor: Executor, item_id: int) -> bool:
         """Schedule the expiry of an item that starts to wait. Return False if its time to live has already elapsed."""
-        mark = self._marks.get(place)
-        if mark is None or not mark.until:
+        mark = self._by_item_id.get(item_id)
+        if mark is None or not mark.expires_at:
             return True
-        rest_ms = mark.until - executor.time
+        rest_ms = mark.expires_at - executor.time
         if rest_ms <= 0:
             return False
-        self._marks[place] = mark._replace(timer=executor.schedule(rest_ms, self._expire, place).id)
+        self._by_item_id[item_id] = mark._replace(timer=executor.schedule(rest_ms, self._on_item_expired, item_id).id)
         return True
 
-    def rest(self, executor: Executor, place: int) -> None:
+    def cancel_expiry_timer(self, executor: Executor, item_id: int) -> None:
         """Cancel the expiry timer of an item that a worker has taken."""
-        mark = self._marks.get(place)
+        mark = self._by_item_id.get(item_id)
         if mark is not None and mark.timer:
-            _cancel(executor, mark.timer)
-            self._marks[place] = mark._replace(timer=0)
+            _cancel_timer(executor, mark.timer)
+            self._by_item_id[item_id] = mark._replace(timer=0)
 
-    def stay(self, place: int) -> None:
+    def clear_ttl(self, item_id: int) -> None:
         """Remove an item's time to live, because the item was taken in time or has been dead-lettered."""
-        mark = self._marks.get(place)
+        mark = self._by_item_id.get(item_id)
         if mark is None:
             return
         if mark.key is None:
-            del self._marks[place]
+            del self._by_item_id[item_id]
         else:
-            self._marks[place] = mark._replace(until=0)
+            self._by_item_id[item_id] = mark._replace(expires_at=0)
 
-    def remove(self, executor: Executor, place: int, *, is_done: bool = False) -> None:
+    def remove(self, executor: Executor, item_id: int, *, is_done: bool = False) -> None:
         """Stop tracking a removed item. If the item is done, its key stays reserved for its `keep_ms`."""
-        mark = self._marks.pop(place, None)
+        mark = self._by_item_id.pop(item_id, None)
         if mark is None:
             return
         if mark.timer:
-            _cancel(executor, mark.timer)
+            _cancel_timer(executor, mark.timer)
         if mark.key is not None:
-            del self._holders[mark.key]
+            del self._item_ids_by_key[mark.key]
             if is_done and mark.keep_ms:
-                self._done[mark.key] = executor.schedule(mark.keep_ms, self._forget, mark.key).id
+                self._reserved_keys[mark.key] = executor.schedule(mark.keep_ms, self._on_key_expired, mark.key).id
 
-    def forget(self, key: bytes) -> None:
+    def free_key(self, key: bytes) -> None:
         """End the reservation of a completed item's deduplication key."""
-        del self._done[key]
+        del self._reserved_keys[key]
 
-    def keep(self, executor: Executor, places: Set[int]) -> None:
+    def retain_only(self, executor: Executor, item_ids: Set[int]) -> None:
         """Stop tracking all items except those in `item_ids`."""
-        marks = self._marks
-        holders = self._holders
-        self._marks = {place: marks[place] for place in sorted(places & marks.keys())}
-        self._holders = _Holders((mark.key, place) for place, mark in self._marks.items() if mark.key is not None)
+        marks = self._by_item_id
+        holders = self._item_ids_by_key
+        self._by_item_id = {place: marks[place] for place in sorted(item_ids & marks.keys())}
+        self._item_ids_by_key = _ItemIdsByKey(
+            (mark.key, place) for place, mark in self._by_item_id.items() if mark.key is not None
+        )
         executor.let_go(marks)
         executor.let_go(holders)
 
     def clear(self, executor: Executor) -> None:
         """Discard all metadata, because the queue was deleted."""
-        self.keep(executor, frozenset())
-        executor.let_go(self._done)
+        self.retain_only(executor, frozenset())
+        executor.let_go(self._reserved_keys)
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def marks(self, executor: Executor) -> Iterator[list[Any]]:
+    def snapshot_items(self, executor: Executor) -> Iterator[list[Any]]:
         """Return the snapshot parts that contain each item's deduplication key and expiry."""
-        return iter_parts((place, *mark) for place, mark in executor.copy(self._marks))
+        return iter_parts((place, *mark) for place, mark in executor.copy(self._by_item_id))
 
-    def done(self, executor: Executor) -> Iterator[list[Any]]:
+    def snapshot_reserved_keys(self, executor: Executor) -> Iterator[list[Any]]:
         """Return the snapshot parts that contain the reserved keys of completed items."""
-        return iter_parts(executor.copy(self._done))
+        return iter_parts(executor.copy(self._reserved_keys))
 
-    def restore_marks(self, part: list[Any]) -> None:
+    def restore_items(self, part: list[Any]) -> None:
         """Load one of the parts that `snapshot_items` returned."""
         for place, *mark in rows(part, 5):
-            self._marks[place] = Mark(*mark)
+            self._by_item_id[place] = ItemMetadata(*mark)
             if mark[0] is not None:
-                self._holders[mark[0]] = place
+                self._item_ids_by_key[mark[0]] = place
 
-    def restore_done(self, part: list[Any]) -> None:
+    def restore_reserved_keys(self, part: list[Any]) -> None:
         """Load one of the parts that `snapshot_reserved_keys` returned."""
-        self._done.update(rows(part, 2))
+        self._reserved_keys.update(rows(part, 2))
 
 
-def _cancel(executor: Executor, timer_id: int) -> None:
+def _cancel_timer(executor: Executor, timer_id: int) -> None:
     timer = executor.timer(timer_id)
     if timer is not None:
         timer.cancel()

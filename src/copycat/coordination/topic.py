@@ -39,17 +39,17 @@ M = TypeVar("M")
 PUBLISH: Final = 1  # message -> the number of receiving handles
 LISTEN: Final = 2
 UNLISTEN: Final = 3
-PUBLISH_ABOUT: Final = 4  # key, message -> the number of receiving handles
-LISTEN_ABOUT: Final = 5  # key
-UNLISTEN_ABOUT: Final = 6  # key
+PUBLISH_KEYED: Final = 4  # key, message -> the number of receiving handles
+LISTEN_TO_KEY: Final = 5  # key
+UNLISTEN_TO_KEY: Final = 6  # key
 
-LISTENERS: Final = 16  # -> how many handles listen
+COUNT_LISTENERS: Final = 16  # -> how many handles listen
 
 MESSAGE: Final = 1  # event: message
 DELETED: Final = 2  # event: sent to every listening handle when the topic is deleted
-ABOUT: Final = 3  # event, for the listeners of a single key: key, message
+KEYED_MESSAGE: Final = 3  # event, for the listeners of a single key: key, message
 
-BEHIND_MAX: Final = 65_536
+UNREAD_MESSAGES_MAX: Final = 65_536
 """The number of unread messages at which a `messages` iterator fails, which bounds its memory use."""
 
 
@@ -64,10 +64,10 @@ class TopicMachine(StateMachine, name="copycat.topic", version=2, upgrades=1):
         executor.register_command(PUBLISH, self._publish)
         executor.register_command(LISTEN, self._listen, needs=Right.READ)
         executor.register_command(UNLISTEN, self._unlisten, needs=NO_RIGHT, frees=True)
-        executor.register_command(PUBLISH_ABOUT, self._publish_about, since=2)
-        executor.register_command(LISTEN_ABOUT, self._listen_about, since=2, needs=Right.READ)
-        executor.register_command(UNLISTEN_ABOUT, self._unlisten_about, since=2, needs=NO_RIGHT, frees=True)
-        executor.register_query(LISTENERS, self._count_listeners)
+        executor.register_command(PUBLISH_KEYED, self._publish_keyed, since=2)
+        executor.register_command(LISTEN_TO_KEY, self._listen_to_key, since=2, needs=Right.READ)
+        executor.register_command(UNLISTEN_TO_KEY, self._unlisten_to_key, since=2, needs=NO_RIGHT, frees=True)
+        executor.register_query(COUNT_LISTENERS, self._count_listeners)
 
     @found_sessions
     def close(self, session: Session) -> None:
@@ -88,22 +88,22 @@ class TopicMachine(StateMachine, name="copycat.topic", version=2, upgrades=1):
             raise TypeError("a topic takes messages as canonical bytes")
         return self._audience.publish(self._executor, MESSAGE, MESSAGE, message)
 
-    def _publish_about(self, commit: Commit, key: bytes, message: bytes) -> int:
+    def _publish_keyed(self, commit: Commit, key: bytes, message: bytes) -> int:
         if not key.__class__ is message.__class__ is bytes:
             raise TypeError("a topic takes keys and messages as canonical bytes")
         listening = self._audience.by_topic
-        hearing = len({**listening.get(MESSAGE, {}), **listening.get((ABOUT, key), {})})
+        receiver_count = len({**listening.get(MESSAGE, {}), **listening.get((KEYED_MESSAGE, key), {})})
         self._audience.publish(self._executor, MESSAGE, MESSAGE, message)
-        self._audience.publish(self._executor, (ABOUT, key), ABOUT, key, message)
-        return hearing
+        self._audience.publish(self._executor, (KEYED_MESSAGE, key), KEYED_MESSAGE, key, message)
+        return receiver_count
 
-    def _listen_about(self, commit: Commit, key: bytes) -> None:
+    def _listen_to_key(self, commit: Commit, key: bytes) -> None:
         if key.__class__ is not bytes:
             raise TypeError("a topic takes keys as canonical bytes")
-        self._audience.add(commit, (ABOUT, key))
+        self._audience.add(commit, (KEYED_MESSAGE, key))
 
-    def _unlisten_about(self, commit: Commit, key: bytes) -> None:
-        self._audience.remove(commit, (ABOUT, key))
+    def _unlisten_to_key(self, commit: Commit, key: bytes) -> None:
+        self._audience.remove(commit, (KEYED_MESSAGE, key))
 
     def _listen(self, commit: Commit) -> None:
         self._audience.add(commit, MESSAGE)
@@ -115,7 +115,7 @@ class TopicMachine(StateMachine, name="copycat.topic", version=2, upgrades=1):
         return len(set(chain.from_iterable(self._audience.by_topic.values())))
 
 
-_INSTEAD: Final = {
+_USAGE_HINTS: Final = {
     "subscribe": "await news.on_message(callback), or async for message in news.messages()",
     "listen": "await news.on_message(callback), or async for message in news.messages()",
     "async for": "async for message in news.messages()",
@@ -123,7 +123,7 @@ _INSTEAD: Final = {
 }
 
 
-class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INSTEAD):
+class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_USAGE_HINTS):
     """A publish-subscribe topic: `await cc.create("news", DistributedTopic[str])`.
 
     A message reaches every handle that is listening, with a live session, when it is published. That includes the
@@ -142,16 +142,16 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
 
     def __init__(self, context: ResourceContext) -> None:
         super().__init__(context)
-        self._type: Any = context.type_arguments[0] if context.type_arguments else Any
-        self._encode = context.serializer.stored_encoder(self._type, f"{type(self).__name__} {self.path!r}")
-        self._decode = context.serializer.value_decoder(self._type)
-        self._messages = self.subscription(
+        self._message_type: Any = context.type_arguments[0] if context.type_arguments else Any
+        self._encode = context.serializer.stored_encoder(self._message_type, f"{type(self).__name__} {self.path!r}")
+        self._decode = context.serializer.value_decoder(self._message_type)
+        self._all_messages_subscription = self.subscription(
             "messages",
             lambda: self.command(LISTEN, what="on_message"),
             lambda: self.command(UNLISTEN, timeout=None, what="close a listener"),
         )
-        self._first = self  # copies listen through this original handle
-        self._about: dict[bytes, Subscription[M]] = {}  # by key
+        self._original_handle = self  # copies listen through this original handle
+        self._subscriptions_by_key: dict[bytes, Subscription[M]] = {}  # by key
         self.on_event(MESSAGE, self._on_message, keeps_handle=False)
         self.on_event(DELETED, self._on_deleted, keeps_handle=False)
 
@@ -166,7 +166,7 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
         if key is None:
             return self.command(PUBLISH, self._encode(message), timeout=timeout, guard=guard, what="publish")
         arguments = self.serializer.encode_key(key), self._encode(message)
-        return self.command(PUBLISH_ABOUT, *arguments, timeout=timeout, guard=guard, what="publish")
+        return self.command(PUBLISH_KEYED, *arguments, timeout=timeout, guard=guard, what="publish")
 
     def on_message(
         self, callback: Callable[[M], object], *, key: Any = None, on_gap: OnGap | None = None
@@ -190,23 +190,23 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
     ) -> HandoverFuture[Listener[M]]:
         self.check_open()
         if key is None:
-            return self._messages.add(callback, on_gap, on_end)
-        about = self.serializer.encode_key(key)
-        subscription = self._about.get(about)
+            return self._all_messages_subscription.add(callback, on_gap, on_end)
+        encoded_key = self.serializer.encode_key(key)
+        subscription = self._subscriptions_by_key.get(encoded_key)
         if subscription is None:
-            self.on_event(ABOUT, self._on_message_about, keeps_handle=False)
+            self.on_event(KEYED_MESSAGE, self._on_keyed_message, keeps_handle=False)
             subscription = self.subscription(
                 f"messages about {key!r}",
-                lambda: self._first.command(LISTEN_ABOUT, about, what="on_message"),
-                lambda: self._unlisten(about),
+                lambda: self._original_handle.command(LISTEN_TO_KEY, encoded_key, what="on_message"),
+                lambda: self._unlisten(encoded_key),
             )
         added = subscription.add(callback, on_gap, on_end)
-        self._about[about] = subscription
+        self._subscriptions_by_key[encoded_key] = subscription
         return added
 
-    def _unlisten(self, about: bytes) -> Future[None]:
-        self._about.pop(about, None)
-        return self._first.command(UNLISTEN_ABOUT, about, timeout=None, what="close a listener")
+    def _unlisten(self, encoded_key: bytes) -> Future[None]:
+        self._subscriptions_by_key.pop(encoded_key, None)
+        return self._original_handle.command(UNLISTEN_TO_KEY, encoded_key, timeout=None, what="close a listener")
 
     async def messages(self, *, key: Any = None) -> AsyncIterator[M]:
         """Iterate over the messages that are published from the first iteration on, until the loop exits.
@@ -224,7 +224,7 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
         arrived = asyncio.Event()
 
         def take(message: M) -> None:
-            if len(waiting) <= BEHIND_MAX:
+            if len(waiting) <= UNREAD_MESSAGES_MAX:
                 waiting.append(message)
             arrived.set()
 
@@ -238,8 +238,10 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
                 await arrived.wait()
                 arrived.clear()
                 while waiting:
-                    if len(waiting) > BEHIND_MAX:
-                        raise OverloadedError(f"{self.path!r}: this loop is {BEHIND_MAX} messages behind, and ends")
+                    if len(waiting) > UNREAD_MESSAGES_MAX:
+                        raise OverloadedError(
+                            f"{self.path!r}: this loop is {UNREAD_MESSAGES_MAX} messages behind, and ends"
+                        )
                     yield waiting.popleft()
                 if ends:
                     raise ends[0]
@@ -247,20 +249,20 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
             listener.close()
 
     def _on_message(self, _index: int, data: bytes) -> None:
-        self._messages.notify(self._read(data))
+        self._all_messages_subscription.notify(self._decode_message(data))
 
-    def _on_message_about(self, _index: int, about: bytes, data: bytes) -> None:
-        if about in self._about:
-            self._about[about].notify(self._read(data))
+    def _on_keyed_message(self, _index: int, encoded_key: bytes, data: bytes) -> None:
+        if encoded_key in self._subscriptions_by_key:
+            self._subscriptions_by_key[encoded_key].notify(self._decode_message(data))
 
-    def _read(self, data: bytes) -> M:
+    def _decode_message(self, data: bytes) -> M:
         try:
             message: M = self._decode(data)
         except DecodeError:
             # Raises an error that names the topic.
-            message = self.decode(data, self._type, "a message", Outcome.APPLIED)
+            message = self.decode(data, self._message_type, "a message", Outcome.APPLIED)
         return message
 
     def _on_deleted(self, _index: int) -> None:
-        for subscription in [self._messages, *self._about.values()]:
+        for subscription in [self._all_messages_subscription, *self._subscriptions_by_key.values()]:
             subscription.end(UnknownResourceError(f"topic {self.path!r} was deleted"))

@@ -17,9 +17,9 @@ from copycat.errors import ConfigurationError, LockTimeoutError, NoAnswerError
 from copycat.plugins import PATIENCE_SECONDS, Location
 from copycat.util.clock import monotonic
 
-SETTING: Final = "COPYCAT"
+LOCATION_SETTING: Final = "COPYCAT"
 BACKEND: Final = "copycat.django.Cache"
-RESTART_SECONDS: Final = 30.0
+RESTART_WAIT_SECONDS: Final = 30.0
 """How long a `LockedCommand` waits for an unresponsive cluster. It equals the default timeout of calls."""
 
 
@@ -44,14 +44,20 @@ def shared_location(*, is_for_requests: bool = False) -> Location:
     Args:
         is_for_requests: Whether calls serve web requests, and should therefore fail fast during an outage.
     """
-    where = getattr(settings, SETTING, None)
+    where = getattr(settings, LOCATION_SETTING, None)
     if where is not None:
-        patience = getattr(settings, f"{SETTING}_SOCKET_TIMEOUT", PATIENCE_SECONDS) if is_for_requests else None
-        return Location(where, getattr(settings, f"{SETTING}_OPEN", None), setting=SETTING, patience=patience)
+        patience = (
+            getattr(settings, f"{LOCATION_SETTING}_SOCKET_TIMEOUT", PATIENCE_SECONDS) if is_for_requests else None
+        )
+        return Location(
+            where, getattr(settings, f"{LOCATION_SETTING}_OPEN", None), setting=LOCATION_SETTING, patience=patience
+        )
     for alias, cache in settings.CACHES.items():
         if cache.get("BACKEND") == BACKEND:
             return cache_location(alias, cache, is_for_requests=is_for_requests)
-    raise ConfigurationError(f'{SETTING} is not set: write {SETTING} = BASE_DIR / "data", or add a Copycat cache')
+    raise ConfigurationError(
+        f'{LOCATION_SETTING} is not set: write {LOCATION_SETTING} = BASE_DIR / "data", or add a Copycat cache'
+    )
 
 
 def cache_location(alias: str, cache: dict[str, Any], *, is_for_requests: bool = True) -> Location:
@@ -72,36 +78,39 @@ def cache_location(alias: str, cache: dict[str, Any], *, is_for_requests: bool =
 def check_locations(app_configs: Any = None, **options: Any) -> list[Any]:
     """Return Django system-check errors and warnings for the data directories in the settings."""
     found: dict[str, Any] = {}
-    for location, error in _locations():
-        for id_, message in [("E001", str(error))] if location is None else _complaints(location):
-            kind = checks.Error if id_.startswith("E") else checks.Warning
-            found[message] = kind(message, id=f"copycat.{id_}")
+    for location, error in _configured_locations():
+        for id_, message in [("E001", str(error))] if location is None else _find_directory_problems(location):
+            message_class = checks.Error if id_.startswith("E") else checks.Warning
+            found[message] = message_class(message, id=f"copycat.{id_}")
     return list(found.values())
 
 
-def _locations() -> Iterator[tuple[Location | None, ConfigurationError | None]]:
-    makers: list[Callable[[], Location]] = [
+def _configured_locations() -> Iterator[tuple[Location | None, ConfigurationError | None]]:
+    factories: list[Callable[[], Location]] = [
         partial(cache_location, alias, cache)
         for alias, cache in settings.CACHES.items()
         if cache.get("BACKEND") == BACKEND
     ]
     if hasattr(settings, "COPYCAT") or settings.SESSION_ENGINE == "copycat.django":
-        makers.append(shared_location)
-    for make in makers:
+        factories.append(shared_location)
+    for make in factories:
         try:
             yield make(), None
         except ConfigurationError as error:
             yield None, error
 
 
-def _complaints(location: Location) -> Iterator[tuple[str, str]]:
+def _find_directory_problems(location: Location) -> Iterator[tuple[str, str]]:
     """Yield a check id and a message for each problem with a data directory, without opening the directory."""
     directory = location.directory
     if directory is None:
         return
-    there = next(each for each in (directory, *directory.parents) if each.exists())
-    if not there.is_dir() or not os.access(there, os.W_OK | os.X_OK):
-        yield "E002", f"{location.setting} is {str(directory)!r}, and this process may not write to {str(there)!r}"
+    existing_parent = next(each for each in (directory, *directory.parents) if each.exists())
+    if not existing_parent.is_dir() or not os.access(existing_parent, os.W_OK | os.X_OK):
+        yield (
+            "E002",
+            f"{location.setting} is {str(directory)!r}, and this process may not write to {str(existing_parent)!r}",
+        )
     if (system := location.doubtful_file_system) is not None:
         yield (
             "W001",
@@ -159,7 +168,7 @@ class LockedCommand(BaseCommand):
             try:
                 return stack.enter_context(lock.hold(timeout=wait))
             except NoAnswerError:  # the lock may be free, so wait in case the cluster is restarting
-                deadline = deadline or monotonic() + RESTART_SECONDS
+                deadline = deadline or monotonic() + RESTART_WAIT_SECONDS
                 if monotonic() >= deadline:
                     raise
                 wait = 0

@@ -30,9 +30,9 @@ from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_func
 
 from copycat.django.apps import cache_location
-from copycat.django.live_copy import Entries, LiveCopy, Stored
+from copycat.django.live_copy import CacheEntries, LiveCopy, StoredValue
 from copycat.django.lock import CacheLock
-from copycat.django.patterns import Pattern
+from copycat.django.patterns import RedisKeyPattern
 from copycat.django.stale import BATCH_SIZE, StaleKeys
 from copycat.errors import (
     ApplicationError,
@@ -44,7 +44,7 @@ from copycat.errors import (
     TooLargeError,
 )
 from copycat.plugins import (
-    FOR_EVER,
+    NO_EXPIRY_TTL_SECONDS,
     TROUBLE,
     Location,
     Parts,
@@ -59,12 +59,12 @@ T = TypeVar("T")
 
 Operation = Callable[..., Awaitable[Any]]
 
-PATH: Final = "django/cache"
-NONE: Final[Any] = None
+DEFAULT_CACHE_PATH: Final = "django/cache"
+CACHE_MISS: Final[Any] = None
 """None, typed as Any so that it can be the default result of a read of any type."""
-WHOLE_BYTES: Final = (1 << 20) - (8 << 10)
+SINGLE_ENTRY_BYTES_MAX: Final = (1 << 20) - (8 << 10)
 """The largest value that is stored in a single entry. It leaves space for the key in the same command."""
-IN_PARTS: Final = pickle.dumps(None, 5) + b"!"
+PARTS_REFERENCE_PREFIX: Final = pickle.dumps(None, 5) + b"!"
 """The prefix by which the state machine recognises an entry that refers to the parts of a large value.
 
 Release 0.8 unpickles such an entry as None.
@@ -87,20 +87,20 @@ class Cache(BaseCache):
     - `"LIVE_COPY"`: Whether each process reads from its own local copy of the cache.
     """
 
-    _forgiven: tuple[type[CopycatError], ...] = TROUBLE
+    _errors_treated_as_miss: tuple[type[CopycatError], ...] = TROUBLE
     """The errors that are logged and treated as a cache miss instead of being raised."""
-    _unkept: tuple[type[CopycatError], ...] = (TooLargeError, *TROUBLE)
+    _ignored_write_errors: tuple[type[CopycatError], ...] = (TooLargeError, *TROUBLE)
     """The errors after which a write invalidates the entry instead of raising."""
-    _has_parts = True
+    _splits_large_values = True
 
     def __init__(self, location: Any, params: dict[str, Any]) -> None:
         super().__init__(params)
         options = params.get("OPTIONS") or {}
         self._location = cache_location("…", {**params, "LOCATION": location})
-        self._path: str = options.get("PATH", PATH)
+        self._path: str = options.get("PATH", DEFAULT_CACHE_PATH)
         self._limit: int | None = options.get("LIMIT")
-        self._has_copy = bool(options.get("LIVE_COPY"))
-        self._stale = StaleKeys.of(self._location, self._path)
+        self._uses_live_copy = bool(options.get("LIVE_COPY"))
+        self._stale_keys = StaleKeys.for_cache(self._location, self._path)
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key: Callable[[str], Any] | None = reverse and get_key_func(reverse)
 
@@ -109,34 +109,44 @@ class Cache(BaseCache):
     def _entries(self) -> Any:
         """Return the asynchronous handle of the cache, or its `LiveCopy` wrapper. Calls must run on Copycat's loop."""
         if self._limit is not None:
-            self._location.once(_limit, self._path, self._limit)
-        if self._has_copy:
+            self._location.once(_apply_size_limit, self._path, self._limit)
+        if self._uses_live_copy:
             return self._location.once(LiveCopy, self._path)
-        return self._location.handle(self._path, Entries)
+        return self._location.handle(self._path, CacheEntries)
 
-    def _look(self, keys: list[str]) -> dict[str, Stored] | None:
+    def _read_live_copy(self, keys: list[str]) -> dict[str, StoredValue] | None:
         """Return the values of `keys` from the local live copy, or None if they must be read from the cluster."""
-        if self._has_copy:
-            with suppress(*self._forgiven):
-                found: dict[str, Stored] | None = self._entries().look(keys)
+        if self._uses_live_copy:
+            with suppress(*self._errors_treated_as_miss):
+                found: dict[str, StoredValue] | None = self._entries().read_local(keys)
                 return found
         return None
 
-    def _found(self, key: str) -> Stored | None:
-        if key in self._stale:
+    def _read_stored(self, key: str) -> StoredValue | None:
+        if key in self._stale_keys:
             return None
-        found = self._look([key])
-        value = self._wait(NONE, self._get, key, is_plain=True) if found is None else found.get(key)
-        return self._wait(NONE, self._joined, key, value) if _name_in(value) else value
+        found = self._read_live_copy([key])
+        value = (
+            self._call_or_default(CACHE_MISS, self._get, key, allow_direct=True) if found is None else found.get(key)
+        )
+        return (
+            self._call_or_default(CACHE_MISS, self._resolve_reference, key, value)
+            if _referenced_parts_name(value)
+            else value
+        )
 
-    async def _afound(self, key: str) -> Stored | None:
-        if key in self._stale:
+    async def _aread_stored(self, key: str) -> StoredValue | None:
+        if key in self._stale_keys:
             return None
-        found = self._look([key])
-        value = await self._reach(NONE, self._get, key) if found is None else found.get(key)
-        return await self._reach(NONE, self._joined, key, value) if _name_in(value) else value
+        found = self._read_live_copy([key])
+        value = await self._acall_or_default(CACHE_MISS, self._get, key) if found is None else found.get(key)
+        return (
+            await self._acall_or_default(CACHE_MISS, self._resolve_reference, key, value)
+            if _referenced_parts_name(value)
+            else value
+        )
 
-    def _call(self, operation: Operation, *arguments: Any, keys: Sequence[str] = (), is_plain: bool = False) -> Any:
+    def _call(self, operation: Operation, *arguments: Any, keys: Sequence[str] = (), allow_direct: bool = False) -> Any:
         """Run a cache operation, block until it finishes, and return its result.
 
         Args:
@@ -147,107 +157,109 @@ class Cache(BaseCache):
         """
         entries = self._entries()
         loop = self._location.loop
-        if self._stale.has_any(keys):
-            loop.wait(self._stale.remove, entries, keys)
-        return (loop.call if is_plain and not self._has_copy else loop.wait)(operation, entries, *arguments)
+        if self._stale_keys.has_any(keys):
+            loop.wait(self._stale_keys.remove, entries, keys)
+        return (loop.call if allow_direct and not self._uses_live_copy else loop.wait)(operation, entries, *arguments)
 
     async def _acall(self, operation: Operation, *arguments: Any, keys: Sequence[str] = ()) -> Any:
         entries = self._entries() if self._location.is_open else await to_thread(self._entries)
         loop = self._location.loop
-        if self._stale.has_any(keys):
-            await loop.reach(self._stale.remove, entries, keys)
+        if self._stale_keys.has_any(keys):
+            await loop.reach(self._stale_keys.remove, entries, keys)
         return await loop.reach(operation, entries, *arguments)
 
-    def _wait(
-        self, missed: T, operation: Operation, *arguments: Any, keys: Sequence[str] = (), is_plain: bool = False
+    def _call_or_default(
+        self, default: T, operation: Operation, *arguments: Any, keys: Sequence[str] = (), allow_direct: bool = False
     ) -> T:
         """Run an operation like `_call`, but return `default` instead of raising during an outage."""
         try:
-            result: T = self._call(operation, *arguments, keys=keys, is_plain=is_plain)
-        except self._forgiven as error:
-            return self._miss(missed, error)
+            result: T = self._call(operation, *arguments, keys=keys, allow_direct=allow_direct)
+        except self._errors_treated_as_miss as error:
+            return self._log_outage(default, error)
         return result
 
-    async def _reach(self, missed: T, operation: Operation, *arguments: Any, keys: Sequence[str] = ()) -> T:
+    async def _acall_or_default(self, default: T, operation: Operation, *arguments: Any, keys: Sequence[str] = ()) -> T:
         try:
             result: T = await self._acall(operation, *arguments, keys=keys)
-        except self._forgiven as error:
-            return self._miss(missed, error)
+        except self._errors_treated_as_miss as error:
+            return self._log_outage(default, error)
         return result
 
-    def _write(self, operation: Operation, key: str, *arguments: Any, is_plain: bool = False) -> bool:
+    def _write(self, operation: Operation, key: str, *arguments: Any, allow_direct: bool = False) -> bool:
         """Run an operation that modifies the entry of `key`. If it fails, invalidate the entry and return False."""
         try:
-            return bool(self._call(operation, key, *arguments, keys=(key,), is_plain=is_plain))
-        except self._unkept as error:
-            self._discard(self._left_out([key], error))
+            return bool(self._call(operation, key, *arguments, keys=(key,), allow_direct=allow_direct))
+        except self._ignored_write_errors as error:
+            self._invalidate(self._report_failed_write([key], error))
             return False
 
     async def _awrite(self, operation: Operation, key: str, *arguments: Any) -> bool:
         try:
             return bool(await self._acall(operation, key, *arguments, keys=(key,)))
-        except self._unkept as error:
-            await self._adiscard(self._left_out([key], error))
+        except self._ignored_write_errors as error:
+            await self._ainvalidate(self._report_failed_write([key], error))
             return False
 
-    def _discard(self, keys: list[str]) -> None:
+    def _invalidate(self, keys: list[str]) -> None:
         """Mark keys as stale after a failed write, and remove their entries now or in the background.
 
         Immediate removal succeeds if, for example, the write failed because the disk is full.
         """
-        self._stale.add(keys, self._entries)
-        self._wait(None, self._stale.remove, keys)
+        self._stale_keys.add(keys, self._entries)
+        self._call_or_default(None, self._stale_keys.remove, keys)
 
-    async def _adiscard(self, keys: list[str]) -> None:
-        self._stale.add(keys, self._entries)
-        await self._reach(None, self._stale.remove, keys)
+    async def _ainvalidate(self, keys: list[str]) -> None:
+        self._stale_keys.add(keys, self._entries)
+        await self._acall_or_default(None, self._stale_keys.remove, keys)
 
-    def _miss(self, missed: T, error: Exception) -> T:
+    def _log_outage(self, default: T, error: Exception) -> T:
         self._location.tell("the cache has no entries to serve, or cannot store new ones", error)
-        return missed
+        return default
 
-    def _key(self, key: Any, version: int | None) -> str:
+    def _to_stored_key(self, key: Any, version: int | None) -> str:
         return stored_key(self.make_and_validate_key(key, version=version))
 
-    def _lifetime(self, timeout: Any) -> float | None:
+    def _timeout_to_ttl(self, timeout: Any) -> float | None:
         """Convert a Django timeout to a TTL in seconds. None means no expiry, and 0 means not to store the value."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if seconds is None else stored_ttl(seconds)
 
     # -- operations ----------------------------------------------------------------------------------------------------
 
-    async def _add(self, entries: Any, key: str, value: Stored, lifetime: float | None) -> bool:
+    async def _add(self, entries: Any, key: str, value: StoredValue, lifetime: float | None) -> bool:
         if lifetime == 0:
             return await entries.get(key) is None
         try:
             if self._is_large(value):
-                return await self._split(entries, entries.insert, key, value, lifetime)
+                return await self._write_in_parts(entries, entries.insert, key, value, lifetime)
             added: bool = await entries.insert(key, value, ttl=lifetime)
         except TooLargeError:
-            if TooLargeError not in self._unkept:
+            if TooLargeError not in self._ignored_write_errors:
                 raise
             return False
         return added
 
-    def _set(self, entries: Any, key: str, value: Stored, lifetime: float | None) -> Awaitable[object]:
+    def _set(self, entries: Any, key: str, value: StoredValue, lifetime: float | None) -> Awaitable[object]:
         if lifetime == 0:
             return self._delete(entries, key)
         if self._is_large(value):
-            return self._with_old_parts(entries, key, partial(self._split, entries, entries.put, key, value, lifetime))
+            return self._write_and_remove_old_parts(
+                entries, key, partial(self._write_in_parts, entries, entries.put, key, value, lifetime)
+            )
         writing: Awaitable[object] = entries.put(key, value, ttl=lifetime)
         return writing
 
-    async def _set_if_present(self, entries: Any, key: str, value: Stored, lifetime: float | None) -> object:
+    async def _set_if_present(self, entries: Any, key: str, value: StoredValue, lifetime: float | None) -> object:
         if lifetime == 0:
             return await self._delete(entries, key)
         try:
             if self._is_large(value):
-                return await self._split(entries, entries.replace, key, value, lifetime)
+                return await self._write_in_parts(entries, entries.replace, key, value, lifetime)
             return await entries.replace(key, value, ttl=lifetime)
         except NotYetSupportedError:  # another process may delete the entry between these two calls
             return await entries.touch(key) and await self._set(entries, key, value, lifetime)
 
-    async def _set_many(self, entries: Any, values: dict[str, Stored], lifetime: float | None) -> list[str]:
+    async def _set_many(self, entries: Any, values: dict[str, StoredValue], lifetime: float | None) -> list[str]:
         """Write the values in batches, and return the keys that could not be written."""
         failed: list[str] = []
         is_outage = False
@@ -256,29 +268,29 @@ class Cache(BaseCache):
             nonlocal is_outage
             try:
                 await self._set(entries, key, values[key], lifetime)
-            except self._unkept as error:
-                failed.extend(self._left_out([key], error))
+            except self._ignored_write_errors as error:
+                failed.extend(self._report_failed_write([key], error))
                 is_outage = is_outage or not isinstance(error, TooLargeError)
 
-        for batch in _batches(values):
+        for batch in _split_into_batches(values):
             if is_outage:  # do not wait for the same outage once per batch
                 failed.extend(batch)
             else:
                 await gather(*map(write, batch))
         return failed
 
-    def _left_out(self, keys: list[str], error: Exception) -> list[str]:
+    def _report_failed_write(self, keys: list[str], error: Exception) -> list[str]:
         """Log a failed write unless the value was merely too large, and return `keys` for the caller to invalidate.
 
         Memcached also drops the old value when a write fails.
         """
-        return keys if isinstance(error, TooLargeError) else self._miss(keys, error)
+        return keys if isinstance(error, TooLargeError) else self._log_outage(keys, error)
 
     async def _touch(self, entries: Any, key: str, lifetime: float | None) -> object:
         if lifetime == 0:
             return await self._delete(entries, key)
-        value, touched = await gather(entries.get(key), entries.touch(key, ttl=lifetime or FOR_EVER))
-        if name := _name_in(value):
+        value, touched = await gather(entries.get(key), entries.touch(key, ttl=lifetime or NO_EXPIRY_TTL_SECONDS))
+        if name := _referenced_parts_name(value):
             await self._parts(entries).keep(name, lifetime)
         return touched
 
@@ -293,23 +305,23 @@ class Cache(BaseCache):
             number = None if await entries.get(key) is None else await entries.add(key, delta)
         return number
 
-    def _get(self, entries: Any, key: str) -> Awaitable[Stored | None]:
-        found: Awaitable[Stored | None] = entries.get(key)
+    def _get(self, entries: Any, key: str) -> Awaitable[StoredValue | None]:
+        found: Awaitable[StoredValue | None] = entries.get(key)
         return found
 
     def _delete(self, entries: Any, key: str) -> Awaitable[object]:
         remove: Callable[[], Awaitable[object]] = partial(entries.remove, key)
-        return self._with_old_parts(entries, key, remove) if self._has_parts else remove()
+        return self._write_and_remove_old_parts(entries, key, remove) if self._splits_large_values else remove()
 
     async def _delete_many(self, entries: Any, keys: list[str]) -> None:
         for first in range(0, len(keys), BATCH_SIZE):
             await gather(*(self._delete(entries, key) for key in keys[first : first + BATCH_SIZE]))
 
-    async def _keys(self, entries: Any, prefix: str, matches: Callable[[str], bool]) -> list[str]:
+    async def _list_keys(self, entries: Any, prefix: str, matches: Callable[[str], bool]) -> list[str]:
         return [key async for key in entries.keys(prefix) if matches(key) and not Parts.name_of(key)]
 
-    async def _delete_matching(self, entries: Any, pattern: Pattern) -> int:
-        keys = await self._keys(entries, pattern.prefix, pattern.may_match)
+    async def _delete_matching(self, entries: Any, pattern: RedisKeyPattern) -> int:
+        keys = await self._list_keys(entries, pattern.prefix, pattern.may_match)
         await self._delete_many(entries, keys)
         return len(keys)
 
@@ -317,7 +329,7 @@ class Cache(BaseCache):
         seconds: float | None = await entries.ttl(key)
         # `touch` cannot remove an expiry, and sets NO_EXPIRY_TTL_SECONDS instead. This range recognises that TTL for
         # almost five years.
-        return None if seconds is None or 0.9 * FOR_EVER < seconds <= FOR_EVER else seconds
+        return None if seconds is None or 0.9 * NO_EXPIRY_TTL_SECONDS < seconds <= NO_EXPIRY_TTL_SECONDS else seconds
 
     async def _persist(self, entries: Any, key: str) -> object:
         return await self._ttl(entries, key) and await self._touch(entries, key, None)
@@ -327,43 +339,43 @@ class Cache(BaseCache):
 
     # -- large values --------------------------------------------------------------------------------------------------
 
-    def _is_large(self, value: Stored) -> bool:
-        return isinstance(value, bytes) and len(value) > WHOLE_BYTES and self._has_parts
+    def _is_large(self, value: StoredValue) -> bool:
+        return isinstance(value, bytes) and len(value) > SINGLE_ENTRY_BYTES_MAX and self._splits_large_values
 
     def _parts(self, entries: Any) -> Parts:
         return Parts(self._location.loop, entries)
 
-    async def _split(self, entries: Any, put: Any, key: str, value: Any, lifetime: float | None) -> bool:
+    async def _write_in_parts(self, entries: Any, put: Any, key: str, value: Any, lifetime: float | None) -> bool:
         """Write a large value in parts, and then store a reference to the parts under `key` by calling `put`."""
         if len(value) > (await entries.figures()).limit_bytes * 0.99:  # parts cost a little more than their bytes
             raise TooLargeError("the value is too large for the size limit of the cache")
 
         async def refer(name: str) -> Any:
             try:
-                return await put(key, IN_PARTS + name.encode(), ttl=lifetime)
+                return await put(key, PARTS_REFERENCE_PREFIX + name.encode(), ttl=lifetime)
             except IndeterminateError:  # if the reference was not written, nothing else removes the parts
-                self._stale.add(Parts.keys_of(name), self._entries)
+                self._stale_keys.add(Parts.keys_of(name), self._entries)
                 raise
 
         kept: bool = await self._parts(entries).write(value, refer, ttl=lifetime)
         return kept
 
-    async def _with_old_parts(self, entries: Any, key: str, write: Callable[[], Awaitable[T]]) -> T:
+    async def _write_and_remove_old_parts(self, entries: Any, key: str, write: Callable[[], Awaitable[T]]) -> T:
         """Replace or remove an entry by calling `write`, and then remove the parts of its old value.
 
         Below feature level 5, the state machine does not remove the parts itself.
         """
         old, result = await gather(entries.get(key), write())
-        if name := _name_in(old):
+        if name := _referenced_parts_name(old):
             await self._parts(entries).remove(name)
         return result
 
-    async def _joined(self, entries: Any, key: str, value: Stored | None) -> Any:
+    async def _resolve_reference(self, entries: Any, key: str, value: StoredValue | None) -> Any:
         """Return `value`, or the reassembled large value if it refers to parts. Return None if a part is missing."""
         for _ in range(READ_ATTEMPTS):
-            if (name := _name_in(value)) is None:
+            if (name := _referenced_parts_name(value)) is None:
                 return value
-            if data := self._copied(name) or await self._parts(entries).read(name):
+            if data := self._read_parts_from_live_copy(name) or await self._parts(entries).read(name):
                 return data
             latest = await entries.get(key)
             # A part was evicted. Delete the reference too, so that `add` also finds no entry.
@@ -373,35 +385,35 @@ class Cache(BaseCache):
             value = latest
         return None
 
-    async def _join(self, entries: Any, found: dict[str, Stored]) -> dict[str, Stored]:
-        joined = {key: await self._joined(entries, key, value) for key, value in found.items()}
+    async def _resolve_references(self, entries: Any, found: dict[str, StoredValue]) -> dict[str, StoredValue]:
+        joined = {key: await self._resolve_reference(entries, key, value) for key, value in found.items()}
         return {key: value for key, value in joined.items() if value is not None}
 
-    def _copied(self, name: str) -> bytes | None:
+    def _read_parts_from_live_copy(self, name: str) -> bytes | None:
         """Reassemble a large value from the local live copy. Return None unless the copy has all its parts."""
         keys = Parts.keys_of(name)
-        parts: Any = self._look(keys) or {}
+        parts: Any = self._read_live_copy(keys) or {}
         return b"".join(parts.values()) if len(parts) == len(keys) else None
 
     # -- Django's cache API, synchronous and asynchronous --------------------------------------------------------------
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        name = self._key(key, version)
-        data = stored(value)
-        lifetime = self._lifetime(timeout)
-        call = self._call if _is_session(key) else partial(self._wait, False)
-        return bool(call(self._add, name, data, lifetime, keys=(name,), is_plain=not self._is_large(data)))
+        name = self._to_stored_key(key, version)
+        data = encode_value(value)
+        lifetime = self._timeout_to_ttl(timeout)
+        call = self._call if _is_session_key(key) else partial(self._call_or_default, False)
+        return bool(call(self._add, name, data, lifetime, keys=(name,), allow_direct=not self._is_large(data)))
 
     async def aadd(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        name = self._key(key, version)
-        call = self._acall if _is_session(key) else partial(self._reach, False)
-        return bool(await call(self._add, name, stored(value), self._lifetime(timeout), keys=(name,)))
+        name = self._to_stored_key(key, version)
+        call = self._acall if _is_session_key(key) else partial(self._acall_or_default, False)
+        return bool(await call(self._add, name, encode_value(value), self._timeout_to_ttl(timeout), keys=(name,)))
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return _loaded(self._found(self._key(key, version)), default)
+        return _decode_value(self._read_stored(self._to_stored_key(key, version)), default)
 
     async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return _loaded(await self._afound(self._key(key, version)), default)
+        return _decode_value(await self._aread_stored(self._to_stored_key(key, version)), default)
 
     def set(
         self,
@@ -422,62 +434,70 @@ class Cache(BaseCache):
             raise ConfigurationError("cache.set takes nx=True or xx=True, but not both")
         if nx:
             return self.add(key, value, timeout, version)
-        name = self._key(key, version)
-        data = stored(value)
+        name = self._to_stored_key(key, version)
+        data = encode_value(value)
         operation = self._set_if_present if xx else self._set
-        lifetime = self._lifetime(timeout)
-        is_written = self._write(operation, name, data, lifetime, is_plain=lifetime != 0 and not self._is_large(data))
+        lifetime = self._timeout_to_ttl(timeout)
+        is_written = self._write(
+            operation, name, data, lifetime, allow_direct=lifetime != 0 and not self._is_large(data)
+        )
         return is_written if xx else None
 
     async def aset(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        await self._awrite(self._set, self._key(key, version), stored(value), self._lifetime(timeout))
+        await self._awrite(
+            self._set, self._to_stored_key(key, version), encode_value(value), self._timeout_to_ttl(timeout)
+        )
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        name = self._key(key, version)
-        lifetime = self._lifetime(timeout)
+        name = self._to_stored_key(key, version)
+        lifetime = self._timeout_to_ttl(timeout)
         # No invalidation is needed if this fails: the entry merely expires earlier than requested.
         if lifetime is None:
-            return bool(self._wait(False, self._touch, name, None, keys=(name,)))
+            return bool(self._call_or_default(False, self._touch, name, None, keys=(name,)))
         return self._write(self._touch, name, lifetime)
 
     async def atouch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        name = self._key(key, version)
-        lifetime = self._lifetime(timeout)
+        name = self._to_stored_key(key, version)
+        lifetime = self._timeout_to_ttl(timeout)
         if lifetime is None:
-            return bool(await self._reach(False, self._touch, name, None, keys=(name,)))
+            return bool(await self._acall_or_default(False, self._touch, name, None, keys=(name,)))
         return await self._awrite(self._touch, name, lifetime)
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
         """Add `delta` to a stored number. With `ignore_key_check`, a missing entry counts as 0, as in django-redis."""
-        name = self._key(key, version)
-        if _is_counter(delta):
+        name = self._to_stored_key(key, version)
+        if _is_int64(delta):
             with suppress(ApplicationError):  # the value or the sum is not a 64-bit integer
-                number = self._wait(None, self._incr, name, int(delta), ignore_key_check, keys=(name,), is_plain=True)
-                return _counted(key, number)
-        return self._add_in_process(key, name, delta)
+                number = self._call_or_default(
+                    None, self._incr, name, int(delta), ignore_key_check, keys=(name,), allow_direct=True
+                )
+                return _require_found(key, number)
+        return self._incr_locally(key, name, delta)
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        name = self._key(key, version)
-        if _is_counter(delta):
+        name = self._to_stored_key(key, version)
+        if _is_int64(delta):
             with suppress(ApplicationError):
-                return _counted(key, await self._reach(None, self._incr, name, int(delta), False, keys=(name,)))
-        return await to_thread(self._add_in_process, key, name, delta)
+                return _require_found(
+                    key, await self._acall_or_default(None, self._incr, name, int(delta), False, keys=(name,))
+                )
+        return await to_thread(self._incr_locally, key, name, delta)
 
-    def _add_in_process(self, key: Any, name: str, delta: Any) -> int:
+    def _incr_locally(self, key: Any, name: str, delta: Any) -> int:
         """Increment by read-modify-write, for numbers that the cluster cannot add, such as floats.
 
         As in django-redis, this is not atomic.
         """
-        found = self._found(name)
+        found = self._read_stored(name)
         if found is None:
-            return _counted(key, None)
-        value: Any = _loaded(found)
+            return _require_found(key, None)
+        value: Any = _decode_value(found)
         if not isinstance(value, Number):
             raise ValueError(f"Key {key!r} has no whole number, nor any other: its type is {type(value).__name__}")
         total = value + delta
-        lifetime = self._wait(0, self._ttl, name, is_plain=True)
-        is_written = lifetime != 0 and self._write(self._set_if_present, name, stored(total), lifetime)
-        return _counted(key, total if is_written else None)
+        lifetime = self._call_or_default(0, self._ttl, name, allow_direct=True)
+        is_written = lifetime != 0 and self._write(self._set_if_present, name, encode_value(total), lifetime)
+        return _require_found(key, total if is_written else None)
 
     def delete(self, key: Any, version: int | None = None, prefix: str | None = None) -> bool:
         """Delete an entry. As in django-redis, `prefix` overrides `KEY_PREFIX`.
@@ -486,65 +506,79 @@ class Cache(BaseCache):
         that: it has already deleted its database row, so a second logout would find no session and delete nothing.
         """
         if prefix is None:
-            name = self._key(key, version)
+            name = self._to_stored_key(key, version)
         else:
             name = stored_key(self.key_func(key, prefix, self.version if version is None else version))
         try:
-            return bool(self._call(self._delete, name, keys=(name,), is_plain=not self._has_parts))
-        except self._forgiven:
-            self._stale.add([name], self._entries)
+            return bool(self._call(self._delete, name, keys=(name,), allow_direct=not self._splits_large_values))
+        except self._errors_treated_as_miss:
+            self._stale_keys.add([name], self._entries)
             raise
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
-        name = self._key(key, version)
+        name = self._to_stored_key(key, version)
         try:
             return bool(await self._acall(self._delete, name, keys=(name,)))
-        except self._forgiven:
-            self._stale.add([name], self._entries)
+        except self._errors_treated_as_miss:
+            self._stale_keys.add([name], self._entries)
             raise
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self._found(self._key(key, version)) is not None
+        return self._read_stored(self._to_stored_key(key, version)) is not None
 
     async def ahas_key(self, key: Any, version: int | None = None) -> bool:
-        return await self._afound(self._key(key, version)) is not None
+        return await self._aread_stored(self._to_stored_key(key, version)) is not None
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        names = {name: key for key in keys if (name := self._key(key, version)) not in self._stale}
-        found: Any = self._look(list(names))
+        names = {name: key for key in keys if (name := self._to_stored_key(key, version)) not in self._stale_keys}
+        found: Any = self._read_live_copy(list(names))
         if found is None:
-            found = self._wait({}, get_all, list(names), is_plain=True)
-        return _named(names, self._wait({}, self._join, found) if any(map(_name_in, found.values())) else found)
+            found = self._call_or_default({}, get_all, list(names), allow_direct=True)
+        return _decode_by_original_key(
+            names,
+            self._call_or_default({}, self._resolve_references, found)
+            if any(map(_referenced_parts_name, found.values()))
+            else found,
+        )
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        names = {name: key for key in keys if (name := self._key(key, version)) not in self._stale}
-        found: Any = self._look(list(names))
+        names = {name: key for key in keys if (name := self._to_stored_key(key, version)) not in self._stale_keys}
+        found: Any = self._read_live_copy(list(names))
         if found is None:
-            found = await self._reach({}, get_all, list(names))
-        return _named(names, await self._reach({}, self._join, found) if any(map(_name_in, found.values())) else found)
+            found = await self._acall_or_default({}, get_all, list(names))
+        return _decode_by_original_key(
+            names,
+            await self._acall_or_default({}, self._resolve_references, found)
+            if any(map(_referenced_parts_name, found.values()))
+            else found,
+        )
 
     def set_many(self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
-        names = {self._key(key, version): key for key in data}
-        values = {name: stored(data[key]) for name, key in names.items()}
-        if failed := self._wait(list(names), self._set_many, values, self._lifetime(timeout), keys=list(names)):
-            self._discard(failed)
+        names = {self._to_stored_key(key, version): key for key in data}
+        values = {name: encode_value(data[key]) for name, key in names.items()}
+        if failed := self._call_or_default(
+            list(names), self._set_many, values, self._timeout_to_ttl(timeout), keys=list(names)
+        ):
+            self._invalidate(failed)
         return [names[name] for name in failed]
 
     async def aset_many(
         self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        names = {self._key(key, version): key for key in data}
-        values = {name: stored(data[key]) for name, key in names.items()}
-        if failed := await self._reach(list(names), self._set_many, values, self._lifetime(timeout), keys=list(names)):
-            await self._adiscard(failed)
+        names = {self._to_stored_key(key, version): key for key in data}
+        values = {name: encode_value(data[key]) for name, key in names.items()}
+        if failed := await self._acall_or_default(
+            list(names), self._set_many, values, self._timeout_to_ttl(timeout), keys=list(names)
+        ):
+            await self._ainvalidate(failed)
         return [names[name] for name in failed]
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        if names := [self._key(key, version) for key in keys]:
+        if names := [self._to_stored_key(key, version) for key in keys]:
             self._call(self._delete_many, names)
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        if names := [self._key(key, version) for key in keys]:
+        if names := [self._to_stored_key(key, version) for key in keys]:
             await self._acall(self._delete_many, names)
 
     def clear(self) -> None:
@@ -557,11 +591,13 @@ class Cache(BaseCache):
 
     def keys(self, search: str, version: int | None = None) -> list[str]:
         """Return the keys that match a glob pattern with `*`, `?` and `[a-c]`. A backslash escapes a wildcard."""
-        pattern = self._pattern(search, version, None)
+        pattern = self._compile_pattern(search, version, None)
         beginning = self.make_key("", version)
         reverse = self._reverse_key or (lambda key: key.removeprefix(beginning))
-        found: list[str] = self._wait([], self._keys, pattern.prefix, pattern.matches, keys=self._stale.snapshot())
-        return [reverse(_listed(key)) for key in found]
+        found: list[str] = self._call_or_default(
+            [], self._list_keys, pattern.prefix, pattern.matches, keys=self._stale_keys.snapshot()
+        )
+        return [reverse(_key_for_listing(key)) for key in found]
 
     def iter_keys(self, search: str, itersize: int | None = None, version: int | None = None) -> Iterator[str]:
         """Iterate over the keys that match a glob pattern. `itersize` is ignored: the servers choose the page size."""
@@ -576,12 +612,12 @@ class Cache(BaseCache):
             prefix: Overrides `KEY_PREFIX`.
             itersize: Ignored, as in `iter_keys`.
         """
-        count: int = self._call(self._delete_matching, self._pattern(pattern, version, prefix))
+        count: int = self._call(self._delete_matching, self._compile_pattern(pattern, version, prefix))
         return count
 
-    def _pattern(self, pattern: str, version: int | None, prefix: str | None) -> Pattern:
+    def _compile_pattern(self, pattern: str, version: int | None, prefix: str | None) -> RedisKeyPattern:
         escaped = re.sub(r"[*?[\\]", r"\\\g<0>", self.key_prefix if prefix is None else prefix)
-        return Pattern(self.key_func(pattern, escaped, self.version if version is None else version))
+        return RedisKeyPattern(self.key_func(pattern, escaped, self.version if version is None else version))
 
     def ttl(self, key: Any, version: int | None = None) -> int | None:
         """Return the seconds until an entry expires, 0 if the key does not exist, or None if it never expires."""
@@ -590,8 +626,8 @@ class Cache(BaseCache):
 
     def pttl(self, key: Any, version: int | None = None) -> int | None:
         """Like `ttl`, but return milliseconds."""
-        name = self._key(key, version)
-        seconds: float | None = self._wait(0, self._ttl, name, keys=(name,), is_plain=True)
+        name = self._to_stored_key(key, version)
+        seconds: float | None = self._call_or_default(0, self._ttl, name, keys=(name,), allow_direct=True)
         return None if seconds is None else round(seconds * 1000)
 
     def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
@@ -614,8 +650,8 @@ class Cache(BaseCache):
 
     def persist(self, key: Any, version: int | None = None) -> bool:
         """Remove the expiry of an entry. Return whether the entry had one."""
-        name = self._key(key, version)
-        return bool(self._wait(False, self._persist, name, keys=(name,)))
+        name = self._to_stored_key(key, version)
+        return bool(self._call_or_default(False, self._persist, name, keys=(name,)))
 
     def lock(
         self,
@@ -635,7 +671,7 @@ class Cache(BaseCache):
         return CacheLock(
             self._location,
             f"{self._path}/locks",
-            self._key(key, version),
+            self._to_stored_key(key, version),
             timeout=timeout,
             sleep=sleep,
             blocking=blocking,
@@ -644,33 +680,33 @@ class Cache(BaseCache):
         )
 
 
-def _limit(location: Location, path: str, limit: int) -> bool:
+def _apply_size_limit(location: Location, path: str, limit: int) -> bool:
     """Set the size limit of the cache. If the disk is full, the command takes effect later in the background.
 
     It is called through `Location.once`, because Django creates a cache object for each thread.
     """
 
-    async def keep(entries: Entries) -> None:
+    async def update_limit(entries: CacheEntries) -> None:
         if (await entries.figures()).limit_bytes != limit:
             await entries.set_limit(limit)
 
-    entries = location.handle(path, Entries)
+    entries = location.handle(path, CacheEntries)
     with suppress(CommandTimeoutError):
-        location.loop.start(keep, entries.with_timeout(None)).get(entries.default_timeout)
+        location.loop.start(update_limit, entries.with_timeout(None)).get(entries.default_timeout)
     return True
 
 
-def stored(value: Any) -> Stored:
+def encode_value(value: Any) -> StoredValue:
     """Encode a value for storage: a 64-bit integer stays as it is, and everything else is pickled.
 
     This must run on the caller's thread, because pickling may query a database.
     """
-    if value.__class__ is int and _is_counter(value):
+    if value.__class__ is int and _is_int64(value):
         return int(value)
     return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
-def _is_session(key: object) -> bool:
+def _is_session_key(key: object) -> bool:
     """Whether a key belongs to Django's session engine `cache`.
 
     For these keys, `add` raises during an outage. The engine would interpret False as a key collision and try 10,000
@@ -679,12 +715,12 @@ def _is_session(key: object) -> bool:
     return isinstance(key, str) and key.startswith(SESSION_PREFIX)
 
 
-def _is_counter(number: object) -> bool:
+def _is_int64(number: object) -> bool:
     """Whether `number` is a signed 64-bit integer, which the cluster can increment atomically."""
     return isinstance(number, int) and -1 << 63 <= number < 1 << 63
 
 
-def _batches(values: dict[str, Stored]) -> Iterator[list[str]]:
+def _split_into_batches(values: dict[str, StoredValue]) -> Iterator[list[str]]:
     """Split the keys of `set_many` into batches of at most BATCH_SIZE values and about BATCH_BYTES."""
     batch: list[str] = []
     size_bytes = 0
@@ -698,12 +734,16 @@ def _batches(values: dict[str, Stored]) -> Iterator[list[str]]:
     yield batch
 
 
-def _name_in(value: Stored | None) -> str | None:
+def _referenced_parts_name(value: StoredValue | None) -> str | None:
     """Return the name of the large value that a stored reference points to, or None if `value` is not a reference."""
-    return value[len(IN_PARTS) :].decode() if isinstance(value, bytes) and value.startswith(IN_PARTS) else None
+    return (
+        value[len(PARTS_REFERENCE_PREFIX) :].decode()
+        if isinstance(value, bytes) and value.startswith(PARTS_REFERENCE_PREFIX)
+        else None
+    )
 
 
-def _listed(key: str) -> str:
+def _key_for_listing(key: str) -> str:
     """Convert a stored key to the form that `Cache.keys` returns.
 
     A key that was shortened for storage is returned in its shortened form, which addresses the same entry.
@@ -712,17 +752,17 @@ def _listed(key: str) -> str:
     return original.text if original.is_complete else key
 
 
-def _counted(key: Any, number: int | None) -> int:
+def _require_found(key: Any, number: int | None) -> int:
     if number is None:
         raise ValueError(f"Key {key!r} not found")
     return number
 
 
-def _loaded(found: Stored | None, default: Any = None) -> Any:
+def _decode_value(found: StoredValue | None, default: Any = None) -> Any:
     if found is None:
         return default
     return found if isinstance(found, int) else pickle.loads(found)
 
 
-def _named(names: dict[str, Any], found: dict[str, Stored]) -> dict[Any, Any]:
-    return {names[key]: _loaded(value) for key, value in found.items()}
+def _decode_by_original_key(names: dict[str, Any], found: dict[str, StoredValue]) -> dict[Any, Any]:
+    return {names[key]: _decode_value(value) for key, value in found.items()}

@@ -15,12 +15,12 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-Stored = int | bytes
-Entries = DistributedCache[str, Stored]
+StoredValue = int | bytes
+CacheEntries = DistributedCache[str, StoredValue]
 
-NEWER_KEYS_MAX: Final = 1000
+UNSYNCED_KEYS_MAX: Final = 1000
 """The maximum number of written keys to track. Beyond it, all reads go to the cluster until the copy catches up."""
-EVERYTHING: Final = ""
+ALL_KEYS: Final = ""
 """A sentinel that marks all keys as written, for example after `clear`. No Django cache key is empty."""
 
 
@@ -38,22 +38,22 @@ class LiveCopy:
         self._location = location
         self._path = path
         self._tasks = TaskOwner("live copy")
-        self._copy: MapMirror[str, Any] | None = None  # set once it is loaded, and never closed
-        self._newer: Counter[str] = Counter()  # for each key, the number of writes that the copy may lack
+        self._mirror: MapMirror[str, Any] | None = None  # set once it is loaded, and never closed
+        self._unsynced_writes: Counter[str] = Counter()  # for each key, the number of writes that the copy may lack
         # The unsynced writes that have finished, and that `_catch_up` is not yet waiting for.
-        self._written: Counter[str] = Counter()
+        self._finished_writes: Counter[str] = Counter()
         self._is_catching_up = False
         entries = self._entries.with_timeout(None)  # loading a large cache takes a long time
-        location.loop.tell(lambda: self._tasks.start(self._follow(entries)))
+        location.loop.tell(lambda: self._tasks.start(self._start_mirror(entries)))
 
     @property
     def _entries(self) -> Any:
         """The current handle of the distributed cache."""
-        return self._location.handle(self._path, Entries)
+        return self._location.handle(self._path, CacheEntries)
 
-    async def _follow(self, entries: Entries) -> None:
+    async def _start_mirror(self, entries: CacheEntries) -> None:
         """Load the local copy, and retry every minute until all members run a release that supports mirrors."""
-        pauses = Backoff(60.0)
+        backoff = Backoff(60.0)
         while True:
             copy = entries.mirror()
             try:
@@ -63,20 +63,20 @@ class LiveCopy:
                 return
             except CopycatError as error:
                 _log.info("cannot load the live copy of the cache, retrying in a minute: %s", error)
-                await pauses.pause()
-        self._newer[EVERYTHING] += 1  # bypass the copy until it contains the writes made so far
-        self._copy = copy
-        self._settle(EVERYTHING)
+                await backoff.pause()
+        self._unsynced_writes[ALL_KEYS] += 1  # bypass the copy until it contains the writes made so far
+        self._mirror = copy
+        self._on_write_finished(ALL_KEYS)
 
-    def look(self, keys: Collection[str]) -> dict[str, Any] | None:
+    def read_local(self, keys: Collection[str]) -> dict[str, Any] | None:
         """Return the locally cached values of `keys`, omitting absent keys, or None if the cluster must be queried."""
-        copy = self._copy
-        newer = self._newer
+        copy = self._mirror
+        newer = self._unsynced_writes
         if copy is None:
             return None
         # Check for unsynced writes before reading the copy, which can only become newer. Check ALL_KEYS last, because
         # another thread may replace the individual keys with it.
-        if newer and (any(key in newer for key in keys) or EVERYTHING in newer):
+        if newer and (any(key in newer for key in keys) or ALL_KEYS in newer):
             return None
         try:
             return {key: value for key in keys if (value := copy.get(key)) is not None}
@@ -101,43 +101,45 @@ class LiveCopy:
         return self._entries.figures()
 
     async def put(self, key: str, *arguments: Any, **options: Any) -> Any:
-        return await self._write(key, self._entries.put(key, *arguments, **options))
+        return await self._track_write(key, self._entries.put(key, *arguments, **options))
 
     async def insert(self, key: str, *arguments: Any, **options: Any) -> Any:
-        return await self._write(key, self._entries.insert(key, *arguments, **options))
+        return await self._track_write(key, self._entries.insert(key, *arguments, **options))
 
     async def replace(self, key: str, *arguments: Any, **options: Any) -> Any:
-        return await self._write(key, self._entries.replace(key, *arguments, **options))
+        return await self._track_write(key, self._entries.replace(key, *arguments, **options))
 
     async def add(self, key: str, *arguments: Any) -> Any:
-        return await self._write(key, self._entries.add(key, *arguments))
+        return await self._track_write(key, self._entries.add(key, *arguments))
 
     async def add_if_present(self, key: str, *arguments: Any) -> Any:
-        return await self._write(key, self._entries.add_if_present(key, *arguments))
+        return await self._track_write(key, self._entries.add_if_present(key, *arguments))
 
     async def touch(self, key: str, **options: Any) -> Any:
         return await self._entries.touch(key, **options)
 
     async def remove(self, key: str) -> Any:
-        return await self._write(key, self._entries.remove(key))
+        return await self._track_write(key, self._entries.remove(key))
 
     async def clear(self) -> None:
-        await self._write(EVERYTHING, self._entries.clear())
+        await self._track_write(ALL_KEYS, self._entries.clear())
 
-    async def _write(self, key: str, writing: Awaitable[T]) -> T:
-        self._newer[key] += 1
+    async def _track_write(self, key: str, writing: Awaitable[T]) -> T:
+        self._unsynced_writes[key] += 1
         try:
             return await writing
         finally:
-            self._settle(key)
+            self._on_write_finished(key)
 
-    def _settle(self, key: str) -> None:
+    def _on_write_finished(self, key: str) -> None:
         """Record that a write to `key` has finished, and start waiting for the local copy to include it."""
-        self._written[key] += 1
-        if len(self._written) > NEWER_KEYS_MAX:  # in an outage the copy does not catch up, and keys would pile up
-            self._newer[EVERYTHING] += 1
-            self._newer -= self._written
-            self._written = Counter([EVERYTHING])
+        self._finished_writes[key] += 1
+        if (
+            len(self._finished_writes) > UNSYNCED_KEYS_MAX
+        ):  # in an outage the copy does not catch up, and keys would pile up
+            self._unsynced_writes[ALL_KEYS] += 1
+            self._unsynced_writes -= self._finished_writes
+            self._finished_writes = Counter([ALL_KEYS])
         if not self._is_catching_up:
             self._is_catching_up = True
             self._tasks.start(self._catch_up())
@@ -146,13 +148,13 @@ class LiveCopy:
         """Wait until the local copy includes the finished writes. After an error, the next write tries again."""
         written: Counter[str] = Counter()
         try:
-            while written := self._written:
-                self._written = Counter()
-                if self._copy is not None:
-                    await self._copy.reached()
-                self._newer -= written
+            while written := self._finished_writes:
+                self._finished_writes = Counter()
+                if self._mirror is not None:
+                    await self._mirror.reached()
+                self._unsynced_writes -= written
         except CopycatError as error:
-            self._written += written
+            self._finished_writes += written
             _log.info("the live copy cannot catch up, so recently written keys are read from the servers: %s", error)
         finally:
             self._is_catching_up = False

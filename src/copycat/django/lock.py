@@ -32,9 +32,9 @@ from copycat.util.tasks import shielded
 
 T = TypeVar("T")
 
-Locks = DistributedMap[str, str]
+LockMap = DistributedMap[str, str]
 
-RETRY_SECONDS: Final = 0.1
+RELEASE_RETRY_SECONDS: Final = 0.1
 """The delay before a failed background release of a lock is retried."""
 
 
@@ -71,17 +71,17 @@ class CacheLock:
         self._location = location
         self._path = path
         self.name = name
-        self.timeout = _checked("timeout", timeout) or None
-        self.sleep = _checked("sleep", sleep)
+        self.timeout = _validate_seconds("timeout", timeout) or None
+        self.sleep = _validate_seconds("sleep", sleep)
         self.blocking = blocking
-        self.blocking_timeout = _checked("blocking_timeout", blocking_timeout)
+        self.blocking_timeout = _validate_seconds("blocking_timeout", blocking_timeout)
         # While the lock is held, this also has `until`, and in a `with` statement `abandon`.
         self.local: Any = threading.local() if thread_local else SimpleNamespace()
         self.local.token = None
 
     @property
-    def _locks(self) -> Locks:
-        return self._location.handle(self._path, Locks)
+    def _locks(self) -> LockMap:
+        return self._location.handle(self._path, LockMap)
 
     def __enter__(self) -> Self:
         """Acquire the lock.
@@ -114,8 +114,12 @@ class CacheLock:
             token: The value that identifies the holder. Another process can pass it to `do_release`. The default is
                 random.
         """
-        pause = self.sleep if sleep is None else _checked("sleep", sleep)
-        seconds = self.blocking_timeout if blocking_timeout is None else _checked("blocking_timeout", blocking_timeout)
+        pause = self.sleep if sleep is None else _validate_seconds("sleep", sleep)
+        seconds = (
+            self.blocking_timeout
+            if blocking_timeout is None
+            else _validate_seconds("blocking_timeout", blocking_timeout)
+        )
         if not (self.blocking if blocking is None else blocking):
             seconds = 0
         return self._acquire(pause, seconds, _stored_token(token) if token else None, is_scoped=False)
@@ -154,7 +158,7 @@ class CacheLock:
         Raises:
             LockLostError: If this object does not hold the lock, for example because its `timeout` has expired.
         """
-        token = self._token()
+        token = self._require_token()
         abandon = getattr(self.local, "abandon", None)
         held = self.local.token
         released = self._location.loop.start(_release, self._locks, self.name, token)
@@ -163,7 +167,7 @@ class CacheLock:
         if abandon is not None:
             abandon.detach()
         if not released.get():
-            raise self._lost()
+            raise self._lock_lost_error()
 
     def do_release(self, token: str | bytes) -> None:
         """Release the lock if it was acquired with `token`. During an outage, the release is retried in the background.
@@ -173,7 +177,7 @@ class CacheLock:
         """
         released = self._location.loop.start(_release, self._locks, self.name, _stored_token(token))
         if not released.get():
-            raise self._lost()
+            raise self._lock_lost_error()
 
     def locked(self) -> bool:
         """Return whether any process holds the lock."""
@@ -184,7 +188,7 @@ class CacheLock:
         if getattr(self.local, "token", None) is None:
             return False
         holder: str | None = self._location.loop.call(self._locks.get, self.name)
-        return holder == self._token()
+        return holder == self._require_token()
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
         """Add seconds to the lock's remaining time, or replace the remaining time if `replace_ttl` is true.
@@ -194,16 +198,16 @@ class CacheLock:
         """
         if self.timeout is None:
             raise ConfigurationError(f"the lock {self.name!r} has no timeout that could be extended")
-        token = self._token()
+        token = self._require_token()
         now = monotonic()
         rest = 0 if replace_ttl else max(0, getattr(self.local, "until", now) - now)
-        seconds = stored_ttl(rest + _checked("additional_time", additional_time))
+        seconds = stored_ttl(rest + _validate_seconds("additional_time", additional_time))
         if seconds == 0:  # redis-py leaves the expiry as it is
             if not self.owned():
-                raise self._lost()
+                raise self._lock_lost_error()
             return True
         if not self._location.loop.call(self._locks.replace, self.name, token, token, ttl=seconds):
-            raise self._lost()
+            raise self._lock_lost_error()
         self.local.until = now + seconds
         return True
 
@@ -211,13 +215,13 @@ class CacheLock:
         """Reset the lock's remaining time to its full `timeout`."""
         return self.extend(self.timeout or 0, replace_ttl=True)
 
-    def _token(self) -> str:
+    def _require_token(self) -> str:
         token = getattr(self.local, "token", None)
         if token is None:
-            raise self._lost()
+            raise self._lock_lost_error()
         return _stored_token(token)
 
-    def _lost(self) -> LockLostError:
+    def _lock_lost_error(self) -> LockLostError:
         return LockLostError(
             f"the lock {self.name!r} is not held here: it was not acquired, or its timeout or its session has ended"
         )
@@ -232,28 +236,28 @@ class _Acquisition:
         self._loop = loop
         self._name = name
         self._timeout = timeout
-        self._attempt: tuple[Locks, Future[bool]] | None = None
+        self._last_attempt: tuple[LockMap, Future[bool]] | None = None
 
-    def insert(self, locks: Locks) -> bool:
+    def insert(self, locks: LockMap) -> bool:
         """Try to take the lock, and return whether that succeeded."""
         return self._loop.wait(self._insert, locks)
 
     def abandon(self) -> None:
         """Release the lock in the background if the last attempt has acquired it, or acquires it later."""
-        self._loop.tell(self._undo)
+        self._loop.tell(self._undo_last_attempt)
 
-    def _insert(self, locks: Locks) -> Future[bool]:
+    def _insert(self, locks: LockMap) -> Future[bool]:
         if self._timeout is None:
             inserted = locks.insert(self._name, self.token, mode=PersistenceMode.EPHEMERAL)
         else:
             inserted = locks.insert(self._name, self.token, ttl=stored_ttl(self._timeout))
-        self._attempt = locks, inserted
-        return shielded(inserted)  # `_undo` needs the result after the caller has given up
+        self._last_attempt = locks, inserted
+        return shielded(inserted)  # `_undo_last_attempt` needs the result after the caller has given up
 
-    def _undo(self) -> None:
-        if self._attempt is None:
+    def _undo_last_attempt(self) -> None:
+        if self._last_attempt is None:
             return
-        locks, inserted = self._attempt
+        locks, inserted = self._last_attempt
         if inserted.done() and isinstance(error := inserted.exception(), CommandTimeoutError):
             inserted = error.operation
         if inserted.done():
@@ -263,12 +267,12 @@ class _Acquisition:
                 return
         # The current holder may have the same token, so wait for the result to see whether this attempt succeeded.
         elif not self._is_token_unique:
-            inserted.add_done_callback(lambda _: self._undo())
+            inserted.add_done_callback(lambda _: self._undo_last_attempt())
             return
         _release_in_background(locks, self._name, self.token)
 
 
-def _release(locks: Locks, name: str, token: str) -> Future[bool]:
+def _release(locks: LockMap, name: str, token: str) -> Future[bool]:
     """Remove a lock's entry, and keep retrying in the background after an outage. This runs on the event loop."""
 
     def repeat_after_failure(removed: Future[bool]) -> None:
@@ -276,7 +280,7 @@ def _release(locks: Locks, name: str, token: str) -> Future[bool]:
         if removed.cancelled() or not isinstance(removed.exception(), TROUBLE):
             return
         if locks.default_timeout is None:  # delay, because an overloaded client would fail in a tight loop
-            asyncio.get_running_loop().call_later(RETRY_SECONDS, _release_in_background, locks, name, token)
+            asyncio.get_running_loop().call_later(RELEASE_RETRY_SECONDS, _release_in_background, locks, name, token)
         else:
             _release_in_background(locks, name, token)
 
@@ -285,7 +289,7 @@ def _release(locks: Locks, name: str, token: str) -> Future[bool]:
     return removal
 
 
-def _release_in_background(locks: Locks, name: str, token: str) -> None:
+def _release_in_background(locks: LockMap, name: str, token: str) -> None:
     with suppress(ClosedError):
         _release(locks.with_timeout(None), name, token)
 
@@ -294,7 +298,7 @@ def _stored_token(token: str | bytes) -> str:
     return stored_key(token, 1 << 20)  # release 0.9 stored text of any length as it is
 
 
-def _checked(name: str, seconds: T) -> T:
+def _validate_seconds(name: str, seconds: T) -> T:
     if seconds is not None and not (isinstance(seconds, int | float) and 0 <= seconds < inf):
         raise ConfigurationError(f"{name} of a lock must be a non-negative number of seconds, not {seconds!r}")
     return seconds

@@ -5,7 +5,7 @@ import re
 from copycat.plugins import key_text, original_key, stored_key, stored_prefix
 
 
-class Pattern:
+class RedisKeyPattern:
     """A glob pattern with `*`, `?` and `[a-c]`, in which a backslash escapes the next character.
 
     Attributes:
@@ -16,21 +16,21 @@ class Pattern:
         self._expressions: list[str] = []  # one for each character or wildcard
         literal = ""
         is_literal = True
-        for sign in re.findall(r"\\.|\[(?:\\.|[^]])*]?|.", key_text(pattern), re.DOTALL):
-            if sign[0] in "*?[":
-                self._expressions.append(".*" if sign == "*" else "." if sign == "?" else _character_class(sign))
+        for token in re.findall(r"\\.|\[(?:\\.|[^]])*]?|.", key_text(pattern), re.DOTALL):
+            if token[0] in "*?[":
+                self._expressions.append(".*" if token == "*" else "." if token == "?" else _character_class(token))
                 is_literal = False
             else:
-                self._expressions.append(re.escape(sign[-1]))
-                literal += sign[-1] * is_literal
+                self._expressions.append(re.escape(token[-1]))
+                literal += token[-1] * is_literal
         self.prefix = stored_prefix(literal)
-        self._only_key = stored_key(literal) if is_literal else None
+        self._literal_key = stored_key(literal) if is_literal else None
         self._expression = re.compile("".join(self._expressions), re.DOTALL)
 
     def matches(self, stored: str) -> bool:
         """Whether a stored key certainly matches. If a long key was shortened for storage, only its prefix is known."""
-        if self._only_key is not None:
-            return stored == self._only_key
+        if self._literal_key is not None:
+            return stored == self._literal_key
         original = original_key(stored)
         is_decidable = original.is_complete or self._expressions[-1] == ".*"
         return is_decidable and self._expression.fullmatch(original.text) is not None
@@ -41,7 +41,7 @@ class Pattern:
         Deletion uses this test, because a cache may safely delete too much, but not too little.
         """
         original = original_key(stored)
-        if original.is_complete or self._only_key is not None:
+        if original.is_complete or self._literal_key is not None:
             return self.matches(stored)
         beginning = self._expressions[: len(original.text)]
         if ".*" in beginning:
@@ -51,11 +51,11 @@ class Pattern:
         return re.match("".join(beginning), original.text, re.DOTALL) is not None
 
 
-def _character_class(sign: str) -> str:
+def _character_class(token: str) -> str:
     """Translate `[a-c]` or `[^ab]` to a regular expression. As in Redis, the closing bracket may be missing."""
-    is_negated = sign.startswith("[^")
-    ranges = re.findall(r"\\(.)|([^]])(?:-([^]]))?", sign[1 + is_negated :], re.DOTALL)
-    among = "".join("-".join(map(re.escape, sorted(escaped + low + high))) for escaped, low, high in ranges)
-    if not among:
+    is_negated = token.startswith("[^")
+    ranges = re.findall(r"\\(.)|([^]])(?:-([^]]))?", token[1 + is_negated :], re.DOTALL)
+    members = "".join("-".join(map(re.escape, sorted(escaped + low + high))) for escaped, low, high in ranges)
+    if not members:
         return "." if is_negated else "(?!)"
-    return f"[{'^' * is_negated}{among}]"
+    return f"[{'^' * is_negated}{members}]"

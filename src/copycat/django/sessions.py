@@ -10,14 +10,14 @@ from django.contrib.sessions.backends.cache import SessionStore as CachedSession
 from copycat.collections import DistributedMap
 from copycat.django.apps import shared_location
 from copycat.django.cache import Cache
-from copycat.django.live_copy import Stored
+from copycat.django.live_copy import StoredValue
 from copycat.plugins import TROUBLE
 
 _log = logging.getLogger(__name__)
 
-PATH: Final = "django/sessions"
+SESSIONS_PATH: Final = "django/sessions"
 
-Sessions = DistributedMap[str, Stored]
+SessionMap = DistributedMap[str, StoredValue]
 
 
 class SessionStore(CachedSessionStore):
@@ -35,7 +35,7 @@ class SessionStore(CachedSessionStore):
         Django's own method would treat an outage as an expired session, and make the browser delete its cookie.
         """
         if self.session_key is not None:
-            with _ended_by_others():
+            with _ignore_unreadable_session():
                 if (found := self._cache.get(self.cache_key)) is not None:
                     return cast(dict[str, Any], found)
         self._session_key = None
@@ -44,7 +44,7 @@ class SessionStore(CachedSessionStore):
     async def aload(self) -> dict[str, Any]:
         """Load the session data asynchronously. See `load`."""
         if self.session_key is not None:
-            with _ended_by_others():
+            with _ignore_unreadable_session():
                 if (found := await self._cache.aget(self.cache_key)) is not None:
                     return cast(dict[str, Any], found)
         self._session_key = None
@@ -56,7 +56,7 @@ class SessionStore(CachedSessionStore):
 
 
 @contextmanager
-def _ended_by_others() -> Iterator[None]:
+def _ignore_unreadable_session() -> Iterator[None]:
     """Suppress errors from an invalid key or unreadable data, so that a new session starts. Outage errors propagate."""
     try:
         yield
@@ -69,9 +69,9 @@ def _ended_by_others() -> Iterator[None]:
 class SessionCache(Cache):
     """The cache backend behind `SessionStore`. Unlike `Cache`, it raises if a read or write fails."""
 
-    _forgiven = _unkept = ()
+    _errors_treated_as_miss = _ignored_write_errors = ()
     # A map never evicts, so the parts of a large session would leak when a small session replaced it.
-    _has_parts = False
+    _splits_large_values = False
 
     def __init__(self) -> None:
         super().__init__("/", {"TIMEOUT": None})
@@ -82,4 +82,4 @@ class SessionCache(Cache):
         return key
 
     def _entries(self) -> Any:
-        return self._location.handle(PATH, Sessions)
+        return self._location.handle(SESSIONS_PATH, SessionMap)

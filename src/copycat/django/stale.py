@@ -27,7 +27,7 @@ BATCH_SIZE: Final = 500
 """The maximum number of commands that a bulk call has in flight: a few milliseconds of work for a server."""
 MEMORY_BYTES_MAX: Final = 4 << 20
 """The memory limit for one cache's stale keys, about 25,000 short keys. Beyond it, all keys count as stale."""
-OVERHEAD_BYTES: Final = 128
+KEY_OVERHEAD_BYTES: Final = 128
 """The memory that each key needs in addition to its characters."""
 
 
@@ -46,19 +46,21 @@ class StaleKeys:
         """Clear the stale keys, and reset the lock and the state of the retry thread, as is needed after a fork."""
         self._lock = threading.Lock()
         # A removal compares these marks to notice that another write has failed while it was in flight.
-        self._marks: dict[str, object] = {}
+        self._marks_by_key: dict[str, object] = {}
         self._overflow_mark: object | None = None
         self._size_bytes = 0
         self._is_retrying = False
 
     @staticmethod
-    def of(location: Location, path: str) -> "StaleKeys":
+    def for_cache(location: Location, path: str) -> "StaleKeys":
         """Return the process-wide instance for a cache. Unlike `Location.once`, this does not open the location."""
         key = location.identity, path
         return _instances.get(key) or _instances.setdefault(key, StaleKeys(location, path))
 
     def __contains__(self, key: str) -> bool:
-        return key in self._marks or self._overflow_mark is not None  # `add` sets the mark before it drops the keys
+        return (
+            key in self._marks_by_key or self._overflow_mark is not None
+        )  # `add` sets the mark before it drops the keys
 
     def has_any(self, keys: Iterable[str]) -> bool:
         """Whether any of `keys` is stale."""
@@ -70,11 +72,11 @@ class StaleKeys:
         After the memory limit was exceeded, `remove` clears the whole cache, so one dummy key is returned.
         """
         with self._lock:
-            return list(self._marks) if self._overflow_mark is None else [""]
+            return list(self._marks_by_key) if self._overflow_mark is None else [""]
 
     @property
     def _is_empty(self) -> bool:
-        return not self._marks and self._overflow_mark is None
+        return not self._marks_by_key and self._overflow_mark is None
 
     def add(self, keys: Iterable[str], entries: Callable[[], Any]) -> None:
         """Mark keys as stale, and remove their entries in the background.
@@ -88,17 +90,19 @@ class StaleKeys:
             for key in keys:
                 if self._overflow_mark is not None or self._size_bytes > MEMORY_BYTES_MAX:
                     self._overflow_mark = mark
-                    self._marks = {}
+                    self._marks_by_key = {}
                     self._size_bytes = 0
                     break
-                if key not in self._marks:
-                    self._size_bytes += _size_of(key)
-                self._marks[key] = mark
+                if key not in self._marks_by_key:
+                    self._size_bytes += _key_memory_bytes(key)
+                self._marks_by_key[key] = mark
             is_first = not self._is_retrying
             self._is_retrying = True
         if is_first:
             try:
-                threading.Thread(target=self._retry, args=(entries,), name="copycat-stale-keys", daemon=True).start()
+                threading.Thread(
+                    target=self._retry_removals, args=(entries,), name="copycat-stale-keys", daemon=True
+                ).start()
             except RuntimeError:  # the interpreter is shutting down, or has no more threads
                 self._is_retrying = False
 
@@ -117,15 +121,15 @@ class StaleKeys:
         rest = iter(keys)
         while batch := list(islice(rest, BATCH_SIZE)):
             with self._lock:
-                marks = {key: self._marks[key] for key in batch if key in self._marks}
+                marks = {key: self._marks_by_key[key] for key in batch if key in self._marks_by_key}
             await gather(*map(entries.remove, marks))
             with self._lock:
                 for key, mark in marks.items():
-                    if self._marks.get(key) is mark:
-                        del self._marks[key]
-                        self._size_bytes -= _size_of(key)
+                    if self._marks_by_key.get(key) is mark:
+                        del self._marks_by_key[key]
+                        self._size_bytes -= _key_memory_bytes(key)
 
-    def _retry(self, entries: Callable[[], Any]) -> None:
+    def _retry_removals(self, entries: Callable[[], Any]) -> None:
         """Remove stale entries until none is left. This runs on a thread, because the location may not be open yet."""
         is_exiting = threading.Event()
 
@@ -137,9 +141,9 @@ class StaleKeys:
                 _log.warning("%s: the cache keeps old values that could not be replaced", self._location.setting)
 
         atexit.register(try_before_exit)
-        pauses = Backoff(0.05, 0.25)
+        backoff = Backoff(0.05, 0.25)
         while True:
-            pauses.block()
+            backoff.block()
             with self._lock:
                 if self._is_empty or is_exiting.is_set():
                     self._is_retrying = False
@@ -152,7 +156,7 @@ class StaleKeys:
         try:
             while not self._is_empty:
                 with self._lock:
-                    keys = list(islice(self._marks, count))
+                    keys = list(islice(self._marks_by_key, count))
                 self._location.loop.wait(self.remove, entries(), keys)
                 count = BATCH_SIZE
         except (*TROUBLE, ClosedError) as error:
@@ -161,8 +165,8 @@ class StaleKeys:
             self._location.tell("the cache keeps old values that could not be replaced", error)
 
 
-def _size_of(key: str) -> int:
-    return OVERHEAD_BYTES + len(key) * (1 if key.isascii() else 4)
+def _key_memory_bytes(key: str) -> int:
+    return KEY_OVERHEAD_BYTES + len(key) * (1 if key.isascii() else 4)
 
 
 _instances: Final[dict[tuple[object, str], StaleKeys]] = {}

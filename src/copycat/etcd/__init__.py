@@ -5,12 +5,12 @@
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.etcd.gateway import Etcd
 else:
-    __getattr__ = load_later(__name__, {"Etcd": "copycat.etcd.gateway"})
+    __getattr__ = lazy_module_getattr(__name__, {"Etcd": "copycat.etcd.gateway"})
 
 __all__ = ["Etcd"]
 

@@ -36,10 +36,16 @@ from h2.stream import StreamInputs
 from hpack import Decoder, Encoder, HeaderTuple, NeverIndexedHeaderTuple
 from hyperframe.frame import Frame, GoAwayFrame
 
-from copycat.etcd.calls import CallError, told
-from copycat.etcd.messages import Code
-from copycat.io.http import HEADER_BYTES_MAX, PROGRESS_BYTES, REQUEST_SECONDS, UNREAD_SECONDS, Scope
-from copycat.io.transport.transport import PRINCIPAL, Principal
+from copycat.etcd.calls import CallError, to_grpc_status
+from copycat.etcd.messages import GrpcStatusCode
+from copycat.io.http import (
+    HEADER_BYTES_MAX,
+    REQUEST_PROGRESS_BYTES,
+    REQUEST_TIMEOUT_SECONDS,
+    SEND_TIMEOUT_SECONDS,
+    Scope,
+)
+from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal
 from copycat.util.tasks import TaskOwner
 
 _log = logging.getLogger(__name__)
@@ -47,46 +53,46 @@ _log = logging.getLogger(__name__)
 MESSAGE_BYTES_MAX: Final = 2 << 20
 """The maximum size of an incoming gRPC message."""
 
-PREFIX_BYTES: Final = 5
+MESSAGE_PREFIX_BYTES: Final = 5
 """The size of the prefix of every gRPC message, which holds a compression flag and the length."""
 
-ANSWER_BYTES_MAX: Final = (1 << 32) - 1
+RESPONSE_BYTES_MAX: Final = (1 << 32) - 1
 """The largest message length that fits into gRPC's four-byte length prefix."""
 
-WRITE_BYTES: Final = 64 << 10
+FLUSH_THRESHOLD_BYTES: Final = 64 << 10
 """The amount of queued data that is written immediately, so that a full transport can pause the senders."""
 
-STREAM_BYTES: Final = MESSAGE_BYTES_MAX + PREFIX_BYTES
+STREAM_WINDOW_BYTES: Final = MESSAGE_BYTES_MAX + MESSAGE_PREFIX_BYTES
 """The flow-control window of a stream: the bytes that a client may send before the handler consumes any."""
 
-WAITING_BYTES_MAX: Final = 64 << 20
+BUFFERED_BYTES_MAX: Final = 64 << 20
 """The limit on a connection's buffered request bytes, and separately on its buffered response bytes."""
 
-CONNECTION_BYTES: Final = 16 << 20
+CONNECTION_WINDOW_BYTES: Final = 16 << 20
 """The flow-control window of a connection. It is replenished each time the client has used half of it."""
 
-RESETS_MAX: Final = 20_000
+STREAM_RESETS_MAX: Final = 20_000
 """The limit on streams that a client resets, minus those that complete. Beyond it, the connection is closed.
 
 This protects against a client that floods the server with requests and cancels them.
 """
 
-SILENCE_SECONDS: Final = 30.0
+KEEP_ALIVE_INTERVAL_SECONDS: Final = 30.0
 """The idle time after which a client is pinged. After twice this time it is disconnected, and its watches end."""
 
-STALLED_SECONDS: Final = 2.0
+STALLED_READER_SECONDS: Final = 2.0
 """How long a client may read nothing before further responses fail, if BUFFERED_BYTES_MAX are already waiting."""
 
-UNFINISHED_BYTES_MAX: Final = 2 << 20
+PARTIAL_FRAME_BYTES_MAX: Final = 2 << 20
 """The maximum size of an incomplete frame or header block. h2 checks a frame's size only once it is complete."""
 
-TOO_LONG: Final = b"too-long"
+OVERSIZED_HEADERS_MARKER: Final = b"too-long"
 """A header name that replaces the headers of a call if they exceed HEADER_BYTES_MAX, so that the call is refused."""
 
 Headers = Sequence[tuple[bytes, bytes]]
 
 
-class KnownHeaders:
+class PreEncodedHeaders:
     """Frequently sent headers, which are HPACK-encoded only once.
 
     Attributes:
@@ -98,11 +104,11 @@ class KnownHeaders:
         self.block = Encoder().encode([NeverIndexedHeaderTuple(*each) for each in headers])
 
 
-_START: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
-_BEGUN: Final = KnownHeaders(_START)
-_DONE: Final = KnownHeaders([(b"grpc-status", b"0")])
-_DONE_AT_ONCE: Final = KnownHeaders([*_START, *_DONE.headers])
-_PLAIN: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
+_RESPONSE_HEADER_FIELDS: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
+_RESPONSE_HEADERS: Final = PreEncodedHeaders(_RESPONSE_HEADER_FIELDS)
+_OK_TRAILERS: Final = PreEncodedHeaders([(b"grpc-status", b"0")])
+_OK_TRAILERS_ONLY: Final = PreEncodedHeaders([*_RESPONSE_HEADER_FIELDS, *_OK_TRAILERS.headers])
+_UNESCAPED_CHARACTERS: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
 
 class GrpcStream:
@@ -116,57 +122,57 @@ class GrpcStream:
     """
 
     __slots__ = (
-        *("_connection", "_news", "_part", "_received", "_turn", "_whole"),
-        *("has_begun", "id", "is_whole", "scope", "task", "waiting"),
+        *("_connection", "_data_waiter", "_partial_message", "_received_bytes", "_send_lock", "_complete_messages"),
+        *("has_sent_headers", "id", "is_request_complete", "scope", "task", "buffered_bytes"),
     )
 
     def __init__(self, connection: "GrpcConnection", id_: int, scope: Scope) -> None:
         self.scope = scope
         self.id = id_
         self.task: asyncio.Task[None] | None = None
-        self.has_begun = False
-        self.is_whole = False
-        self.waiting = 0  # received, but not yet consumed by the handler
+        self.has_sent_headers = False
+        self.is_request_complete = False
+        self.buffered_bytes = 0  # received, but not yet consumed by the handler
         self._connection = connection
-        self._received = 0
-        self._part = bytearray()
-        self._whole: deque[bytes] = deque()
-        self._news: asyncio.Future[None] | None = None
-        self._turn = asyncio.Lock()  # keeps the frames of concurrent messages from interleaving
+        self._received_bytes = 0
+        self._partial_message = bytearray()
+        self._complete_messages: deque[bytes] = deque()
+        self._data_waiter: asyncio.Future[None] | None = None
+        self._send_lock = asyncio.Lock()  # keeps the frames of concurrent messages from interleaving
 
-    def take(self, data: bytes) -> None:
+    def feed_data(self, data: bytes) -> None:
         """Buffer data that was received from the client, and extract any complete messages.
 
         Raises:
             CallError: If a message is compressed or too large.
         """
-        part = self._part
+        part = self._partial_message
         part += data
-        self._received += len(data)
+        self._received_bytes += len(data)
         self._wake()
-        while len(part) >= PREFIX_BYTES:
-            size = int.from_bytes(part[1:PREFIX_BYTES], "big")
+        while len(part) >= MESSAGE_PREFIX_BYTES:
+            size = int.from_bytes(part[1:MESSAGE_PREFIX_BYTES], "big")
             if part[0]:
-                raise CallError(Code.UNIMPLEMENTED, "grpc: messages must not be compressed")
+                raise CallError(GrpcStatusCode.UNIMPLEMENTED, "grpc: messages must not be compressed")
             if size > MESSAGE_BYTES_MAX:
                 why = f"grpc: received message larger than max ({size} vs. {MESSAGE_BYTES_MAX})"
-                raise CallError(Code.RESOURCE_EXHAUSTED, why)
-            end = PREFIX_BYTES + size
+                raise CallError(GrpcStatusCode.RESOURCE_EXHAUSTED, why)
+            end = MESSAGE_PREFIX_BYTES + size
             if len(part) < end:
                 return
-            self._whole.append(bytes(part[PREFIX_BYTES:end]))
+            self._complete_messages.append(bytes(part[MESSAGE_PREFIX_BYTES:end]))
             del part[:end]
 
-    def end(self) -> None:
+    def feed_eof(self) -> None:
         """Record that the client has finished sending its request."""
-        self.is_whole = True
+        self.is_request_complete = True
         self._wake()
 
     def _wake(self) -> None:
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+        if self._data_waiter is not None and not self._data_waiter.done():
+            self._data_waiter.set_result(None)
 
-    async def message(self) -> bytes:
+    async def read_message(self) -> bytes:
         """Wait until the client has finished sending, and return the call's only message, or b"" if it sent none.
 
         Waiting for the end matters, because some clients treat an earlier response as an error.
@@ -174,29 +180,29 @@ class GrpcStream:
         Raises:
             CallError: If the request stalls, or ends in the middle of a message.
         """
-        if not self.is_whole:
-            await self._wait_for_rest(lambda: self.is_whole)
-        self._check_end()
-        return self._next() if self._whole else b""
+        if not self.is_request_complete:
+            await self._wait_for_rest(lambda: self.is_request_complete)
+        self._check_no_partial_message()
+        return self._pop_message() if self._complete_messages else b""
 
-    async def messages(self) -> AsyncIterator[bytes]:
+    async def read_messages(self) -> AsyncIterator[bytes]:
         """Yield each request message as soon as it is complete. There is no time limit between messages.
 
         Raises:
             CallError: If the request stalls or ends in the middle of a message.
         """
-        while self._whole or not self.is_whole:
-            if self._whole:
-                yield self._next()
-            elif self._part:
-                await self._wait_for_rest(lambda: bool(self._whole) or self.is_whole)
+        while self._complete_messages or not self.is_request_complete:
+            if self._complete_messages:
+                yield self._pop_message()
+            elif self._partial_message:
+                await self._wait_for_rest(lambda: bool(self._complete_messages) or self.is_request_complete)
             else:
-                await self._wait()
-        self._check_end()
+                await self._wait_for_data()
+        self._check_no_partial_message()
 
-    def _check_end(self) -> None:
-        if self._part:
-            raise CallError(Code.INVALID_ARGUMENT, "grpc: the request ends in the middle of a message")
+    def _check_no_partial_message(self) -> None:
+        if self._partial_message:
+            raise CallError(GrpcStatusCode.INVALID_ARGUMENT, "grpc: the request ends in the middle of a message")
 
     async def _wait_for_rest(self, has_arrived: Callable[[], bool]) -> None:
         """Wait for the rest of a partly received request, until `has_arrived` returns True.
@@ -206,57 +212,61 @@ class GrpcStream:
         """
         try:
             while not has_arrived():
-                enough = self._received + PROGRESS_BYTES
-                async with asyncio.timeout(REQUEST_SECONDS):
-                    while not has_arrived() and self._received < enough:
-                        await self._wait()
+                enough = self._received_bytes + REQUEST_PROGRESS_BYTES
+                async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
+                    while not has_arrived() and self._received_bytes < enough:
+                        await self._wait_for_data()
         except TimeoutError:
-            raise CallError(Code.UNAVAILABLE, f"the request did not arrive within {REQUEST_SECONDS:g} s") from None
+            raise CallError(
+                GrpcStatusCode.UNAVAILABLE, f"the request did not arrive within {REQUEST_TIMEOUT_SECONDS:g} s"
+            ) from None
 
-    def _next(self) -> bytes:
-        message = self._whole.popleft()
-        self._connection.taken(self, PREFIX_BYTES + len(message))
+    def _pop_message(self) -> bytes:
+        message = self._complete_messages.popleft()
+        self._connection.acknowledge_consumed(self, MESSAGE_PREFIX_BYTES + len(message))
         return message
 
-    async def _wait(self) -> None:
+    async def _wait_for_data(self) -> None:
         """Wait until more request data arrives, or the client finishes sending."""
-        self._news = asyncio.get_running_loop().create_future()
-        await self._news
+        self._data_waiter = asyncio.get_running_loop().create_future()
+        await self._data_waiter
 
     async def send(self, message: bytes) -> None:
         """Send one message of a streaming response. Wait while the client is not reading."""
-        async with self._turn:
-            if len(message) <= WRITE_BYTES:
-                await self._connection.send(self, _prefix(len(message)) + message)
+        async with self._send_lock:
+            if len(message) <= FLUSH_THRESHOLD_BYTES:
+                await self._connection.send(self, _message_prefix(len(message)) + message)
             else:  # without a copy, because thousands of watches may be sending the same bytes
-                await self._connection.send(self, _prefix(len(message)))
+                await self._connection.send(self, _message_prefix(len(message)))
                 await self._connection.send(self, message)
 
-    async def answer(self, message: bytes) -> None:
+    async def respond(self, message: bytes) -> None:
         """Send the response of a unary call.
 
         Raises:
             CallError: If the client does not read the response.
         """
-        await self.answer_in_pieces(len(message), (message,))
+        await self.respond_in_chunks(len(message), (message,))
 
-    async def answer_in_pieces(self, size: int, pieces: Iterable[bytes]) -> None:
+    async def respond_in_chunks(self, size: int, chunks: Iterable[bytes]) -> None:
         """Send the response of a unary call, given as one or more chunks that total `size` bytes.
 
         Raises:
             CallError: If the response is too large for gRPC, or the client does not read it.
         """
-        if size > ANSWER_BYTES_MAX:
-            raise CallError(Code.RESOURCE_EXHAUSTED, f"gRPC cannot send {size:,} bytes at once: use limit")
-        rest = iter(pieces)
-        await self._connection.send_answer(self, PREFIX_BYTES + size, chain((_prefix(size) + next(rest),), rest))
+        if size > RESPONSE_BYTES_MAX:
+            raise CallError(GrpcStatusCode.RESOURCE_EXHAUSTED, f"gRPC cannot send {size:,} bytes at once: use limit")
+        rest = iter(chunks)
+        await self._connection.send_unary_response(
+            self, MESSAGE_PREFIX_BYTES + size, chain((_message_prefix(size) + next(rest),), rest)
+        )
 
 
-def _prefix(size: int) -> bytes:
+def _message_prefix(size: int) -> bytes:
     return b"\0" + size.to_bytes(4, "big")
 
 
-Serve = Callable[[GrpcStream], Coroutine[Any, Any, None]]
+GrpcHandler = Callable[[GrpcStream], Coroutine[Any, Any, None]]
 
 
 class GrpcConnection(asyncio.Protocol):
@@ -268,30 +278,30 @@ class GrpcConnection(asyncio.Protocol):
         connections: The set of open connections. This connection adds and removes itself.
     """
 
-    def __init__(self, serve: Serve, principal: Principal | None, connections: set[Any]) -> None:
+    def __init__(self, serve: GrpcHandler, principal: Principal | None, connections: set[Any]) -> None:
         self.transport: asyncio.Transport
         self._serve = serve
         self._principal = principal
         self._connections = connections
         self._loop = asyncio.get_running_loop()
         self._tasks = TaskOwner("etcd-grpc")
-        self._h2 = Http2Connection(STREAM_BYTES)
+        self._h2 = Http2Connection(STREAM_WINDOW_BYTES)
         self._streams: dict[int, GrpcStream] = {}
         self._scope: Scope = {}
-        self._room: asyncio.Future[None] | None = None  # resolved when blocked senders may try again
-        self._is_full = False
-        self._is_ending = False
-        self._will_write = False
-        self._unwritten = 0  # message bytes that wait for the next write
-        self._heard = 0
-        self._waiting = 0  # summed over all streams
-        self._resets = 0
-        self._silences = 0  # keep-alive checks since the client last sent data
-        self._timer: asyncio.TimerHandle | None = None
-        self._unfinished = 0  # received since the last complete frame
+        self._send_waiter: asyncio.Future[None] | None = None  # resolved when blocked senders may try again
+        self._is_writing_paused = False
+        self._is_shutting_down = False
+        self._is_write_scheduled = False
+        self._unwritten_bytes = 0  # message bytes that wait for the next write
+        self._bytes_since_window_update = 0
+        self._buffered_request_bytes = 0  # summed over all streams
+        self._reset_count = 0
+        self._idle_intervals = 0  # keep-alive checks since the client last sent data
+        self._keep_alive_timer: asyncio.TimerHandle | None = None
+        self._partial_frame_bytes = 0  # received since the last complete frame
         self._frame_timer: asyncio.TimerHandle | None = None  # set while a frame is incomplete
-        self._unread = 0  # total size of the unary responses that wait for the client to read
-        self._read_at = 0.0  # when a waiting response last advanced, or the first started to wait
+        self._unread_response_bytes = 0  # total size of the unary responses that wait for the client to read
+        self._last_send_progress_at = 0.0  # when a waiting response last advanced, or the first started to wait
 
     @property
     def is_established(self) -> bool:
@@ -313,47 +323,47 @@ class GrpcConnection(asyncio.Protocol):
             "asgi": {"version": "3.0", "spec_version": "2.3"},
             "http_version": "2",
             "scheme": "http" if transport.get_extra_info("ssl_object") is None else "https",
-            "client": _address(transport.get_extra_info("peername")),
-            "server": _address(transport.get_extra_info("sockname")),
+            "client": _asgi_address(transport.get_extra_info("peername")),
+            "server": _asgi_address(transport.get_extra_info("sockname")),
             "root_path": "",
             "query_string": b"",
-            PRINCIPAL: self._principal,
+            PRINCIPAL_SCOPE_KEY: self._principal,
         }
         self._h2.initiate_connection()
-        self._h2.increment_flow_control_window(CONNECTION_BYTES)
+        self._h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
         self._write_soon()
-        self._timer = self._loop.call_later(SILENCE_SECONDS, self._look)
+        self._keep_alive_timer = self._loop.call_later(KEEP_ALIVE_INTERVAL_SECONDS, self._check_keep_alive)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._connections.discard(self)
-        for timer in (self._timer, self._frame_timer):
+        for timer in (self._keep_alive_timer, self._frame_timer):
             if timer is not None:
                 timer.cancel()
         self._streams.clear()
         self._tasks.cancel_all()
 
-    def _look(self) -> None:
+    def _check_keep_alive(self) -> None:
         """Ping an idle client, and disconnect it if it stays silent, so that its watches do not last forever."""
-        if self._silences == 2:
+        if self._idle_intervals == 2:
             _log.info("disconnecting an etcd client that does not respond to pings: %s", self._scope["client"])
             self.transport.abort()
             return
-        if self._silences == 1:
+        if self._idle_intervals == 1:
             self._h2.ping(b"copycat?")
             self._write_soon()
-        self._silences += 1
-        self._timer = self._loop.call_later(SILENCE_SECONDS, self._look)
+        self._idle_intervals += 1
+        self._keep_alive_timer = self._loop.call_later(KEEP_ALIVE_INTERVAL_SECONDS, self._check_keep_alive)
 
     def shutdown(self) -> None:
         """Refuse new requests, and close the connection once the requests in flight have finished."""
-        self._is_ending = True
-        self._end_if_done()
+        self._is_shutting_down = True
+        self._close_if_drained()
 
-    def _end_if_done(self) -> None:
-        if self._is_ending and not self._streams:
-            self._hang_up()
+    def _close_if_drained(self) -> None:
+        if self._is_shutting_down and not self._streams:
+            self._close_with_goaway()
 
-    def _hang_up(self, code: ErrorCodes = ErrorCodes.NO_ERROR) -> None:
+    def _close_with_goaway(self, code: ErrorCodes = ErrorCodes.NO_ERROR) -> None:
         self._h2.close_connection(code)
         self._close()
 
@@ -367,11 +377,11 @@ class GrpcConnection(asyncio.Protocol):
     # -- receiving -----------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        self._silences = 0
+        self._idle_intervals = 0
         frames = self._h2.frames_received
         try:
             for event in self._h2.receive_data(data):
-                self._take(event)
+                self._handle_event(event)
         except ProtocolError as error:  # h2 has already queued a GOAWAY frame
             _log.info(
                 "disconnecting an etcd client after an HTTP/2 protocol error: %s: %r", self._scope["client"], error
@@ -380,43 +390,43 @@ class GrpcConnection(asyncio.Protocol):
         else:
             self._write_soon()
             if self._h2.frames_received == frames:
-                self._wait_for_frame(len(data))
+                self._limit_partial_frame(len(data))
             elif self._frame_timer is not None:
                 self._frame_timer.cancel()
                 self._frame_timer = None
-                self._unfinished = 0
+                self._partial_frame_bytes = 0
 
-    def _wait_for_frame(self, size: int) -> None:
+    def _limit_partial_frame(self, size: int) -> None:
         """Count `size` more bytes of an incomplete frame, and abort the connection if it is too large or too slow.
 
         A header block counts as one frame.
         """
-        self._unfinished += size
-        if self._unfinished > UNFINISHED_BYTES_MAX:
+        self._partial_frame_bytes += size
+        if self._partial_frame_bytes > PARTIAL_FRAME_BYTES_MAX:
             self.transport.abort()
         elif self._frame_timer is None:
-            self._frame_timer = self._loop.call_later(REQUEST_SECONDS, self.transport.abort)
+            self._frame_timer = self._loop.call_later(REQUEST_TIMEOUT_SECONDS, self.transport.abort)
 
-    def _take(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         if isinstance(event, DataReceived):
-            self._take_data(event)
+            self._handle_data(event)
         elif isinstance(event, RequestReceived):
-            self._begin(event)
+            self._start_request(event)
         elif isinstance(event, StreamEnded):
             if (stream := self._streams.get(event.stream_id)) is not None:
-                stream.end()
+                stream.feed_eof()
         elif isinstance(event, StreamReset):
             if (stream := self._streams.get(event.stream_id)) is not None:
-                self._drop(stream)
+                self._remove_stream(stream)
                 if stream.task is not None:
                     stream.task.cancel()
-                self._resets += 1
-                if self._resets > RESETS_MAX:
-                    self._hang_up(ErrorCodes.ENHANCE_YOUR_CALM)
+                self._reset_count += 1
+                if self._reset_count > STREAM_RESETS_MAX:
+                    self._close_with_goaway(ErrorCodes.ENHANCE_YOUR_CALM)
         elif isinstance(event, WindowUpdated | RemoteSettingsChanged):
-            self._wake()
+            self._wake_senders()
 
-    def _begin(self, event: RequestReceived) -> None:
+    def _start_request(self, event: RequestReceived) -> None:
         scope = {**self._scope, "path": "", "method": "", "headers": (headers := [])}
         for name, value in event.headers:
             if name == b":path":
@@ -427,83 +437,86 @@ class GrpcConnection(asyncio.Protocol):
                 headers.append((b"host", value))
             elif not name.startswith(b":"):
                 headers.append((name, value))
-        if self._is_ending:
+        if self._is_shutting_down:
             self._h2.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
             return
         stream = self._streams[event.stream_id] = GrpcStream(self, event.stream_id, scope)
-        if (TOO_LONG, b"") in headers:
+        if (OVERSIZED_HEADERS_MARKER, b"") in headers:
             text = f"the headers of this call have more than {HEADER_BYTES_MAX >> 10} KiB"
             # Refuse in the next iteration, because the frames that arrived with the headers are not processed yet.
-            self._loop.call_soon(self._refuse, stream, CallError(Code.RESOURCE_EXHAUSTED, text))
+            self._loop.call_soon(self._finish_with_error, stream, CallError(GrpcStatusCode.RESOURCE_EXHAUSTED, text))
             return
-        stream.task = self._tasks.start(self._answer(stream), name="request")
+        stream.task = self._tasks.start(self._run_handler(stream), name="request")
 
-    def _take_data(self, event: DataReceived) -> None:
-        self._heard += event.flow_controlled_length
-        if self._heard > CONNECTION_BYTES // 2:
-            self._h2.increment_flow_control_window(self._heard)
-            self._heard = 0
+    def _handle_data(self, event: DataReceived) -> None:
+        self._bytes_since_window_update += event.flow_controlled_length
+        if self._bytes_since_window_update > CONNECTION_WINDOW_BYTES // 2:
+            self._h2.increment_flow_control_window(self._bytes_since_window_update)
+            self._bytes_since_window_update = 0
         stream = self._streams.get(event.stream_id)
         if stream is None:
             return  # the call has already finished
         size = len(event.data)
-        stream.waiting += size
-        self._waiting += size
+        stream.buffered_bytes += size
+        self._buffered_request_bytes += size
         try:
-            if self._waiting > WAITING_BYTES_MAX:
-                raise CallError(Code.RESOURCE_EXHAUSTED, "too much was sent at once over this connection")
-            stream.take(event.data)
+            if self._buffered_request_bytes > BUFFERED_BYTES_MAX:
+                raise CallError(GrpcStatusCode.RESOURCE_EXHAUSTED, "too much was sent at once over this connection")
+            stream.feed_data(event.data)
         except CallError as error:
             if stream.task is not None:
                 stream.task.cancel()
-            self._refuse(stream, error)
+            self._finish_with_error(stream, error)
 
-    def taken(self, stream: GrpcStream, size: int) -> None:
+    def acknowledge_consumed(self, stream: GrpcStream, size: int) -> None:
         """Record that a handler has consumed `size` bytes of a stream, and extend the stream's flow-control window."""
         if stream.id in self._streams:
-            stream.waiting -= size
-            self._waiting -= size
-            if not stream.is_whole:
+            stream.buffered_bytes -= size
+            self._buffered_request_bytes -= size
+            if not stream.is_request_complete:
                 self._h2.increment_flow_control_window(size, stream.id)
                 self._write_soon()
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
-    async def _answer(self, stream: GrpcStream) -> None:
+    async def _run_handler(self, stream: GrpcStream) -> None:
         try:
             await self._serve(stream)
         except Exception as error:
-            self._refuse(stream, error)
+            self._finish_with_error(stream, error)
         else:
-            self._end(stream, _DONE if stream.has_begun else _DONE_AT_ONCE)
-        self._resets = max(0, self._resets - 1)
+            self._finish_stream(stream, _OK_TRAILERS if stream.has_sent_headers else _OK_TRAILERS_ONLY)
+        self._reset_count = max(0, self._reset_count - 1)
 
-    def _refuse(self, stream: GrpcStream, error: Exception) -> None:
-        code, text = told(error)
-        trailers = [(b"grpc-status", b"%d" % code), (b"grpc-message", quote(text, safe=_PLAIN).encode()[:8000])]
-        self._end(stream, trailers if stream.has_begun else [*_START, *trailers])
+    def _finish_with_error(self, stream: GrpcStream, error: Exception) -> None:
+        code, text = to_grpc_status(error)
+        trailers = [
+            (b"grpc-status", b"%d" % code),
+            (b"grpc-message", quote(text, safe=_UNESCAPED_CHARACTERS).encode()[:8000]),
+        ]
+        self._finish_stream(stream, trailers if stream.has_sent_headers else [*_RESPONSE_HEADER_FIELDS, *trailers])
 
-    def _end(self, stream: GrpcStream, trailers: KnownHeaders | Headers) -> None:
+    def _finish_stream(self, stream: GrpcStream, trailers: PreEncodedHeaders | Headers) -> None:
         if stream.id not in self._streams:
             return
-        self._drop(stream)
-        self._h2.send_headers_of(stream.id, trailers, ends=True)
-        if not stream.is_whole:  # the client need not send the rest of the request
+        self._remove_stream(stream)
+        self._h2.queue_headers(stream.id, trailers, end_stream=True)
+        if not stream.is_request_complete:  # the client need not send the rest of the request
             self._h2.reset_stream(stream.id)
         self._write_soon()
-        self._end_if_done()
+        self._close_if_drained()
 
-    def _drop(self, stream: GrpcStream) -> None:
+    def _remove_stream(self, stream: GrpcStream) -> None:
         del self._streams[stream.id]
-        self._waiting -= stream.waiting
+        self._buffered_request_bytes -= stream.buffered_bytes
 
     async def send(self, stream: GrpcStream, data: bytes) -> None:
         """Send all of `data` on a stream, and wait without a time limit whenever flow control blocks it."""
         at = 0
-        while (at := self._send_from(stream, data, at)) < len(data):
-            await self._wait_for_room()
+        while (at := self._send_available(stream, data, at)) < len(data):
+            await self._wait_until_writable()
 
-    async def send_answer(self, stream: GrpcStream, size: int, pieces: Iterable[bytes]) -> None:
+    async def send_unary_response(self, stream: GrpcStream, size: int, chunks: Iterable[bytes]) -> None:
         """Send a unary response of `size` bytes, and fail if the client stops reading.
 
         A watch may wait for its client indefinitely, but a unary response must not, because each of 10,000 calls could
@@ -512,112 +525,116 @@ class GrpcConnection(asyncio.Protocol):
         Raises:
             CallError: If the client does not read.
         """
-        patience: float | None = None  # None until the response first has to wait
+        stall_timeout: float | None = None  # None until the response first has to wait
         left = size
         try:
-            for data in pieces:
-                at = self._send_from(stream, data, 0)
-                if patience is None and at < len(data):
-                    if not self._unread:
-                        self._read_at = self._loop.time()
-                    patience = STALLED_SECONDS if self._unread > WAITING_BYTES_MAX else UNREAD_SECONDS
-                    self._unread += size
-                if patience is not None:
+            for data in chunks:
+                at = self._send_available(stream, data, 0)
+                if stall_timeout is None and at < len(data):
+                    if not self._unread_response_bytes:
+                        self._last_send_progress_at = self._loop.time()
+                    stall_timeout = (
+                        STALLED_READER_SECONDS
+                        if self._unread_response_bytes > BUFFERED_BYTES_MAX
+                        else SEND_TIMEOUT_SECONDS
+                    )
+                    self._unread_response_bytes += size
+                if stall_timeout is not None:
                     if at:
-                        self._read_at = self._loop.time()
-                    await self._send_rest(stream, data, at, patience)
+                        self._last_send_progress_at = self._loop.time()
+                    await self._send_rest(stream, data, at, stall_timeout)
                 left -= len(data)
                 if left:
                     await asyncio.sleep(0)  # a client that keeps up must not delay the others
         finally:
-            if patience is not None:
-                self._unread -= size
+            if stall_timeout is not None:
+                self._unread_response_bytes -= size
 
-    async def _send_rest(self, stream: GrpcStream, data: bytes, at: int, patience: float) -> None:
+    async def _send_rest(self, stream: GrpcStream, data: bytes, offset: int, stall_timeout: float) -> None:
         """Send `data[offset:]` as the client reads it.
 
         Raises:
             CallError: If the client reads no response data for `stall_timeout` seconds.
         """
-        while at < len(data):
+        while offset < len(data):
             # Always wait briefly, because this event loop may not have read the client's window update yet.
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(self._read_at + patience - self._loop.time(), 0.1)):
-                    await self._wait_for_room()
-            if (sent := self._send_from(stream, data, at)) > at:
-                at = sent
-                self._read_at = self._loop.time()
-            elif self._loop.time() >= self._read_at + patience:
-                raise CallError(Code.RESOURCE_EXHAUSTED, "done, but the client does not read its answers")
+                async with asyncio.timeout(max(self._last_send_progress_at + stall_timeout - self._loop.time(), 0.1)):
+                    await self._wait_until_writable()
+            if (sent := self._send_available(stream, data, offset)) > offset:
+                offset = sent
+                self._last_send_progress_at = self._loop.time()
+            elif self._loop.time() >= self._last_send_progress_at + stall_timeout:
+                raise CallError(GrpcStatusCode.RESOURCE_EXHAUSTED, "done, but the client does not read its answers")
 
-    async def _wait_for_room(self) -> None:
-        self._room = self._room or self._loop.create_future()
-        await asyncio.shield(self._room)
+    async def _wait_until_writable(self) -> None:
+        self._send_waiter = self._send_waiter or self._loop.create_future()
+        await asyncio.shield(self._send_waiter)
 
-    def _send_from(self, stream: GrpcStream, data: bytes, at: int) -> int:
+    def _send_available(self, stream: GrpcStream, data: bytes, offset: int) -> int:
         """Send as much of `data[offset:]` as flow control allows, and return the offset of the unsent rest."""
         if stream.id not in self._streams:
             return len(data)
-        if not stream.has_begun:
-            stream.has_begun = True
-            self._h2.send_headers_of(stream.id, _BEGUN)
-        while at < len(data):
-            room = self._h2.local_flow_control_window(stream.id)
-            size = min(len(data) - at, room, self._h2.max_outbound_frame_size)
-            if size <= 0 or self._is_full:
+        if not stream.has_sent_headers:
+            stream.has_sent_headers = True
+            self._h2.queue_headers(stream.id, _RESPONSE_HEADERS)
+        while offset < len(data):
+            window = self._h2.local_flow_control_window(stream.id)
+            size = min(len(data) - offset, window, self._h2.max_outbound_frame_size)
+            if size <= 0 or self._is_writing_paused:
                 break
-            self._h2.send_part(stream.id, data[at : at + size])
-            at += size
-            self._unwritten += size
-            if self._unwritten >= WRITE_BYTES:
+            self._h2.queue_data(stream.id, data[offset : offset + size])
+            offset += size
+            self._unwritten_bytes += size
+            if self._unwritten_bytes >= FLUSH_THRESHOLD_BYTES:
                 self._write()
             else:
                 self._write_soon()
-        return at
+        return offset
 
     def _write_soon(self) -> None:
         """Schedule a single write for all data that is queued during this event-loop iteration."""
-        if not self._will_write:
-            self._will_write = True
+        if not self._is_write_scheduled:
+            self._is_write_scheduled = True
             self._loop.call_soon(self._write)
 
     def _write(self) -> None:
-        self._will_write = False
-        self._unwritten = 0
-        data = self._h2.take_all()
+        self._is_write_scheduled = False
+        self._unwritten_bytes = 0
+        data = self._h2.take_outgoing_data()
         if data and not self.transport.is_closing():
             self.transport.write(data)
-            if self.transport.get_write_buffer_size() > WAITING_BYTES_MAX:
+            if self.transport.get_write_buffer_size() > BUFFERED_BYTES_MAX:
                 self.transport.abort()  # the client keeps sending requests without reading
 
     def pause_writing(self) -> None:
-        self._is_full = True
+        self._is_writing_paused = True
 
     def resume_writing(self) -> None:
-        self._is_full = False
-        self._wake()
+        self._is_writing_paused = False
+        self._wake_senders()
 
-    def _wake(self) -> None:
-        room, self._room = self._room, None
-        if room is not None:
-            room.set_result(None)
+    def _wake_senders(self) -> None:
+        waiter, self._send_waiter = self._send_waiter, None
+        if waiter is not None:
+            waiter.set_result(None)
 
 
-def _address(found: Any) -> tuple[str, int] | None:
+def _asgi_address(found: Any) -> tuple[str, int] | None:
     """Convert a socket address to ASGI's (host, port) form, or return None for a Unix socket."""
     return (str(found[0]), int(found[1])) if isinstance(found, tuple) else None
 
 
 STREAMS_MAX: Final = 10_000
 
-READ_BYTES_MAX: Final = 16 << 20
+DECODED_HEADER_BYTES_MAX: Final = 16 << 20
 """The hard limit on the decoded size of a header block, which is far above the limit for accepting a call.
 
 Oversized headers must still be decoded completely. Otherwise the HPACK state would be lost, and the headers of other
 calls on the connection could not be decoded.
 """
 
-CLOSED_MAX: Final = 100
+CLOSED_STREAM_CLEANUP_BATCH: Final = 100
 """The minimum number of closed streams that accumulate before h2 removes them, because removal scans all streams."""
 
 _CONFIGURATION: Final = H2Configuration(  # headers are only inspected here, and never forwarded
@@ -650,10 +667,10 @@ class Http2Connection(H2Connection):
             SettingCodes.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX,
         }
         self.local_settings = Settings(client=False, initial_values=settings)
-        self.decoder = RememberingDecoder(READ_BYTES_MAX)
+        self.decoder = CachingHeaderDecoder(DECODED_HEADER_BYTES_MAX)
         self.frames_received = 0  # headers count once, with their continuations
-        self._looks_at = CLOSED_MAX
-        self._parts: list[bytes] = []
+        self._next_cleanup_at_count = CLOSED_STREAM_CLEANUP_BATCH
+        self._outgoing_chunks: list[bytes] = []
 
     @property
     def open_inbound_streams(self) -> int:
@@ -661,8 +678,10 @@ class Http2Connection(H2Connection):
 
         h2's exact count scans all streams and removes the closed ones, so it runs only occasionally.
         """
-        if len(self.streams) >= self._looks_at:
-            self._looks_at = min(2 * super().open_inbound_streams + CLOSED_MAX, STREAMS_MAX)
+        if len(self.streams) >= self._next_cleanup_at_count:
+            self._next_cleanup_at_count = min(
+                2 * super().open_inbound_streams + CLOSED_STREAM_CLEANUP_BATCH, STREAMS_MAX
+            )
         return len(self.streams)
 
     def _receive_frame(self, frame: Frame) -> list[Event]:
@@ -673,53 +692,53 @@ class Http2Connection(H2Connection):
         """Ignore a client's GOAWAY frame, so that its calls in flight can finish."""
         return [], []
 
-    def send_headers_of(self, stream_id: int, headers: KnownHeaders | Headers, *, ends: bool = False) -> None:
+    def queue_headers(self, stream_id: int, headers: PreEncodedHeaders | Headers, *, end_stream: bool = False) -> None:
         """Queue a HEADERS frame for a stream. With `end_stream`, the headers are trailers and end the stream."""
-        if not isinstance(headers, KnownHeaders):
+        if not isinstance(headers, PreEncodedHeaders):
             block = self.encoder.encode(headers)
         elif self.encoder.table_size_changes:  # the encoder must first announce the new table size
             block = self.encoder.encode(headers.headers)
         else:
             block = headers.block
-        self._add(_LAST_HEADERS if ends else _HEADERS, stream_id, block)
-        if ends:
+        self._queue_frame(_LAST_HEADERS if end_stream else _HEADERS, stream_id, block)
+        if end_stream:
             self.streams[stream_id].state_machine.process_input(StreamInputs.SEND_END_STREAM)
 
-    def send_part(self, stream_id: int, data: bytes) -> None:
+    def queue_data(self, stream_id: int, data: bytes) -> None:
         """Queue a DATA frame for a stream. The caller must have checked that it fits the flow-control window."""
         self.outbound_flow_control_window -= len(data)
         self.streams[stream_id].outbound_flow_control_window -= len(data)
-        self._add(_DATA, stream_id, data)
+        self._queue_frame(_DATA, stream_id, data)
 
-    def _add(self, kind: bytes, stream_id: int, data: bytes) -> None:
-        self._parts += (
+    def _queue_frame(self, type_and_flags: bytes, stream_id: int, data: bytes) -> None:
+        self._outgoing_chunks += (
             self.data_to_send(),  # frames that h2 queued earlier must be sent first
-            len(data).to_bytes(3, "big") + kind + stream_id.to_bytes(4, "big"),
+            len(data).to_bytes(3, "big") + type_and_flags + stream_id.to_bytes(4, "big"),
             data,
         )
 
-    def take_all(self) -> bytes:
+    def take_outgoing_data(self) -> bytes:
         """Return all queued outgoing bytes, and clear the queue."""
-        data = b"".join((*self._parts, self.data_to_send()))
-        self._parts.clear()
+        data = b"".join((*self._outgoing_chunks, self.data_to_send()))
+        self._outgoing_chunks.clear()
         return data
 
 
-KNOWN_MAX: Final = 100
-KNOWN_BYTES_MAX: Final = 1000
+CACHED_HEADER_BLOCKS_MAX: Final = 100
+CACHED_HEADER_BLOCK_BYTES_MAX: Final = 1000
 """The maximum encoded size of a header block whose decoded form is cached."""
 
 
-class RememberingDecoder(Decoder):
+class CachingHeaderDecoder(Decoder):
     """An HPACK decoder that caches decoded header blocks for as long as the dynamic table does not change."""
 
     def __init__(self, max_header_list_size: int) -> None:
         super().__init__(max_header_list_size)
-        self._known: dict[bytes, Iterable[HeaderTuple]] = {}
+        self._cache: dict[bytes, Iterable[HeaderTuple]] = {}
 
     def decode(self, data: bytes, raw: bool = False) -> Iterable[HeaderTuple]:
         """Decode a header block, or return the cached result for the same bytes."""
-        found = self._known.get(data)
+        found = self._cache.get(data)
         if found is None:
             entries = self.header_table.dynamic_entries
             size = self.header_table_size
@@ -727,9 +746,12 @@ class RememberingDecoder(Decoder):
             newest = entries[0] if entries else None
             found = super().decode(data, raw)
             if sum(len(name) + len(value) for name, value in found) > HEADER_BYTES_MAX:
-                found = [*(each for each in found if each[0].startswith(b":")), HeaderTuple(TOO_LONG, b"")]
+                found = [
+                    *(each for each in found if each[0].startswith(b":")),
+                    HeaderTuple(OVERSIZED_HEADERS_MARKER, b""),
+                ]
             if (size, count) != (self.header_table_size, len(entries)) or (entries and entries[0] is not newest):
-                self._known.clear()
-            elif len(self._known) < KNOWN_MAX and len(data) <= KNOWN_BYTES_MAX:
-                self._known[bytes(data)] = found
+                self._cache.clear()
+            elif len(self._cache) < CACHED_HEADER_BLOCKS_MAX and len(data) <= CACHED_HEADER_BLOCK_BYTES_MAX:
+                self._cache[bytes(data)] = found
         return found

@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple, cast
 from msgspec.structs import astuple
 
 from copycat.etcd.messages import (
-    EVERYTHING,
-    LEVELS_MAX,
+    TXN_DEPTH_MAX,
+    UNBOUNDED_RANGE_END,
     CompactionResponse,
     Compare,
     CompareResult,
@@ -38,10 +38,10 @@ from copycat.etcd.messages import (
     TxnRequest,
     TxnResponse,
     UrlsResponse,
-    arrange,
     encode_message,
+    filter_and_sort,
     message_decoder,
-    plain,
+    to_key_order_request,
     without_value,
 )
 from copycat.etcd.responses import ResponseBudget, encode_response
@@ -60,7 +60,7 @@ from copycat.resource import (
     rows,
     section,
 )
-from copycat.resource.state import ChangeHistory, Oversized, fit_in_an_answer
+from copycat.resource.state import ChangeHistory, Oversized, fits_in_response
 
 # Requests and responses are encoded bytes. An integer result is the number of an EtcdRefusal, and means that the
 # operation had no effect.
@@ -83,7 +83,7 @@ LEASES: Final = 35  # -> LeasesResponse
 URLS: Final = 36  # -> UrlsResponse
 SIZE: Final = 37  # -> SizeResponse
 
-NOW: Final = -1
+CURRENT_REVISION: Final = -1
 
 NEWS: Final = 1  # event, sent once for each revision with its number
 DELETED: Final = 2  # event: the resource was deleted
@@ -91,17 +91,17 @@ DELETED: Final = 2  # event: the resource was deleted
 PAGE_BYTES: Final = 256 << 10
 """The size at which a page of a range response ends. Ranges within a transaction are not paged."""
 
-RECORD_BYTES: Final = 32
+RECORD_OVERHEAD_BYTES: Final = 32
 """The bytes that each record counts towards the size of a page, in addition to its key and value."""
 
-TTL_MIN: Final = 2
-TTL_MAX: Final = 9_000_000_000
+LEASE_TTL_SECONDS_MIN: Final = 2
+LEASE_TTL_SECONDS_MAX: Final = 9_000_000_000
 """The longest lease TTL that a client may request. This limit and the minimum are the same as in etcd."""
 
-KEPT_MAX: Final = 1_000_000
+HISTORY_REVISIONS_MAX: Final = 1_000_000
 """The maximum number of revisions in the history, because a read at an old revision scans every later change."""
 
-SKIPPED: Final = 1_000_000_000
+RESTORE_REVISION_BUMP: Final = 1_000_000_000
 """The number of revisions that a cluster skips when it is restored from a backup, as etcd's own tool does.
 
 The lost cluster may have used the following revision numbers for different states.
@@ -112,31 +112,31 @@ class Lease(NamedTuple):
     """An immutable record of a lease: its TTL in seconds, its expiry in log time, and the timer that expires it."""
 
     ttl: int
-    due: int
+    expires_at_ms: int
     timer: Scheduled
 
 
-class Branch(NamedTuple):
+class ChosenBranch(NamedTuple):
     """The branch of a transaction that was selected for execution, and whether the comparisons succeeded."""
 
     succeeded: bool
-    steps: "list[Step]"
+    steps: "list[TxnStep]"
 
 
-Step = RangeRequest | PutRequest | DeleteRangeRequest | Branch
+TxnStep = RangeRequest | PutRequest | DeleteRangeRequest | ChosenBranch
 
 _decode_request: Final[Callable[[bytes], RequestOp]] = message_decoder(cast(Any, RequestOp))
 
-_ABSENT: Final = (KeyValue(b""),)
+_MISSING_KEY_RECORDS: Final = (KeyValue(b""),)
 
-_FIELDS: Final = {
+_GETTER_BY_COMPARE_TARGET: Final = {
     CompareTarget.VERSION: attrgetter("version"),
     CompareTarget.CREATE: attrgetter("create_revision"),
     CompareTarget.MOD: attrgetter("mod_revision"),
     CompareTarget.VALUE: attrgetter("value"),
     CompareTarget.LEASE: attrgetter("lease"),
 }
-_HOLDS: Final[dict[CompareResult, Callable[[Any, Any], bool]]] = {
+_COMPARE_OPERATORS: Final[dict[CompareResult, Callable[[Any, Any], bool]]] = {
     CompareResult.EQUAL: eq,
     CompareResult.GREATER: gt,
     CompareResult.LESS: lt,
@@ -185,14 +185,16 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
 
     def restored_from_backup(self) -> None:
         """Skip far ahead in revisions, so that no revision that a client saw before the restore is used again."""
-        self._keys.skip(SKIPPED)
+        self._keys.skip_revisions(RESTORE_REVISION_BUMP)
         self._urls.clear()
 
     def snapshot(self) -> Iterator[Any]:
         leases = self._leases.copy()
         return chain(
             self._keys.snapshot(self._executor),
-            section("leases", iter_parts((id_, each.ttl, each.due, each.timer.id) for id_, each in leases.items())),
+            section(
+                "leases", iter_parts((id_, each.ttl, each.expires_at_ms, each.timer.id) for id_, each in leases.items())
+            ),
             section("addresses", iter_parts(self._urls.copy().items())),
             section("audience", self._audience.snapshot()),
         )
@@ -215,29 +217,31 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
     # -- transactions --------------------------------------------------------------------------------------------------
 
     def _write(self, commit: Commit, data: bytes) -> bytes | int | Oversized:
-        step = self._choose(_decode_request(data), 1)
-        refusal = self._refusal(step)
+        step = self._choose_branches(_decode_request(data), 1)
+        refusal = self._find_refusal(step)
         if refusal is not None:
             return refusal.number
-        result = encode_message(self._put(step)) if isinstance(step, PutRequest) else self._answer(step)
-        self._finish()
+        result = encode_message(self._put(step)) if isinstance(step, PutRequest) else self._execute_and_encode(step)
+        self._finish_revision()
         return result
 
     def _read(self, commit: Commit, data: bytes) -> bytes | int | Oversized:
-        step = self._choose(_decode_request(data), 1)
-        if not all(isinstance(each, RangeRequest) for each in _operations(step)):
+        step = self._choose_branches(_decode_request(data), 1)
+        if not all(isinstance(each, RangeRequest) for each in _flatten_operations(step)):
             raise TypeError("a query of etcd cannot write")
-        refusal = self._refusal(step)
+        refusal = self._find_refusal(step)
         if refusal is not None:
             return refusal.number
-        return encode_message(self._page(step)) if isinstance(step, RangeRequest) else self._answer(step)
+        return (
+            encode_message(self._read_page(step)) if isinstance(step, RangeRequest) else self._execute_and_encode(step)
+        )
 
-    def _finish(self) -> None:
+    def _finish_revision(self) -> None:
         """Complete the current revision after a command or lease expiry, and notify subscribers if keys changed."""
-        if self._keys.finish():
+        if self._keys.finish_revision():
             self._audience.publish(self._executor, NEWS, NEWS, self._keys.revision)
 
-    def _choose(self, request: RequestOp, level: int) -> Step:
+    def _choose_branches(self, request: RequestOp, level: int) -> TxnStep:
         """Evaluate the comparisons of a transaction and all nested transactions, and return the selected branches.
 
         Raises:
@@ -245,26 +249,26 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         """
         if not isinstance(request, TxnRequest):
             return request
-        if level > LEVELS_MAX:
-            raise ValueError(f"transactions stand in one another deeper than {LEVELS_MAX} levels")
-        succeeded = all(map(self._holds, request.compare))
+        if level > TXN_DEPTH_MAX:
+            raise ValueError(f"transactions stand in one another deeper than {TXN_DEPTH_MAX} levels")
+        succeeded = all(map(self._evaluate_compare, request.compare))
         requests = request.success if succeeded else request.failure
-        return Branch(succeeded, [self._choose(each, level + 1) for each in requests])
+        return ChosenBranch(succeeded, [self._choose_branches(each, level + 1) for each in requests])
 
-    def _holds(self, compare: Compare) -> bool:
+    def _evaluate_compare(self, compare: Compare) -> bool:
         count, found = self._keys.find(compare.key, compare.range_end)
         if not count and compare.target == CompareTarget.VALUE:
             return False
-        read = _FIELDS[compare.target]
-        holds = _HOLDS[compare.result]
-        return all(holds(read(each), compare.wanted) for each in (found if count else _ABSENT))
+        read = _GETTER_BY_COMPARE_TARGET[compare.target]
+        holds = _COMPARE_OPERATORS[compare.result]
+        return all(holds(read(each), compare.wanted) for each in (found if count else _MISSING_KEY_RECORDS))
 
-    def _refusal(self, step: Step) -> EtcdRefusal | None:
+    def _find_refusal(self, step: TxnStep) -> EtcdRefusal | None:
         """Return the reason to refuse a request, or None. An error in a put takes precedence over one in a range."""
         revision = self._keys.revision
-        compacted = self._keys.compacted
+        compacted = self._keys.compacted_revision
         refusal = None
-        for each in _operations(step):
+        for each in _flatten_operations(step):
             if isinstance(each, PutRequest):
                 if (each.ignore_value or each.ignore_lease) and self._keys.get(each.key) is None:
                     return EtcdRefusal.KEY_NOT_FOUND
@@ -278,26 +282,28 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
                     refusal = refusal or EtcdRefusal.COMPACTED
         return refusal
 
-    def _answer(self, step: Step) -> bytes | Oversized:
+    def _execute_and_encode(self, step: TxnStep) -> bytes | Oversized:
         """Execute a request, and return its encoded response, or only the size if the response is too large."""
         budget = ResponseBudget(self._keys)
-        return budget.encode(self._do(step, budget))
+        return budget.encode(self._execute_step(step, budget))
 
-    def _do(self, step: Step, budget: ResponseBudget) -> ResponseOp:
+    def _execute_step(self, step: TxnStep, budget: ResponseBudget) -> ResponseOp:
         keys = self._keys
         if isinstance(step, PutRequest):
             response = self._put(step)
             if response.prev_kv is None:
                 return response
-            return PutResponse(keys.revision, budget.take_one(response.prev_kv))
+            return PutResponse(keys.revision, budget.admit_record(response.prev_kv))
         if isinstance(step, DeleteRangeRequest):
-            gone = tuple(keys.find(step.key, step.range_end)[1])
-            for each in gone:
+            deleted = tuple(keys.find(step.key, step.range_end)[1])
+            for each in deleted:
                 keys.delete(each.key)
-            return DeleteRangeResponse(keys.revision, len(gone), budget.take(gone) if step.prev_kv else ())
+            return DeleteRangeResponse(
+                keys.revision, len(deleted), budget.admit_records(deleted) if step.prev_kv else ()
+            )
         if isinstance(step, RangeRequest):
             return budget.read(step, self._range)
-        responses = tuple([self._do(each, budget) for each in step.steps])
+        responses = tuple([self._execute_step(each, budget) for each in step.steps])
         return TxnResponse(keys.revision, step.succeeded, responses)
 
     def _put(self, request: PutRequest) -> PutResponse:
@@ -310,7 +316,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
 
     def _range(self, request: RangeRequest) -> RangeResponse:
         """Return the complete, unpaged response to a range within a transaction."""
-        asked = plain(request)
+        asked = to_key_order_request(request)
         count, found = self._keys.find(asked.key, asked.range_end, asked.revision)
         if asked.count_only:
             return RangeResponse(self._keys.revision, count=count)
@@ -318,9 +324,9 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         if more:
             found = islice(found, asked.limit)
         kvs = tuple(map(without_value, found) if asked.keys_only else found)
-        return RangeResponse(self._keys.revision, *arrange(request, kvs, more), count)
+        return RangeResponse(self._keys.revision, *filter_and_sort(request, kvs, more), count)
 
-    def _page(self, request: RangeRequest) -> RangeResponse:
+    def _read_page(self, request: RangeRequest) -> RangeResponse:
         """Return one page of a range in key order. The page ends with the record that reaches PAGE_BYTES."""
         count, found = self._keys.find(request.key, request.range_end, request.revision)
         kvs: list[KeyValue] = []
@@ -332,26 +338,26 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
                 break
             record = without_value(each) if request.keys_only else each
             kvs.append(record)
-            size += RECORD_BYTES + len(record.key) + len(record.value)
+            size += RECORD_OVERHEAD_BYTES + len(record.key) + len(record.value)
         return RangeResponse(self._keys.revision, tuple(kvs), more, count)
 
     # -- leases --------------------------------------------------------------------------------------------------------
 
     def _grant(self, commit: Commit, id_: int, ttl: int) -> bytes | int:
-        if not id_.__class__ is ttl.__class__ is int or not id_ or ttl > TTL_MAX:
+        if not id_.__class__ is ttl.__class__ is int or not id_ or ttl > LEASE_TTL_SECONDS_MAX:
             raise TypeError("a lease has a number other than 0, and seconds to live")
         if id_ in self._leases:
             return EtcdRefusal.LEASE_EXISTS.number
-        return self._begin(id_, max(ttl, TTL_MIN))
+        return self._start_lease_timer(id_, max(ttl, LEASE_TTL_SECONDS_MIN))
 
     def _keep_alive(self, commit: Commit, id_: int) -> bytes:
         lease = self._leases.get(id_)
         if lease is None:
             return encode_message(LeaseResponse(self._keys.revision))
         lease.timer.cancel()
-        return self._begin(id_, lease.ttl)
+        return self._start_lease_timer(id_, lease.ttl)
 
-    def _begin(self, id_: int, ttl: int) -> bytes:
+    def _start_lease_timer(self, id_: int, ttl: int) -> bytes:
         """Start or renew a lease so that it expires in `ttl` seconds, and return the encoded response."""
         span = ttl * 1000
         self._leases[id_] = Lease(ttl, self._executor.time + span, self._executor.schedule(span, self._end_lease, id_))
@@ -368,20 +374,20 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
     def _end_lease(self, id_: int) -> None:
         """Remove an expired or revoked lease, and delete all its keys in one revision."""
         del self._leases[id_]
-        for key in self._keys.leased(id_):
+        for key in self._keys.keys_of_lease(id_):
             self._keys.delete(key)
-        self._finish()
+        self._finish_revision()
 
     def _time_to_live(self, commit: Commit, id_: int) -> bytes | Oversized:
         lease = self._leases.get(id_)
         if lease is None:
             return encode_message(TimeToLiveResponse(self._keys.revision))
-        left = max(0, lease.due - self._executor.time) // 1000
-        keys = tuple(self._keys.leased(id_))
+        left = max(0, lease.expires_at_ms - self._executor.time) // 1000
+        keys = tuple(self._keys.keys_of_lease(id_))
         return encode_response(TimeToLiveResponse(self._keys.revision, left, lease.ttl, keys))
 
     def _list_leases(self, commit: Commit) -> bytes:
-        ids = sorted(self._leases, key=lambda id_: self._leases[id_].due)
+        ids = sorted(self._leases, key=lambda id_: self._leases[id_].expires_at_ms)
         return encode_message(LeasesResponse(self._keys.revision, tuple(ids)))
 
     # -- history and change notifications ------------------------------------------------------------------------------
@@ -391,23 +397,23 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             raise TypeError("a revision is a whole number")
         if revision > self._keys.revision:
             return EtcdRefusal.FUTURE_REVISION.number
-        if revision <= self._keys.compacted:
+        if revision <= self._keys.compacted_revision:
             return EtcdRefusal.COMPACTED.number
         self._keys.compact(revision)
         return encode_message(CompactionResponse(self._keys.revision))
 
     def _keep(self, commit: Commit, revisions: int) -> None:
-        if revisions.__class__ is not int or not 0 <= revisions <= KEPT_MAX:
-            raise TypeError(f"the changes of 0 to {KEPT_MAX} revisions can be kept")
-        self._keys.keep(revisions)
+        if revisions.__class__ is not int or not 0 <= revisions <= HISTORY_REVISIONS_MAX:
+            raise TypeError(f"the changes of 0 to {HISTORY_REVISIONS_MAX} revisions can be kept")
+        self._keys.set_history_length(revisions)
 
     def _changes(self, commit: Commit, after: int) -> list[Any] | int:
-        if after == NOW:
+        if after == CURRENT_REVISION:
             return self._keys.revision
         if after >= self._keys.revision:
             return [after, False]  # a client that waits for a future revision skips the earlier ones
         page = self._keys.changes(after)
-        return self._keys.compacted if page is None else page
+        return self._keys.compacted_revision if page is None else page
 
     def _listen(self, commit: Commit) -> None:
         self._audience.add(commit, NEWS)
@@ -441,15 +447,15 @@ def _puts_nothing(request: RequestOp) -> bool:
     return not isinstance(request, PutRequest)
 
 
-def _operations(step: Step) -> Iterable[RangeRequest | PutRequest | DeleteRangeRequest]:
+def _flatten_operations(step: TxnStep) -> Iterable[RangeRequest | PutRequest | DeleteRangeRequest]:
     """Return the operations of a step in execution order, with nested transactions flattened."""
-    return chain.from_iterable(map(_operations, step.steps)) if isinstance(step, Branch) else (step,)
+    return chain.from_iterable(map(_flatten_operations, step.steps)) if isinstance(step, ChosenBranch) else (step,)
 
 
 _decode_record: Final = message_decoder(KeyValue)
 
 
-class _Leased(dict[int, dict[bytes, None]], Derived):
+class _KeysByLease(dict[int, dict[bytes, None]], Derived):
     """An index from lease id to the unordered set of keys that are attached to the lease."""
 
 
@@ -469,28 +475,28 @@ class KeySpace:
     def __init__(self) -> None:
         self.revision = 1
         self.size_bytes = 0
-        self.kept = 0
+        self.history_revisions = 0
         self._records: dict[bytes, KeyValue] = {}
         # The changes since `finish_revision`, which encodes them one at a time, because the history may keep only a few
         # of them.
-        self._new: list[tuple[int, bytes, KeyValue | None, KeyValue | None]] = []
+        self._pending_changes: list[tuple[int, bytes, KeyValue | None, KeyValue | None]] = []
         self._history = ChangeHistory(-2)  # etcd accepts a first compaction at revision 0
-        self._order = KeysInOrder()
-        self._leased = _Leased()
+        self._sorted_keys = SortedKeys()
+        self._keys_by_lease = _KeysByLease()
 
     def __len__(self) -> int:
         return len(self._records)
 
     def changed_keys(self, start: int) -> list[bytes]:
         """Return the key of each change in the unfinished revision, skipping the first `start` changes."""
-        return [key for _, key, _, _ in self._new[start:]]
+        return [key for _, key, _, _ in self._pending_changes[start:]]
 
     def boundaries(self) -> list[bytes]:
         """Return keys that split the key space into short runs.
 
         They differ between members, so they must not affect any result.
         """
-        return self._order.boundaries()
+        return self._sorted_keys.boundaries()
 
     def get(self, key: bytes) -> KeyValue | None:
         """Return the current record of a key, or None if the key does not exist."""
@@ -503,110 +509,116 @@ class KeySpace:
             revision: The revision at which to read. 0 means the current revision.
         """
         if 0 < revision < self.revision:
-            past = self._past(key, range_end, revision)
+            past = self._find_at_revision(key, range_end, revision)
             return len(past), past
         if not range_end:
             record = self._records.get(key)
             return (0, ()) if record is None else (1, (record,))
-        return self._order.count(key, range_end), map(self._records.__getitem__, self._order.iterate(key, range_end))
+        return self._sorted_keys.count(key, range_end), map(
+            self._records.__getitem__, self._sorted_keys.iterate(key, range_end)
+        )
 
-    def _past(self, key: bytes, range_end: bytes, revision: int) -> list[KeyValue]:
+    def _find_at_revision(self, key: bytes, range_end: bytes, revision: int) -> list[KeyValue]:
         since: Iterable[tuple[int, bytes, KeyValue | bytes | None, object]]
-        since = chain(reversed(self._new), self._history.behind(revision))
+        since = chain(reversed(self._pending_changes), self._history.reversed_changes_after(revision))
         end = range_end or key + b"\0"
         # The changes run from newest to oldest, so each key ends up with its value at `revision`.
-        held = {each: old for _, each, old, _ in since if key <= each and (each < end or end == EVERYTHING)}
-        records = [record for record in self.find(key, range_end)[1] if record.key not in held]
-        records += [_decode_record(old) if isinstance(old, bytes) else old for old in held.values() if old is not None]
+        old_values = {
+            each: old for _, each, old, _ in since if key <= each and (each < end or end == UNBOUNDED_RANGE_END)
+        }
+        records = [record for record in self.find(key, range_end)[1] if record.key not in old_values]
+        records += [
+            _decode_record(old) if isinstance(old, bytes) else old for old in old_values.values() if old is not None
+        ]
         return sorted(records, key=lambda record: record.key)
 
-    def leased(self, lease: int) -> list[bytes]:
+    def keys_of_lease(self, lease: int) -> list[bytes]:
         """Return the keys that are attached to a lease, sorted."""
-        return sorted(self._leased.get(lease, ()))
+        return sorted(self._keys_by_lease.get(lease, ()))
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Set the value and lease of a key, as part of the revision in progress."""
         old = self._records.get(key)
-        revision = self.revision if self._new else self.revision + 1
+        revision = self.revision if self._pending_changes else self.revision + 1
         create, version = (revision, 1) if old is None else (old.create_revision, old.version + 1)
         new = self._records[key] = KeyValue(key, value, create, revision, version, lease)
         if old is None:
-            self._order.add(key)
-        self._changed(revision, key, old, new)
+            self._sorted_keys.add(key)
+        self._record_change(revision, key, old, new)
 
     def delete(self, key: bytes) -> None:
         """Delete an existing key, as part of the revision in progress."""
         old = self._records.pop(key)
-        self._order.remove(key)
-        self._changed(self.revision if self._new else self.revision + 1, key, old, None)
+        self._sorted_keys.remove(key)
+        self._record_change(self.revision if self._pending_changes else self.revision + 1, key, old, None)
 
-    def _changed(self, revision: int, key: bytes, old: KeyValue | None, new: KeyValue | None) -> None:
+    def _record_change(self, revision: int, key: bytes, old: KeyValue | None, new: KeyValue | None) -> None:
         if old is not None:
             self.size_bytes -= len(key) + len(old.value)
             if old.lease:
-                keys = self._leased[old.lease]
+                keys = self._keys_by_lease[old.lease]
                 del keys[key]
                 if not keys:
-                    del self._leased[old.lease]
+                    del self._keys_by_lease[old.lease]
         if new is not None:
-            self._count(new)
+            self._account_for_record(new)
         self.revision = revision
-        self._new.append((revision, key, old, new))
+        self._pending_changes.append((revision, key, old, new))
 
-    def _count(self, record: KeyValue) -> None:
+    def _account_for_record(self, record: KeyValue) -> None:
         self.size_bytes += len(record.key) + len(record.value)
         if record.lease:
-            self._leased.setdefault(record.lease, {})[record.key] = None
+            self._keys_by_lease.setdefault(record.lease, {})[record.key] = None
 
-    def finish(self) -> bool:
+    def finish_revision(self) -> bool:
         """Complete the current revision and add its changes to the history. Return whether anything had changed."""
-        if not self._new:
+        if not self._pending_changes:
             return False
         size = 0
-        for revision, key, old, new in self._new:
+        for revision, key, old, new in self._pending_changes:
             before = None if old is None else encode_message(old)
             after = None if new is None else encode_message(new)
             self._history.add(revision, key, before, after)
-            if self.kept:
+            if self.history_revisions:
                 size += len(key) + len(before or b"") + len(after or b"")
-                if not fit_in_an_answer(len(self._new), size):
-                    self._history.forget(revision)
+                if not fits_in_response(len(self._pending_changes), size):
+                    self._history.discard_through(revision)
                     break
-        if self.kept:
-            self._history.forget(self.revision - self.kept)
-        self._new.clear()
+        if self.history_revisions:
+            self._history.discard_through(self.revision - self.history_revisions)
+        self._pending_changes.clear()
         return True
 
     # -- history -------------------------------------------------------------------------------------------------------
 
     @property
-    def compacted(self) -> int:
+    def compacted_revision(self) -> int:
         """The oldest revision whose state and changes are still fully retained."""
         return self._history.start + 1
 
     def compact(self, revision: int) -> None:
         """Discard the history before `revision`."""
-        self._history.forget(revision - 1)
+        self._history.discard_through(revision - 1)
 
-    def keep(self, revisions: int) -> None:
+    def set_history_length(self, revisions: int) -> None:
         """Set the number of revisions whose changes are retained. 0 restores the default limits."""
-        self.kept = revisions
+        self.history_revisions = revisions
         self._history.is_limited = not revisions
         if revisions:
-            self._history.forget(self.revision - revisions)
+            self._history.discard_through(self.revision - revisions)
         else:
-            self._history.shrink()
+            self._history.trim_to_limits()
 
     def changes(self, after: int) -> list[Any] | None:
         """Return one page of the changes that follow the revision `after`, or None if they were compacted."""
         return self._history.page(self.revision, b"", after)
 
-    def skip(self, count: int) -> None:
+    def skip_revisions(self, count: int) -> None:
         """Advance the revision by `count`, and discard the whole history."""
         self.revision += count
-        self._history = ChangeHistory(self.revision - 1, is_limited=not self.kept)
+        self._history = ChangeHistory(self.revision - 1, is_limited=not self.history_revisions)
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
@@ -615,7 +627,7 @@ class KeySpace:
         records = executor.copy(self._records)  # a shallow copy suffices, because records are immutable
         return chain(
             section("revision", [[self.revision]]),
-            section("kept", [[self.kept]] if self.kept else []),
+            section("kept", [[self.history_revisions]] if self.history_revisions else []),
             section("records", iter_parts(astuple(record) for _, record in records)),
             self._history.snapshot(),
         )
@@ -629,15 +641,15 @@ class KeySpace:
         if name == "revision":
             (self.revision,) = part
         elif name == "kept":
-            (self.kept,) = part
+            (self.history_revisions,) = part
         elif name == "records":
             for row in rows(part, 6):
                 record = KeyValue(*row)
                 self._records[record.key] = record
-                self._count(record)
+                self._account_for_record(record)
         elif name == "history":
-            self._history = ChangeHistory(*part, is_limited=not self.kept)
-            self._order = KeysInOrder(self._records)  # all records precede this section
+            self._history = ChangeHistory(*part, is_limited=not self.history_revisions)
+            self._sorted_keys = SortedKeys(self._records)  # all records precede this section
         elif name == "changes":
             self._history.restore(part)
         else:
@@ -648,7 +660,7 @@ CHUNK_KEYS: Final = 512
 """The target number of keys in a chunk of `SortedKeys`. An insertion or removal shifts at most twice this many."""
 
 
-class KeysInOrder(Derived):
+class SortedKeys(Derived):
     """A sorted set of keys. It is updated eagerly, because every range response includes a count of the keys.
 
     The keys are stored in chunks, so that inserting or removing a key stays cheap however many keys there are.
@@ -657,21 +669,21 @@ class KeysInOrder(Derived):
     def __init__(self, keys: Iterable[bytes] = ()) -> None:
         ordered = sorted(keys)
         self._chunks = [ordered[at : at + CHUNK_KEYS] for at in range(0, len(ordered), CHUNK_KEYS)]
-        self._firsts = [chunk[0] for chunk in self._chunks]  # chunks are never empty
+        self._first_keys = [chunk[0] for chunk in self._chunks]  # chunks are never empty
 
     def add(self, key: bytes) -> None:
         """Insert a key, which must not be in the set yet."""
         if not self._chunks:
             self._chunks = [[key]]
-            self._firsts = [key]
+            self._first_keys = [key]
             return
         at = self._chunk_of(key)
         chunk = self._chunks[at]
         insort(chunk, key)
-        self._firsts[at] = chunk[0]
+        self._first_keys[at] = chunk[0]
         if len(chunk) > 2 * CHUNK_KEYS:
             self._chunks[at : at + 1] = chunk[:CHUNK_KEYS], chunk[CHUNK_KEYS:]
-            self._firsts.insert(at + 1, chunk[CHUNK_KEYS])
+            self._first_keys.insert(at + 1, chunk[CHUNK_KEYS])
 
     def remove(self, key: bytes) -> None:
         """Remove a key, which must be in the set."""
@@ -679,35 +691,39 @@ class KeysInOrder(Derived):
         chunk = self._chunks[at]
         del chunk[bisect_left(chunk, key)]
         if chunk:
-            self._firsts[at] = chunk[0]
+            self._first_keys[at] = chunk[0]
         else:
-            del self._chunks[at], self._firsts[at]
+            del self._chunks[at], self._first_keys[at]
 
     def count(self, key: bytes, range_end: bytes) -> int:
         """Return the number of keys from `key` (inclusive) to `range_end` (exclusive)."""
-        if not self._chunks or (range_end <= key and range_end != EVERYTHING):
+        if not self._chunks or (range_end <= key and range_end != UNBOUNDED_RANGE_END):
             return 0
-        (first, start), (last, end) = self._place(key), self._end(range_end)
+        (first, start), (last, end) = self._position_of(key), self._end_position(range_end)
         return end - start + sum(map(len, self._chunks[first:last]))
 
     def iterate(self, key: bytes, range_end: bytes) -> Iterator[bytes]:
         """Yield the keys of a range in order. The set must not change during the iteration."""
         if not self._chunks:
             return
-        (first, start), (last, end) = self._place(key), self._end(range_end)
+        (first, start), (last, end) = self._position_of(key), self._end_position(range_end)
         for at in range(first, last + 1):
             yield from self._chunks[at][start if at == first else 0 : end if at == last else None]
 
     def boundaries(self) -> list[bytes]:
         """Return the first key of every chunk except the first chunk."""
-        return self._firsts[1:]
+        return self._first_keys[1:]
 
     def _chunk_of(self, key: bytes) -> int:
-        return max(bisect_right(self._firsts, key) - 1, 0)
+        return max(bisect_right(self._first_keys, key) - 1, 0)
 
-    def _place(self, key: bytes) -> tuple[int, int]:
+    def _position_of(self, key: bytes) -> tuple[int, int]:
         at = self._chunk_of(key)
         return at, bisect_left(self._chunks[at], key)
 
-    def _end(self, range_end: bytes) -> tuple[int, int]:
-        return (len(self._chunks) - 1, len(self._chunks[-1])) if range_end == EVERYTHING else self._place(range_end)
+    def _end_position(self, range_end: bytes) -> tuple[int, int]:
+        return (
+            (len(self._chunks) - 1, len(self._chunks[-1]))
+            if range_end == UNBOUNDED_RANGE_END
+            else self._position_of(range_end)
+        )

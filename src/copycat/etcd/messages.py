@@ -17,14 +17,14 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from copycat.errors import UsageError
-from copycat.io.msgpack import UNREADABLE
+from copycat.io.msgpack import DECODE_ERRORS
 
 M = TypeVar("M")
 
-EVERYTHING: Final = b"\0"
+UNBOUNDED_RANGE_END: Final = b"\0"
 """The `range_end` that selects all keys from `key` onwards. If `key` has this value too, all keys are selected."""
 
-LEVELS_MAX: Final = 16
+TXN_DEPTH_MAX: Final = 16
 """The maximum nesting depth of transactions. It is low enough never to reach Python's recursion limit."""
 
 
@@ -264,7 +264,7 @@ class TxnResponse(EtcdMessage, frozen=True, tag=3):
 ResponseOp = RangeResponse | PutResponse | DeleteRangeResponse | TxnResponse
 
 
-def fields_of(response: ResponseOp) -> dict[str, Any]:
+def response_fields(response: ResponseOp) -> dict[str, Any]:
     """Return all fields of a response except `revision`, keyed by etcd's field names."""
     return {name: getattr(response, name) for name in response.__struct_fields__ if name != "revision"}
 
@@ -334,7 +334,7 @@ class SizeResponse(EtcdMessage, frozen=True):
     size_bytes: int = 0
 
 
-class Code(IntEnum):
+class GrpcStatusCode(IntEnum):
     """The gRPC status codes that the gateway returns to clients."""
 
     UNKNOWN = 2
@@ -358,19 +358,19 @@ class EtcdRefusal(Enum):
         text: etcd's own error text, which clients compare.
     """
 
-    FUTURE_REVISION = 1, Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"
-    COMPACTED = 2, Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
-    LEASE_NOT_FOUND = 3, Code.NOT_FOUND, "etcdserver: requested lease not found"
-    LEASE_EXISTS = 4, Code.FAILED_PRECONDITION, "etcdserver: lease already exists"
-    KEY_NOT_FOUND = 5, Code.INVALID_ARGUMENT, "etcdserver: key not found"
-    NO_KEY = 0, Code.INVALID_ARGUMENT, "etcdserver: key is not provided"
-    VALUE_PROVIDED = 0, Code.INVALID_ARGUMENT, "etcdserver: value is provided"
-    LEASE_PROVIDED = 0, Code.INVALID_ARGUMENT, "etcdserver: lease is provided"
-    TOO_MANY_OPERATIONS = 0, Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"
-    DUPLICATE_KEY = 0, Code.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"
-    TTL_TOO_LARGE = 0, Code.OUT_OF_RANGE, "etcdserver: too large lease TTL"
+    FUTURE_REVISION = 1, GrpcStatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"
+    COMPACTED = 2, GrpcStatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
+    LEASE_NOT_FOUND = 3, GrpcStatusCode.NOT_FOUND, "etcdserver: requested lease not found"
+    LEASE_EXISTS = 4, GrpcStatusCode.FAILED_PRECONDITION, "etcdserver: lease already exists"
+    KEY_NOT_FOUND = 5, GrpcStatusCode.INVALID_ARGUMENT, "etcdserver: key not found"
+    NO_KEY = 0, GrpcStatusCode.INVALID_ARGUMENT, "etcdserver: key is not provided"
+    VALUE_PROVIDED = 0, GrpcStatusCode.INVALID_ARGUMENT, "etcdserver: value is provided"
+    LEASE_PROVIDED = 0, GrpcStatusCode.INVALID_ARGUMENT, "etcdserver: lease is provided"
+    TOO_MANY_OPERATIONS = 0, GrpcStatusCode.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"
+    DUPLICATE_KEY = 0, GrpcStatusCode.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"
+    TTL_TOO_LARGE = 0, GrpcStatusCode.OUT_OF_RANGE, "etcdserver: too large lease TTL"
 
-    def __init__(self, number: int, code: Code, text: str) -> None:
+    def __init__(self, number: int, code: GrpcStatusCode, text: str) -> None:
         self.number = number
         self.code = code
         self.text = text
@@ -393,17 +393,17 @@ class EtcdError(UsageError):
 encode_message: Final[Callable[[Any], bytes]] = msgspec.msgpack.Encoder().encode
 
 
-def message_decoder(kind: type[M]) -> Callable[[bytes], M]:
+def message_decoder(message_type: type[M]) -> Callable[[bytes], M]:
     """Return a function that decodes MessagePack bytes into a message of the given type.
 
     The function raises ValueError for all invalid input, whatever the cause, so that every member gets the same result.
     """
-    decode = msgspec.msgpack.Decoder(kind).decode
+    decode = msgspec.msgpack.Decoder(message_type).decode
 
     def read(data: bytes) -> M:
         try:
             return decode(data)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise ValueError(f"no message of etcd: {error}") from None
 
     return read
@@ -423,11 +423,11 @@ class ClientMessage(msgspec.Struct):
     """
 
 
-class NoRequest(ClientMessage):
+class EmptyRequest(ClientMessage):
     """The request of an RPC that takes no arguments."""
 
 
-class ReadRequest(RangeRequest, frozen=True, tag=0):
+class ClientRangeRequest(RangeRequest, frozen=True, tag=0):
     """A range request as an etcd client sends it, including the consistency option.
 
     Attributes:
@@ -558,7 +558,7 @@ class CompareRequest(ClientMessage):
     lease: int = 0
 
 
-_WANTED: Final = {
+_OPERAND_FIELD_BY_TARGET: Final = {
     CompareTarget.VERSION: "version",
     CompareTarget.CREATE: "create_revision",
     CompareTarget.MOD: "mod_revision",
@@ -567,9 +567,15 @@ _WANTED: Final = {
 }
 
 
-def comparison(asked: CompareRequest) -> Compare:
+def to_compare(request: CompareRequest) -> Compare:
     """Convert a client's comparison to the `Compare` message that the state machine accepts."""
-    return Compare(asked.key, asked.target, asked.result, getattr(asked, _WANTED[asked.target]), asked.range_end)
+    return Compare(
+        request.key,
+        request.target,
+        request.result,
+        getattr(request, _OPERAND_FIELD_BY_TARGET[request.target]),
+        request.range_end,
+    )
 
 
 class OperationRequest(ClientMessage):
@@ -581,18 +587,18 @@ class OperationRequest(ClientMessage):
     request_txn: TxnRequest | None = None
 
 
-def operation(asked: OperationRequest) -> RequestOp:
+def to_request_op(request: OperationRequest) -> RequestOp:
     """Return the single request that a client's transaction operation contains.
 
     Raises:
         EtcdError: If no field is set.
         MalformedError: If more than one field is set.
     """
-    found = [each for each in msgspec.structs.astuple(asked) if each is not None]
+    found = [each for each in msgspec.structs.astuple(request) if each is not None]
     if not found:
         raise EtcdError(EtcdRefusal.KEY_NOT_FOUND)  # etcd returns this error too
     if len(found) > 1:
-        raise MalformedError(f"one of {', '.join(asked.__struct_fields__)} is expected")
+        raise MalformedError(f"one of {', '.join(request.__struct_fields__)} is expected")
     only: RequestOp = found[0]
     return only
 
@@ -600,9 +606,9 @@ def operation(asked: OperationRequest) -> RequestOp:
 # -- ranges of keys ----------------------------------------------------------------------------------------------------
 
 
-Span = tuple[bytes, bytes]  # key and range_end
+KeyRange = tuple[bytes, bytes]  # key and range_end
 
-_FIELDS: Final = {
+_FIELD_BY_SORT_TARGET: Final = {
     SortTarget.KEY: "key",
     SortTarget.VERSION: "version",
     SortTarget.CREATE: "create_revision",
@@ -611,20 +617,20 @@ _FIELDS: Final = {
 }
 
 
-def covers(key: bytes, range_end: bytes, each: bytes) -> bool:
+def range_contains(key: bytes, range_end: bytes, candidate: bytes) -> bool:
     """Whether the key `candidate` lies in the range that `key` and `range_end` specify."""
     if not range_end:
-        return each == key
-    return key <= each and (range_end == EVERYTHING or each < range_end)
+        return candidate == key
+    return key <= candidate and (range_end == UNBOUNDED_RANGE_END or candidate < range_end)
 
 
-def plain(request: RangeRequest) -> RangeRequest:
+def to_key_order_request(request: RangeRequest) -> RangeRequest:
     """Simplify a range request so that it reads in key order. `filter_and_sort` then applies the removed options.
 
     The state machine returns records in key order, so any other order needs every record of the range. One quirk of
     etcd is kept: if a request names a sort target but no order, etcd sorts only the first `limit` + 1 records.
     """
-    has_bounds = any(_bounds(request))
+    has_bounds = any(_revision_bounds(request))
     limit = max(request.limit, 0)
     if request.sort_order or has_bounds:
         limit = 0
@@ -640,16 +646,20 @@ def plain(request: RangeRequest) -> RangeRequest:
     )
 
 
-def arrange(request: RangeRequest, kvs: Sequence[KeyValue], more: bool) -> tuple[tuple[KeyValue, ...], bool]:
+def filter_and_sort(request: RangeRequest, kvs: Sequence[KeyValue], more: bool) -> tuple[tuple[KeyValue, ...], bool]:
     """Apply the revision filters, sort order and limit of a range request to records that were read in key order.
 
     Returns:
         The records for the response, and whether further records were cut off.
     """
-    if any(_bounds(request)):
-        kvs = [each for each in kvs if _is_within(request, each)]
+    if any(_revision_bounds(request)):
+        kvs = [each for each in kvs if _is_within_revision_bounds(request, each)]
     if request.sort_order or request.sort_target:
-        kvs = sorted(kvs, key=attrgetter(_FIELDS[request.sort_target]), reverse=request.sort_order == SortOrder.DESCEND)
+        kvs = sorted(
+            kvs,
+            key=attrgetter(_FIELD_BY_SORT_TARGET[request.sort_target]),
+            reverse=request.sort_order == SortOrder.DESCEND,
+        )
     if 0 < request.limit < len(kvs):
         kvs = kvs[: request.limit]
         more = True
@@ -663,7 +673,7 @@ def without_value(kv: KeyValue) -> KeyValue:
     return KeyValue(kv.key, b"", kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
-def _bounds(request: RangeRequest) -> tuple[int, ...]:
+def _revision_bounds(request: RangeRequest) -> tuple[int, ...]:
     return (
         request.min_mod_revision,
         request.max_mod_revision,
@@ -672,7 +682,7 @@ def _bounds(request: RangeRequest) -> tuple[int, ...]:
     )
 
 
-def _is_within(request: RangeRequest, kv: KeyValue) -> bool:
+def _is_within_revision_bounds(request: RangeRequest, kv: KeyValue) -> bool:
     return request.min_mod_revision <= kv.mod_revision <= (
         request.max_mod_revision or kv.mod_revision
     ) and request.min_create_revision <= kv.create_revision <= (request.max_create_revision or kv.create_revision)
@@ -681,7 +691,7 @@ def _is_within(request: RangeRequest, kv: KeyValue) -> bool:
 # -- validation that needs no stored data ------------------------------------------------------------------------------
 
 
-OPERATIONS_MAX: Final = 128
+TXN_OPERATIONS_MAX: Final = 128
 """The maximum number of comparisons in a transaction, and of operations in each of its branches.
 
 For a nested transaction, the limit is reduced by the number that its parent uses.
@@ -690,21 +700,21 @@ For a nested transaction, the limit is reduced by the number that its parent use
 
 def check_request(request: RequestOp) -> None:
     """Raise EtcdError for a request that etcd refuses regardless of the stored data."""
-    _check(request, OPERATIONS_MAX, 1)
+    _check_request_op(request, TXN_OPERATIONS_MAX, 1)
     if isinstance(request, TxnRequest):
-        _check_writes(request.success)
-        _check_writes(request.failure)
+        _check_duplicate_writes(request.success)
+        _check_duplicate_writes(request.failure)
 
 
-def _check(request: RequestOp, operations_max: int, level: int) -> None:
+def _check_request_op(request: RequestOp, operations_max: int, level: int) -> None:
     if isinstance(request, TxnRequest):
         count = max(len(request.compare), len(request.success), len(request.failure))
-        if count > operations_max or level > LEVELS_MAX:
+        if count > operations_max or level > TXN_DEPTH_MAX:
             raise EtcdError(EtcdRefusal.TOO_MANY_OPERATIONS)
         if not all(compare.key for compare in request.compare):
             raise EtcdError(EtcdRefusal.NO_KEY)
         for each in (*request.success, *request.failure):
-            _check(each, operations_max - count, level + 1)
+            _check_request_op(each, operations_max - count, level + 1)
     elif not request.key:
         raise EtcdError(EtcdRefusal.NO_KEY)
     elif isinstance(request, PutRequest):
@@ -714,7 +724,7 @@ def _check(request: RequestOp, operations_max: int, level: int) -> None:
             raise EtcdError(EtcdRefusal.LEASE_PROVIDED)
 
 
-def _check_writes(requests: Sequence[RequestOp]) -> tuple[set[bytes], list[Span]]:
+def _check_duplicate_writes(requests: Sequence[RequestOp]) -> tuple[set[bytes], list[KeyRange]]:
     """Check a transaction branch for conflicting writes, and return the keys it puts and the ranges it deletes.
 
     Like etcd, this checks nested transactions first, and their deletions apply only to the puts that are checked later.
@@ -723,18 +733,20 @@ def _check_writes(requests: Sequence[RequestOp]) -> tuple[set[bytes], list[Span]
         EtcdError: If a key is put twice, or is both put and deleted.
     """
     puts: set[bytes] = set()
-    deletes: list[Span] = [(each.key, each.range_end) for each in requests if isinstance(each, DeleteRangeRequest)]
+    deletes: list[KeyRange] = [(each.key, each.range_end) for each in requests if isinstance(each, DeleteRangeRequest)]
 
     def add(new: set[bytes]) -> None:
-        if not puts.isdisjoint(new) or any(covers(*span, key) for span in deletes for key in new):
+        if not puts.isdisjoint(new) or any(range_contains(*span, key) for span in deletes for key in new):
             raise EtcdError(EtcdRefusal.DUPLICATE_KEY)
         puts.update(new)
 
     for request in requests:
         if isinstance(request, TxnRequest):
-            (first, first_gone), (second, second_gone) = map(_check_writes, (request.success, request.failure))
+            (first, first_deletes), (second, second_deletes) = map(
+                _check_duplicate_writes, (request.success, request.failure)
+            )
             add(first | second)
-            deletes += first_gone + second_gone
+            deletes += first_deletes + second_deletes
     for request in requests:
         if isinstance(request, PutRequest):
             add({request.key})

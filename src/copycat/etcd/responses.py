@@ -13,41 +13,41 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from copycat.etcd.messages import (
-    EVERYTHING,
+    UNBOUNDED_RANGE_END,
     EtcdMessage,
     KeyValue,
     RangeRequest,
     RangeResponse,
     SortOrder,
     SortTarget,
-    arrange,
     encode_message,
+    filter_and_sort,
     without_value,
 )
 from copycat.io.msgpack import READABLE_DEPTH_MAX, array_header, bytes_header
-from copycat.io.sizes import PlainSize, encode_within
+from copycat.io.sizes import PlainSizeCalculator, encode_if_fits
 from copycat.resource.state import RESULT_BYTES_MAX, Oversized
 
-RECORD_BYTES_MIN: Final = 9
+RECORD_OVERHEAD_BYTES_MIN: Final = 9
 """The minimum number of bytes that an encoded record needs in addition to its key and value."""
 
-BYTES_HEADER: Final = 5
+BIN32_HEADER_BYTES: Final = 5
 """The size of the header that MessagePack writes before a large bytes value."""
 
-COPIED_BYTES_MAX: Final = 4 << 10
+SMALL_RECORD_BYTES_MAX: Final = 4 << 10
 """The record size up to which encoding the record is the fastest way to find its encoded size."""
 
-SHORT_KEYS_MAX: Final = 32
+SHORT_RANGE_KEYS_MAX: Final = 32
 """The number of keys up to which reading a range directly is cheaper than computing prefix sums for its size."""
 
-VIEWS_MAX: Final = 8
+CACHED_VIEWS_MAX: Final = 8
 """The maximum number of views (range filters) whose prefix sums are cached. Each takes about 60 bytes per key."""
 
-Read = Callable[[RangeRequest], RangeResponse]
+RangeReader = Callable[[RangeRequest], RangeResponse]
 
-_key: Final = attrgetter("key")
+_get_key: Final = attrgetter("key")
 
-_WITHOUT_SELECTION: Final[dict[str, Any]] = {
+_VIEW_FIELD_DEFAULTS: Final[dict[str, Any]] = {
     "key": b"",
     "range_end": b"",
     "limit": 0,
@@ -59,21 +59,23 @@ _WITHOUT_SELECTION: Final[dict[str, Any]] = {
 
 def encode_response(response: EtcdMessage) -> bytes | Oversized:
     """Encode a response, or return an `Oversized` marker with its size if it exceeds the result limit."""
-    data = encode_within(response, RESULT_BYTES_MAX)
-    return Oversized(BYTES_HEADER + PlainSize(response, READABLE_DEPTH_MAX).size) if data is None else data
+    data = encode_if_fits(response, RESULT_BYTES_MAX)
+    return (
+        Oversized(BIN32_HEADER_BYTES + PlainSizeCalculator(response, READABLE_DEPTH_MAX).size) if data is None else data
+    )
 
 
 def _record_size(record: KeyValue) -> int:
     """Return the encoded size of a record, without copying a large key or value."""
     key_size = len(record.key)
     value_size = len(record.value)
-    if key_size + value_size <= COPIED_BYTES_MAX:
+    if key_size + value_size <= SMALL_RECORD_BYTES_MAX:
         return len(encode_message(record))
     rest = len(encode_message(replace(record, key=b"", value=b""))) - 2 * len(bytes_header(0))
     return rest + len(bytes_header(key_size)) + key_size + len(bytes_header(value_size)) + value_size
 
 
-class Keys(Protocol):
+class KeySpaceReader(Protocol):
     """The methods of `KeySpace` that are needed to compute the size of a response."""
 
     revision: int
@@ -85,7 +87,7 @@ class Keys(Protocol):
     def boundaries(self) -> list[bytes]: ...
 
 
-class _Block(NamedTuple):
+class _KeyBlock(NamedTuple):
     """A run of consecutive keys, with the cumulative encoded sizes of the records that pass a range's filters.
 
     Attributes:
@@ -96,10 +98,10 @@ class _Block(NamedTuple):
 
     keys: list[bytes]
     matches: list[bytes]
-    sums: list[int]
+    prefix_sums: list[int]
 
 
-class _RangeSizes:
+class _RangeSizeCalculator:
     """Calculates the encoded sizes of one transaction's range responses from prefix sums.
 
     The keys are divided into blocks. The sums of a block are computed when a range first needs them, and again after a
@@ -107,30 +109,30 @@ class _RangeSizes:
     their blocks.
     """
 
-    def __init__(self, keys: Keys) -> None:
+    def __init__(self, keys: KeySpaceReader) -> None:
         self._keys = keys
-        self._starts = [b"", *(key for key in keys.boundaries() if key > EVERYTHING)]
-        self._ends = [*self._starts[1:], EVERYTHING]
-        self._views: dict[RangeRequest, dict[int, _Block]] = {}
+        self._block_starts = [b"", *(key for key in keys.boundaries() if key > UNBOUNDED_RANGE_END)]
+        self._block_ends = [*self._block_starts[1:], UNBOUNDED_RANGE_END]
+        self._blocks_by_view: dict[RangeRequest, dict[int, _KeyBlock]] = {}
         self._changes_seen = 0
-        self._known: dict[RangeRequest, tuple[RangeResponse, int]] = {}  # since the last write
+        self._cached_results: dict[RangeRequest, tuple[RangeResponse, int]] = {}  # since the last write
 
-    def measure(self, request: RangeRequest, read: Read) -> tuple[RangeResponse, int]:
+    def measure(self, request: RangeRequest, read: RangeReader) -> tuple[RangeResponse, int]:
         """Return the response to a range without its records, and the encoded size that the records would add."""
-        self._forget_changed()
-        known = self._known.get(request)
+        self._invalidate_changed_blocks()
+        known = self._cached_results.get(request)
         if known is None:
-            known = self._known[request] = self._calculate(request) or _without_records(read(request))
+            known = self._cached_results[request] = self._calculate(request) or _without_records(read(request))
         return known
 
-    def _forget_changed(self) -> None:
+    def _invalidate_changed_blocks(self) -> None:
         changed = self._keys.changed_keys(self._changes_seen)
         if not changed:
             return
         self._changes_seen += len(changed)
-        self._known.clear()
-        numbers = {bisect_right(self._starts, key) - 1 for key in changed}
-        for view, blocks in self._views.items():
+        self._cached_results.clear()
+        numbers = {bisect_right(self._block_starts, key) - 1 for key in changed}
+        for view, blocks in self._blocks_by_view.items():
             if not view.revision:
                 for number in numbers:
                     blocks.pop(number, None)
@@ -142,16 +144,16 @@ class _RangeSizes:
         """
         key = request.key
         range_end = request.range_end
-        is_open = range_end == EVERYTHING
+        is_open = range_end == UNBOUNDED_RANGE_END
         revision = request.revision if 0 < request.revision < self._keys.revision else 0
         if not is_open and range_end <= key:
             return None
-        if not revision and (request.count_only or self._keys.find(key, range_end)[0] <= SHORT_KEYS_MAX):
+        if not revision and (request.count_only or self._keys.find(key, range_end)[0] <= SHORT_RANGE_KEYS_MAX):
             return None
         limit = max(request.limit, 0)
-        view = replace(request, **_WITHOUT_SELECTION, revision=revision)
-        first = bisect_right(self._starts, key) - 1
-        last = len(self._starts) - 1 if is_open else bisect_left(self._starts, range_end) - 1
+        view = replace(request, **_VIEW_FIELD_DEFAULTS, revision=revision)
+        first = bisect_right(self._block_starts, key) - 1
+        last = len(self._block_starts) - 1 if is_open else bisect_left(self._block_starts, range_end) - 1
         count = 0
         matched = 0
         size = 0
@@ -177,31 +179,31 @@ class _RangeSizes:
             return None
         return RangeResponse(self._keys.revision, (), more, count), _array_growth(limit if more else matched) + size
 
-    def _blocks(self, view: RangeRequest, first: int, last: int) -> list[_Block]:
+    def _blocks(self, view: RangeRequest, first: int, last: int) -> list[_KeyBlock]:
         """Return the key blocks numbered `first` to `last`, and compute the prefix sums of those not yet cached."""
-        if view not in self._views and len(self._views) >= VIEWS_MAX:
-            del self._views[next(iter(self._views))]
-        blocks = self._views.setdefault(view, {})
+        if view not in self._blocks_by_view and len(self._blocks_by_view) >= CACHED_VIEWS_MAX:
+            del self._blocks_by_view[next(iter(self._blocks_by_view))]
+        blocks = self._blocks_by_view.setdefault(view, {})
         numbers = range(first, last + 1)
         for is_there, run in groupby(numbers, blocks.__contains__):
             if not is_there:
-                blocks.update(self._sum(view, list(run)))
+                blocks.update(self._build_blocks(view, list(run)))
         return [blocks[number] for number in numbers]
 
-    def _sum(self, view: RangeRequest, numbers: list[int]) -> Iterator[tuple[int, _Block]]:
+    def _build_blocks(self, view: RangeRequest, numbers: list[int]) -> Iterator[tuple[int, _KeyBlock]]:
         """Compute the prefix sums of adjacent key blocks, and yield each block with its number.
 
         The blocks are read together, because every read at an old revision scans the history.
         """
-        found = list(self._keys.find(self._starts[numbers[0]], self._ends[numbers[-1]], view.revision)[1])
+        found = list(self._keys.find(self._block_starts[numbers[0]], self._block_ends[numbers[-1]], view.revision)[1])
         start = 0
         for number in numbers:
-            end = len(found) if number == numbers[-1] else bisect_left(found, self._ends[number], key=_key)
+            end = len(found) if number == numbers[-1] else bisect_left(found, self._block_ends[number], key=_get_key)
             records = found[start:end]
             start = end
-            matches = arrange(view, records, False)[0]
+            matches = filter_and_sort(view, records, False)[0]
             sizes = map(_record_size, map(without_value, matches) if view.keys_only else matches)
-            yield number, _Block(list(map(_key, records)), list(map(_key, matches)), [0, *accumulate(sizes)])
+            yield number, _KeyBlock(list(map(_get_key, records)), list(map(_get_key, matches)), [0, *accumulate(sizes)])
 
 
 def _array_growth(count: int) -> int:
@@ -220,34 +222,34 @@ def _without_records(response: RangeResponse) -> tuple[RangeResponse, int]:
 class ResponseBudget:
     """Tracks the size of the records in one response. Beyond the size limit, it drops them and only sums sizes."""
 
-    __slots__ = ("_keys", "_omitted", "_size_min", "_sizes")
+    __slots__ = ("_included_bytes_min", "_keys", "_omitted_bytes", "_size_calculator")
 
-    def __init__(self, keys: Keys) -> None:
+    def __init__(self, keys: KeySpaceReader) -> None:
         self._keys = keys
-        self._sizes: _RangeSizes | None = None
-        self._size_min = 0
-        self._omitted = 0
+        self._size_calculator: _RangeSizeCalculator | None = None
+        self._included_bytes_min = 0
+        self._omitted_bytes = 0
 
-    def take(self, records: tuple[KeyValue, ...]) -> tuple[KeyValue, ...]:
+    def admit_records(self, records: tuple[KeyValue, ...]) -> tuple[KeyValue, ...]:
         """Return `records` if they fit into the response. Otherwise add up their size, and return an empty tuple."""
-        if not self._omitted:
-            size = self._size_min
+        if not self._omitted_bytes:
+            size = self._included_bytes_min
             for each in records:
-                size += RECORD_BYTES_MIN + len(each.key) + len(each.value)
+                size += RECORD_OVERHEAD_BYTES_MIN + len(each.key) + len(each.value)
             if size <= RESULT_BYTES_MAX:
-                self._size_min = size
+                self._included_bytes_min = size
                 return records
-        self._omitted += _size_of(records)
+        self._omitted_bytes += _size_of(records)
         return ()
 
-    def take_one(self, record: KeyValue) -> KeyValue | None:
+    def admit_record(self, record: KeyValue) -> KeyValue | None:
         """Return `record` if it fits into the response. Otherwise add up its size, and return None."""
-        if self.take((record,)):
+        if self.admit_records((record,)):
             return record
-        self._omitted -= 1  # the None that replaces the record takes one byte
+        self._omitted_bytes -= 1  # the None that replaces the record takes one byte
         return None
 
-    def read(self, request: RangeRequest, read: Read) -> RangeResponse:
+    def read(self, request: RangeRequest, read: RangeReader) -> RangeResponse:
         """Return the response to a range request, without its records if they do not fit.
 
         Args:
@@ -255,16 +257,16 @@ class ResponseBudget:
             read: Returns the complete response. After the limit is exceeded, it is called only if prefix sums cannot
                 give the size.
         """
-        if not self._omitted:
+        if not self._omitted_bytes:
             response = read(request)
-            return response if self.take(response.kvs) is response.kvs else replace(response, kvs=())
-        if self._sizes is None:
-            self._sizes = _RangeSizes(self._keys)
-        response, size = self._sizes.measure(request, read)
-        self._omitted += size
+            return response if self.admit_records(response.kvs) is response.kvs else replace(response, kvs=())
+        if self._size_calculator is None:
+            self._size_calculator = _RangeSizeCalculator(self._keys)
+        response, size = self._size_calculator.measure(request, read)
+        self._omitted_bytes += size
         return response
 
     def encode(self, response: EtcdMessage) -> bytes | Oversized:
         """Encode the final response, or return an `Oversized` marker with its full size if records were dropped."""
         data = encode_message(response)
-        return Oversized(BYTES_HEADER + len(data) + self._omitted) if self._omitted else data
+        return Oversized(BIN32_HEADER_BYTES + len(data) + self._omitted_bytes) if self._omitted_bytes else data

@@ -15,18 +15,18 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from copycat.errors import ConfigurationError
-from copycat.etcd.calls import CallError, EtcdCalls, Message, Tell
-from copycat.etcd.machine import KEPT_MAX
-from copycat.etcd.messages import Code
+from copycat.etcd.calls import CallError, EtcdRpcHandlers, Message, SendResponse
+from copycat.etcd.machine import HISTORY_REVISIONS_MAX
+from copycat.etcd.messages import GrpcStatusCode
 from copycat.etcd.session import RecheckedSession, StoreSession, UndecidedError
 from copycat.handle import Copycat
-from copycat.io.http import Scope, header, host_of, is_near
-from copycat.io.transport.transport import PRINCIPAL, Principal
+from copycat.io.http import Scope, get_header, is_loopback_client, request_host
+from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal
 from copycat.raft.protocol.rights import NO_RIGHT, Right
 
-Check = Callable[[Scope, Right], Awaitable[Copycat | None]]
+PermissionCheck = Callable[[Scope, Right], Awaitable[Copycat | None]]
 
-RIGHTS: Final[dict[str | None, Right]] = {
+REQUIRED_RIGHTS: Final[dict[str | None, Right]] = {
     **dict.fromkeys(("kv/range", "watch", "lease/timetolive", "lease/leases"), Right.READ),
     **dict.fromkeys(("election/leader", "election/observe"), Right.READ),
     **dict.fromkeys(("kv/txn", "lock/lock", "election/campaign", "election/proclaim"), Right.READ | Right.WRITE),
@@ -37,14 +37,14 @@ RIGHTS: Final[dict[str | None, Right]] = {
 }
 """The rights that each RPC requires. RPCs that are not listed reveal nothing about the keys, and need no right."""
 
-STREAMS: Final = ("watch", "lease/keepalive", "election/observe")
+STREAMING_RPCS: Final = ("watch", "lease/keepalive", "election/observe")
 """The streaming RPCs, which keep reading or writing for as long as the caller stays connected."""
 
-PROMPT_SECONDS: Final = 0.1
+ADMISSION_VALID_SECONDS: Final = 0.1
 """How long the permission check on a request's headers is valid. If the body arrives later, it is repeated."""
 
-CHECK_SECONDS: Final = 5.0
-RETRY_SECONDS: Final = 0.1
+RECHECK_INTERVAL_SECONDS: Final = 5.0
+RECHECK_RETRY_SECONDS: Final = 0.1
 """The delay before an undecided permission check is repeated, while watch events wait for its result."""
 
 
@@ -60,22 +60,24 @@ class EtcdService:
         *,
         urls: Sequence[str],
         insecure: bool,
-        check: Check | None,
+        check: PermissionCheck | None,
         random: random_module.Random,
         history: int | None,
     ) -> None:
-        if history is not None and (history.__class__ is not int or not 0 <= history <= KEPT_MAX):
-            raise ConfigurationError(f"history is a number of revisions from 0 to {KEPT_MAX:,}, not {history!r}")
+        if history is not None and (history.__class__ is not int or not 0 <= history <= HISTORY_REVISIONS_MAX):
+            raise ConfigurationError(
+                f"history is a number of revisions from 0 to {HISTORY_REVISIONS_MAX:,}, not {history!r}"
+            )
         self._urls = tuple(urls)
         self._insecure = insecure
         self._check = check
-        self._hosts = {urlsplit(url).hostname for url in urls}
+        self._allowed_hosts = {urlsplit(url).hostname for url in urls}
         self._random = random
         self._history = history
         self._cc = cc
-        self._calls: EtcdCalls | None = None  # None while the service is closed
+        self._calls: EtcdRpcHandlers | None = None  # None while the service is closed
         # The last revision at which each caller was confirmed to have the right to read.
-        self._checked: dict[Principal | None, int] = {}
+        self._checked_revision_by_caller: dict[Principal | None, int] = {}
 
     async def open(self) -> None:
         """Open the sessions, and announce the client URLs. Do nothing if the service is already open.
@@ -84,7 +86,7 @@ class EtcdService:
         service closed.
         """
         if self._calls is None:
-            calls = EtcdCalls(self._cc, self._random, kept=self._history)
+            calls = EtcdRpcHandlers(self._cc, self._random, history=self._history)
             try:
                 await calls.open(self._urls)
             except BaseException:
@@ -98,7 +100,7 @@ class EtcdService:
         if calls is not None:
             await calls.close()
 
-    async def admit(self, scope: Scope, call: str | None, *, names_host: bool = True) -> EtcdCalls:
+    async def admit(self, scope: Scope, call: str | None, *, check_host: bool = True) -> EtcdRpcHandlers:
         """Check that a caller may make an RPC, and return the handlers that run on its behalf.
 
         Errors from the `check` callback propagate.
@@ -111,84 +113,86 @@ class EtcdService:
         Raises:
             CallError: If the caller is refused, or the service is not open.
         """
-        self._check_caller(scope, names_host)
-        needed = RIGHTS.get(call, NO_RIGHT)
-        calls = await self._calls_for(scope, needed)
-        is_stream = call in STREAMS
+        self._check_caller(scope, check_host)
+        needed = REQUIRED_RIGHTS.get(call, NO_RIGHT)
+        calls = await self._handlers_for(scope, needed)
+        is_stream = call in STREAMING_RPCS
         # The cluster authorizes each operation in a caller's own session, but not the operations that the gateway makes
         # in its own session on a caller's behalf.
-        may_be_revoked = bool(needed) and calls is self._calls and scope.get(PRINCIPAL) is not None
+        may_be_revoked = bool(needed) and calls is self._calls and scope.get(PRINCIPAL_SCOPE_KEY) is not None
         if self._check is None or not (is_stream or may_be_revoked):
             return calls
         loop = asyncio.get_running_loop()
-        valid_until = loop.time() + PROMPT_SECONDS
+        valid_until = loop.time() + ADMISSION_VALID_SECONDS
 
         async def find_session() -> StoreSession:
             nonlocal calls, valid_until
             if is_stream or loop.time() > valid_until:
-                calls = await self._calls_for(scope, needed)
+                calls = await self._handlers_for(scope, needed)
             valid_until = inf  # a unary call finishes in the session in which it started
             return calls._session
 
         rechecked = copy(calls)
         rechecked._session = RecheckedSession(find_session)  # type: ignore[assignment]  # the handlers use only `call`
-        rechecked._list()
+        rechecked._build_rpc_tables()
         return rechecked
 
-    async def _calls_for(self, scope: Scope, needed: Right) -> EtcdCalls:
+    async def _handlers_for(self, scope: Scope, needed: Right) -> EtcdRpcHandlers:
         cc = None if self._check is None else await self._check(scope, needed)
         if self._calls is None:
-            raise CallError(Code.UNAVAILABLE, "etcdserver: no leader")
-        return self._calls if cc is None else self._calls.of_caller(cc)
+            raise CallError(GrpcStatusCode.UNAVAILABLE, "etcdserver: no leader")
+        return self._calls if cc is None else self._calls.for_caller(cc)
 
-    def _check_caller(self, scope: Scope, names_host: bool) -> None:
+    def _check_caller(self, scope: Scope, check_host: bool) -> None:
         """Raise CallError for a request from a web page, or from another host without TLS.
 
         Any page in a browser can send requests to programs on the same host. Such a request either has an `Origin`
         header or, with DNS rebinding, has the page's own name in the `Host` header.
         """
-        if header(scope, "origin") is not None:
-            raise CallError(Code.PERMISSION_DENIED, "web pages may not use this: the request has an Origin")
-        host = host_of(scope) if names_host else None
-        if not (host in (None, "localhost", *self._hosts) or _is_numeric(host)):
+        if get_header(scope, "origin") is not None:
+            raise CallError(GrpcStatusCode.PERMISSION_DENIED, "web pages may not use this: the request has an Origin")
+        host = request_host(scope) if check_host else None
+        if not (host in (None, "localhost", *self._allowed_hosts) or _is_ip_address(host)):
             raise CallError(
-                Code.PERMISSION_DENIED,
+                GrpcStatusCode.PERMISSION_DENIED,
                 f"unknown host {host}: use an IP address, or add this name to --etcd-url or Etcd(cc, urls=...)",
             )
-        if scope.get("scheme", "http") == "http" and not self._insecure and not is_near(scope):
-            raise CallError(Code.PERMISSION_DENIED, "callers from other hosts need TLS, or Etcd(cc, insecure=True)")
+        if scope.get("scheme", "http") == "http" and not self._insecure and not is_loopback_client(scope):
+            raise CallError(
+                GrpcStatusCode.PERMISSION_DENIED, "callers from other hosts need TLS, or Etcd(cc, insecure=True)"
+            )
 
-    def telling(self, scope: Scope, call: str, tell: Tell) -> Tell:
+    def with_permission_check(self, scope: Scope, call: str, send: SendResponse) -> SendResponse:
         """Wrap `send` so that a caller receives no watch event that happened after its right to read was revoked."""
 
-        async def tell_if_allowed(answer: Message) -> None:
+        async def send_if_allowed(answer: Message) -> None:
             if answer.get("events"):
-                await self._check_at(answer["header"]["revision"], scope, call)
-            await tell(answer)
+                await self._check_permission_at(answer["header"]["revision"], scope, call)
+            await send(answer)
 
-        return tell if self._check is None else tell_if_allowed
+        return send if self._check is None else send_if_allowed
 
-    async def _check_at(self, revision: int, scope: Scope, call: str) -> None:
+    async def _check_permission_at(self, revision: int, scope: Scope, call: str) -> None:
         """Check the caller's rights once per revision, and raise if they were revoked. Retry while that is unknown."""
-        caller = scope.get(PRINCIPAL)
-        while self._checked.get(caller) != revision:
+        caller = scope.get(PRINCIPAL_SCOPE_KEY)
+        while self._checked_revision_by_caller.get(caller) != revision:
             try:
-                await (await self._calls_for(scope, RIGHTS[call])).check()
+                await (await self._handlers_for(scope, REQUIRED_RIGHTS[call])).check_read_permission()
             except UndecidedError:
-                await asyncio.sleep(RETRY_SECONDS)
+                await asyncio.sleep(RECHECK_RETRY_SECONDS)
             else:
-                self._checked[caller] = revision
+                self._checked_revision_by_caller[caller] = revision
 
-    async def keep_checking(self, scope: Scope, call: str) -> None:
+    async def recheck_permission_forever(self, scope: Scope, call: str) -> None:
         """Periodically check the caller's rights during a long-running request, and raise once they are revoked."""
         while self._check is not None:
-            await asyncio.sleep(CHECK_SECONDS)
+            await asyncio.sleep(RECHECK_INTERVAL_SECONDS)
             with suppress(UndecidedError):  # the request survives an outage, in which it cannot read or write
-                await (await self._calls_for(scope, RIGHTS[call])).check()
+                await (await self._handlers_for(scope, REQUIRED_RIGHTS[call])).check_read_permission()
 
 
 @lru_cache(maxsize=1024)
-def _is_numeric(host: str | None) -> bool:
+def _is_ip_address(host: str | None) -> bool:
     """Whether `host` is a literal IP address, which DNS rebinding cannot redirect."""
     try:
         return bool(ip_address(host or ""))
@@ -196,7 +200,7 @@ def _is_numeric(host: str | None) -> bool:
         return False
 
 
-METHODS: Final = {
+RPC_BY_GRPC_METHOD: Final = {
     "etcdserverpb.KV/Range": "kv/range",
     "etcdserverpb.KV/Put": "kv/put",
     "etcdserverpb.KV/DeleteRange": "kv/deleterange",
@@ -248,9 +252,9 @@ METHODS: Final = {
 }
 """A map from each gRPC method name to the RPC's name in the JSON API, which is its URL path after /v3/."""
 
-_NAMES: Final = {call: method for method, call in METHODS.items()}
+_GRPC_METHOD_BY_RPC: Final = {call: method for method, call in RPC_BY_GRPC_METHOD.items()}
 
-INSTEAD: Final = {
+UNSUPPORTED_RPC_HINTS: Final = {
     "auth": "callers are known by their certificates, not by passwords: use copycat grant and copycat revoke",
     "cluster": "use copycat member",
     "maintenance/transfer-leadership": "use copycat member",
@@ -260,14 +264,16 @@ INSTEAD: Final = {
 """The Copycat alternative to suggest for an unsupported RPC, keyed by a prefix of the RPC's name."""
 
 
-def unknown(method: str) -> str:
+def unknown_method_message(method: str) -> str:
     """Return etcd's error text for an unsupported gRPC method, followed by a hint at Copycat's alternative, if any."""
     service, _, name = method.rpartition("/")
     refusal = f"unknown method {name} for service {service}"
-    call = METHODS.get(method, "")
-    return next((f"{refusal}: {help_}" for start, help_ in INSTEAD.items() if call.startswith(start)), refusal)
+    call = RPC_BY_GRPC_METHOD.get(method, "")
+    return next(
+        (f"{refusal}: {help_}" for start, help_ in UNSUPPORTED_RPC_HINTS.items() if call.startswith(start)), refusal
+    )
 
 
-def method_of(call: str) -> str | None:
+def grpc_method_of(call: str) -> str | None:
     """Return the gRPC method name for an RPC name such as "kv/put", or None if the RPC is unknown."""
-    return _NAMES.get(call)
+    return _GRPC_METHOD_BY_RPC.get(call)

@@ -31,7 +31,7 @@ from copycat.errors import (
 from copycat.etcd.store import EtcdStore
 from copycat.handle import Copycat
 from copycat.raft.client.client import RaftClient
-from copycat.raft.protocol.rights import ETCD_PATH, place_of
+from copycat.raft.protocol.rights import ETCD_PATH, describe_scope
 from copycat.raft.protocol.wire import LeaderNotice
 from copycat.resource import ConsistencyLevel
 from copycat.util.tasks import TaskOwner
@@ -41,14 +41,14 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-PATH: Final = ETCD_PATH
+STORE_PATH: Final = ETCD_PATH
 """The path of the etcd store, relative to the namespace of the Copycat instance."""
 
-ANSWER_SECONDS: Final = 5.0
+REQUEST_TIMEOUT_SECONDS: Final = 5.0
 LEADER_SECONDS: Final = 1.0
 """How long a request waits for a leader before it fails without being sent. Most elections take less time."""
 
-UPGRADE_SECONDS: Final = 30.0
+HISTORY_RETRY_SECONDS: Final = 30.0
 """The interval between attempts to set the history length while some members are too old to support it."""
 
 
@@ -60,7 +60,7 @@ class UndecidedError(RetryableError):
     """A caller's rights could not be confirmed by a leader, so the caller is neither admitted nor refused."""
 
 
-def open_beside(cc: Copycat, timeout: float | None) -> tuple[RaftClient, Copycat]:
+def create_separate_session(cc: Copycat, timeout: float | None) -> tuple[RaftClient, Copycat]:
     """Create an unopened client and Copycat instance for a new session on the same cluster and namespace as `cc`.
 
     They may be opened on any event loop.
@@ -85,11 +85,11 @@ class StoreSession:
         history: The number of revisions to retain. See `Etcd`.
     """
 
-    def __init__(self, cc: Copycat, tasks: TaskOwner, *, kept: int | None = None) -> None:
+    def __init__(self, cc: Copycat, tasks: TaskOwner, *, history: int | None = None) -> None:
         self._cc = cc
-        self._kept = kept
+        self._history_revisions = history
         self._tasks = tasks
-        self._client, self._copycat = open_beside(cc, ANSWER_SECONDS)
+        self._client, self._copycat = create_separate_session(cc, REQUEST_TIMEOUT_SECONDS)
         self._store: EtcdStore | None = None  # None while a new session is being opened
         self._urls: Sequence[str] = ()
 
@@ -100,25 +100,25 @@ class StoreSession:
         """
         self._urls = urls
         await self._copycat.open()
-        store = await self._copycat.create(PATH, EtcdStore)
+        store = await self._copycat.create(STORE_PATH, EtcdStore)
         if urls:
-            await store.announce(self.member, urls)
+            await store.announce_urls(self.member_id, urls)
         self._store = store
-        if self._kept is not None:
-            self._tasks.start(self._keep(store, self._kept), name="keep")
+        if self._history_revisions is not None:
+            self._tasks.start(self._set_history_length(store, self._history_revisions), name="keep")
         return store
 
-    async def _keep(self, store: EtcdStore, revisions: int) -> None:
+    async def _set_history_length(self, store: EtcdStore, revisions: int) -> None:
         """Set the number of revisions that the store retains, and retry until the cluster accepts the command."""
         while store is self._store:
             try:
-                await store.keep(revisions)
+                await store.set_history_length(revisions)
                 return
             except NotYetSupportedError as error:
                 _log.warning("cannot set the history length yet: %s", error)
             except (RetryableError, IndeterminateError, TimeoutError):
                 pass
-            await asyncio.sleep(UPGRADE_SECONDS)
+            await asyncio.sleep(HISTORY_RETRY_SECONDS)
 
     async def close(self) -> None:
         """Close the session. It is safe to call this twice."""
@@ -126,17 +126,17 @@ class StoreSession:
         await self._copycat.close()
 
     @property
-    def is_led(self) -> bool:
+    def has_leader(self) -> bool:
         """Whether this session is connected and knows of a current leader."""
         return self._client.leader is not None and self._client.is_connected
 
     @property
-    def notice(self) -> LeaderNotice:
+    def leader_notice(self) -> LeaderNotice:
         """The latest `LeaderNotice`, which names the leader, the term and the members."""
         return self._client.notice
 
     @property
-    def member(self) -> str:
+    def member_id(self) -> str:
         """The id of the member that this session is connected to, or "" if it is not connected."""
         return self._client.connected_to or ""
 
@@ -148,49 +148,53 @@ class StoreSession:
             TimeoutError: After five seconds. The operation may have been applied. If there is no leader, the session is
                 replaced, so that the operation is not delivered later.
         """
-        store = await self.store()
+        store = await self.wait_for_store()
         try:
             return await start(store)
         except TimeoutError:
-            if not self.is_led:
-                self._give_up(store, "there is no leader, and requests have timed out: dropping undelivered requests")
+            if not self.has_leader:
+                self._abandon_session(
+                    store, "there is no leader, and requests have timed out: dropping undelivered requests"
+                )
             raise
         except UnknownResourceError:
-            await self._missed(store)
+            await self._on_store_missing(store)
             raise
 
-    async def _missed(self, store: EtcdStore) -> None:
+    async def _on_store_missing(self, store: EtcdStore) -> None:
         """Replace the session after the cluster has reported that the store does not exist."""
-        self._give_up(store, f"a client has deleted {PATH!r} with all keys: etcd clients now see an empty store")
+        self._abandon_session(
+            store, f"a client has deleted {STORE_PATH!r} with all keys: etcd clients now see an empty store"
+        )
 
-    def _give_up(self, store: EtcdStore, why: str) -> None:
+    def _abandon_session(self, store: EtcdStore, reason: str) -> None:
         """Log `reason` and start replacing the session, unless it was already replaced since `store` was obtained."""
         if store is self._store:
-            _log.warning(why)
+            _log.warning(reason)
             self._store = None
-            self._tasks.start(self._renew(), name="renew the session")
+            self._tasks.start(self._reopen_session(), name="renew the session")
 
-    async def store(self) -> EtcdStore:
+    async def wait_for_store(self) -> EtcdStore:
         """Wait until the session is open and the cluster has a leader, and return the store.
 
         Raises:
             NotLedError: If that takes more than one second.
         """
-        if self._store is not None and self.is_led:
+        if self._store is not None and self.has_leader:
             return self._store
-        pauses = Backoff(0.02)
+        backoff = Backoff(0.02)
         with suppress(TimeoutError):
             async with asyncio.timeout(LEADER_SECONDS):
-                while self._store is None or not self.is_led:
-                    await pauses.pause()
+                while self._store is None or not self.has_leader:
+                    await backoff.pause()
                 return self._store
         raise NotLedError("etcdserver: no leader")
 
-    async def _renew(self) -> None:
+    async def _reopen_session(self) -> None:
         await self._copycat.close()
-        pauses = Backoff(1.0)
+        backoff = Backoff(1.0)
         while self._store is None:
-            self._client, self._copycat = open_beside(self._cc, ANSWER_SECONDS)
+            self._client, self._copycat = create_separate_session(self._cc, REQUEST_TIMEOUT_SECONDS)
             try:
                 await self.open(self._urls)
             except AuthenticationError:  # the caller's next request is refused before it reaches this session
@@ -198,7 +202,7 @@ class StoreSession:
             except CopycatError as error:
                 _log.info("no session for etcd's clients yet: %s", error)
                 await self._copycat.close()
-                await pauses.pause()
+                await backoff.pause()
 
 
 class CallerSession(StoreSession):
@@ -211,40 +215,40 @@ class CallerSession(StoreSession):
     def __init__(self, cc: Copycat, tasks: TaskOwner, gateway: StoreSession) -> None:
         super().__init__(cc, tasks)
         self._gateway = gateway
-        self._beginning = asyncio.Lock()
+        self._open_lock = asyncio.Lock()
         # The gateway's store handle from which this session's handle was derived, or None while the session is not
         # open.
-        self._seen: EtcdStore | None = None
+        self._gateway_store: EtcdStore | None = None
         # Start the idle time now, because the request that needs this session may not have used it yet.
         self.used_at = asyncio.get_running_loop().time()
 
     async def open(self, urls: Sequence[str] = ()) -> EtcdStore:
         """Open the caller's session, and return its handle for the store. Errors from `Copycat.open` propagate."""
-        await self._gateway.store()  # without a leader, fail after a second as any other request does
-        await self._client.open(ANSWER_SECONDS)
-        self._seen = await self._gateway.store()
-        self._store = self._seen.as_client(self._client)
+        await self._gateway.wait_for_store()  # without a leader, fail after a second as any other request does
+        await self._client.open(REQUEST_TIMEOUT_SECONDS)
+        self._gateway_store = await self._gateway.wait_for_store()
+        self._store = self._gateway_store.as_client(self._client)
         return self._store
 
     async def close(self) -> None:
         """Close the session. The next call opens a new one."""
         await super().close()
-        self._seen = None
-        self._client, self._copycat = open_beside(self._cc, ANSWER_SECONDS)
+        self._gateway_store = None
+        self._client, self._copycat = create_separate_session(self._cc, REQUEST_TIMEOUT_SECONDS)
 
-    async def store(self) -> EtcdStore:
+    async def wait_for_store(self) -> EtcdStore:
         self.used_at = asyncio.get_running_loop().time()
-        if self._seen is None:
-            async with self._beginning:
-                if self._seen is None:
+        if self._gateway_store is None:
+            async with self._open_lock:
+                if self._gateway_store is None:
                     try:
                         await self.open()
                     except BaseException:
                         await self.close()
                         raise
-        return await super().store()
+        return await super().wait_for_store()
 
-    async def _missed(self, store: EtcdStore) -> None:
+    async def _on_store_missing(self, store: EtcdStore) -> None:
         """Find out whether the store was deleted or is hidden from this caller, and replace the session if deleted.
 
         Raises:
@@ -252,11 +256,11 @@ class CallerSession(StoreSession):
                 it.
         """
         await self._gateway.call(EtcdStore.size)
-        if self._gateway._store is self._seen:
-            raise PermissionDeniedError(f"no right {place_of(PATH)}")
-        self._give_up(store, f"{PATH!r} was deleted and created again")
+        if self._gateway._store is self._gateway_store:
+            raise PermissionDeniedError(f"no right {describe_scope(STORE_PATH)}")
+        self._abandon_session(store, f"{STORE_PATH!r} was deleted and created again")
 
-    async def check(self) -> None:
+    async def check_read_permission(self) -> None:
         """Verify that the caller may still read the store.
 
         Raises:
@@ -279,9 +283,9 @@ class RecheckedSession:
         find_session: Returns the session to use, or raises an error if the caller is refused.
     """
 
-    def __init__(self, find: Callable[[], Awaitable[StoreSession]]) -> None:
-        self._find = find
+    def __init__(self, find_session: Callable[[], Awaitable[StoreSession]]) -> None:
+        self._find_session = find_session
 
     async def call(self, start: Callable[[EtcdStore], Awaitable[T]]) -> T:
         """Select the caller's current session, and run an operation in it like `StoreSession.call`."""
-        return await (await self._find()).call(start)
+        return await (await self._find_session()).call(start)

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from copycat.errors import ConfigurationError, OverloadedError, UnknownResourceError
 from copycat.etcd import machine
-from copycat.etcd.machine import KEPT_MAX, NOW, TTL_MAX, EtcdMachine
+from copycat.etcd.large_responses import RangeRecords
+from copycat.etcd.machine import CURRENT_REVISION, HISTORY_REVISIONS_MAX, LEASE_TTL_SECONDS_MAX, EtcdMachine
 from copycat.etcd.messages import (
     CompactionResponse,
     DeleteRangeRequest,
@@ -29,48 +30,47 @@ from copycat.etcd.messages import (
     TxnRequest,
     TxnResponse,
     UrlsResponse,
-    arrange,
     check_request,
     encode_message,
+    filter_and_sort,
     message_decoder,
-    plain,
+    to_key_order_request,
 )
-from copycat.etcd.pieces import RangeRecords
 from copycat.resource import ConsistencyLevel, RefusedError, Resource, ResourceContext, Timeout, rows
-from copycat.resource.event_stream import Feed, follow
+from copycat.resource.event_stream import ChangeFetcher, iter_change_pages
 from copycat.resource.resource import SessionClient
 
 R = TypeVar("R")
 
-ATTEMPTS_MAX: Final = 20
+RANGE_ATTEMPTS_MAX: Final = 20
 """The maximum number of attempts at a multi-page range, which restarts if its revision is compacted meanwhile."""
 
-_REFUSALS: Final = {each.number: each for each in EtcdRefusal if each.number}
+_REFUSALS_BY_NUMBER: Final = {each.number: each for each in EtcdRefusal if each.number}
 
 
-def _answer(kind: type[R]) -> Callable[[Any], R]:
+def _response_decoder(response_type: type[R]) -> Callable[[Any], R]:
     """Return a function that decodes a state machine result into a response, or raises if the result is a refusal."""
-    decode = message_decoder(kind)
+    decode = message_decoder(response_type)
 
     def read(result: bytes | int) -> R:
         if isinstance(result, int):
-            raise RefusedError(EtcdError(_REFUSALS[result]))
+            raise RefusedError(EtcdError(_REFUSALS_BY_NUMBER[result]))
         return decode(result)
 
     return read
 
 
-_record: Final = message_decoder(KeyValue)
-_range: Final = _answer(RangeResponse)
-_put: Final = _answer(PutResponse)
-_delete: Final = _answer(DeleteRangeResponse)
-_txn: Final = _answer(TxnResponse)
-_compaction: Final = _answer(CompactionResponse)
-_lease: Final = _answer(LeaseResponse)
-_time_to_live: Final = _answer(TimeToLiveResponse)
-_leases: Final = _answer(LeasesResponse)
-_urls: Final = _answer(UrlsResponse)
-_size: Final = _answer(SizeResponse)
+_decode_key_value: Final = message_decoder(KeyValue)
+_decode_range: Final = _response_decoder(RangeResponse)
+_decode_put: Final = _response_decoder(PutResponse)
+_decode_delete_range: Final = _response_decoder(DeleteRangeResponse)
+_decode_txn: Final = _response_decoder(TxnResponse)
+_decode_compaction: Final = _response_decoder(CompactionResponse)
+_decode_lease: Final = _response_decoder(LeaseResponse)
+_decode_time_to_live: Final = _response_decoder(TimeToLiveResponse)
+_decode_leases: Final = _response_decoder(LeasesResponse)
+_decode_urls: Final = _response_decoder(UrlsResponse)
+_decode_size: Final = _response_decoder(SizeResponse)
 
 
 class EtcdStore(Resource, machine=EtcdMachine):
@@ -83,12 +83,12 @@ class EtcdStore(Resource, machine=EtcdMachine):
 
     def __init__(self, context: ResourceContext) -> None:
         super().__init__(context)
-        self._news = self.subscription(
+        self._revision_subscription = self.subscription(
             "changes",
             lambda: self.command(machine.LISTEN, what="watch"),
             lambda: self.command(machine.UNLISTEN, timeout=None, what="close a watch"),
         )
-        self.on_event(machine.NEWS, self._on_news, keeps_handle=False)
+        self.on_event(machine.NEWS, self._on_new_revision, keeps_handle=False)
         self.on_event(machine.DELETED, self._on_deleted, keeps_handle=False)
 
     def as_client(self, client: SessionClient) -> "EtcdStore":
@@ -113,37 +113,37 @@ class EtcdStore(Resource, machine=EtcdMachine):
     ) -> RangeResponse:
         """Read a range like `range`, and collect the pages in `kvs`."""
         check_request(request)
-        asked = plain(request)
-        for _ in range(ATTEMPTS_MAX):
+        ordered_request = to_key_order_request(request)
+        for _ in range(RANGE_ATTEMPTS_MAX):
             kvs.clear()
             try:
-                first = page = await self._read(asked, _range, "range", consistency, timeout)
-                kvs.add_page(page.kvs, page.more and len(page.kvs) != asked.limit)
-                while page.more and len(kvs) != asked.limit:
+                first = page = await self._read(ordered_request, _decode_range, "range", consistency, timeout)
+                kvs.add_page(page.kvs, page.more and len(page.kvs) != ordered_request.limit)
+                while page.more and len(kvs) != ordered_request.limit:
                     rest = replace(
-                        asked,
+                        ordered_request,
                         key=kvs[-1].key + b"\0",
-                        limit=asked.limit and asked.limit - len(kvs),
-                        revision=asked.revision if asked.revision > 0 else first.revision,
+                        limit=ordered_request.limit and ordered_request.limit - len(kvs),
+                        revision=ordered_request.revision if ordered_request.revision > 0 else first.revision,
                     )
-                    page = await self._read(rest, _range, "range", ConsistencyLevel.SERIALIZABLE, timeout)
+                    page = await self._read(rest, _decode_range, "range", ConsistencyLevel.SERIALIZABLE, timeout)
                     kvs.add_page(page.kvs, page.more)
             except EtcdError as error:
-                if asked.revision > 0 or error.refusal is not EtcdRefusal.COMPACTED:
+                if ordered_request.revision > 0 or error.refusal is not EtcdRefusal.COMPACTED:
                     raise
                 continue  # the revision of the first page was compacted, so start again
-            return RangeResponse(first.revision, *arrange(request, kvs, page.more), first.count)
+            return RangeResponse(first.revision, *filter_and_sort(request, kvs, page.more), first.count)
         raise OverloadedError(
             f"range on {self.path!r}: the store changes too fast to read this many records: ask for less at a time"
         )
 
     def put(self, request: PutRequest, *, timeout: Timeout = ...) -> Future[PutResponse]:
         """Write the value of a key."""
-        return self._write(request, _put, "put", timeout)
+        return self._write(request, _decode_put, "put", timeout)
 
     def delete_range(self, request: DeleteRangeRequest, *, timeout: Timeout = ...) -> Future[DeleteRangeResponse]:
         """Delete a key or a range of keys."""
-        return self._write(request, _delete, "delete", timeout)
+        return self._write(request, _decode_delete_range, "delete", timeout)
 
     def txn(
         self, request: TxnRequest, *, consistency: ConsistencyLevel | None = None, timeout: Timeout = ...
@@ -159,14 +159,14 @@ class EtcdStore(Resource, machine=EtcdMachine):
         """
         check_request(request)
         if request.writes:
-            return self._write(request, _txn, "txn", timeout)
-        return self._read(request, _txn, "txn", consistency, timeout)
+            return self._write(request, _decode_txn, "txn", timeout)
+        return self._read(request, _decode_txn, "txn", consistency, timeout)
 
     def compact(self, revision: int, *, timeout: Timeout = ...) -> Future[CompactionResponse]:
         """Discard the history before `revision`."""
-        return self.command(machine.COMPACT, revision, timeout=timeout, decode=_compaction, what="compact")
+        return self.command(machine.COMPACT, revision, timeout=timeout, decode=_decode_compaction, what="compact")
 
-    def keep(self, revisions: int, *, timeout: Timeout = ...) -> Future[None]:
+    def set_history_length(self, revisions: int, *, timeout: Timeout = ...) -> Future[None]:
         """Set the number of revisions whose changes the store retains, regardless of their total size.
 
         0 restores the default of 10,000 changes or 8 MiB. A single revision is retained only if its changes fit within
@@ -175,9 +175,10 @@ class EtcdStore(Resource, machine=EtcdMachine):
         Raises:
             NotYetSupportedError: Until every member runs a release that supports this command.
         """
-        if revisions.__class__ is not int or not 0 <= revisions <= KEPT_MAX:
+        if revisions.__class__ is not int or not 0 <= revisions <= HISTORY_REVISIONS_MAX:
             raise ConfigurationError(
-                f"the changes of 1 to {KEPT_MAX:,} revisions can be kept, or 0 for the default, not {revisions!r}"
+                f"the changes of 1 to {HISTORY_REVISIONS_MAX:,} revisions can be kept, or 0 for the default, not "
+                f"{revisions!r}"
             )
         return self.command(machine.KEEP, revisions, timeout=timeout, what="keep")
 
@@ -189,27 +190,29 @@ class EtcdStore(Resource, machine=EtcdMachine):
         Args:
             id: A non-zero 64-bit integer that the caller chooses at random.
         """
-        if ttl > TTL_MAX:
+        if ttl > LEASE_TTL_SECONDS_MAX:
             raise EtcdError(EtcdRefusal.TTL_TOO_LARGE)
         if not id:
             raise ConfigurationError("a lease has a number other than 0: draw one")
-        return self.command(machine.GRANT, id, ttl, timeout=timeout, decode=_lease, what="grant a lease")
+        return self.command(machine.GRANT, id, ttl, timeout=timeout, decode=_decode_lease, what="grant a lease")
 
     def keep_lease_alive(self, id: int, *, timeout: Timeout = ...) -> Future[LeaseResponse]:
         """Renew a lease for its full TTL. The response's `ttl` is 0 if the lease does not exist."""
-        return self.command(machine.KEEP_ALIVE, id, timeout=timeout, decode=_lease, what="keep a lease alive")
+        return self.command(machine.KEEP_ALIVE, id, timeout=timeout, decode=_decode_lease, what="keep a lease alive")
 
     def revoke_lease(self, id: int, *, timeout: Timeout = ...) -> Future[LeaseResponse]:
         """Revoke a lease, and delete its keys."""
-        return self.command(machine.REVOKE, id, timeout=timeout, decode=_lease, what="revoke a lease")
+        return self.command(machine.REVOKE, id, timeout=timeout, decode=_decode_lease, what="revoke a lease")
 
     def lease_time_to_live(self, id: int, *, timeout: Timeout = ...) -> Future[TimeToLiveResponse]:
         """Return the remaining time of a lease, and the keys that are attached to it."""
-        return self.query(machine.TIME_TO_LIVE, id, timeout=timeout, decode=_time_to_live, what="look at a lease")
+        return self.query(
+            machine.TIME_TO_LIVE, id, timeout=timeout, decode=_decode_time_to_live, what="look at a lease"
+        )
 
     def leases(self, *, timeout: Timeout = ...) -> Future[LeasesResponse]:
         """Return the ids of all leases."""
-        return self.query(machine.LEASES, timeout=timeout, decode=_leases, what="list leases")
+        return self.query(machine.LEASES, timeout=timeout, decode=_decode_leases, what="list leases")
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
@@ -223,8 +226,8 @@ class EtcdStore(Resource, machine=EtcdMachine):
         Raises:
             EtcdError: If some of the changes were compacted. The error has a `compact_revision`.
         """
-        upto, _, *changes = await self._ask(after, ConsistencyLevel.LINEARIZABLE, timeout)
-        return upto, list(map(_event, rows(changes, 4)))
+        upto, _, *changes = await self._query_changes(after, ConsistencyLevel.LINEARIZABLE, timeout)
+        return upto, list(map(_to_key_event, rows(changes, 4)))
 
     async def follow(self, after: int | None = None) -> AsyncGenerator[tuple[int, list[KeyEvent]], None]:
         """Yield the changes after the revision `after` indefinitely, in pages like those that `changes` returns.
@@ -235,41 +238,43 @@ class EtcdStore(Resource, machine=EtcdMachine):
         Raises:
             EtcdError: If some of the changes were compacted.
         """
-        parts = follow(Feed(f"watch on {self.path!r}", self._news.add, self._ask), after)
+        parts = iter_change_pages(
+            ChangeFetcher(f"watch on {self.path!r}", self._revision_subscription.add, self._query_changes), after
+        )
         try:
             async for upto, changes in parts:
-                yield upto, list(map(_event, changes))
+                yield upto, list(map(_to_key_event, changes))
         finally:
             await parts.aclose()
 
-    def _ask(self, after: int, level: ConsistencyLevel, timeout: Timeout) -> Future[Any]:
+    def _query_changes(self, after: int, level: ConsistencyLevel, timeout: Timeout) -> Future[Any]:
         def check(page: Any) -> Any:
-            if page.__class__ is int and after != NOW:
+            if page.__class__ is int and after != CURRENT_REVISION:
                 raise RefusedError(EtcdError(EtcdRefusal.COMPACTED, compact_revision=page))
             return page
 
         return self.query(machine.CHANGES, after, consistency=level, timeout=timeout, decode=check, what="watch")
 
-    def _on_news(self, _index: int, revision: int) -> None:
-        self._news.notify(revision)
+    def _on_new_revision(self, _index: int, revision: int) -> None:
+        self._revision_subscription.notify(revision)
 
     def _on_deleted(self, _index: int) -> None:
-        self._news.end(UnknownResourceError(f"etcd store {self.path!r} was deleted"))
+        self._revision_subscription.end(UnknownResourceError(f"etcd store {self.path!r} was deleted"))
 
     # -- the gateways --------------------------------------------------------------------------------------------------
 
-    def announce(self, member: str, urls: Sequence[str], *, timeout: Timeout = ...) -> Future[None]:
+    def announce_urls(self, member: str, urls: Sequence[str], *, timeout: Timeout = ...) -> Future[None]:
         """Store the URLs at which clients can reach the etcd gateway of a member."""
         return self.command(machine.ANNOUNCE, member, *urls, timeout=timeout, what="announce")
 
     def urls(self, *, timeout: Timeout = ...) -> Future[UrlsResponse]:
         """Return the client URLs of each member's etcd gateway."""
 
-        return self.query(machine.URLS, timeout=timeout, decode=_urls, what="urls")
+        return self.query(machine.URLS, timeout=timeout, decode=_decode_urls, what="urls")
 
     def size(self, *, timeout: Timeout = ...) -> Future[SizeResponse]:
         """Return the total size of all keys and values."""
-        return self.query(machine.SIZE, timeout=timeout, decode=_size, what="size")
+        return self.query(machine.SIZE, timeout=timeout, decode=_decode_size, what="size")
 
     # -- sending requests ----------------------------------------------------------------------------------------------
 
@@ -289,7 +294,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
         return self.query(machine.READ, data, consistency=consistency, timeout=timeout, decode=decode, what=what)
 
 
-def _event(change: tuple[Any, ...]) -> KeyEvent:
+def _to_key_event(change: tuple[Any, ...]) -> KeyEvent:
     revision, key, old, new = change
-    kv = KeyValue(key, mod_revision=revision) if new is None else _record(new)
-    return KeyEvent(kv, None if old is None else _record(old))
+    kv = KeyValue(key, mod_revision=revision) if new is None else _decode_key_value(new)
+    return KeyEvent(kv, None if old is None else _decode_key_value(old))

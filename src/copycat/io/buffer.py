@@ -25,7 +25,7 @@ class BufferOverflow(CopycatError, OverflowError):  # noqa: N818 - the manual's 
     """A write would exceed the buffer's limit or its maximum capacity."""
 
 
-class _Store:
+class _SharedBytes:
     """The bytes that a buffer shares with its slices.
 
     Growing the buffer replaces `data`, so a view returned earlier by `memory()` becomes stale.
@@ -37,12 +37,14 @@ class _Store:
         self.data = data
 
 
-class _Cursor:
+class _BufferBase:
     """The base class of buffers, which tracks a position, a limit and a mark within a range of shared bytes."""
 
     __slots__ = ("_is_read_only", "_limit", "_mark", "_offset", "_position", "_store", "max_capacity")
 
-    def __init__(self, store: _Store, offset: int, max_capacity: int, limit: int | None, is_read_only: bool) -> None:
+    def __init__(
+        self, store: _SharedBytes, offset: int, max_capacity: int, limit: int | None, is_read_only: bool
+    ) -> None:
         self._store = store
         self._offset = offset
         self._position = 0
@@ -67,8 +69,8 @@ class _Cursor:
 
     @position.setter
     def position(self, position: int) -> None:
-        if not 0 <= position <= self._end():
-            raise IndexError(f"position {position} is outside 0..{self._end()}")
+        if not 0 <= position <= self._effective_limit():
+            raise IndexError(f"position {position} is outside 0..{self._effective_limit()}")
         self._position = position
 
     @property
@@ -84,12 +86,12 @@ class _Cursor:
         if not -1 <= limit <= self.max_capacity:
             raise IndexError(f"limit {limit} is outside 0..{self.max_capacity}, and not -1")
         self._limit = None if limit < 0 else limit
-        self._position = min(self._position, self._end())
+        self._position = min(self._position, self._effective_limit())
 
     @property
     def remaining(self) -> int:
         """The number of bytes from the position to the limit, or to the maximum capacity if no limit is set."""
-        return self._end() - self._position
+        return self._effective_limit() - self._position
 
     def flip(self) -> Self:
         """Switch from writing to reading.
@@ -151,13 +153,13 @@ class _Cursor:
     def __bytes__(self) -> bytes:
         return bytes(self.memory())
 
-    def _end(self) -> int:
+    def _effective_limit(self) -> int:
         return self.max_capacity if self._limit is None else self._limit
 
     def _readable_end(self) -> int:
         return self.capacity if self._limit is None else min(self._limit, self.capacity)
 
-    def _place(self, size: int, offset: int | None, end: int, error: type[CopycatError]) -> int:
+    def _locate_range(self, size: int, offset: int | None, end: int, error: type[CopycatError]) -> int:
         """Check the bounds of a `size`-byte access, and return its start index in the underlying bytes.
 
         If `offset` is None, the access is relative and advances the position.
@@ -171,26 +173,26 @@ class _Cursor:
         return self._offset + start
 
 
-class _Reads(Protocol[Read]):
+class _ReadMethod(Protocol[Read]):
     def __call__(self, offset: int | None = None) -> Read: ...
 
 
-class _Writes(Protocol[Written]):
+class _WriteMethod(Protocol[Written]):
     def __call__(self, value: Written, offset: int | None = None) -> "Buffer": ...
 
 
-def _reads(form: str) -> Any:
-    packed = struct.Struct(form)
+def _make_read_method(struct_format: str) -> Any:
+    packed = struct.Struct(struct_format)
 
     def read(self: "BufferReader", offset: int | None = None) -> Any:
-        start = self._place(packed.size, offset, self._readable_end(), BufferUnderflow)
+        start = self._locate_range(packed.size, offset, self._readable_end(), BufferUnderflow)
         return packed.unpack_from(self._store.data, start)[0]
 
     return read
 
 
-def _writes(form: str) -> Any:
-    packed = struct.Struct(form)
+def _make_write_method(struct_format: str) -> Any:
+    packed = struct.Struct(struct_format)
 
     def write(self: "BufferWriter", value: float, offset: int | None = None) -> "BufferWriter":
         try:
@@ -202,7 +204,7 @@ def _writes(form: str) -> Any:
     return write
 
 
-class BufferReader(_Cursor):
+class BufferReader(_BufferBase):
     """The read methods of a buffer.
 
     Raises:
@@ -212,22 +214,22 @@ class BufferReader(_Cursor):
 
     __slots__ = ()
 
-    read_boolean: _Reads[bool] = _reads(">?")  # 1 byte; anything but 0 is True
-    read_byte: _Reads[int] = _reads(">b")  # -128..127
-    read_unsigned_byte: _Reads[int] = _reads(">B")
-    read_short: _Reads[int] = _reads(">h")  # 2 bytes
-    read_unsigned_short: _Reads[int] = _reads(">H")
-    read_int: _Reads[int] = _reads(">i")  # 4 bytes
-    read_unsigned_int: _Reads[int] = _reads(">I")
-    read_long: _Reads[int] = _reads(">q")  # 8 bytes
-    read_float: _Reads[float] = _reads(">f")  # 4 bytes
-    read_double: _Reads[float] = _reads(">d")  # 8 bytes
+    read_boolean: _ReadMethod[bool] = _make_read_method(">?")  # 1 byte; anything but 0 is True
+    read_byte: _ReadMethod[int] = _make_read_method(">b")  # -128..127
+    read_unsigned_byte: _ReadMethod[int] = _make_read_method(">B")
+    read_short: _ReadMethod[int] = _make_read_method(">h")  # 2 bytes
+    read_unsigned_short: _ReadMethod[int] = _make_read_method(">H")
+    read_int: _ReadMethod[int] = _make_read_method(">i")  # 4 bytes
+    read_unsigned_int: _ReadMethod[int] = _make_read_method(">I")
+    read_long: _ReadMethod[int] = _make_read_method(">q")  # 8 bytes
+    read_float: _ReadMethod[float] = _make_read_method(">f")  # 4 bytes
+    read_double: _ReadMethod[float] = _make_read_method(">d")  # 8 bytes
 
     def read_bytes(self, count: int | None = None, offset: int | None = None) -> bytes:
         """Return a copy of the next `count` bytes, or of all bytes up to the limit if `count` is None."""
         if count is None:
             count = max(0, self._readable_end() - (self._position if offset is None else offset))
-        start = self._place(count, offset, self._readable_end(), BufferUnderflow)
+        start = self._locate_range(count, offset, self._readable_end(), BufferUnderflow)
         return bytes(self._store.data[start : start + count])
 
     def read_string(self, offset: int | None = None) -> str:
@@ -247,7 +249,7 @@ class BufferReader(_Cursor):
             raise DecodeError(f"a string at {before if offset is None else offset} is not UTF-8") from error
 
 
-class BufferWriter(_Cursor):
+class BufferWriter(_BufferBase):
     """The write methods of a buffer. Each returns the buffer, so that calls can be chained.
 
     Raises:
@@ -259,22 +261,22 @@ class BufferWriter(_Cursor):
 
     __slots__ = ()
 
-    write_boolean: _Writes[bool] = _writes(">?")
-    write_byte: _Writes[int] = _writes(">b")  # -128..127
-    write_unsigned_byte: _Writes[int] = _writes(">B")
-    write_short: _Writes[int] = _writes(">h")  # 2 bytes
-    write_unsigned_short: _Writes[int] = _writes(">H")
-    write_int: _Writes[int] = _writes(">i")  # 4 bytes
-    write_unsigned_int: _Writes[int] = _writes(">I")
-    write_long: _Writes[int] = _writes(">q")  # 8 bytes
-    write_float: _Writes[float] = _writes(">f")  # 4 bytes: loses precision
-    write_double: _Writes[float] = _writes(">d")  # 8 bytes
+    write_boolean: _WriteMethod[bool] = _make_write_method(">?")
+    write_byte: _WriteMethod[int] = _make_write_method(">b")  # -128..127
+    write_unsigned_byte: _WriteMethod[int] = _make_write_method(">B")
+    write_short: _WriteMethod[int] = _make_write_method(">h")  # 2 bytes
+    write_unsigned_short: _WriteMethod[int] = _make_write_method(">H")
+    write_int: _WriteMethod[int] = _make_write_method(">i")  # 4 bytes
+    write_unsigned_int: _WriteMethod[int] = _make_write_method(">I")
+    write_long: _WriteMethod[int] = _make_write_method(">q")  # 8 bytes
+    write_float: _WriteMethod[float] = _make_write_method(">f")  # 4 bytes: loses precision
+    write_double: _WriteMethod[float] = _make_write_method(">d")  # 8 bytes
 
     def write_bytes(self, data: bytes | bytearray | memoryview, offset: int | None = None) -> Self:
         """Write `data` without a length prefix."""
         if self._is_read_only:
             raise TypeError("the buffer is read-only")
-        start = self._place(len(data), offset, self._end(), BufferOverflow)
+        start = self._locate_range(len(data), offset, self._effective_limit(), BufferOverflow)
         end = start + len(data)
         old = self._store.data
         if end > len(old):
@@ -319,13 +321,13 @@ class Buffer(BufferReader, BufferWriter):
         """
         if not 0 <= initial_capacity <= max_capacity:
             raise ValueError(f"initial capacity {initial_capacity} is outside 0..{max_capacity}")
-        return cls(_Store(bytearray(initial_capacity)), 0, max_capacity, None, False)
+        return cls(_SharedBytes(bytearray(initial_capacity)), 0, max_capacity, None, False)
 
     @classmethod
     def wrap(cls, data: bytes | bytearray | memoryview) -> Self:
         """Create a fixed-size buffer over `data` without copying. The buffer is read-only if `data` is."""
         view = memoryview(data).cast("B")
-        return cls(_Store(view), 0, len(view), len(view), view.readonly)
+        return cls(_SharedBytes(view), 0, len(view), len(view), view.readonly)
 
     def slice(self, length: int | None = None, offset: int | None = None) -> "Buffer":
         """Return a buffer that shares a range of this buffer's bytes, without moving the position.
@@ -338,9 +340,9 @@ class Buffer(BufferReader, BufferWriter):
             IndexError: If the range is outside the limit.
         """
         start = self._position if offset is None else offset
-        end = self._end() if length is None else start + length
-        if not 0 <= start <= end <= self._end():
-            raise IndexError(f"a slice {start}..{end} is outside 0..{self._end()}")
+        end = self._effective_limit() if length is None else start + length
+        if not 0 <= start <= end <= self._effective_limit():
+            raise IndexError(f"a slice {start}..{end} is outside 0..{self._effective_limit()}")
         limit = None if length is None and self._limit is None else end - start
         return Buffer(self._store, self._offset + start, end - start, limit, self._is_read_only)
 

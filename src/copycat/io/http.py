@@ -20,8 +20,8 @@ Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 Headers = Iterable[tuple[str, str]]
 
-TEXT = "text/plain; charset=utf-8"
-JSON = "application/json"
+TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
+JSON_CONTENT_TYPE = "application/json"
 BODY_BYTES_MAX = 1 << 20
 
 HEADER_BYTES_MAX = 64 << 10
@@ -30,18 +30,18 @@ HEADER_BYTES_MAX = 64 << 10
 The limit is generous because browsers send the cookies of every application on localhost.
 """
 
-REQUEST_SECONDS = 30.0
-PROGRESS_BYTES = 16 << 10
+REQUEST_TIMEOUT_SECONDS = 30.0
+REQUEST_PROGRESS_BYTES = 16 << 10
 """The number of body bytes after which the timeout for receiving a request restarts.
 
 A large value can therefore arrive over a slow link, but a request that stalls or trickles in cannot hold its connection
 open.
 """
 
-UNREAD_SECONDS = 60.0
+SEND_TIMEOUT_SECONDS = 60.0
 """How long the server waits for a client that has stopped reading a response."""
 
-PASSED_ON = ("forwarded", "via", "x-real-ip")
+PROXY_HEADERS = ("forwarded", "via", "x-real-ip")
 """The request headers that proxies add, in addition to those that start with `x-forwarded-`."""
 
 
@@ -57,7 +57,7 @@ class HttpError(Exception):
 # -- requests ----------------------------------------------------------------------------------------------------------
 
 
-def header(scope: Scope, name: str) -> str | None:
+def get_header(scope: Scope, name: str) -> str | None:
     """Return the value of the first request header called `name` (in lower case), or None if there is none."""
     wanted = name.encode()
     return next((value.decode("latin-1") for each, value in scope["headers"] if each == wanted), None)
@@ -93,9 +93,9 @@ async def read_json(scope: Scope, receive: Receive, limit: int = BODY_BYTES_MAX)
     Raises:
         HttpError: If the content type is wrong or the body is not valid JSON.
     """
-    kind = (header(scope, "content-type") or "nothing").partition(";")[0].strip().lower()
-    if kind != JSON:
-        raise HttpError(415, f"send the body as {JSON}, not as {kind}")
+    content_type = (get_header(scope, "content-type") or "nothing").partition(";")[0].strip().lower()
+    if content_type != JSON_CONTENT_TYPE:
+        raise HttpError(415, f"send the body as {JSON_CONTENT_TYPE}, not as {content_type}")
     body = await read_body(receive, limit)
     try:
         return json.loads(body)
@@ -107,58 +107,60 @@ async def read_json(scope: Scope, receive: Receive, limit: int = BODY_BYTES_MAX)
 # -- responses ---------------------------------------------------------------------------------------------------------
 
 
-async def answer(send: Send, body: str | bytes, *, status: int = 200, kind: str = TEXT, headers: Headers = ()) -> None:
+async def send_response(
+    send: Send, body: str | bytes, *, status: int = 200, content_type: str = TEXT_CONTENT_TYPE, headers: Headers = ()
+) -> None:
     """Send a complete HTTP response with the given body."""
     content = body.encode() if isinstance(body, str) else body
-    await send(begin(status, kind, [*headers, ("content-length", str(len(content)))]))
+    await send(response_start_message(status, content_type, [*headers, ("content-length", str(len(content)))]))
     await send({"type": "http.response.body", "body": content})
 
 
-async def answer_json(send: Send, value: Any, *, status: int = 200, headers: Headers = ()) -> None:
+async def send_json(send: Send, value: Any, *, status: int = 200, headers: Headers = ()) -> None:
     """Send a complete HTTP response whose body is `value` encoded as JSON."""
     body = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-    await answer(send, body, status=status, kind=JSON, headers=headers)
+    await send_response(send, body, status=status, content_type=JSON_CONTENT_TYPE, headers=headers)
 
 
-async def refuse(send: Send, error: HttpError) -> None:
+async def send_error(send: Send, error: HttpError) -> None:
     """Send an HTTP response with the error's status code, and its message as a line of plain text."""
-    await answer(send, f"{error.message}\n", status=error.status)
+    await send_response(send, f"{error.message}\n", status=error.status)
 
 
-async def stream(
+async def stream_response(
     receive: Receive,
     send: Send,
     parts: AsyncIterable[bytes],
     *,
     status: int = 200,
-    kind: str = TEXT,
+    content_type: str = TEXT_CONTENT_TYPE,
     headers: Headers = (),
 ) -> None:
     """Stream a response, sending each chunk of `parts` as it arrives, until they end or the client disconnects.
 
     Read the request body, if there is one, before calling this. An exception from `parts` propagates to the caller.
     """
-    await send(begin(status, kind, headers))
+    await send(response_start_message(status, content_type, headers))
 
     async def send_all() -> None:
         async for part in parts:
             await send({"type": "http.response.body", "body": part, "more_body": True})
         await send({"type": "http.response.body"})
 
-    async def wait_for_end() -> None:
+    async def wait_for_disconnect() -> None:
         while (await receive())["type"] != "http.disconnect":
             pass
 
     async with asyncio.TaskGroup() as group:
-        sending, leaving = group.create_task(send_all()), group.create_task(wait_for_end())
-        await asyncio.wait([sending, leaving], return_when=asyncio.FIRST_COMPLETED)
+        sending, disconnected = group.create_task(send_all()), group.create_task(wait_for_disconnect())
+        await asyncio.wait([sending, disconnected], return_when=asyncio.FIRST_COMPLETED)
         sending.cancel()
-        leaving.cancel()
+        disconnected.cancel()
 
 
-def begin(status: int, kind: str, headers: Headers = ()) -> Message:
+def response_start_message(status: int, content_type: str, headers: Headers = ()) -> Message:
     """Return the ASGI `http.response.start` message for a response."""
-    pairs = [("content-type", kind), ("x-content-type-options", "nosniff"), *headers]
+    pairs = [("content-type", content_type), ("x-content-type-options", "nosniff"), *headers]
     return {
         "type": "http.response.start",
         "status": status,
@@ -169,7 +171,7 @@ def begin(status: int, kind: str, headers: Headers = ()) -> Message:
 # -- clients -----------------------------------------------------------------------------------------------------------
 
 
-def is_local(scope: Scope) -> bool:
+def is_direct_local_request(scope: Scope) -> bool:
     """Return whether the request comes from a program on this host, rather than via a proxy or a foreign web page.
 
     Checking the client's address is not enough. A proxy on this host forwards requests for other hosts, and adds a
@@ -177,30 +179,30 @@ def is_local(scope: Scope) -> bool:
     then the `Host` header contains that domain.
     """
     names = [name.decode("latin-1") for name, _ in scope["headers"]]
-    if any(name in PASSED_ON or name.startswith("x-forwarded-") for name in names):
+    if any(name in PROXY_HEADERS or name.startswith("x-forwarded-") for name in names):
         return False
-    return scope.get("client") is not None and is_near(scope) and is_loopback(host_of(scope) or "")
+    return scope.get("client") is not None and is_loopback_client(scope) and is_loopback(request_host(scope) or "")
 
 
-def is_of_own_page(scope: Scope) -> bool:
+def is_same_origin(scope: Scope) -> bool:
     """Return whether the request's `Origin` header matches this server.
 
     Clients other than browsers send no `Origin` header, so the result is False for them.
     """
-    origin = header(scope, "origin")
-    host = header(scope, "host")
+    origin = get_header(scope, "origin")
+    host = get_header(scope, "host")
     return origin is not None and host is not None and origin.lower() == f"{scope['scheme']}://{host}".lower()
 
 
-def is_near(scope: Scope) -> bool:
+def is_loopback_client(scope: Scope) -> bool:
     """Return whether the client is connected over loopback or a Unix socket, so that no other host can eavesdrop."""
     client = scope.get("client")
     return client is None or is_loopback(client[0])
 
 
-def host_of(scope: Scope) -> str | None:
+def request_host(scope: Scope) -> str | None:
     """Return the host name in the request's `Host` header, without the port, or None if there is none."""
-    host = header(scope, "host")
+    host = get_header(scope, "host")
     try:
         return urlsplit(f"//{host or ''}").hostname
     except ValueError:

@@ -19,15 +19,15 @@ from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get
 from uuid import UUID
 
 from copycat.errors import DecodeError, SerializationError, TooLargeError
-from copycat.io.registry import TypeRegistry, member_name, member_named, type_name
+from copycat.io.registry import TypeRegistry, enum_member_by_name, enum_member_name, type_name
 
 KEY_SIZE_BYTES_MAX: Final = 4096
 KEY_DEPTH_MAX: Final = 16
 
-_LENGTH: Final = struct.Struct(">H")
-_SIZE: Final = struct.Struct(">I")
-_SIZE_OF_ZERO: Final = 1 << 31
-_KEY_TYPES: Final = "str, bytes, int, bool, UUID, an Enum registered with an id, and tuples of these"
+_UINT16: Final = struct.Struct(">H")
+_UINT32: Final = struct.Struct(">I")
+_SORT_SIZE_BIAS: Final = 1 << 31
+_KEY_TYPES_TEXT: Final = "str, bytes, int, bool, UUID, an Enum registered with an id, and tuples of these"
 
 
 def encode_key(key: Any, registry: TypeRegistry) -> bytes:
@@ -40,7 +40,7 @@ def encode_key(key: Any, registry: TypeRegistry) -> bytes:
     """
     data = _encode(key, KEY_DEPTH_MAX, registry)
     if len(data) > KEY_SIZE_BYTES_MAX:
-        raise _too_large(len(data))
+        raise _too_large_error(len(data))
     return data
 
 
@@ -56,21 +56,21 @@ def decode_key(data: bytes, registry: TypeRegistry) -> Any:
     return _decode(data, KEY_DEPTH_MAX, registry)
 
 
-def rank(data: bytes) -> bytes:
+def key_sort_order(data: bytes) -> bytes:
     """Convert an encoded key to bytes that sort in natural order: numbers by value, and tuples element by element.
 
     Keys are grouped by type, and Enum members sort by name. If `data` already sorts correctly, it is returned
     unchanged. This never raises, because servers store any bytes that clients send as a key.
     """
-    return _rank(data, KEY_DEPTH_MAX)
+    return _key_sort_order(data, KEY_DEPTH_MAX)
 
 
-def _rank(data: bytes, depth: int) -> bytes:
+def _key_sort_order(data: bytes, depth: int) -> bytes:
     tag = data[:1]
     # A longer integer is further from zero. Integers of the same length and sign sort in two's complement order.
     if tag == b"i":
         size = len(data) if data[1:2] < b"\x80" else -len(data)
-        return tag + _SIZE.pack(_SIZE_OF_ZERO + size) + data[1:]
+        return tag + _UINT32.pack(_SORT_SIZE_BIAS + size) + data[1:]
     if tag == b"t":
         return b"ft"  # right after False
     if tag != b"(" or depth == 0:
@@ -78,69 +78,71 @@ def _rank(data: bytes, depth: int) -> bytes:
     ranks = [tag]
     position = 1
     while position < len(data):
-        start = position + _LENGTH.size
+        start = position + _UINT16.size
         position = start + int.from_bytes(data[position:start], "big")
         # Terminate each element with a zero byte, so that it sorts before any longer element that it is a prefix of.
-        ranks += _rank(data[start:position], depth - 1).replace(b"\0", b"\0\xff"), b"\0"
+        ranks += _key_sort_order(data[start:position], depth - 1).replace(b"\0", b"\0\xff"), b"\0"
     return b"".join(ranks)
 
 
-def is_of(key: Any, kind: Any) -> bool:
+def matches_type(key: Any, annotation: Any) -> bool:
     """Return whether `key` matches a type annotation. The match is strict: for example, True does not match `int`."""
-    if kind is Any or key.__class__ is kind:
+    if annotation is Any or key.__class__ is annotation:
         return True
-    named = getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)  # a NewType, a type alias
+    named = getattr(annotation, "__supertype__", None) or getattr(
+        annotation, "__value__", None
+    )  # a NewType, a type alias
     if named is not None:
-        return is_of(key, named)
-    if isinstance(kind, TypeVar):  # used in the user's generic code
-        return is_of(key, kind.__bound__ or Any)
-    origin = get_origin(kind)
-    arguments = get_args(kind)
-    if kind is object or kind is Hashable or origin is Hashable:
+        return matches_type(key, named)
+    if isinstance(annotation, TypeVar):  # used in the user's generic code
+        return matches_type(key, annotation.__bound__ or Any)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
+    if annotation is object or annotation is Hashable or origin is Hashable:
         return True
     if origin is Union or origin is UnionType:
-        return any(is_of(key, each) for each in arguments)
+        return any(matches_type(key, each) for each in arguments)
     if origin is Annotated:
-        return is_of(key, arguments[0])
+        return matches_type(key, arguments[0])
     if origin is Literal:
         return any(key.__class__ is each.__class__ and key == each for each in arguments)
     if origin is not tuple or key.__class__ is not tuple:
         return False
     if arguments[1:] == (...,):
         arguments = arguments[:1] * len(key)
-    return len(key) == len(arguments) and all(map(is_of, key, arguments))
+    return len(key) == len(arguments) and all(map(matches_type, key, arguments))
 
 
 def _encode(key: Any, depth: int, registry: TypeRegistry) -> bytes:
-    kind = key.__class__
-    if kind is str:
+    cls = key.__class__
+    if cls is str:
         try:
             text: bytes = key.encode()
             return b"s" + text
         except UnicodeEncodeError as error:
             raise SerializationError(f"key {key!r} has a lone surrogate, which UTF-8 cannot express") from error
-    if kind is int:
+    if cls is int:
         bits: int = key.bit_length()
         # Check the size first, to avoid copying a huge number.
         if bits > KEY_SIZE_BYTES_MAX * 8:
-            raise _too_large(bits // 8 + 1)
+            raise _too_large_error(bits // 8 + 1)
         return b"i" + bytes(key.to_bytes((bits + 8) // 8, "big", signed=True))
-    if kind is bytes:
+    if cls is bytes:
         return b"b" + bytes(key)
-    if kind is bool:
+    if cls is bool:
         return b"t" if key else b"f"
-    if kind is UUID:
+    if cls is UUID:
         return b"u" + bytes(key.bytes)
-    if kind is tuple:
+    if cls is tuple:
         return _encode_tuple(key, depth, registry)
     if isinstance(key, enum.Enum):
         return _encode_enum(key, registry)
-    base = next((each for each in kind.__mro__ if each in (str, bytes, int, tuple, UUID)), None)
+    base = next((each for each in cls.__mro__ if each in (str, bytes, int, tuple, UUID)), None)
     if base is not None:
         raise SerializationError(
-            f"key {key!r} is a {type_name(kind)}, which would come back as {base.__name__}; convert it first"
+            f"key {key!r} is a {type_name(cls)}, which would come back as {base.__name__}; convert it first"
         )
-    raise SerializationError(f"{key!r} of type {type_name(kind)} cannot be a key; allowed are {_KEY_TYPES}")
+    raise SerializationError(f"{key!r} of type {type_name(cls)} cannot be a key; allowed are {_KEY_TYPES_TEXT}")
 
 
 def _encode_tuple(key: tuple[Any, ...], depth: int, registry: TypeRegistry) -> bytes:
@@ -150,19 +152,19 @@ def _encode_tuple(key: tuple[Any, ...], depth: int, registry: TypeRegistry) -> b
     size = 1
     for member in key:
         part = _encode(member, depth - 1, registry)
-        size += _LENGTH.size + len(part)
+        size += _UINT16.size + len(part)
         if size > KEY_SIZE_BYTES_MAX:  # also keeps the u16 length from overflowing
-            raise _too_large(size)
-        parts += (_LENGTH.pack(len(part)), part)
+            raise _too_large_error(size)
+        parts += (_UINT16.pack(len(part)), part)
     return b"".join(parts)
 
 
 def _encode_enum(key: enum.Enum, registry: TypeRegistry) -> bytes:
-    registration = registry.exact(key.__class__)
+    registration = registry.find_exact(key.__class__)
     if registration is None or not isinstance(registration.wire_id, int):
         name = type_name(key.__class__)
         raise SerializationError(f"key {key!r}: register {name} with an id to use its members as keys")
-    return b"e" + _LENGTH.pack(registration.wire_id) + member_name(key).encode()
+    return b"e" + _UINT16.pack(registration.wire_id) + enum_member_name(key).encode()
 
 
 def _decode(data: bytes, depth: int, registry: TypeRegistry) -> Any:
@@ -184,7 +186,7 @@ def _decode(data: bytes, depth: int, registry: TypeRegistry) -> Any:
         return _decode_tuple(body, depth, registry)
     if tag == b"u" and len(body) == 16:
         return UUID(bytes=body)
-    if tag == b"e" and len(body) >= _LENGTH.size:
+    if tag == b"e" and len(body) >= _UINT16.size:
         return _decode_enum(body, registry)
     if data == b"t" or data == b"f":
         return data == b"t"
@@ -197,10 +199,10 @@ def _decode_tuple(body: bytes, depth: int, registry: TypeRegistry) -> tuple[Any,
     members = []
     position = 0
     while position < len(body):
-        start = position + _LENGTH.size
+        start = position + _UINT16.size
         if start > len(body):
             raise DecodeError("a tuple key ends within a length")
-        position = start + _LENGTH.unpack_from(body, position)[0]
+        position = start + _UINT16.unpack_from(body, position)[0]
         if position > len(body):
             raise DecodeError("a tuple key ends within a member")
         members.append(_decode(body[start:position], depth - 1, registry))
@@ -208,17 +210,17 @@ def _decode_tuple(body: bytes, depth: int, registry: TypeRegistry) -> tuple[Any,
 
 
 def _decode_enum(body: bytes, registry: TypeRegistry) -> Any:
-    wire_id = _LENGTH.unpack_from(body)[0]
-    registration = registry.by_id(wire_id)
+    wire_id = _UINT16.unpack_from(body)[0]
+    registration = registry.find_by_id(wire_id)
     if registration is None:
         raise DecodeError(f"no Enum is registered with id {wire_id}")
     try:
-        return member_named(registration.kind, body[_LENGTH.size :].decode())
+        return enum_member_by_name(registration.cls, body[_UINT16.size :].decode())
     except UnicodeDecodeError as error:
-        raise DecodeError(f"the name of a member of {type_name(registration.kind)} is not UTF-8") from error
+        raise DecodeError(f"the name of a member of {type_name(registration.cls)} is not UTF-8") from error
 
 
-def _too_large(size: int) -> TooLargeError:
+def _too_large_error(size: int) -> TooLargeError:
     return TooLargeError(
         f"a key of {size} bytes; the limit is {KEY_SIZE_BYTES_MAX}: use a shorter one",
         size_bytes=size,

@@ -30,8 +30,8 @@ from uuid import UUID
 
 import msgspec
 
-TUPLE, SET, FROZENSET, DECIMAL, BIG_INT, UUID_BYTES, DATETIME, DATE, TIME, TIMEDELTA, REGISTERED = range(1, 12)
-UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+TUPLE, SET, FROZENSET, DECIMAL, BIG_INT, UUID_BYTES, DATETIME, DATE, TIME, TIMEDELTA, REGISTERED_TYPE = range(1, 12)
+DECODE_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """The exceptions that decoding malformed MessagePack can raise, including those for invalid UTF-8 and deep nesting."""
 
 READABLE_DEPTH_MAX: Final = 256
@@ -45,68 +45,72 @@ versions, so they all use this fixed limit.
 INT_MIN = -(2**63)
 INT_MAX = 2**64 - 1
 
-SIMPLE: Final = frozenset({str, bytes, int, bool, float})  # each has its own MessagePack type
-FLAT: Final = frozenset({*SIMPLE, type(None)})
+SCALAR_TYPES: Final = frozenset({str, bytes, int, bool, float})  # each has its own MessagePack type
+SCALAR_OR_NONE_TYPES: Final = frozenset({*SCALAR_TYPES, type(None)})
 
 _log = logging.getLogger(__name__)
 
 
-def _with_offset(moment: datetime | time) -> bytes:
+def _encode_iso_with_offset(moment: datetime | time) -> bytes:
     if moment.tzinfo is not None and moment.tzinfo.__class__ is not timezone:
-        tell_of_zone(moment.tzinfo.__class__.__name__)
+        warn_time_zone_lost(moment.tzinfo.__class__.__name__)
     return moment.isoformat().encode()
 
 
 @cache
-def tell_of_zone(kind: str) -> None:
+def warn_time_zone_lost(class_name: str) -> None:
     """Warn, once per `tzinfo` class, that only the UTC offset of a datetime is stored and its time zone is lost."""
     _log.warning(
         "a datetime with a %s is stored, and comes back with the offset that it has now: to calculate with it, store "
         "the name of the zone as well",
-        kind,
+        class_name,
     )
 
 
-def unfrozen(kind: Any) -> Any:
+def unwrap_freezegun_class(cls: Any) -> Any:
     """Return the real `datetime` or `date` class for freezegun's fake subclass, and any other class unchanged.
 
     While time is frozen, freezegun replaces these two classes in every module, including this module.
     """
-    return kind.__base__ if kind.__module__ == "freezegun.api" else kind
+    return cls.__base__ if cls.__module__ == "freezegun.api" else cls
 
 
-def _iso_reader(kind: Any) -> Callable[[bytes], Any]:
-    read = unfrozen(kind).fromisoformat
+def _make_iso_decoder(cls: Any) -> Callable[[bytes], Any]:
+    read = unwrap_freezegun_class(cls).fromisoformat
     return lambda data: read(data.decode())
 
 
-_DURATION: Final = struct.Struct(">iii")
-LEAVES: Final[dict[Any, tuple[int, Callable[[Any], bytes]]]] = {
+_TIMEDELTA_FORMAT: Final = struct.Struct(">iii")
+EXTENSION_ENCODERS: Final[dict[Any, tuple[int, Callable[[Any], bytes]]]] = {
     Decimal: (DECIMAL, lambda value: str(value).encode()),
     UUID: (UUID_BYTES, lambda value: bytes(value.bytes)),
-    unfrozen(datetime): (DATETIME, _with_offset),
-    unfrozen(date): (DATE, lambda value: value.isoformat().encode()),
-    time: (TIME, _with_offset),
-    timedelta: (TIMEDELTA, lambda value: _DURATION.pack(value.days, value.seconds, value.microseconds)),
+    unwrap_freezegun_class(datetime): (DATETIME, _encode_iso_with_offset),
+    unwrap_freezegun_class(date): (DATE, lambda value: value.isoformat().encode()),
+    time: (TIME, _encode_iso_with_offset),
+    timedelta: (TIMEDELTA, lambda value: _TIMEDELTA_FORMAT.pack(value.days, value.seconds, value.microseconds)),
 }
-LEAF_READERS: Final[dict[int, Callable[[bytes], Any]]] = {
+EXTENSION_DECODERS: Final[dict[int, Callable[[bytes], Any]]] = {
     DECIMAL: lambda data: Decimal(data.decode()),
     BIG_INT: lambda data: int.from_bytes(data, "big", signed=True),
     UUID_BYTES: lambda data: UUID(bytes=data),
-    DATETIME: _iso_reader(datetime),
-    DATE: _iso_reader(date),
-    TIME: _iso_reader(time),
-    TIMEDELTA: lambda data: timedelta(*_DURATION.unpack(data)),
+    DATETIME: _make_iso_decoder(datetime),
+    DATE: _make_iso_decoder(date),
+    TIME: _make_iso_decoder(time),
+    TIMEDELTA: lambda data: timedelta(*_TIMEDELTA_FORMAT.unpack(data)),
 }
-CORE_TYPES: Final = frozenset({*FLAT, *LEAVES, list, tuple, dict, set, frozenset, object})
+NATIVELY_ENCODED_TYPES: Final = frozenset(
+    {*SCALAR_OR_NONE_TYPES, *EXTENSION_ENCODERS, list, tuple, dict, set, frozenset, object}
+)
 
-_ARRAY_HEADS: Final = (0x90, 0xDC, 0xDD)
-_MAP_HEADS: Final = (0x80, 0xDE, 0xDF)
-_ARRAY_EXTENSIONS: Final = tuple(bytes((code,)) for code in (TUPLE, SET, FROZENSET, REGISTERED))
-CONTAINER_HEADS: Final = frozenset({*range(0x80, 0xA0), *range(0xC7, 0xCA), *range(0xD4, 0xD9), *range(0xDC, 0xE0)})
-_OTHER_HEADS: Final = bytes(sorted(set(range(256)) - CONTAINER_HEADS))
+_ARRAY_HEADER_BYTES: Final = (0x90, 0xDC, 0xDD)
+_MAP_HEADER_BYTES: Final = (0x80, 0xDE, 0xDF)
+_ARRAY_EXTENSION_CODES: Final = tuple(bytes((code,)) for code in (TUPLE, SET, FROZENSET, REGISTERED_TYPE))
+CONTAINER_HEADER_BYTES: Final = frozenset(
+    {*range(0x80, 0xA0), *range(0xC7, 0xCA), *range(0xD4, 0xD9), *range(0xDC, 0xE0)}
+)
+_NON_CONTAINER_BYTES: Final = bytes(sorted(set(range(256)) - CONTAINER_HEADER_BYTES))
 # The total size of an item, indexed by its first byte. It is 0 for containers and items with a length field.
-_ITEM_BYTES: Final = (
+_ITEM_SIZE_BY_FIRST_BYTE: Final = (
     *(1 for _ in range(0x80)),  # small ints
     *(0 for _ in range(0x80, 0xA0)),  # small maps and arrays
     *range(1, 33),  # short strings
@@ -115,28 +119,28 @@ _ITEM_BYTES: Final = (
     *(1 for _ in range(0xE0, 0x100)),  # small negative ints
 )
 # The size of the length field, by first byte. Extensions of 1, 2, 4, 8 and 16 bytes have no length field.
-_LENGTH_BYTES: Final = {
+_LENGTH_FIELD_SIZES: Final = {
     0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4, 0xDC: 2, 0xDD: 4, 0xDE: 2, 0xDF: 4,
 }  # fmt: skip
 
 
-def is_flat(members: Iterable[Any]) -> bool:
+def are_all_scalars(members: Iterable[Any]) -> bool:
     """Return whether all `members` are scalars, other than NaN, that MessagePack can encode without conversion.
 
     The loops run in C, which makes this a fast path for most lists and dicts.
     """
-    kinds = set(map(type, members))
-    return kinds <= FLAT and (float not in kinds or all(map(eq, members, members)))
+    classes = set(map(type, members))
+    return classes <= SCALAR_OR_NONE_TYPES and (float not in classes or all(map(eq, members, members)))
 
 
 def array_header(count: int) -> bytes:
     """Encode the header of an array of `count` items."""
-    return _header(_ARRAY_HEADS, count)
+    return _encode_header(_ARRAY_HEADER_BYTES, count)
 
 
 def map_header(count: int) -> bytes:
     """Encode the header of a map of `count` keys, each followed by its value."""
-    return _header(_MAP_HEADS, count)
+    return _encode_header(_MAP_HEADER_BYTES, count)
 
 
 def bytes_header(size: int) -> bytes:
@@ -148,7 +152,7 @@ def bytes_header(size: int) -> bytes:
     return struct.pack(">BI", 0xC6, size)
 
 
-def _header(heads: tuple[int, int, int], count: int) -> bytes:
+def _encode_header(heads: tuple[int, int, int], count: int) -> bytes:
     if count < 16:
         return bytes((heads[0] | count,))
     if count < 2**16:
@@ -156,7 +160,7 @@ def _header(heads: tuple[int, int, int], count: int) -> bytes:
     return struct.pack(">BI", heads[2], count)
 
 
-def extension_of(data: bytes) -> tuple[int, int, int]:
+def parse_extension_header(data: bytes) -> tuple[int, int, int]:
     """Return the payload offset, payload size and type code of a MessagePack extension, or (0, 0, 0) for other data."""
     head = data[0] if len(data) > 2 else 0
     if head == 0xC7:
@@ -169,13 +173,13 @@ def extension_of(data: bytes) -> tuple[int, int, int]:
     return 0, 0, 0
 
 
-def is_deeper(data: bytes, depth: int) -> bool:
+def is_nested_deeper(data: bytes, depth: int) -> bool:
     """Return whether the MessagePack `data` nests containers more than `depth` levels deep, without decoding it."""
     # Data with at most `depth` container header bytes cannot be nested too deeply, so it needs no scan.
-    return len(data) > depth and len(data.translate(None, _OTHER_HEADS)) > depth and _walk(data, depth)
+    return len(data) > depth and len(data.translate(None, _NON_CONTAINER_BYTES)) > depth and _scan_nesting(data, depth)
 
 
-def _walk(data: bytes, depth: int) -> bool:
+def _scan_nesting(data: bytes, depth: int) -> bool:
     """Scan MessagePack `data` item by item, without recursion, and return whether its nesting exceeds `depth`.
 
     The scan descends into extensions that contain an array, and skips other extensions. It does not report malformed
@@ -187,7 +191,7 @@ def _walk(data: bytes, depth: int) -> bool:
     left = 1  # the number of items left in the current container
     while position < end:
         head = data[position]
-        size = _ITEM_BYTES[head]
+        size = _ITEM_SIZE_BY_FIRST_BYTE[head]
         if size:
             position += size
             left -= 1
@@ -196,7 +200,7 @@ def _walk(data: bytes, depth: int) -> bool:
             left = (head & 0x0F) * (2 if head < 0x90 else 1)
             position += 1
         else:
-            width = _LENGTH_BYTES.get(head, 0)
+            width = _LENGTH_FIELD_SIZES.get(head, 0)
             body = position + 1 + width
             count = int.from_bytes(data[position + 1 : body], "big") if width else 1 << max(head - 0xD4, 0)
             if head >= 0xDC:
@@ -206,7 +210,7 @@ def _walk(data: bytes, depth: int) -> bool:
             elif not (0xC7 <= head <= 0xC9 or 0xD4 <= head <= 0xD8):
                 position = body + count
                 left -= 1
-            elif data[body : body + 1] in _ARRAY_EXTENSIONS:
+            elif data[body : body + 1] in _ARRAY_EXTENSION_CODES:
                 position = body + 1  # the payload is one array, which counts as the item
             else:
                 position = body + 1 + count
@@ -220,7 +224,7 @@ def _walk(data: bytes, depth: int) -> bool:
     return False
 
 
-def is_of_signal_handler(error: BaseException) -> bool:
+def is_from_signal_handler(error: BaseException) -> bool:
     """Return whether `error` was raised by a signal handler, such as a timeout, rather than by the interrupted code.
 
     The exception's class cannot show this, because user-defined types may raise any exception on invalid bytes.

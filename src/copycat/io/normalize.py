@@ -20,12 +20,12 @@ KEY_BYTES_MAX: Final = KEY_SIZE_BYTES_MAX - 1
 
 # These three define the stored form of a key. If they change, stored keys are no longer found.
 _DIGEST_MARK: Final = "~sha256~"
-_SUFFIX_BYTES: Final = len(_DIGEST_MARK) + 64
+_DIGEST_SUFFIX_BYTES: Final = len(_DIGEST_MARK) + 64
 _NEEDS_ESCAPE: Final = re.compile("[\ud800-\udfff\ufffd]")
 
-_ESCAPED: Final = re.compile("\ufffd([0-9a-f]{4})")
-_CUT_ESCAPE: Final = re.compile("\ufffd[0-9a-f]{0,3}\\Z")
-_WITH_DIGEST: Final = re.compile(f"(.*){_DIGEST_MARK}([0-9a-f]{{64}})", re.DOTALL)
+_ESCAPE_PATTERN: Final = re.compile("\ufffd([0-9a-f]{4})")
+_TRUNCATED_ESCAPE: Final = re.compile("\ufffd[0-9a-f]{0,3}\\Z")
+_SHORTENED_KEY_PATTERN: Final = re.compile(f"(.*){_DIGEST_MARK}([0-9a-f]{{64}})", re.DOTALL)
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
 
@@ -73,7 +73,7 @@ def stored_key(key: object, limit_bytes: int = KEY_BYTES_MAX) -> str:
     except UnicodeEncodeError:
         pass  # it has a lone surrogate
     escaped = _NEEDS_ESCAPE.sub(lambda found: f"\ufffd{ord(found[0]):04x}", text[:limit_bytes])
-    beginning = _CUT_ESCAPE.sub("", _truncate(escaped, limit_bytes - _SUFFIX_BYTES))
+    beginning = _TRUNCATED_ESCAPE.sub("", _truncate(escaped, limit_bytes - _DIGEST_SUFFIX_BYTES))
     return f"{beginning}{_DIGEST_MARK}{_digest(text)}"
 
 
@@ -91,10 +91,10 @@ def original_key(stored: str) -> OriginalKey:
 
     To read or delete the entry of a shortened key, use `stored` itself.
     """
-    found = _WITH_DIGEST.fullmatch(stored) if _DIGEST_MARK in stored else None
+    found = _SHORTENED_KEY_PATTERN.fullmatch(stored) if _DIGEST_MARK in stored else None
     if found is None:
         return OriginalKey(stored, True)
-    text = _ESCAPED.sub(lambda escape: chr(int(escape[1], 16)), found[1])
+    text = _ESCAPE_PATTERN.sub(lambda escape: chr(int(escape[1], 16)), found[1])
     return OriginalKey(text, _digest(text) == found[2])
 
 
@@ -103,7 +103,7 @@ def stored_prefix(prefix: str) -> str:
 
     The result may be shorter than `prefix`, so filter the keys that it selects with `original_key`.
     """
-    return _truncate(_NEEDS_ESCAPE.split(key_text(prefix), maxsplit=1)[0], KEY_BYTES_MAX - _SUFFIX_BYTES)
+    return _truncate(_NEEDS_ESCAPE.split(key_text(prefix), maxsplit=1)[0], KEY_BYTES_MAX - _DIGEST_SUFFIX_BYTES)
 
 
 def _truncate(text: str, size_bytes: int) -> str:
@@ -131,23 +131,23 @@ def plain_value(value: Any, keep: Callable[[type], bool] | None = None) -> Any:
         SerializationError: If the value is nested too deeply, or contains itself.
     """
     try:
-        return _plain(value, keep)
+        return _to_builtin_types(value, keep)
     except RecursionError:
         raise SerializationError("the value is nested too deeply, or contains itself") from None
 
 
-def _plain(value: Any, keep: Callable[[type], bool] | None) -> Any:
-    kind = type(value)
-    if kind in _SCALARS:
+def _to_builtin_types(value: Any, keep: Callable[[type], bool] | None) -> Any:
+    cls = type(value)
+    if cls in _SCALARS:
         return value
-    if keep is not None and kind is not dict and kind is not list and any(map(keep, kind.__mro__)):
+    if keep is not None and cls is not dict and cls is not list and any(map(keep, cls.__mro__)):
         return value
     if isinstance(value, dict):
-        return {_plain(key, keep): _plain(each, keep) for key, each in value.items()}
+        return {_to_builtin_types(key, keep): _to_builtin_types(each, keep) for key, each in value.items()}
     if isinstance(value, list):
-        return [_plain(each, keep) for each in value]
+        return [_to_builtin_types(each, keep) for each in value]
     if isinstance(value, tuple):
-        return tuple(_plain(each, keep) for each in value)
+        return tuple(_to_builtin_types(each, keep) for each in value)
     if isinstance(value, str):
         return str.__str__(value)
     if isinstance(value, int):
@@ -157,7 +157,7 @@ def _plain(value: Any, keep: Callable[[type], bool] | None) -> Any:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(memoryview(value))
     if isinstance(value, Enum):
-        return _plain(value.value, keep)
+        return _to_builtin_types(value.value, keep)
     return value
 
 

@@ -12,12 +12,12 @@ import msgspec
 
 from copycat.errors import DecodeError, RegistrationError, SerializationError
 from copycat.io.buffer import BufferReader, BufferWriter
-from copycat.io.msgpack import CORE_TYPES
+from copycat.io.msgpack import NATIVELY_ENCODED_TYPES
 
 if TYPE_CHECKING:
     from copycat.io.serializer import Serializer
 
-ID_MAX: Final = 65_535
+TYPE_ID_MAX: Final = 65_535
 RESERVED_IDS: Final = range(128, 1024)
 
 
@@ -55,7 +55,7 @@ class Resolver(Protocol):
 class Registration(msgspec.Struct, frozen=True):
     """A class that is registered with a serializer, with its id and its optional custom serializer."""
 
-    kind: Any
+    cls: Any
     wire_id: int | str  # the id, or "module:qualified name" when it was registered without one
     serializer: TypeSerializer | None
 
@@ -66,75 +66,75 @@ class TypeRegistry:
     def __init__(self) -> None:
         self._by_type: dict[Any, Registration] = {}
         self._by_id: dict[int | str, Registration] = {}
-        self._inherited: dict[Any, Registration | None] = {}
+        self._inherited_lookup_cache: dict[Any, Registration | None] = {}
 
-    def add(self, kind: Any, serializer: TypeSerializer | None, wire_id: int | None) -> None:
+    def add(self, cls: Any, serializer: TypeSerializer | None, wire_id: int | None) -> None:
         """Register a class. If `wire_id` is None, the class is identified by its module and qualified name.
 
         Raises:
             RegistrationError: If the class or the id is already registered, the id is out of range, or the class cannot
                 be serialized.
         """
-        if not isinstance(kind, type):
-            raise RegistrationError(f"{kind!r} is not a class")
-        if wire_id is not None and (wire_id.__class__ is not int or not 0 <= wire_id <= ID_MAX):
-            raise RegistrationError(f"id {wire_id!r} of {type_name(kind)} is not an integer from 0 to {ID_MAX}")
-        if kind in CORE_TYPES:
-            raise RegistrationError(f"{type_name(kind)} has an encoding of its own and cannot be registered")
+        if not isinstance(cls, type):
+            raise RegistrationError(f"{cls!r} is not a class")
+        if wire_id is not None and (wire_id.__class__ is not int or not 0 <= wire_id <= TYPE_ID_MAX):
+            raise RegistrationError(f"id {wire_id!r} of {type_name(cls)} is not an integer from 0 to {TYPE_ID_MAX}")
+        if cls in NATIVELY_ENCODED_TYPES:
+            raise RegistrationError(f"{type_name(cls)} has an encoding of its own and cannot be registered")
         if serializer is None:
-            _check_writable(kind)
-        carried = f"{kind.__module__}:{kind.__qualname__}" if wire_id is None else wire_id
-        if kind in self._by_type:
-            raise RegistrationError(f"{type_name(kind)} is registered already, as {self._by_type[kind].wire_id!r}")
-        if carried in self._by_id:
-            raise RegistrationError(f"id {carried!r} is taken by {type_name(self._by_id[carried].kind)}")
-        self._by_type[kind] = self._by_id[carried] = Registration(kind, carried, serializer)
-        self._inherited.clear()
+            _check_serializable(cls)
+        type_id = f"{cls.__module__}:{cls.__qualname__}" if wire_id is None else wire_id
+        if cls in self._by_type:
+            raise RegistrationError(f"{type_name(cls)} is registered already, as {self._by_type[cls].wire_id!r}")
+        if type_id in self._by_id:
+            raise RegistrationError(f"id {type_id!r} is taken by {type_name(self._by_id[type_id].cls)}")
+        self._by_type[cls] = self._by_id[type_id] = Registration(cls, type_id, serializer)
+        self._inherited_lookup_cache.clear()
 
-    def exact(self, kind: Any) -> Registration | None:
+    def find_exact(self, cls: Any) -> Registration | None:
         """Return the registration of this exact class, ignoring its base classes, or None."""
-        return self._by_type.get(kind)
+        return self._by_type.get(cls)
 
-    def writer_of(self, kind: Any) -> Registration | None:
+    def find_for_encoding(self, cls: Any) -> Registration | None:
         """Return the registration of a class, or else of its nearest base class with a custom serializer."""
-        found = self._by_type.get(kind)
-        if found is not None or kind in self._inherited:
-            return found or self._inherited[kind]
-        for ancestor in kind.__mro__[1:]:
+        found = self._by_type.get(cls)
+        if found is not None or cls in self._inherited_lookup_cache:
+            return found or self._inherited_lookup_cache[cls]
+        for ancestor in cls.__mro__[1:]:
             candidate = self._by_type.get(ancestor)
             if candidate is not None and candidate.serializer is not None:
                 found = candidate
                 break
-        self._inherited[kind] = found
+        self._inherited_lookup_cache[cls] = found
         return found
 
-    def by_id(self, wire_id: int | str) -> Registration | None:
+    def find_by_id(self, wire_id: int | str) -> Registration | None:
         """Return the registration with the id `wire_id`, or None."""
         return self._by_id.get(wire_id)
 
-    def replace(self, other: "TypeRegistry") -> None:
+    def copy_from(self, other: "TypeRegistry") -> None:
         """Replace all registrations with a copy of the registrations in `other`."""
         self._by_type = dict(other._by_type)
         self._by_id = dict(other._by_id)
-        self._inherited.clear()
+        self._inherited_lookup_cache.clear()
 
 
-def is_record(kind: Any) -> bool:
+def is_record(cls: Any) -> bool:
     """Return whether a class is a msgspec Struct or a dataclass."""
-    return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind)
+    return issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls)
 
 
-def is_serializable(kind: Any) -> bool:
+def is_serializable(cls: Any) -> bool:
     """Return whether a class implements the `CopycatSerializable` protocol."""
-    return hasattr(kind, "write_object") and hasattr(kind, "read_object")
+    return hasattr(cls, "write_object") and hasattr(cls, "read_object")
 
 
-def type_name(kind: Any) -> str:
+def type_name(cls: Any) -> str:
     """Return the name of a type for use in error messages."""
-    return getattr(kind, "__qualname__", None) or str(kind)
+    return getattr(cls, "__qualname__", None) or str(cls)
 
 
-def member_name(member: Any) -> str:
+def enum_member_name(member: Any) -> str:
     """Return the canonical name of an Enum member.
 
     Raises:
@@ -146,27 +146,27 @@ def member_name(member: Any) -> str:
     return str(name)
 
 
-def member_named(kind: Any, name: Any) -> Any:
+def enum_member_by_name(cls: Any, name: Any) -> Any:
     """Return the Enum member with the given canonical name.
 
     Raises:
         DecodeError: If the name is unknown or is an alias.
     """
-    member = kind.__members__.get(name) if issubclass(kind, enum.Enum) else None
+    member = cls.__members__.get(name) if issubclass(cls, enum.Enum) else None
     if member is None or member._name_ != name:  # an alias would be a second encoding
-        raise DecodeError(f"{type_name(kind)} has no member {name!r}")
+        raise DecodeError(f"{type_name(cls)} has no member {name!r}")
     return member
 
 
-def _check_writable(kind: Any) -> None:
-    if is_serializable(kind) or issubclass(kind, enum.Enum):
+def _check_serializable(cls: Any) -> None:
+    if is_serializable(cls) or issubclass(cls, enum.Enum):
         return
-    if not is_record(kind):
+    if not is_record(cls):
         raise RegistrationError(
-            f"{type_name(kind)} is no Enum, dataclass, Struct or CopycatSerializable: register it with a serializer"
+            f"{type_name(cls)} is no Enum, dataclass, Struct or CopycatSerializable: register it with a serializer"
         )
     try:
-        msgspec.msgpack.Decoder(kind)
+        msgspec.msgpack.Decoder(cls)
     # Fail at registration, rather than when data that was written years ago must be read.
     except Exception as error:
-        raise RegistrationError(f"the fields of {type_name(kind)} cannot be decoded: {error}") from error
+        raise RegistrationError(f"the fields of {type_name(cls)} cannot be decoded: {error}") from error

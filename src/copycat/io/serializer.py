@@ -26,15 +26,15 @@ from copycat.errors import DecodeError, RegistrationError, SerializationError, T
 from copycat.io import keys
 from copycat.io.buffer import Buffer, BufferReader, BufferUnderflow, BufferWriter
 from copycat.io.msgpack import (
-    FLAT,
+    DECODE_ERRORS,
     READABLE_DEPTH_MAX,
-    SIMPLE,
+    SCALAR_OR_NONE_TYPES,
+    SCALAR_TYPES,
     TUPLE,
-    UNREADABLE,
     array_header,
-    extension_of,
-    is_deeper,
+    is_nested_deeper,
     map_header,
+    parse_extension_header,
 )
 from copycat.io.registry import (
     RESERVED_IDS,
@@ -46,8 +46,8 @@ from copycat.io.registry import (
     type_name,
 )
 from copycat.io.resolvers import PrimitiveTypeResolver, StdlibTypeResolver
-from copycat.io.sizes import PlainSize, ValueSize, encode_within, may_exceed
-from copycat.io.values import EncodingWithoutDefaults, ReadyBytes, StoredEncoding, ValueEncoding, encode_plain
+from copycat.io.sizes import PlainSizeCalculator, ValueSizeCalculator, encode_if_fits, may_exceed_size
+from copycat.io.values import EncodingWithoutDefaults, PreEncodedValue, StoredEncoding, ValueEncoding, encode_plain
 
 __all__ = [
     "ENCODING_VERSION",
@@ -64,48 +64,48 @@ __all__ = [
 ENCODING_VERSION: Final = 1
 VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
 VALUE_DEPTH_MAX: Final = 64
-HEAD_BYTES_MAX: Final = 5  # the longest MessagePack header of a string or byte string
+STRING_HEADER_BYTES_MAX: Final = 5  # the longest MessagePack header of a string or byte string
 
-_SAME: Final = (
+_ROUND_TRIP_TYPES: Final = (
     str, int, bytes, float, bool, dict, list, tuple, set, frozenset, datetime, date, time, timedelta, Decimal, UUID,
 )  # fmt: skip
 """Classes whose instances always decode to the same class, whatever they contain. This does not apply to subclasses."""
 
-STEP_COUNT: Final = 64
-STEP_COUNT_MAX: Final = 4096
-STEP_BYTES: Final = 256 << 10
+CHUNK_ITEMS_INITIAL: Final = 64
+CHUNK_ITEMS_MAX: Final = 4096
+CHUNK_TARGET_BYTES: Final = 256 << 10
 """The target size of a chunk when a large state machine attribute is encoded incrementally.
 
 The first chunk has CHUNK_ITEMS_INITIAL items, and later chunks have at most CHUNK_ITEMS_MAX. All three values affect
 the encoding by which members compare their states.
 """
 
-COPY_COUNT_MAX: Final = 1024
+SNAPSHOT_CHUNK_ITEMS_MAX: Final = 1024
 """The maximum number of items per chunk when a large attribute is copied for a snapshot or decoded from a snapshot."""
 
-MADE_MAX: Final = 1000  # bounds the cache in programs that create types dynamically
+TYPE_CACHE_ENTRIES_MAX: Final = 1000  # bounds the cache in programs that create types dynamically
 
 T = TypeVar("T")
 W = TypeVar("W", bound=BufferWriter)
 
 
-def once_for_each_type(make: Callable[["Serializer", Any], T]) -> Callable[["Serializer", Any], T]:
+def cached_per_type(method: Callable[["Serializer", Any], T]) -> Callable[["Serializer", Any], T]:
     """Decorate a `Serializer` method to cache its result for each type argument, so that handles share the result."""
 
-    @wraps(make)
-    def find(serializer: "Serializer", type: Any) -> T:
-        made = serializer._made
+    @wraps(method)
+    def cached_method(serializer: "Serializer", type: Any) -> T:
+        made = serializer._type_cache
         try:
-            found: T | None = made.get((make, type))
+            found: T | None = made.get((method, type))
         except TypeError:  # unhashable, such as an Annotated type that contains a list
-            return make(serializer, type)
+            return method(serializer, type)
         if found is None:
-            if len(made) >= MADE_MAX:
+            if len(made) >= TYPE_CACHE_ENTRIES_MAX:
                 made.clear()
-            found = made[make, type] = make(serializer, type)
+            found = made[method, type] = method(serializer, type)
         return found
 
-    return find
+    return cached_method
 
 
 class Serializer:
@@ -127,11 +127,11 @@ class Serializer:
         self.max_size = max_size
         self.max_depth = max_depth
         self._registry = TypeRegistry()
-        self._values = ValueEncoding(self, self._registry)
-        self._typed = ValueEncoding(self, self._registry, names_enums=True)
-        self._comparable = ValueEncoding(self, self._registry, with_defaults=False, names_enums=True)
-        self._lasting = EncodingWithoutDefaults(self, self._registry)
-        self._made: dict[Any, Any] = {}  # used by `cached_per_type`
+        self._value_encoding = ValueEncoding(self, self._registry)
+        self._enums_by_value_encoding = ValueEncoding(self, self._registry, enums_by_value=True)
+        self._comparison_encoding = ValueEncoding(self, self._registry, with_defaults=False, enums_by_value=True)
+        self._encoding_without_defaults = EncodingWithoutDefaults(self, self._registry)
+        self._type_cache: dict[Any, Any] = {}  # used by `cached_per_type`
         self.resolve(PrimitiveTypeResolver(), StdlibTypeResolver(), *resolvers)
 
     # --- registration -------------------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ class Serializer:
 
     def is_registered(self, type: Any) -> bool:
         """Return whether this exact class is registered, ignoring its base classes."""
-        return self._registry.exact(type) is not None
+        return self._registry.find_exact(type) is not None
 
     def resolve(self, *resolvers: Resolver) -> "Serializer":
         """Let each resolver register its types, in order, and return this serializer."""
@@ -175,7 +175,7 @@ class Serializer:
     def clone(self) -> "Serializer":
         """Return an independent serializer with the same limits and registered types, for another event loop."""
         other = Serializer(max_size=self.max_size, max_depth=self.max_depth)
-        other._registry.replace(self._registry)
+        other._registry.copy_from(self._registry)
         return other
 
     # --- keys ---------------------------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ class Serializer:
             DecodeError: If `data` is not the canonical encoding of a key, or the key does not match `type`.
         """
         key = keys.decode_key(data, self._registry)
-        if type is not Any and not keys.is_of(key, type):
+        if type is not Any and not keys.matches_type(key, type):
             raise DecodeError(f"{key!r} is not {type_name(type)}")
         return key
 
@@ -220,13 +220,13 @@ class Serializer:
             type: The type that the keys will be decoded as.
             where: A prefix for that error's message, such as "DistributedMap 'users'".
         """
-        return self._key_encoder(type, where) if where else self._shared_key_encoder(type)
+        return self._make_key_encoder(type, where) if where else self._cached_key_encoder(type)
 
-    @once_for_each_type
-    def _shared_key_encoder(self, type: Any) -> Callable[[Any], bytes]:
-        return self._key_encoder(type, "")
+    @cached_per_type
+    def _cached_key_encoder(self, type: Any) -> Callable[[Any], bytes]:
+        return self._make_key_encoder(type, "")
 
-    def _key_encoder(self, type: Any, where: str) -> Callable[[Any], bytes]:
+    def _make_key_encoder(self, type: Any, where: str) -> Callable[[Any], bytes]:
         if type is Any:
             return self.encode_key
         encode = keys.encode_key
@@ -238,9 +238,9 @@ class Serializer:
                 text: str = key
                 return b"s" + text.encode()
             data = encode(key, registry)
-            if key.__class__ is type or keys.is_of(key, type):
+            if key.__class__ is type or keys.matches_type(key, type):
                 return data
-            raise _unreadable(f"{key!r} is not {type_name(type)}", type, where)
+            raise _undecodable_error(f"{key!r} is not {type_name(type)}", type, where)
 
         return encode_checked
 
@@ -259,15 +259,15 @@ class Serializer:
         elif value is None:
             raise SerializationError("None cannot be a value: it means absent; remove the value instead")
         else:
-            data = self._values.encode(value)
-        return self._within_limit(data)
+            data = self._value_encoding.encode(value)
+        return self._enforce_max_size(data)
 
-    def _within_limit(self, data: bytes) -> bytes:
+    def _enforce_max_size(self, data: bytes) -> bytes:
         if len(data) > self.max_size:
-            raise self._too_large(len(data))
+            raise self._too_large_error(len(data))
         return data
 
-    def _too_large(self, size: int) -> TooLargeError:
+    def _too_large_error(self, size: int) -> TooLargeError:
         return TooLargeError(
             f"a value of {size} bytes; the limit is {self.max_size}: store it in parts",
             size_bytes=size,
@@ -280,13 +280,13 @@ class Serializer:
         A result may refer to the same large object many times, so its encoding can be far larger than the result
         itself.
         """
-        if value.__class__ not in SIMPLE and may_exceed(value, self.max_size):
-            self._check_size(self._values, value)
+        if value.__class__ not in SCALAR_TYPES and may_exceed_size(value, self.max_size):
+            self._check_size(self._value_encoding, value)
         return self.encode_value(value)
 
     def _check_size(self, encoding: ValueEncoding, value: object) -> None:
         """Raise an error if the encoding of `value` would exceed `max_size`, without building that encoding."""
-        counted = ValueSize(encoding)
+        counted = ValueSizeCalculator(encoding)
         try:
             counted.measure(value)
         except SerializationError:
@@ -294,18 +294,18 @@ class Serializer:
                 raise
             return  # the encoder will raise the same error before it reaches the limit
         if counted.size > self.max_size:
-            raise self._too_large(counted.size)
+            raise self._too_large_error(counted.size)
 
-    def encode_row(self, row: tuple[Any, ...]) -> bytes:
+    def encode_scalar_tuple(self, row: tuple[Any, ...]) -> bytes:
         """Encode a tuple of None, bools, ints, strings and bytes like `encode_value`, but without type checks."""
         try:
             body = encode_plain(row)
         except (OverflowError, UnicodeEncodeError):
             return self.encode_value(row)
-        return self._within_limit(encode_plain(msgspec.msgpack.Ext(TUPLE, body)))
+        return self._enforce_max_size(encode_plain(msgspec.msgpack.Ext(TUPLE, body)))
 
-    def row_decoder(self, type: Any, otherwise: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-        """Return a fast decoder for the tuples that `encode_row` encodes.
+    def scalar_tuple_decoder(self, type: Any, otherwise: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+        """Return a fast decoder for the tuples that `encode_scalar_tuple` encodes.
 
         Args:
             type: The tuple type to decode.
@@ -314,17 +314,17 @@ class Serializer:
         read = msgspec.msgpack.Decoder(type).decode
 
         def decode(data: bytes) -> Any:
-            start, size, code = extension_of(data)
+            start, size, code = parse_extension_header(data)
             if code == TUPLE and len(data) == start + size:
                 try:
                     return read(data[start:])
-                except UNREADABLE:
+                except DECODE_ERRORS:
                     pass  # for example, an optional element is missing or an int has more than 64 bits
             return otherwise(data)
 
         return decode
 
-    def encode_by_type(self, value: object, type: Any) -> bytes | None:
+    def encode_with_enum_values(self, value: object, type: Any) -> bytes | None:
         """Encode a value that contains unregistered Enums, which the reader restores by decoding it as `type`.
 
         Returns:
@@ -334,49 +334,49 @@ class Serializer:
             SerializationError: If `encode_value` would refuse the value for another reason.
             TooLargeError: If the encoding is larger than `max_size` bytes.
         """
-        if may_exceed(value, self.max_size):
-            self._check_size(self._typed, value)
-        data = self._within_limit(self._typed.encode(value))
-        if is_deeper(data, READABLE_DEPTH_MAX):
+        if may_exceed_size(value, self.max_size):
+            self._check_size(self._enums_by_value_encoding, value)
+        data = self._enforce_max_size(self._enums_by_value_encoding.encode(value))
+        if is_nested_deeper(data, READABLE_DEPTH_MAX):
             return None
         try:
             return data if self.decode_value(data, type) == value else None
         except DecodeError:
             return None
 
-    @once_for_each_type
+    @cached_per_type
     def value_encoder(self, type: Any) -> Callable[[Any], bytes]:
         """Return a function like `encode_value` that also checks that any process can decode each value as `type`.
 
         The function raises SerializationError for a value that `decode_value(data, type)` would refuse. It checks this
         by decoding the value, unless the value's class is a built-in type that appears in `type`.
         """
-        return self._value_encoder(type, "")
+        return self._make_value_encoder(type, "")
 
-    def _value_encoder(self, type: Any, where: str) -> Callable[[Any], bytes]:
-        encode = self.encode_value if self.max_depth <= READABLE_DEPTH_MAX else self._encode_readable
+    def _make_value_encoder(self, type: Any, where: str) -> Callable[[Any], bytes]:
+        encode = self.encode_value if self.max_depth <= READABLE_DEPTH_MAX else self._encode_with_depth_limit
         decode = self.decode_value
         if type is Any:
             return encode
-        same = _flat_kinds(type) or tuple(each for each in _SAME if type is each)
+        same = _scalar_classes_in(type) or tuple(each for each in _ROUND_TRIP_TYPES if type is each)
 
         def encode_checked(value: Any) -> bytes:
-            kind = value.__class__
-            is_plain = kind is bytes or (kind is str and value.isascii())
-            if is_plain and kind in same and len(value) + HEAD_BYTES_MAX <= self.max_size:  # a common case
+            cls = value.__class__
+            is_plain = cls is bytes or (cls is str and value.isascii())
+            if is_plain and cls in same and len(value) + STRING_HEADER_BYTES_MAX <= self.max_size:  # a common case
                 return encode_plain(value)
             try:
                 data = encode(value)
             except SerializationError:
-                if (by_type := self.encode_by_type(value, type)) is None:
+                if (by_type := self.encode_with_enum_values(value, type)) is None:
                     raise
                 return by_type
-            if kind in same:
+            if cls in same:
                 return data
             try:
                 decode(data, type)
             except DecodeError as error:
-                raise _unreadable(str(error), type, where) from error
+                raise _undecodable_error(str(error), type, where) from error
             return data
 
         return encode_checked
@@ -390,17 +390,17 @@ class Serializer:
             type: The type that the values will be decoded as.
             where: A prefix for error messages, as in `key_encoder`.
         """
-        storing = self._storing(type)
-        return storing._value_encoder(type, where) if where else storing.value_encoder(type)
+        storing = self._serializer_for_storing(type)
+        return storing._make_value_encoder(type, where) if where else storing.value_encoder(type)
 
-    @once_for_each_type
-    def _storing(self, type: Any) -> "Serializer":
-        own = copy(self)
-        own._made = {}
-        own._values = StoredEncoding(self, self._registry, type)
-        return own
+    @cached_per_type
+    def _serializer_for_storing(self, type: Any) -> "Serializer":
+        clone = copy(self)
+        clone._type_cache = {}
+        clone._value_encoding = StoredEncoding(self, self._registry, type)
+        return clone
 
-    def _revised(self, type: Any, stored: bytes | None, value: T) -> T:
+    def _with_unknown_fields(self, type: Any, stored: bytes | None, value: T) -> T:
         """Prepare a modified value to be written back, preserving any stored fields that this program's classes lack.
 
         Args:
@@ -412,7 +412,7 @@ class Serializer:
             The object to pass to a `stored_encoder`: either `value` itself, or its encoding with the unknown fields
             added.
         """
-        if stored is None or value.__class__ in FLAT:
+        if stored is None or value.__class__ in SCALAR_OR_NONE_TYPES:
             return value
         try:
             read = self.decode_value(stored, type)
@@ -420,12 +420,12 @@ class Serializer:
         # Either the stored value has another type, or the new value is invalid, which the handle's encoder will report.
         except SerializationError:
             return value
-        kept = self._typed.keep_unknown(value, data, read, stored)
-        return value if kept == data else cast("T", ReadyBytes(kept))
+        merged = self._enums_by_value_encoding.preserve_unknown_fields(value, data, read, stored)
+        return value if merged == data else cast("T", PreEncodedValue(merged))
 
-    def _encode_readable(self, value: object) -> bytes:
+    def _encode_with_depth_limit(self, value: object) -> bytes:
         data = self.encode_value(value)
-        if is_deeper(data, READABLE_DEPTH_MAX):
+        if is_nested_deeper(data, READABLE_DEPTH_MAX):
             raise SerializationError(
                 f"a value nested deeper than {READABLE_DEPTH_MAX}, which not every Python can read"
             )
@@ -449,26 +449,26 @@ class Serializer:
         Raises:
             DecodeError: If `data` is not a valid encoding, or the value does not match `type`.
         """
-        value = self._values.decode(data)
+        value = self._value_encoding.decode(data)
         if value is None:
             raise DecodeError("None cannot be a value: it means absent")
-        return value if type is Any or value.__class__ is type else self._values.convert(value, type)
+        return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type)
 
-    @once_for_each_type
+    @cached_per_type
     def value_decoder(self, type: Any) -> Callable[[bytes], Any]:
         """Return a function that decodes values as `type`.
 
         The function is faster than `decode_value` if `type` is `str`, `bytes`, a numeric type, or a union of these.
         """
         decode = self.decode_value
-        if not _flat_kinds(type):
+        if not _scalar_classes_in(type):
             return partial(decode, type=type)
         read = msgspec.msgpack.Decoder(type).decode
 
         def decode_simple(data: bytes) -> Any:
             try:
                 return read(data)
-            except (*UNREADABLE, TypeError):
+            except (*DECODE_ERRORS, TypeError):
                 return decode(data, type)  # handles ints over 64 bits, or raises a descriptive error
 
         return decode_simple
@@ -490,12 +490,14 @@ class Serializer:
         If `is_depth_limited` is False, any nesting is accepted until Python raises RecursionError.
         """
         try:
-            data = encode_within(value, size_max)
+            data = encode_if_fits(value, size_max)
             if data is None:
-                measured = PlainSize(value, READABLE_DEPTH_MAX)
+                measured = PlainSizeCalculator(value, READABLE_DEPTH_MAX)
                 if not (is_depth_limited and measured.is_too_deep):
                     return measured.size
-            elif not (is_depth_limited and len(data) > READABLE_DEPTH_MAX and is_deeper(data, READABLE_DEPTH_MAX)):
+            elif not (
+                is_depth_limited and len(data) > READABLE_DEPTH_MAX and is_nested_deeper(data, READABLE_DEPTH_MAX)
+            ):
                 return data
         except RecursionError:
             if not is_depth_limited:
@@ -504,7 +506,7 @@ class Serializer:
 
     def encode_state(self, value: object) -> bytes:
         """Encode a state machine's data for a snapshot: like `encode_value`, but allow None and values of any size."""
-        return self._values.encode(value)
+        return self._value_encoding.encode(value)
 
     def encode_attribute(self, value: object, *, to_compare: bool = False) -> Generator[None, None, bytes]:
         """Encode a state machine attribute incrementally, yielding between chunks, and return its bytes.
@@ -523,15 +525,15 @@ class Serializer:
                 whole.append(piece)
                 yield
             return b"".join(whole)
-        if not _is_in_steps(value):
-            return self._comparable.encode(value)
+        if not _needs_chunking(value):
+            return self._comparison_encoding.encode(value)
         pieces = list[bytes]()
-        count = STEP_COUNT
-        left = _members(value)
-        while some := value.__class__(islice(left, count)):
-            data = self._comparable.encode(some)
+        count = CHUNK_ITEMS_INITIAL
+        remaining = _iter_items(value)
+        while chunk := value.__class__(islice(remaining, count)):
+            data = self._comparison_encoding.encode(chunk)
             pieces.append(data)
-            count = max(1, min(STEP_COUNT_MAX, count * STEP_BYTES // len(data)))
+            count = max(1, min(CHUNK_ITEMS_MAX, count * CHUNK_TARGET_BYTES // len(data)))
             yield
         return b"".join(pieces)
 
@@ -542,26 +544,26 @@ class Serializer:
         Immutable values, and records whose fields are immutable, are therefore copied now and encoded when the iterator
         reaches them. All other items are encoded immediately.
         """
-        if not _is_in_steps(value):
-            return iter([self._typed.encode(value)])
+        if not _needs_chunking(value):
+            return iter([self._enums_by_value_encoding.encode(value)])
         header = map_header if value.__class__ is dict else array_header
         pieces: list[bytes | Callable[[], bytes]] = [header(len(value))]
-        left = _members(value)
-        count = STEP_COUNT
-        while some := value.__class__(islice(left, count)):
+        remaining = _iter_items(value)
+        count = CHUNK_ITEMS_INITIAL
+        while chunk := value.__class__(islice(remaining, count)):
             # The first chunk is always encoded immediately, to estimate the size of the items.
-            copied = None if len(pieces) == 1 else self._typed.copied(some)
+            copied = None if len(pieces) == 1 else self._enums_by_value_encoding.copy_for_encoding(chunk)
             if copied is None:
-                data = self._typed.encode(some)[len(header(len(some))) :]
-                count = max(1, min(COPY_COUNT_MAX, count * STEP_BYTES // len(data)))
+                data = self._enums_by_value_encoding.encode(chunk)[len(header(len(chunk))) :]
+                count = max(1, min(SNAPSHOT_CHUNK_ITEMS_MAX, count * CHUNK_TARGET_BYTES // len(data)))
                 pieces.append(data)
             else:
-                pieces.append(partial(self._encode_copied, copied, len(header(len(some)))))
+                pieces.append(partial(self._encode_copied, copied, len(header(len(chunk)))))
             yield
         return (each if isinstance(each, bytes) else each() for each in pieces)
 
     def _encode_copied(self, copied: Any, skipped: int) -> bytes:
-        return self._typed.encode_copied(copied)[skipped:]
+        return self._enums_by_value_encoding.encode_copied(copied)[skipped:]
 
     def encode_comparable(self, value: object) -> bytes:
         """Encode a value like `encode_state`, but omit dataclass and Struct fields that have their default value.
@@ -569,9 +571,9 @@ class Serializer:
         Two releases then produce the same bytes for the same state, even if one release has added a field. The result
         is only compared, never decoded.
         """
-        return self._comparable.encode(value)
+        return self._comparison_encoding.encode(value)
 
-    def encode_lasting(self, value: object, type: Any) -> bytes:
+    def encode_without_defaults(self, value: object, type: Any) -> bytes:
         """Encode a value that will be decoded as `type`, omitting fields that have their default value.
 
         All members then store the same bytes, even if some of them run a version of the class with an additional field.
@@ -580,9 +582,9 @@ class Serializer:
             SerializationError: If the value cannot be encoded, or `decode_value(data, type)` would refuse it.
             TooLargeError: If the encoding is larger than `max_size` bytes.
         """
-        if may_exceed(value, self.max_size):
-            self._check_size(self._lasting, value)
-        data = self._within_limit(self._lasting.encode(value))
+        if may_exceed_size(value, self.max_size):
+            self._check_size(self._encoding_without_defaults, value)
+        data = self._enforce_max_size(self._encoding_without_defaults.encode(value))
         try:
             self.decode_value(data, type)
         except DecodeError as error:
@@ -597,10 +599,10 @@ class Serializer:
         Raises:
             DecodeError: If `data` is not a valid encoding, or the value does not match `type`.
         """
-        if len(data) > STEP_BYTES and get_origin(type) in (dict, list):
-            return self._values.decode_in_steps(data, type, COPY_COUNT_MAX)
-        value = self._values.decode_trusted(data)
-        return value if type is Any or value.__class__ is type else self._values.convert(value, type)
+        if len(data) > CHUNK_TARGET_BYTES and get_origin(type) in (dict, list):
+            return self._value_encoding.decode_in_chunks(data, type, SNAPSHOT_CHUNK_ITEMS_MAX)
+        value = self._value_encoding.decode_trusted(data)
+        return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type)
 
     @overload
     def write_object(self, obj: object) -> Buffer: ...
@@ -631,8 +633,8 @@ class Serializer:
         before = reader.position
         try:
             data = reader.read_bytes(reader.read_unsigned_int())
-            value = self._values.decode(data)
-            return value if type is Any or value.__class__ is type else self._values.convert(value, type)
+            value = self._value_encoding.decode(data)
+            return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type)
         except BufferUnderflow as error:
             reader.position = before
             raise DecodeError(f"an object ends early: {error}") from error
@@ -647,41 +649,41 @@ class Serializer:
         """
         if obj is None:
             return obj
-        kind: Any = obj.__class__
-        return cast(T, self.decode_value(self.encode_value(obj), kind if is_record(kind) else Any))
+        cls: Any = obj.__class__
+        return cast(T, self.decode_value(self.encode_value(obj), cls if is_record(cls) else Any))
 
 
-def _is_in_steps(value: object) -> TypeGuard[dict[Any, Any] | list[Any]]:
-    kind = value.__class__
-    return isinstance(value, dict | list) and (kind is dict or kind is list) and len(value) > STEP_COUNT
+def _needs_chunking(value: object) -> TypeGuard[dict[Any, Any] | list[Any]]:
+    cls = value.__class__
+    return isinstance(value, dict | list) and (cls is dict or cls is list) and len(value) > CHUNK_ITEMS_INITIAL
 
 
-def _members(value: dict[Any, Any] | list[Any]) -> Iterator[Any]:
+def _iter_items(value: dict[Any, Any] | list[Any]) -> Iterator[Any]:
     return iter(value.items() if isinstance(value, dict) else value)
 
 
-def _flat_kinds(type: Any) -> tuple[Any, ...]:
+def _scalar_classes_in(type: Any) -> tuple[Any, ...]:
     """Return the classes in `type` if it is a scalar type or a union of scalar types, and otherwise an empty tuple.
 
     A union of `str` and `bytes` also gives an empty tuple, because msgspec cannot decode it.
     """
-    kinds = get_args(type) if get_origin(type) in (Union, UnionType) else (type,)
-    is_flat = all(any(kind is each for each in FLAT) for kind in kinds)
-    return kinds if is_flat and not {str, bytes} <= {*kinds} and type is not NoneType else ()
+    classes = get_args(type) if get_origin(type) in (Union, UnionType) else (type,)
+    is_flat = all(any(kind is each for each in SCALAR_OR_NONE_TYPES) for kind in classes)
+    return classes if is_flat and not {str, bytes} <= {*classes} and type is not NoneType else ()
 
 
-def _unreadable(why: str, type: Any, where: str) -> SerializationError:
-    todo = f"write {type_name(type)}, or give the handle another type"
-    if "unions may not contain more than one dataclass" in why:  # msgspec's error message
-        why = f"{type_name(type)} has a union of dataclasses, and a stored value does not say which of them it is"
-        todo = "make them msgspec Structs with tag=True"
-    return SerializationError(f"{where}{': ' if where else ''}{why}, so it could not be read again: {todo}")
+def _undecodable_error(reason: str, type: Any, where: str) -> SerializationError:
+    advice = f"write {type_name(type)}, or give the handle another type"
+    if "unions may not contain more than one dataclass" in reason:  # msgspec's error message
+        reason = f"{type_name(type)} has a union of dataclasses, and a stored value does not say which of them it is"
+        advice = "make them msgspec Structs with tag=True"
+    return SerializationError(f"{where}{': ' if where else ''}{reason}, so it could not be read again: {advice}")
 
 
 # The serializer of the functions below. Nothing is registered with it, so that no module changes another's encoding.
-_DEFAULT: Final = Serializer()
+_DEFAULT_SERIALIZER: Final = Serializer()
 
-encode_key: Final = _DEFAULT.encode_key
-decode_key: Final = _DEFAULT.decode_key
-encode_value: Final = _DEFAULT.encode_value
-decode_value: Final = _DEFAULT.decode_value
+encode_key: Final = _DEFAULT_SERIALIZER.encode_key
+decode_key: Final = _DEFAULT_SERIALIZER.decode_key
+encode_value: Final = _DEFAULT_SERIALIZER.encode_value
+decode_value: Final = _DEFAULT_SERIALIZER.decode_value

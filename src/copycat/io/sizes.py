@@ -14,22 +14,22 @@ from typing import Any, Final
 
 import msgspec
 
-from copycat.io.msgpack import FLAT, array_header, bytes_header, is_deeper, map_header
+from copycat.io.msgpack import SCALAR_OR_NONE_TYPES, array_header, bytes_header, is_nested_deeper, map_header
 from copycat.io.values import ValueEncoding, encode_plain
 
-FIRST_BUFFER_BYTES: Final = 1 << 10
-BUFFER_GROWTH: Final = 4
+INITIAL_BUFFER_BYTES: Final = 1 << 10
+BUFFER_GROWTH_FACTOR: Final = 4
 
-REMEMBERED_BYTES_MIN: Final = 256
+CACHED_SIZE_BYTES_MIN: Final = 256
 """The encoded size above which an object's size is cached, so that repeated references to it are measured only once."""
 
 _encode_into: Final = msgspec.msgpack.Encoder().encode_into
 
 _NIL: Final = msgspec.Raw(b"\xc0")
-_NOTHING: Final = msgspec.Raw(b"")
+_EMPTY_PLACEHOLDER: Final = msgspec.Raw(b"")
 
 
-def encode_within(value: Any, size_max: int) -> bytes | None:
+def encode_if_fits(value: Any, size_max: int) -> bytes | None:
     """Encode a value as plain MessagePack, and stop soon after the output exceeds `size_max` bytes.
 
     Returns:
@@ -38,7 +38,7 @@ def encode_within(value: Any, size_max: int) -> bytes | None:
     Raises:
         Exception: Any exception that msgspec raises for an unsupported object before it reaches the limit.
     """
-    capacity = FIRST_BUFFER_BYTES
+    capacity = INITIAL_BUFFER_BYTES
     while True:
         buffer = bytearray(capacity)
         # Python does not resize a bytearray that has a view. That is the only way to stop msgspec at a given size.
@@ -51,17 +51,21 @@ def encode_within(value: Any, size_max: int) -> bytes | None:
             return bytes(buffer) if len(buffer) <= size_max else None
         if capacity > size_max:
             return None
-        if capacity == FIRST_BUFFER_BYTES and value.__class__ is list and FLAT.issuperset(map(type, value)):
+        if (
+            capacity == INITIAL_BUFFER_BYTES
+            and value.__class__ is list
+            and SCALAR_OR_NONE_TYPES.issuperset(map(type, value))
+        ):
             # Most large results are such lists, and adding up their members is cheaper than more attempts.
             if sum(map(length_hint, value)) > size_max:
                 return None
             data = encode_plain(value)
             return data if len(data) <= size_max else None
         # Allow extra bytes, because msgspec tries to grow a buffer that is exactly full.
-        capacity = min(capacity * BUFFER_GROWTH, size_max + FIRST_BUFFER_BYTES)
+        capacity = min(capacity * BUFFER_GROWTH_FACTOR, size_max + INITIAL_BUFFER_BYTES)
 
 
-class PlainSize:
+class PlainSizeCalculator:
     """Calculates the size of a value as plain MessagePack, without building the encoding.
 
     Exceptions that msgspec raises for unsupported objects propagate from the constructor.
@@ -77,33 +81,33 @@ class PlainSize:
 
     def __init__(self, value: Any, depth_max: int) -> None:
         # Each entry keeps its object alive, so that no other object can get the same id.
-        self._known: dict[tuple[int, int], tuple[int, Any]] = {}
+        self._size_cache: dict[tuple[int, int], tuple[int, Any]] = {}
         self.is_too_deep = False
         self.size = self._measure(value, depth_max)
 
     def _measure(self, value: Any, depth: int) -> int:
         if value.__class__ is bytes:
             return len(bytes_header(len(value))) + len(value)
-        if (known := self._known.get((id(value), depth))) is not None:
+        if (known := self._size_cache.get((id(value), depth))) is not None:
             return known[0]
         if isinstance(value, msgspec.Struct):
             size = self._measure_struct(value, depth)
-        elif (container := _open(value)) is None:
-            size = self._measure_whole(value, depth)
+        elif (container := _split_container(value)) is None:
+            size = self._measure_by_encoding(value, depth)
         else:
             header, members = container
             self.is_too_deep |= depth <= 0
             size = len(header)
             for member in members:
                 size += self._measure(member, depth - 1)
-        if size > REMEMBERED_BYTES_MIN:
-            self._known[id(value), depth] = size, value
+        if size > CACHED_SIZE_BYTES_MIN:
+            self._size_cache[id(value), depth] = size, value
         return size
 
-    def _measure_whole(self, value: Any, depth: int) -> int:
+    def _measure_by_encoding(self, value: Any, depth: int) -> int:
         data = encode_plain(value)
-        if value.__class__ not in FLAT:
-            self.is_too_deep |= is_deeper(data, depth)
+        if value.__class__ not in SCALAR_OR_NONE_TYPES:
+            self.is_too_deep |= is_nested_deeper(data, depth)
         return len(data)
 
     def _measure_struct(self, value: msgspec.Struct, depth: int) -> int:
@@ -121,15 +125,15 @@ class PlainSize:
                 continue
             was_too_deep = self.is_too_deep
             size = self._measure(member, depth - 1)
-            if size > REMEMBERED_BYTES_MIN:
+            if size > CACHED_SIZE_BYTES_MIN:
                 msgspec.structs.force_setattr(shell, name, _NIL)
                 omitted += size - len(_NIL)
             else:
                 self.is_too_deep = was_too_deep  # it stays in the copy, where msgspec may omit it
-        return self._measure_whole(shell, depth) + omitted
+        return self._measure_by_encoding(shell, depth) + omitted
 
 
-def _open(value: Any) -> tuple[bytes, Iterable[Any]] | None:
+def _split_container(value: Any) -> tuple[bytes, Iterable[Any]] | None:
     """Return a container's MessagePack header and its items as msgspec writes them, or None for a non-container."""
     if isinstance(value, list | tuple | set | frozenset):
         return array_header(len(value)), value
@@ -141,25 +145,25 @@ def _open(value: Any) -> tuple[bytes, Iterable[Any]] | None:
     return None
 
 
-def may_exceed(value: Any, size_max: int) -> bool:
+def may_exceed_size(value: Any, size_max: int) -> bool:
     """Estimate quickly whether a `ValueEncoding` of `value` would be larger than `size_max` bytes.
 
     If this returns False, the encoding may still be larger, but only by the headers of its extensions.
     """
-    buffer = bytearray(FIRST_BUFFER_BYTES)
-    # Prevent resizing, as in `encode_within`. This is that function's first attempt, without copying the result.
+    buffer = bytearray(INITIAL_BUFFER_BYTES)
+    # Prevent resizing, as in `encode_if_fits`. This is that function's first attempt, without copying the result.
     _view = memoryview(buffer)
     try:
         try:
             _encode_into(value, buffer)
         except BufferError:
-            return encode_within(value, size_max) is None
+            return encode_if_fits(value, size_max) is None
         return len(buffer) > size_max
     except Exception:  # a ValueEncoding supports more types than msgspec, and raises its own errors
         return True
 
 
-class ValueSize:
+class ValueSizeCalculator:
     """Calculates the size of a value in a `ValueEncoding`, without building the encoded bytes.
 
     A copy of the encoding traverses the value. Each part is counted and then replaced with an empty placeholder, so the
@@ -171,7 +175,7 @@ class ValueSize:
 
     def __init__(self, encoding: ValueEncoding) -> None:
         self.size = 0
-        self._known: dict[tuple[int, int], tuple[int, Any]] = {}  # as in PlainSize
+        self._size_cache: dict[tuple[int, int], tuple[int, Any]] = {}  # as in PlainSizeCalculator
         self._encoding = encoding
 
     def measure(self, value: Any) -> None:
@@ -181,28 +185,28 @@ class ValueSize:
             SerializationError: If `ValueEncoding.encode` would refuse the value.
         """
         self._encoding = copy(self._encoding)
-        self._encoding._plain = self._count  # type: ignore[method-assign]  # only in this copy
+        self._encoding._to_encodable = self._count_bytes  # type: ignore[method-assign]  # only in this copy
         try:
             self._encoding.encode(value)
         finally:
             # Break the reference cycle, which would keep the value alive until the next garbage collection.
-            del self._encoding._plain
+            del self._encoding._to_encodable
 
-    def _count(self, value: Any, depth: int, trusting: bool) -> msgspec.Raw:
-        if (known := self._known.get((id(value), depth))) is not None:
+    def _count_bytes(self, value: Any, depth: int, use_fast_path: bool) -> msgspec.Raw:
+        if (known := self._size_cache.get((id(value), depth))) is not None:
             self.size += known[0]
-            return _NOTHING
+            return _EMPTY_PLACEHOLDER
         before = self.size
         # With `use_fast_path` set to False, the encoding passes every item of a container to this method.
-        plain = ValueEncoding._plain(self._encoding, value, depth, False)
+        plain = ValueEncoding._to_encodable(self._encoding, value, depth, False)
         if plain.__class__ is msgspec.msgpack.Ext:
             self.size += len(memoryview(plain.data))
             self.size += _extension_header_bytes(self.size - before)
         else:
             self.size += len(encode_plain(plain))
-        if self.size - before > REMEMBERED_BYTES_MIN:
-            self._known[id(value), depth] = self.size - before, value
-        return _NOTHING
+        if self.size - before > CACHED_SIZE_BYTES_MIN:
+            self._size_cache[id(value), depth] = self.size - before, value
+        return _EMPTY_PLACEHOLDER
 
 
 def _extension_header_bytes(size: int) -> int:

@@ -8,7 +8,7 @@ Example:
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.raft.client.client import RaftClient
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from copycat.raft.server.server import RaftServer
     from copycat.raft.server.status import Status
 else:
-    __getattr__ = load_later(
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "ClientState": "copycat.raft.client.options",

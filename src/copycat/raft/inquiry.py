@@ -27,10 +27,10 @@ from copycat.errors import (
     ProtocolError,
     QueryUnansweredError,
 )
-from copycat.io.msgpack import UNREADABLE
+from copycat.io.msgpack import DECODE_ERRORS
 from copycat.io.transport.tcp import TcpTransport
-from copycat.io.transport.transport import Connection, DialError, TlsSource, Transport, reason_of
-from copycat.raft.protocol.levels import OWN, Level
+from copycat.io.transport.transport import Connection, DialError, TlsSource, Transport, connection_error_reason
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.members import (
     ChangeOutcome,
     ChangeRequest,
@@ -39,17 +39,17 @@ from copycat.raft.protocol.members import (
     decode_change_outcome,
     encode_hello,
 )
-from copycat.raft.protocol.rights import Act
-from copycat.raft.protocol.status import AccessOutcome, AccessRequest, Details, decode_access_outcome
+from copycat.raft.protocol.rights import AdminCommand
+from copycat.raft.protocol.status import AccessOutcome, AccessRequest, StatusDetailsRequest, decode_access_outcome
 from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_CHANGE, HEADER_STATUS, Tag, encode_msgpack
 from copycat.util.address import Address
 
-REQUEST = 1
-HELLO = encode_hello(Hello(role="client"))
+REQUEST_ID = 1
+CLIENT_HELLO = encode_hello(Hello(role="client"))
 
 
 @asynccontextmanager
-async def dialling(transport: Transport | None, tls: TlsSource | None = None) -> AsyncIterator[Transport]:
+async def use_transport(transport: Transport | None, tls: TlsSource | None = None) -> AsyncIterator[Transport]:
     """Provide `transport`, or a temporary TCP transport with `tls` if it is None, for an `async with` block.
 
     Raises:
@@ -63,13 +63,13 @@ async def dialling(transport: Transport | None, tls: TlsSource | None = None) ->
             await used.close()
 
 
-def in_words(seconds: float) -> str:
+def format_seconds(seconds: float) -> str:
     """Format a duration for a message, rounded to a tenth of a second. For example, 3.9948 becomes "4"."""
     return f"{round(seconds, 1) or seconds:g}"
 
 
-async def ask_status(
-    transport: Transport, address: Address, timeout: float, details: Details | None = None
+async def request_status(
+    transport: Transport, address: Address, timeout: float, details: StatusDetailsRequest | None = None
 ) -> dict[str, Any]:
     """Request the status of the server at `address`, waiting up to `timeout` seconds.
 
@@ -83,44 +83,48 @@ async def ask_status(
         QueryTimeoutError: When the server does not respond in time.
         ClosedError: When the transport is closed.
     """
-    question = HEADER_STATUS.pack(Tag.STATUS, REQUEST) + (b"" if details is None else encode_msgpack(details))
-    answer = await _ask(transport, address, question, Tag.STATUS_ANSWER, timeout)
+    question = HEADER_STATUS.pack(Tag.STATUS, REQUEST_ID) + (b"" if details is None else encode_msgpack(details))
+    answer = await _send_request(transport, address, question, Tag.STATUS_ANSWER, timeout)
     try:
         status: dict[str, Any] = msgspec.msgpack.decode(answer, type=dict[str, Any])
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"{address}: its status cannot be read: {error}") from None
     return status
 
 
-async def ask_change(transport: Transport, address: Address, asked: ChangeRequest, timeout: float) -> ChangeOutcome:
+async def request_change(
+    transport: Transport, address: Address, change: ChangeRequest, timeout: float
+) -> ChangeOutcome:
     """Send a membership change to the server at `address`, which forwards it to the leader.
 
     This raises the same errors as `request_status`. After any error other than `DialError` and `HandshakeError`, the
     change may or may not have been made.
     """
-    question = HEADER_CHANGE.pack(Tag.CHANGE_MEMBERS, REQUEST) + encode_msgpack(asked)
-    return decode_change_outcome(await _ask(transport, address, question, Tag.MEMBERS_CHANGED, timeout))
+    question = HEADER_CHANGE.pack(Tag.CHANGE_MEMBERS, REQUEST_ID) + encode_msgpack(change)
+    return decode_change_outcome(await _send_request(transport, address, question, Tag.MEMBERS_CHANGED, timeout))
 
 
-async def ask_access(transport: Transport, address: Address, asked: AccessRequest, timeout: float) -> AccessOutcome:
+async def request_admin_command(
+    transport: Transport, address: Address, command: AccessRequest, timeout: float
+) -> AccessOutcome:
     """Send an admin command to the server at `address`, which forwards it to the leader.
 
     This raises the same errors as `request_change`.
     """
-    question = HEADER_ACCESS.pack(Tag.ACCESS, REQUEST) + encode_msgpack(asked)
-    return decode_access_outcome(await _ask(transport, address, question, Tag.ACCESS_ANSWER, timeout))
+    question = HEADER_ACCESS.pack(Tag.ACCESS, REQUEST_ID) + encode_msgpack(command)
+    return decode_access_outcome(await _send_request(transport, address, question, Tag.ACCESS_ANSWER, timeout))
 
 
-async def _ask(transport: Transport, address: Address, question: bytes, tag: Tag, timeout: float) -> bytes:
+async def _send_request(transport: Transport, address: Address, request: bytes, tag: Tag, timeout: float) -> bytes:
     """Send `request` over a new connection, and return the body of the first response frame with `tag`."""
     answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
-    def take(_connection: Connection, frames: list[bytes]) -> None:
+    def on_frames(_connection: Connection, frames: list[bytes]) -> None:
         found = next((frame for frame in frames if frame[:1] == bytes([tag])), None)
         if found is not None and not answer.done():
             answer.set_result(found[HEADER_STATUS.size :])
 
-    def lost(_connection: Connection, error: Exception | None) -> None:
+    def on_close(_connection: Connection, error: Exception | None) -> None:
         if not answer.done():
             answer.set_exception(
                 error or ConnectError(f"{address}: closed the connection", tried={str(address): "closed"})
@@ -129,35 +133,35 @@ async def _ask(transport: Transport, address: Address, question: bytes, tag: Tag
     connection: Connection | None = None
     try:
         async with asyncio.timeout(timeout):
-            connection = await transport.connect(address, HELLO, take, timeout=timeout)
-            connection.on_close.append(lost)
+            connection = await transport.connect(address, CLIENT_HELLO, on_frames, timeout=timeout)
+            connection.on_close.append(on_close)
             if connection.is_closed:
-                lost(connection, None)
-            connection.send(question)
+                on_close(connection, None)
+            connection.send(request)
             return await answer
     except TimeoutError:
         if connection is None:
-            raise DialError(address, f"no answer within {in_words(timeout)} s") from None
-        raise QueryUnansweredError(f"{address}: no answer within {in_words(timeout)} s") from None
+            raise DialError(address, f"no answer within {format_seconds(timeout)} s") from None
+        raise QueryUnansweredError(f"{address}: no answer within {format_seconds(timeout)} s") from None
     finally:
         if connection is not None:
             connection.close()
 
 
-ANSWER_SECONDS, ANSWER_SECONDS_MAX = 1.0, 8.0
+RESPONSE_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS_MAX = 1.0, 8.0
 """The initial and the maximum time to wait for one server's response.
 
 A response may be lost in a leader change, and retrying is safe. The timeout doubles whenever no server has responded,
 because a response takes several round trips, which is slow on long-distance links.
 """
 
-PAUSE_SECONDS = 0.1
+RETRY_DELAY_SECONDS = 0.1
 
 
 async def change_members(
     transport: Transport,
     addresses: Sequence[Address],
-    asked: ChangeRequest,
+    change: ChangeRequest,
     timeout: float | None,
     on_delay: Callable[[str], None] = lambda _why: None,
 ) -> ChangeOutcome:
@@ -179,9 +183,9 @@ async def change_members(
         NoLeaderError: When no server accepted the request, or the leader was not ready for it in time. The message
             includes the leader's last objection, if any.
     """
-    what = f"{asked.change} {asked.member}" if asked.member else str(asked.change)
-    return await _make_certain(
-        lambda address, seconds: ask_change(transport, address, asked, seconds), addresses, what, timeout, on_delay
+    what = f"{change.change} {change.member}" if change.member else str(change.change)
+    return await _retry_until_decided(
+        lambda address, seconds: request_change(transport, address, change, seconds), addresses, what, timeout, on_delay
     )
 
 
@@ -201,10 +205,10 @@ async def administer(
     what = str(asked.act)
     loop = asyncio.get_running_loop()
     began = loop.time()
-    if asked.act in SINCE:
-        await _require_level(transport, addresses, SINCE[asked.act], what, timeout)
-    return await _make_certain(
-        lambda address, seconds: ask_access(transport, address, asked, seconds),
+    if asked.act in REQUIRED_FEATURE_LEVELS:
+        await _require_level(transport, addresses, REQUIRED_FEATURE_LEVELS[asked.act], what, timeout)
+    return await _retry_until_decided(
+        lambda address, seconds: request_admin_command(transport, address, asked, seconds),
         addresses,
         what,
         timeout,
@@ -212,7 +216,11 @@ async def administer(
     )
 
 
-SINCE: Final = {Act.QUOTA: Level.QUOTAS, Act.QUOTAS: Level.QUOTAS, Act.OPEN_ETCD: Level.ETCD_STAYS_CLOSED}
+REQUIRED_FEATURE_LEVELS: Final = {
+    AdminCommand.QUOTA: Level.QUOTAS,
+    AdminCommand.QUOTAS: Level.QUOTAS,
+    AdminCommand.OPEN_ETCD: Level.ETCD_STAYS_CLOSED,
+}
 """The feature levels that the client checks before it sends one of the newer admin commands.
 
 The first release with access control does not know these commands, and would close the connection.
@@ -229,9 +237,11 @@ async def _require_level(
         NoLeaderError: When, until the timeout, only servers respond that are not up to date.
     """
     loop = asyncio.get_running_loop()
-    seconds = ANSWER_SECONDS if timeout is None else min(ANSWER_SECONDS, timeout / 2)  # leave time for the command
+    seconds = (
+        RESPONSE_TIMEOUT_SECONDS if timeout is None else min(RESPONSE_TIMEOUT_SECONDS, timeout / 2)
+    )  # leave time for the command
     last_at = inf if timeout is None else loop.time() + timeout - seconds
-    while short := await _short_of(transport, addresses, level, seconds):
+    while short := await _servers_below_level(transport, addresses, level, seconds):
         if None in short.values():
             raise NotYetSupportedError(
                 f"{what}: not every member knows this yet, and nothing happened: `copycat status` says who holds the "
@@ -239,10 +249,10 @@ async def _require_level(
             )
         if loop.time() >= last_at:
             why = "; ".join(f"{address}: {reason}" for address, reason in short.items())
-            raise NoLeaderError(f"{what}: not done within {in_words(timeout or 0)} s: {why}")
+            raise NoLeaderError(f"{what}: not done within {format_seconds(timeout or 0)} s: {why}")
 
 
-async def _short_of(
+async def _servers_below_level(
     transport: Transport, addresses: Sequence[Address], level: Level, seconds: float
 ) -> dict[Address, str | None]:
     """Poll the servers for up to `seconds`, and return those that stay below feature level `level`.
@@ -254,16 +264,18 @@ async def _short_of(
     """
     short: dict[Address, str | None] = {}
 
-    async def comes_to_it(address: Address) -> bool:
+    async def reaches_level(address: Address) -> bool:
         with suppress(CopycatError, OSError):
-            while (status := await ask_status(transport, address, seconds)).get("levels", {}).get(OWN, level) < level:
+            while (status := await request_status(transport, address, seconds)).get("levels", {}).get(
+                CORE_LEVEL_NAME, level
+            ) < level:
                 short[address] = status.get("why_not_ready")
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(RETRY_DELAY_SECONDS)
             return True
         return False
 
     async with asyncio.TaskGroup() as group:
-        asked = [group.create_task(comes_to_it(address)) for address in addresses]
+        asked = [group.create_task(reaches_level(address)) for address in addresses]
         with suppress(TimeoutError):
             for answer in asyncio.as_completed(asked, timeout=seconds):
                 if await answer:
@@ -274,7 +286,7 @@ async def _short_of(
     return short
 
 
-class Answered(Protocol):
+class RequestOutcome(Protocol):
     """The fields that the leader's responses to membership changes and admin commands have in common."""
 
     @property
@@ -284,11 +296,11 @@ class Answered(Protocol):
     def is_final(self) -> bool: ...
 
 
-R = TypeVar("R", bound=Answered)
+R = TypeVar("R", bound=RequestOutcome)
 
 
-async def _make_certain(
-    ask: Callable[[Address, float], Awaitable[R]],
+async def _retry_until_decided(
+    send: Callable[[Address, float], Awaitable[R]],
     addresses: Sequence[Address],
     what: str,
     timeout: float | None,
@@ -310,22 +322,22 @@ async def _make_certain(
     refusal: dict[str, str] = {}  # the leader's latest refusal, by the server that relayed it
     silent: dict[str, str] = {}  # errors of the servers that have not responded since
     may_be_done = False
-    patience = ANSWER_SECONDS
+    attempt_timeout = RESPONSE_TIMEOUT_SECONDS
     while True:
-        unwelcome: AuthenticationError | None = None
+        authentication_error: AuthenticationError | None = None
         for address in addresses:
-            left = patience if deadline is None else min(patience, deadline - loop.time())
-            if left <= (PAUSE_SECONDS if refusal else 0):
+            left = attempt_timeout if deadline is None else min(attempt_timeout, deadline - loop.time())
+            if left <= (RETRY_DELAY_SECONDS if refusal else 0):
                 break  # a retry without time for a response would only make a known outcome uncertain
             try:
-                outcome = await ask(address, left)
+                outcome = await send(address, left)
             except (DialError, HandshakeError) as error:
-                silent[str(address)] = reason_of(error, address)
-                unwelcome = error if isinstance(error, AuthenticationError) else unwelcome
+                silent[str(address)] = connection_error_reason(error, address)
+                authentication_error = error if isinstance(error, AuthenticationError) else authentication_error
                 continue
             except (CopycatError, OSError) as error:
                 may_be_done = True  # the request was sent
-                silent[str(address)] = reason_of(error, address)
+                silent[str(address)] = connection_error_reason(error, address)
                 continue
             if not outcome.error:
                 return outcome
@@ -337,21 +349,21 @@ async def _make_certain(
             silent = {}
             break
         else:
-            if unwelcome is not None and deadline is not None and not may_be_done:
-                raise unwelcome  # retrying does not help with a rejected certificate
-            patience = min(2 * patience, ANSWER_SECONDS_MAX)
+            if authentication_error is not None and deadline is not None and not may_be_done:
+                raise authentication_error  # retrying does not help with a rejected certificate
+            attempt_timeout = min(2 * attempt_timeout, RESPONSE_TIMEOUT_SECONDS_MAX)
         why = "; ".join(f"{address}: {reason}" for address, reason in [*refusal.items(), *silent.items()])
-        if deadline is not None and loop.time() + PAUSE_SECONDS >= deadline:
+        if deadline is not None and loop.time() + RETRY_DELAY_SECONDS >= deadline:
             break
         on_delay(why)
-        await asyncio.sleep(PAUSE_SECONDS)
-    within = in_words(timeout or 0)  # the loop above ends only if there is a timeout
+        await asyncio.sleep(RETRY_DELAY_SECONDS)
+    within = format_seconds(timeout or 0)  # the loop above ends only if there is a timeout
     if may_be_done:
         raise IndeterminateError(f"{what}: not known whether it was done within {within} s: {why}")
     raise NoLeaderError(f"{what}: not done within {within} s: {why}")
 
 
-Answers = dict[str, dict[str, Any]]
+StatusByMember = dict[str, dict[str, Any]]
 """The status of each member by id, or {"unreachable": reason} for a member that did not respond.
 
 The reason includes the address, unless the address is the member's name. An unreachable member may also have
@@ -359,21 +371,21 @@ The reason includes the address, unless the address is the member's name. An unr
 """
 
 
-UNTOLD = "only users who may administer the cluster see it"
+HIDDEN_STATUS_NOTE = "only users who may administer the cluster see it"
 """The text that is shown in place of a status field that the server has withheld from this caller."""
 
 
-REMOVED = "it was removed: name it no longer, or start another in its place"
+REMOVED_MEMBER_NOTE = "it was removed: name it no longer, or start another in its place"
 """The advice for a listed member that does not respond because it was removed and may need a replacement."""
 
 
-async def ask_all(
+async def fetch_cluster_status(
     members: Sequence[Member],
     timeout: float,
     tls: TlsSource | None = None,
     transport: Transport | None = None,
-    details: Details | None = None,
-) -> Answers:
+    details: StatusDetailsRequest | None = None,
+) -> StatusByMember:
     """Fetch the status of `members`, and then of all further members that their responses list.
 
     Members may know each other under other addresses than the given ones, so a member that has responded is not queried
@@ -392,40 +404,42 @@ async def ask_all(
         ConfigurationError: When `tls` cannot be used.
     """
 
-    async def ask_each(asked: Sequence[Member]) -> Answers:
+    async def fetch_each(asked: Sequence[Member]) -> StatusByMember:
         """Fetch the status of each given member concurrently, and return the results by address."""
-        answers = await asyncio.gather(*(ask(member, timeout, tls, transport, details) for member in asked))
+        answers = await asyncio.gather(
+            *(fetch_member_status(member, timeout, tls, transport, details) for member in asked)
+        )
         return {member.address: answer for member, answer in zip(asked, answers, strict=True)}
 
-    answers = await ask_each(members)
+    answers = await fetch_each(members)
     clusters = Counter(answer["cluster_id"] for answer in answers.values() if answer.get("cluster_id"))
     cluster = max(clusters, key=clusters.__getitem__, default="")
-    answers = _without_strangers(answers, cluster)
-    present = {answer["id"] for answer in answers.values() if has_answered(answer)}
+    answers = _mask_other_clusters(answers, cluster)
+    present = {answer["id"] for answer in answers.values() if is_status(answer)}
     known = {
         address: Member.parse(f"{name}={address}")
         for answer in answers.values()
         for name, address in answer.get("members", {}).items()
     }
     others = [each for each in known.values() if each.id not in present and each.address not in answers]
-    answers |= _without_strangers(await ask_each(others), cluster)
+    answers |= _mask_other_clusters(await fetch_each(others), cluster)
     names = {member.address: member.id for member in (*members, *known.values())}
     removed = {name for answer in answers.values() for name in answer.get("removed", ())}
-    found: Answers = {}
+    found: StatusByMember = {}
     for address, answer in answers.items():
         name = str(answer.get("id", names[address]))
-        if has_answered(answer):
+        if is_status(answer):
             found[name] = answer
         elif name not in found:
             reason = answer["unreachable"].removeprefix(f"{name}: ")
-            found[name] = {"unreachable": f"{reason}; {REMOVED}" if name in removed else reason}
-    for name in [name for name, answer in found.items() if not has_answered(answer)]:
-        if reached_by := [other for other, answer in sorted(found.items()) if _reaches(answer, name)]:
+            found[name] = {"unreachable": f"{reason}; {REMOVED_MEMBER_NOTE}" if name in removed else reason}
+    for name in [name for name, answer in found.items() if not is_status(answer)]:
+        if reached_by := [other for other, answer in sorted(found.items()) if _is_in_contact_with(answer, name)]:
             found[name]["reached_by"] = reached_by
     return dict(sorted(found.items()))
 
 
-def _reaches(answer: Mapping[str, Any], name: str) -> bool:
+def _is_in_contact_with(answer: Mapping[str, Any], name: str) -> bool:
     """Return whether the member with the status `answer` is in contact with the member `name`.
 
     Only contact between the leader and a follower counts. Followers exchange no regular messages, so they may take a
@@ -436,7 +450,7 @@ def _reaches(answer: Mapping[str, Any], name: str) -> bool:
     return hears and name in answer.get("members", ()) and name not in answer.get("unreachable", ())
 
 
-def _without_strangers(answers: Answers, cluster: str) -> Answers:
+def _mask_other_clusters(answers: StatusByMember, cluster: str) -> StatusByMember:
     """Return `answers` with the members of other clusters marked as unreachable.
 
     Their ids could be confused with the ids of this cluster's members.
@@ -450,12 +464,12 @@ def _without_strangers(answers: Answers, cluster: str) -> Answers:
     }
 
 
-async def ask(
+async def fetch_member_status(
     member: Member,
     timeout: float,
     tls: TlsSource | None = None,
     transport: Transport | None = None,
-    details: Details | None = None,
+    details: StatusDetailsRequest | None = None,
 ) -> dict[str, Any]:
     """Return the status of one member, or {"unreachable": "host:port: reason"} if it does not respond.
 
@@ -463,17 +477,17 @@ async def ask(
         ConfigurationError: When `tls` cannot be used.
     """
     try:
-        async with asyncio.timeout(timeout), dialling(transport, tls) as used:
-            return await ask_status(used, member.endpoint, timeout, details)
+        async with asyncio.timeout(timeout), use_transport(transport, tls) as used:
+            return await request_status(used, member.endpoint, timeout, details)
     except TimeoutError:
-        return {"unreachable": f"{member.address}: no answer within {in_words(timeout)} s"}
+        return {"unreachable": f"{member.address}: no answer within {format_seconds(timeout)} s"}
     except ConfigurationError:
         raise
     except (CopycatError, OSError) as error:
-        return {"unreachable": f"{member.address}: {reason_of(error, member.address)}"}
+        return {"unreachable": f"{member.address}: {connection_error_reason(error, member.address)}"}
 
 
-def has_answered(answer: Mapping[str, Any]) -> bool:
+def is_status(answer: Mapping[str, Any]) -> bool:
     """Return whether `answer` is a real status, as opposed to the placeholder for an unreachable member.
 
     Both have an "unreachable" key. In a real status, it lists the peers that the member cannot reach.
@@ -481,7 +495,7 @@ def has_answered(answer: Mapping[str, Any]) -> bool:
     return "role" in answer
 
 
-REFUSALS = {"low_space": "space_problem", "low_memory": "memory_problem"}
+WRITE_BLOCKING_PROBLEMS = {"low_space": "space_problem", "low_memory": "memory_problem"}
 """The problems that make a leader refuse writes, each mapped to the status field that describes it."""
 
 
@@ -495,21 +509,23 @@ def summary(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
         last is the name of the problem that makes the leader refuse writes other than removals, or None if it accepts
         all writes.
     """
-    present = [answer for answer in answers.values() if has_answered(answer)]
+    present = [answer for answer in answers.values() if is_status(answer)]
     term = max((answer["term"] for answer in present), default=0)
     newest = [answer for answer in present if answer["term"] == term]
     leader = next((answer["leader"] for answer in newest if answer["leader"]), None)
-    told = answers.get(leader or "", {})
+    leader_status = answers.get(leader or "", {})
     return {
         "leader": leader,
-        "refuses_for": next((name for name, field in REFUSALS.items() if told.get(field)), None),
+        "refuses_for": next(
+            (name for name, field in WRITE_BLOCKING_PROBLEMS.items() if leader_status.get(field)), None
+        ),
         "term": term,
         "members": answers,
-        "why_no_leader": None if leader else _why(answers, newest),
+        "why_no_leader": None if leader else _explain_no_leader(answers, newest),
     }
 
 
-def why_refused(answers: Mapping[str, Mapping[str, Any]]) -> str | None:
+def why_certificate_refused(answers: Mapping[str, Mapping[str, Any]]) -> str | None:
     """Return the error if every member rejected the caller's certificate, or else None.
 
     An unreachable member does not count as a rejection.
@@ -518,8 +534,8 @@ def why_refused(answers: Mapping[str, Mapping[str, Any]]) -> str | None:
     return "".join(reasons[0][1:]) if reasons and all(label for _, label, _ in reasons) else None
 
 
-def _why(answers: Mapping[str, Mapping[str, Any]], newest: Sequence[Mapping[str, Any]]) -> str:
+def _explain_no_leader(answers: Mapping[str, Mapping[str, Any]], newest: Sequence[Mapping[str, Any]]) -> str:
     if newest:
-        return "; ".join(dict.fromkeys(str(answer.get("why_no_leader", UNTOLD)) for answer in newest))
+        return "; ".join(dict.fromkeys(str(answer.get("why_no_leader", HIDDEN_STATUS_NOTE)) for answer in newest))
     missing = "; ".join(f"{name}: {answer['unreachable']}" for name, answer in answers.items())
     return f"no member answered: {missing}"

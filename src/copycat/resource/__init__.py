@@ -27,7 +27,7 @@ from copycat.raft.protocol.state_machine import (
     found_sessions,
     own_sessions,
 )
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.resource.entries import Entry, Lifetime, Lifetimes, encode_lifetime, update_entry
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from copycat.resource.resource import Resource, ResourceContext, Timeout
     from copycat.resource.state import Audience, iter_parts, rows, section
     from copycat.resource.subscription import OnEnd, OnGap, Subscription, hand_over
-else:  # `load_later` explains why these imports are lazy
-    __getattr__ = load_later(
+else:  # `lazy_module_getattr` explains why these imports are lazy
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "Audience": "copycat.resource.state",

@@ -8,12 +8,12 @@ from typing import Any, get_origin
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.state_machine import StateMachine
 from copycat.resource.resource import Resource
-from copycat.util.options import at_fault
+from copycat.util.options import attribute_errors_to
 
-MODULE_LIST = "COPYCAT_RESOURCES"
+RESOURCE_LIST_ATTRIBUTE = "COPYCAT_RESOURCES"
 
 
-@at_fault("resources")
+@attribute_errors_to("resources")
 def machines_of(resources: Iterable[Any]) -> list[type[StateMachine]]:
     """Return the state machine classes of `resources`, in order and without duplicates.
 
@@ -36,7 +36,7 @@ def machines_of(resources: Iterable[Any]) -> list[type[StateMachine]]:
     return list(machines.values())
 
 
-@at_fault("resources")
+@attribute_errors_to("resources")
 def load_resources(where: str) -> list[Any]:
     """Import and return the resource classes that `where` names.
 
@@ -54,9 +54,9 @@ def load_resources(where: str) -> list[Any]:
         module = importlib.import_module(module_name)
     except ImportError as error:
         raise ConfigurationError(f"resources {where!r}: {error}") from error
-    found = getattr(module, name or MODULE_LIST, None)
+    found = getattr(module, name or RESOURCE_LIST_ATTRIBUTE, None)
     if found is None:
-        missing = name or f"{MODULE_LIST}, nor does {where!r} name a class, as in {module_name}:Class"
+        missing = name or f"{RESOURCE_LIST_ATTRIBUTE}, nor does {where!r} name a class, as in {module_name}:Class"
         raise ConfigurationError(f"module {module_name!r} has no {missing}")
     return [found] if name else list(found)
 

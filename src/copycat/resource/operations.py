@@ -13,7 +13,7 @@ CATALOG: Final = 0
 CREATE: Final = 1  # path, type name, type version, encoding version -> the new or existing entry
 DELETE: Final = 2  # path, resource id (0 matches any) -> whether a resource was deleted
 # Runs encoded operations atomically. Returns the list of their results or, if none ran, a dict of refusals by position.
-# See `Together` in the manager.
+# See `AtomicRunner` in the manager.
 TOGETHER: Final = 3
 
 GET: Final = 16  # path -> [resource id, type name, type version, encoding version], or None
@@ -22,11 +22,11 @@ PATHS: Final = 18  # prefix, type name or None, after, limit -> up to `limit` so
 LIST: Final = 19  # prefix, after, limit -> like PATHS for all types, with [path, *entry] items
 # after, limit, substring of a name -> up to `limit` of [id, timeout in ms, name], after the id `after`.
 SESSIONS: Final = 20
-SOME_SESSIONS: Final = 21  # ids -> like SESSIONS, for those that are open; empty without the ADMINISTER right
+SESSIONS_BY_ID: Final = 21  # ids -> like SESSIONS, for those that are open; empty without the ADMINISTER right
 RIGHTS: Final = 22  # paths -> the caller's rights at each path, when permissions are enabled
 
 PATH_BYTES_MAX: Final = 512
-PAGE_MAX: Final = 1000  # paths per response, which keeps it well within a frame
+PAGE_ITEMS_MAX: Final = 1000  # paths per response, which keeps it well within a frame
 
 Entry = list[Any]  # the result of GET; a list, because it is sent as a list
 

@@ -41,7 +41,7 @@ PART_BYTES: Final = 16 << 10
 A part is small enough to encode between two event-loop iterations, but large enough to keep the number of parts low.
 """
 
-ROW_BYTES: Final = 16  # the estimated overhead of each row
+ROW_OVERHEAD_BYTES: Final = 16  # the estimated overhead of each row
 
 
 def iter_parts(entries: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
@@ -53,7 +53,7 @@ def iter_parts(entries: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
     size = 0
     for entry in entries:
         part += entry
-        size += ROW_BYTES
+        size += ROW_OVERHEAD_BYTES
         for each in entry:
             if each.__class__ is bytes or each.__class__ is str:
                 size += len(each)
@@ -94,7 +94,7 @@ def check_number(number: Any) -> int:
     return int(number)
 
 
-def sum_of(there: int, number: int) -> int:
+def checked_add(current: int, number: int) -> int:
     """Add `number` to a counter's current value, inside a state machine.
 
     Raises:
@@ -103,12 +103,12 @@ def sum_of(there: int, number: int) -> int:
     """
     if number.__class__ is not int:
         raise TypeError("a counter counts whole numbers")
-    if not NUMBER_MIN <= there + number <= NUMBER_MAX:
-        raise ValueError(f"the counter is {there}, and {there + number} is beyond its 64 bits")
-    return there + number
+    if not NUMBER_MIN <= current + number <= NUMBER_MAX:
+        raise ValueError(f"the counter is {current}, and {current + number} is beyond its 64 bits")
+    return current + number
 
 
-def number_in(value: bytes) -> int:
+def decode_number(value: bytes) -> int:
     """Decode a stored value as an integer that can be incremented, or raise TypeError if it is not one."""
     try:
         found = msgspec.msgpack.decode(value) if len(value) <= NUMBER_BYTES_MAX else None
@@ -123,18 +123,18 @@ def number_in(value: bytes) -> int:
     return int(found)
 
 
-NOW: Final = -1
+LATEST_INDEX: Final = -1
 """A special value of `after` that requests the latest log index instead of a page of changes."""
 
-COUNT_MAX: Final = 10_000
-BYTES_MAX: Final = 8 << 20
+HISTORY_CHANGES_MAX: Final = 10_000
+HISTORY_BYTES_MAX: Final = 8 << 20
 """The default limits on the number and total size of the changes that a ChangeHistory retains.
 
 They also limit the changes at a single log index, which must fit in one response. These numbers are part of the
 replicated behaviour.
 """
 
-PAGE_COUNT: Final = 1000
+PAGE_CHANGES_MAX: Final = 1000
 PAGE_BYTES: Final = 256 << 10
 """The limits on a page of changes. A page ends after the log index at which it reaches either limit."""
 
@@ -158,52 +158,52 @@ class ChangeHistory:
             not, the owner calls `discard_through`.
     """
 
-    def __init__(self, start: int, is_wanted: bool = True, *, is_limited: bool = True) -> None:
+    def __init__(self, start: int, is_requested: bool = True, *, is_limited: bool = True) -> None:
         self.start = start
-        self.is_wanted = is_wanted
+        self.is_requested = is_requested
         self.is_limited = is_limited
         self._changes: deque[Change] = deque()
-        self._size = 0
+        self._size_bytes = 0
 
     def add(self, index: int, key: bytes, old: bytes | None, new: bytes | None) -> None:
         """Record a change. `index` must not be lower than the index of the previous change."""
         self._changes.append((index, key, old, new))
-        self._size += _size(key, old, new)
+        self._size_bytes += _change_size(key, old, new)
         if self.is_limited:
-            self.shrink()
+            self.trim_to_limits()
 
-    def shrink(self) -> None:
+    def trim_to_limits(self) -> None:
         """Discard the oldest changes until the history is within its count and size limits."""
         changes = self._changes
-        while len(changes) > COUNT_MAX or self._size > BYTES_MAX:
-            self.forget(changes[0][0])
+        while len(changes) > HISTORY_CHANGES_MAX or self._size_bytes > HISTORY_BYTES_MAX:
+            self.discard_through(changes[0][0])
 
-    def forget(self, index: int) -> None:
+    def discard_through(self, index: int) -> None:
         """Discard all changes up to and including `index`."""
         changes = self._changes
         self.start = max(self.start, index)
         while changes and changes[0][0] <= index:
-            self._size -= _size(*changes.popleft()[1:])
+            self._size_bytes -= _change_size(*changes.popleft()[1:])
 
     @property
-    def last(self) -> int:
+    def last_index(self) -> int:
         """The log index of the newest retained change, or 0 if the history is empty."""
         return self._changes[-1][0] if self._changes else 0
 
-    def behind(self, index: int) -> Iterator[Change]:
+    def reversed_changes_after(self, index: int) -> Iterator[Change]:
         """Iterate over the changes after `index`, newest first."""
         return islice(reversed(self._changes), self._count_after(index))
 
     def _count_after(self, index: int) -> int:
         return len(self._changes) - bisect_right(self._changes, index, key=itemgetter(0))
 
-    def _after(self, index: int) -> Iterable[Change]:
+    def _changes_after(self, index: int) -> Iterable[Change]:
         """Iterate over the changes after `index`, oldest first.
 
         The common request for only the latest few changes does not scan the older ones.
         """
         count = self._count_after(index)
-        if count > PAGE_COUNT:
+        if count > PAGE_CHANGES_MAX:
             return islice(self._changes, len(self._changes) - count, None)
         return reversed(list(islice(reversed(self._changes), count)))
 
@@ -222,21 +222,21 @@ class ChangeHistory:
             return None
         page: list[Any] = [now, False]
         size = 0
-        for change in self._after(after):
+        for change in self._changes_after(after):
             index, key, old, new = change
-            if index != after and (len(page) > 4 * PAGE_COUNT or size > PAGE_BYTES):
+            if index != after and (len(page) > 4 * PAGE_CHANGES_MAX or size > PAGE_BYTES):
                 page[:2] = after, True
                 break
             after = index
             if key.startswith(prefix):
                 page += change
-                size += _size(key, old, new)
+                size += _change_size(key, old, new)
         return page
 
     def snapshot(self) -> Iterator[tuple[str, list[Any]]]:
         """Return snapshot parts: "history" has the constructor's arguments, and "changes" parts go to `restore`."""
         return chain(
-            section("history", [[self.start, self.is_wanted]]), section("changes", iter_parts(self._changes.copy()))
+            section("history", [[self.start, self.is_requested]]), section("changes", iter_parts(self._changes.copy()))
         )
 
     def restore(self, part: list[Any]) -> None:
@@ -245,22 +245,22 @@ class ChangeHistory:
             self.add(*change)
 
 
-def fit_in_an_answer(count: int, size: int) -> bool:
+def fits_in_response(count: int, size: int) -> bool:
     """Return whether `count` changes with a total of `size` bytes fit in a single response.
 
     The changes at one log index are never split across responses.
     """
-    return count <= COUNT_MAX and size <= BYTES_MAX
+    return count <= HISTORY_CHANGES_MAX and size <= HISTORY_BYTES_MAX
 
 
-def _size(key: bytes, old: bytes | None, new: bytes | None) -> int:
+def _change_size(key: bytes, old: bytes | None, new: bytes | None) -> int:
     return len(key) + len(old or b"") + len(new or b"")
 
 
 Handle = tuple[int, int]  # session id, instance
 
 
-class _Topics(dict[int, dict[tuple[Hashable, int], None]], Derived):
+class _TopicsBySession(dict[int, dict[tuple[Hashable, int], None]], Derived):
     """A reverse index of `Audience.by_topic`: each session id's (topic, instance) pairs, in arbitrary order."""
 
 
@@ -286,7 +286,7 @@ class Audience(StatePart):
     def __init__(self, *, may_miss: bool = False) -> None:
         self._may_miss = may_miss
         self.by_topic: dict[Hashable, dict[Handle, Session]] = {}
-        self._topics = _Topics()
+        self._topics_by_session = _TopicsBySession()
 
     def add(self, commit: Commit, topic: Hashable) -> None:
         """Register the handle that sent `commit` for `topic`. Registering it again has no effect."""
@@ -294,22 +294,22 @@ class Audience(StatePart):
 
     def _add(self, session: Session, instance: int, topic: Hashable) -> None:
         self.by_topic.setdefault(topic, {})[session.id, instance] = session
-        self._topics.setdefault(session.id, {})[topic, instance] = None
+        self._topics_by_session.setdefault(session.id, {})[topic, instance] = None
 
     def remove(self, commit: Commit, topic: Hashable) -> None:
         """Deregister the handle that sent `commit` from `topic`, if it is registered."""
-        topics = self._topics.get(commit.session.id, {})
+        topics = self._topics_by_session.get(commit.session.id, {})
         if (topic, commit.instance) in topics:
             del topics[topic, commit.instance]
             if not topics:
-                del self._topics[commit.session.id]
-            self._forget(topic, (commit.session.id, commit.instance))
+                del self._topics_by_session[commit.session.id]
+            self._remove_handle(topic, (commit.session.id, commit.instance))
 
     @found_sessions
     def leave(self, session: Session) -> None:
         """Remove all registrations of a session that has ended."""
-        for topic, instance in self._topics.pop(session.id, ()):
-            self._forget(topic, (session.id, instance))
+        for topic, instance in self._topics_by_session.pop(session.id, ()):
+            self._remove_handle(topic, (session.id, instance))
 
     def publish(self, executor: Executor, topic: Hashable, event_id: int, *arguments: object) -> int:
         """Send an event to the handles registered for `topic`, in registration order, and return their number."""
@@ -335,7 +335,7 @@ class Audience(StatePart):
         """Send each handle one final event with `event_id`, and remove all registrations."""
         executor.publish_to(dict.fromkeys(chain.from_iterable(self.by_topic.values())), event_id)
         self.by_topic.clear()
-        self._topics.clear()
+        self._topics_by_session.clear()
 
     def snapshot(self) -> Iterator[list[Any]]:
         """Return the current registrations as snapshot parts. The topics must be serializable."""
@@ -350,7 +350,7 @@ class Audience(StatePart):
                 raise ValueError(f"session {session_id} listens, and is not open")
             self._add(session, instance, topic)
 
-    def _forget(self, topic: Hashable, handle: Handle) -> None:
+    def _remove_handle(self, topic: Hashable, handle: Handle) -> None:
         handles = self.by_topic[topic]
         del handles[handle]
         if not handles:

@@ -9,17 +9,17 @@ import sys
 from contextlib import closing, suppress
 from typing import Any
 
-READY = "ready"
+READY_LINE = "ready"
 """The last line that the keeper writes to the worker that started it. After that, it logs to its own file."""
 
-NAME = "copycat-keeper"
+PROCESS_NAME = "copycat-keeper"
 """The keeper's process name on Linux, which identifies the keeper even after it has exited."""
 
 LOG_FILE = "keeper.log"
 LOG_BYTES_MAX = 1 << 20
 """The size above which a starting keeper empties the log file."""
 
-LAST_SECONDS = 0.8
+SHUTDOWN_TIMEOUT_SECONDS = 0.8
 """The maximum time that the keeper takes to exit after a signal, for example from a service manager."""
 
 
@@ -33,33 +33,33 @@ def main(directory: str, **numbers: Any) -> None:
     import logging
     import signal
 
+    from copycat.builtin_resources import make_server
     from copycat.io.storage.disk import OsDisk
     from copycat.io.transport.local import LocalTransport
-    from copycat.raft.protocol.members import ALONE, NO_ADDRESS
-    from copycat.shared.files import SameLoop, SharedStorage, Surroundings
+    from copycat.raft.protocol.members import NO_ADDRESS_MESSAGE, STANDALONE_MEMBER
+    from copycat.shared.files import HostEnvironment, SameLoopRunner, SharedStorage
     from copycat.shared.keeping import Keeper
-    from copycat.shipped import make_server
-    from copycat.util.lazy_import import spare_collector
-    from copycat.util.loop_thread import kept_awake
-    from copycat.util.open_files import become_owner, open_as_many_as_allowed
+    from copycat.util.lazy_import import tune_garbage_collector
+    from copycat.util.loop_thread import with_periodic_wakeup
+    from copycat.util.open_files import drop_root_to_directory_owner, raise_open_file_limit
 
-    become_owner(directory, needed=[os.__file__, __file__])  # these files may be readable only by root
-    _log_in(directory)
-    open_as_many_as_allowed()
-    spare_collector()
+    drop_root_to_directory_owner(directory, needed=[os.__file__, __file__])  # these files may be readable only by root
+    _set_up_logging(directory)
+    raise_open_file_limit()
+    tune_garbage_collector()
     disk = OsDisk()
     storage = SharedStorage(directory, disk)
 
     async def keep() -> None:
-        loop = kept_awake(asyncio.get_running_loop())
+        loop = with_periodic_wakeup(asyncio.get_running_loop())
         keeper = Keeper(
             storage,
-            Surroundings(disk=disk, thread=SameLoop),
+            HostEnvironment(disk=disk, make_loop_runner=SameLoopRunner),
             lambda doors, on_fatal: make_server(
-                ALONE,
-                [ALONE],
+                STANDALONE_MEMBER,
+                [STANDALONE_MEMBER],
                 storage=storage,
-                transport=LocalTransport(refusal=NO_ADDRESS),
+                transport=LocalTransport(refusal=NO_ADDRESS_MESSAGE),
                 doors=doors,
                 on_fatal=on_fatal,
                 **numbers,
@@ -67,22 +67,22 @@ def main(directory: str, **numbers: Any) -> None:
         )
 
         def end() -> None:
-            loop.call_later(LAST_SECONDS, os._exit, 0)  # the data on disk is consistent at any moment
-            keeper.end()
+            loop.call_later(SHUTDOWN_TIMEOUT_SECONDS, os._exit, 0)  # the data on disk is consistent at any moment
+            keeper.stop()
 
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, end)
-        await keeper.keep()
+        await keeper.run()
         os._exit(0)  # faster than shutting down the event loop
 
-    _leave_worker()
+    _detach_from_worker()
     try:
         asyncio.run(keep())
     except Exception:  # a worker serves the directory instead
         logging.getLogger(__name__).exception("the keeper of %s ends", directory)
 
 
-def _stand_alone() -> None:
+def _reset_inherited_settings() -> None:
     """Reset the signal mask, resource limits and scheduling settings inherited from the worker, where permitted.
 
     The keeper serves all workers, so the settings of one worker should not apply to it.
@@ -105,16 +105,16 @@ def _stand_alone() -> None:
             os.sched_setaffinity(0, range(os.cpu_count() or 1))
 
 
-def _leave_worker() -> None:
+def _detach_from_worker() -> None:
     """Report to the worker that the keeper has started, and close the pipe to the worker."""
     nowhere = os.open(os.devnull, os.O_RDWR)
     with suppress(OSError):  # the worker has stopped waiting
-        os.write(2, f"{READY}\n".encode())
+        os.write(2, f"{READY_LINE}\n".encode())
     os.dup2(nowhere, 2)
     os.close(nowhere)
 
 
-def _log_in(directory: str) -> None:
+def _set_up_logging(directory: str) -> None:
     """Send warnings to the keeper's log file in `directory`.
 
     Raises:
@@ -122,9 +122,9 @@ def _log_in(directory: str) -> None:
     """
     import logging
 
-    from copycat.io.storage.locks import Place
+    from copycat.io.storage.locks import PinnedDirectory
 
-    with closing(Place(directory)) as place:
+    with closing(PinnedDirectory(directory)) as place:
         file = place.open(f"{directory}/{LOG_FILE}", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC)
     if os.fstat(file).st_size > LOG_BYTES_MAX:
         os.ftruncate(file, 0)
@@ -137,14 +137,14 @@ def _log_in(directory: str) -> None:
 
 if __name__ == "__main__":
     with suppress(OSError), open("/proc/self/comm", "wb") as comm:
-        comm.write(NAME.encode())
+        comm.write(PROCESS_NAME.encode())
     # Fork before importing anything, because the program that started this process is waiting.
     if os.fork():
         os._exit(0)
     # Append these paths, like site-packages, because some packages would shadow the standard library.
     sys.path += os.environ.pop("COPYCAT_KEEPER_PATH").split(os.pathsep)
     try:
-        _stand_alone()
+        _reset_inherited_settings()
         main(sys.argv[1], **{name: int(value) for name, value in (each.split("=") for each in sys.argv[2:])})
     except BaseException as error:  # raised before logging was set up
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)  # noqa: T201  # the worker logs it

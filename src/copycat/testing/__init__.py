@@ -6,7 +6,7 @@ with injected faults.
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.testing.harness import Event, StateMachineHarness
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from copycat.testing.simulator.network import LinkRule
 # Import lazily, so that code which only starts server processes does not load the simulator.
 else:
-    __getattr__ = load_later(
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "Event": "copycat.testing.harness",

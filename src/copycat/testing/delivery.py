@@ -33,18 +33,18 @@ Node = int | tuple[Hashable]
 class _Message:
     """The history positions of a message's `publish` operation, and whether it is known to have taken effect."""
 
-    begun: int
-    ended: int | None = None
+    invoked_at: int
+    acknowledged_at: int | None = None
     is_refused: bool = False
-    is_certain: bool = False
+    is_known_published: bool = False
 
 
 @dataclass(slots=True)
 class _Listener:
     """The history positions between which a process listened, and the (message, position, index) that it received."""
 
-    opened: int | None = None
-    closed: int | None = None
+    opened_at: int | None = None
+    closed_at: int | None = None
     received: list[tuple[Hashable, int, int | None]] = field(default_factory=list)
 
 
@@ -61,7 +61,7 @@ def check_delivery(history: History, *, settled: bool = True) -> list[str]:
     topics: dict[str, _Topic] = {}
     for place, event in enumerate(history.events):
         if event.process != NEMESIS:
-            topics.setdefault(event.resource, _Topic()).take(place, event)
+            topics.setdefault(event.resource, _Topic()).add_event(place, event)
     return [
         f"{resource}: {violation}" if resource else violation
         for resource, topic in topics.items()
@@ -77,23 +77,23 @@ class _Topic:
         self._listeners: dict[int | str, _Listener] = {}
         self._publishing: dict[int | str, _Message] = {}  # by process
 
-    def take(self, place: int, event: Event) -> None:
+    def add_event(self, place: int, event: Event) -> None:
         """Update the messages and listeners from the event at position `place` in the history."""
         if event.f == "publish":
-            self._take_publish(place, event)
+            self._add_publish_event(place, event)
             return
         if event.f not in ("listen", "receive", "close"):
             raise HistoryError(f"a topic knows no operation {event.f!r}", line=place + 2)
         listener = self._listeners.setdefault(event.process, _Listener())
         if event.f == "listen" and event.type == OK:
-            listener.opened = place
-            listener.closed = None
+            listener.opened_at = place
+            listener.closed_at = None
         elif event.f == "receive" and event.type == OK:
             listener.received.append((event.value, place, event.index))
         elif event.type == INFO or (event.f == "close" and event.type == INVOKE):
-            listener.closed = place
+            listener.closed_at = place
 
-    def _take_publish(self, place: int, event: Event) -> None:
+    def _add_publish_event(self, place: int, event: Event) -> None:
         if event.type == INVOKE:
             if event.value in self._messages:
                 raise HistoryError(f"{event.value!r} is published twice; messages must be unique", line=place + 2)
@@ -102,18 +102,21 @@ class _Topic:
         message = self._publishing.pop(event.process)
         message.is_refused = event.type == FAIL
         if event.type == OK:
-            message.ended = place
-            message.is_certain = True
+            message.acknowledged_at = place
+            message.is_known_published = True
 
     def violations(self, settled: bool) -> Iterator[str]:
         """Yield a description of each delivery violation on this topic."""
         for listener in self._listeners.values():
             for value, _, _ in listener.received:
                 if value in self._messages:
-                    self._messages[value].is_certain = True
+                    self._messages[value].is_known_published = True
         predecessors = self._predecessors()
         for process, listener in self._listeners.items():
-            for violation in (*self._superfluous(listener), *self._missing(listener, predecessors, settled)):
+            for violation in (
+                *self._unexpected_deliveries(listener),
+                *self._missing_deliveries(listener, predecessors, settled),
+            ):
                 yield f"process {process} {violation}"
         try:
             TopologicalSorter(predecessors).prepare()
@@ -121,7 +124,7 @@ class _Topic:
             circle = [repr(node[0]) for node in error.args[1] if isinstance(node, tuple)]
             yield f"no order of publishing explains what was received when: see {', '.join(dict.fromkeys(circle))}"
 
-    def _superfluous(self, listener: _Listener) -> Iterator[str]:
+    def _unexpected_deliveries(self, listener: _Listener) -> Iterator[str]:
         """Yield a violation for each duplicate, unpublished or out-of-order message that `listener` received."""
         seen: set[Hashable] = set()
         last = -1
@@ -138,18 +141,20 @@ class _Topic:
                 last = index
             seen.add(value)
 
-    def _missing(self, listener: _Listener, predecessors: dict[Node, set[Node]], settled: bool) -> Iterator[str]:
+    def _missing_deliveries(
+        self, listener: _Listener, predecessors: dict[Node, set[Node]], settled: bool
+    ) -> Iterator[str]:
         """Yield a violation for each message that `listener` skipped, or never received in a settled history."""
-        if listener.opened is None:
+        if listener.opened_at is None:
             return
         received = {value for value, _, _ in listener.received}
         before = _ancestors(predecessors, [(value,) for value in received if value in self._messages])
         for value, message in self._messages.items():
-            if value in received or not message.is_certain or message.begun < listener.opened:
+            if value in received or not message.is_known_published or message.invoked_at < listener.opened_at:
                 continue
             if (value,) in before:
                 yield f"never received {value!r}, but received a later message"
-            elif settled and listener.closed is None:
+            elif settled and listener.closed_at is None:
                 yield f"never received {value!r}"
 
     def _predecessors(self) -> dict[Node, set[Node]]:
@@ -161,10 +166,10 @@ class _Topic:
         """
         graph: dict[Node, set[Node]] = {}
         for value, message in self._messages.items():
-            graph.setdefault((value,), set()).add(message.begun)
-            graph.setdefault(message.begun, set())
-            if message.ended is not None:
-                graph.setdefault(message.ended, set()).add((value,))
+            graph.setdefault((value,), set()).add(message.invoked_at)
+            graph.setdefault(message.invoked_at, set())
+            if message.acknowledged_at is not None:
+                graph.setdefault(message.acknowledged_at, set()).add((value,))
         for listener in self._listeners.values():
             last: Node | None = None
             for value, place, _ in {each[0]: each for each in reversed(listener.received)}.values():
@@ -194,7 +199,7 @@ def _ancestors(predecessors: dict[Node, set[Node]], nodes: list[Node]) -> set[No
 RETRY_SECONDS = 0.2
 
 
-class Hearing:
+class ListenerRecorder:
     """Records a listener in a history: `listen`, then a `receive` for each value, and finally `close`.
 
     Values that arrive before `listen` has completed are buffered, and recorded after it.
@@ -202,7 +207,7 @@ class Hearing:
 
     def __init__(self, recorder: Recorder, path: str) -> None:
         self._caller = recorder.caller(path)
-        self._waiting: list[Any] = []
+        self._early_values: list[Any] = []
         self._is_open = self._is_closed = False
 
     async def open(self, listen: Callable[[], Awaitable[Any]], **options: Any) -> Any:
@@ -213,29 +218,29 @@ class Hearing:
         """
         while True:
             try:
-                return await self.begin(listen, **options)
+                return await self.try_open(listen, **options)
             except CopycatError:
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def begin(self, listen: Callable[[], Awaitable[Any]], **options: Any) -> Any:
+    async def try_open(self, listen: Callable[[], Awaitable[Any]], **options: Any) -> Any:
         """Call and record `listen` once, and return its result. Its exceptions propagate."""
         answer = await self._caller.record("listen", listen, **options)
         self._is_open = True
-        waiting, self._waiting = self._waiting, []
+        waiting, self._early_values = self._early_values, []
         for value in waiting:
-            self._receive(value)
+            self._record_receive(value)
         if self._is_closed:
             self._caller.invoke("close")
         return answer
 
-    def take(self, value: Any) -> None:
+    def on_value(self, value: Any) -> None:
         """Record that the listener received `value`."""
         if self._is_closed:
             return
         if self._is_open:
-            self._receive(value)
+            self._record_receive(value)
         else:
-            self._waiting.append(value)
+            self._early_values.append(value)
 
     def close(self) -> None:
         """Record that the listener need not receive any further values."""
@@ -243,6 +248,6 @@ class Hearing:
             self._caller.invoke("close")
         self._is_closed = True
 
-    def _receive(self, value: Any) -> None:
+    def _record_receive(self, value: Any) -> None:
         self._caller.invoke("receive")
         self._caller.ok(value)

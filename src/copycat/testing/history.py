@@ -152,10 +152,10 @@ class History:
     facts: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        calls = OpenCalls()
+        calls = EventOrderValidator()
         for line, event in enumerate(self.events, 2):
             try:
-                calls.take(event)
+                calls.add_event(event)
             except HistoryError as error:
                 raise HistoryError(str(error), line=line) from None
 
@@ -164,7 +164,7 @@ class History:
 
     def write(self, path: str | Path) -> None:
         """Write the history to `path`, replacing any existing file."""
-        lines = [header(self.facts), *(event.to_json() for event in self.events)]
+        lines = [header_line(self.facts), *(event.to_json() for event in self.events)]
         Path(path).write_text("\n".join(lines) + "\n", encoding="utf-8")
 
     def only(self, *resources: str) -> "History":
@@ -231,15 +231,15 @@ def parse(data: bytes) -> History:
         HistoryError: If the data is not a valid history. The message names the line.
     """
     lines = data.split(b"\n")
-    if not _is_whole(lines[-1]):
+    if not _is_complete_line(lines[-1]):
         lines.pop()  # a truncated line, or the empty text after the final newline
     if not lines:
         raise HistoryError(f'the file is empty; the first line of a history is {{"format": "{FORMAT}"}}', line=1)
-    facts = _header(lines[0])
+    facts = _parse_header(lines[0])
     events = []
     for number, line in enumerate(lines[1:], 2):
         try:
-            events.append(_event(_object(line)))
+            events.append(_parse_event(_parse_json_object(line)))
         except ValueError as error:
             raise HistoryError(str(error), line=number) from None
     return History(tuple(events), facts)
@@ -265,7 +265,7 @@ def join(*histories: History) -> History:
     return History(tuple(merge(*streams, key=lambda event: (event.time, event.type != INVOKE))), facts)
 
 
-def header(facts: Mapping[str, Any]) -> str:
+def header_line(facts: Mapping[str, Any]) -> str:
     """Return the first line of a history file, without a newline.
 
     Raises:
@@ -276,7 +276,7 @@ def header(facts: Mapping[str, Any]) -> str:
     return json.dumps({"format": FORMAT, **facts})
 
 
-def frozen(value: Any) -> Any:
+def to_hashable(value: Any) -> Any:
     """Convert a value to the hashable, JSON-compatible form that checkers use.
 
     Lists become tuples, and dicts become sorted tuples of pairs. NaN, infinities and other values that JSON cannot
@@ -287,64 +287,67 @@ def frozen(value: Any) -> Any:
     if isinstance(value, float):
         return value if value - value == 0 else repr(value)
     if isinstance(value, list | tuple):
-        return tuple(frozen(each) for each in value)
+        return tuple(to_hashable(each) for each in value)
     if isinstance(value, dict):
-        return tuple(sorted(((str(key), frozen(each)) for key, each in value.items()), key=lambda pair: pair[0]))
+        return tuple(sorted(((str(key), to_hashable(each)) for key, each in value.items()), key=lambda pair: pair[0]))
     return repr(value)
 
 
-class OpenCalls:
+class EventOrderValidator:
     """Tracks the open operation of each process in a history, and rejects events that are out of order."""
 
     def __init__(self) -> None:
-        self._time = 0
-        self._open: dict[int | str, Event] = {}
-        self._ended: set[int | str] = set()
+        self._last_time = 0
+        self._open_invocations: dict[int | str, Event] = {}
+        self._retired_processes: set[int | str] = set()
 
-    def take(self, event: Event) -> None:
+    def add_event(self, event: Event) -> None:
         """Validate and record the next event.
 
         Raises:
             HistoryError: If the event is inconsistent with the earlier events.
         """
-        if event.time < self._time:
-            raise HistoryError(f"time goes back from {self._time} to {event.time}")
-        self._time = event.time
+        if event.time < self._last_time:
+            raise HistoryError(f"time goes back from {self._last_time} to {event.time}")
+        self._last_time = event.time
         process = event.process
         if process == NEMESIS:
             if event.type != INFO:
                 raise HistoryError(f"the nemesis has lines of type {INFO} only, not {event.type}")
             return
-        begun = self._open.get(process)
-        if process in self._ended:
+        begun = self._open_invocations.get(process)
+        if process in self._retired_processes:
             raise HistoryError(f"process {process} is used again after {INFO}; continue with a number of its own")
         if event.type == INVOKE:
             if begun is not None:
                 raise HistoryError(f"process {process} invokes {event.f} while its {begun.f} is open")
-            self._open[process] = event
+            self._open_invocations[process] = event
             return
         if begun is None:
             raise HistoryError(f"process {process} ends {event.f} without having invoked it")
         if (begun.f, begun.resource, begun.key) != (event.f, event.resource, event.key):
-            raise HistoryError(f"process {process} ends {_named(event)}, but what it has open is {_named(begun)}")
-        del self._open[process]
+            raise HistoryError(
+                f"process {process} ends {_describe_operation(event)}, but what it has open is "
+                f"{_describe_operation(begun)}"
+            )
+        del self._open_invocations[process]
         if event.type == INFO:
-            self._ended.add(process)
+            self._retired_processes.add(process)
 
 
 # -- reading a line ----------------------------------------------------------------------------------------------------
 
 
-def _is_whole(line: bytes) -> bool:
+def _is_complete_line(line: bytes) -> bool:
     """Return whether a final line without a newline is nevertheless a complete JSON object."""
     try:
-        _object(line)
+        _parse_json_object(line)
     except ValueError:
         return False
     return True
 
 
-def _object(line: bytes) -> dict[str, Any]:
+def _parse_json_object(line: bytes) -> dict[str, Any]:
     try:
         value = json.loads(line.decode("utf-8"))
     except (ValueError, RecursionError) as error:
@@ -354,9 +357,9 @@ def _object(line: bytes) -> dict[str, Any]:
     return value
 
 
-def _header(line: bytes) -> dict[str, Any]:
+def _parse_header(line: bytes) -> dict[str, Any]:
     try:
-        facts = _object(line)
+        facts = _parse_json_object(line)
     except ValueError as error:
         raise HistoryError(str(error), line=1) from None
     found = facts.pop("format", None)
@@ -365,39 +368,44 @@ def _header(line: bytes) -> dict[str, Any]:
     return facts
 
 
-def _event(facts: dict[str, Any]) -> Event:
+def _parse_event(facts: dict[str, Any]) -> Event:
     process: Any = facts.get("process")
-    if process != NEMESIS and not _is_count(process):
+    if process != NEMESIS and not _is_non_negative_int(process):
         raise ValueError(f'process must be a number from 0 on, or "{NEMESIS}", not {process!r}')
     kind = facts.get("type")
     if kind not in TYPES:
         raise ValueError(f"type must be one of {', '.join(TYPES)}, not {kind!r}")
-    _demand("time", facts.get("time"), "a whole number from 0 on", _is_count)
-    _demand("f", facts.get("f"), "text, and not empty", lambda value: isinstance(value, str) and value)
-    _demand("resource", facts.get("resource", ""), "text", lambda value: isinstance(value, str))
-    _demand("error", facts.get("error"), "text", lambda value: value is None or isinstance(value, str))
-    _demand("index", facts.get("index"), "a whole number from 0 on", lambda value: value is None or _is_count(value))
+    _validate_field("time", facts.get("time"), "a whole number from 0 on", _is_non_negative_int)
+    _validate_field("f", facts.get("f"), "text, and not empty", lambda value: isinstance(value, str) and value)
+    _validate_field("resource", facts.get("resource", ""), "text", lambda value: isinstance(value, str))
+    _validate_field("error", facts.get("error"), "text", lambda value: value is None or isinstance(value, str))
+    _validate_field(
+        "index",
+        facts.get("index"),
+        "a whole number from 0 on",
+        lambda value: value is None or _is_non_negative_int(value),
+    )
     return Event(
         time=facts["time"],
         process=process,
         type=kind,
         f=facts["f"],
         resource=facts.get("resource", ""),
-        key=frozen(facts.get("key")),
-        value=frozen(facts.get("value", UNSTATED if kind == OK else None)),
+        key=to_hashable(facts.get("key")),
+        value=to_hashable(facts.get("value", UNSTATED if kind == OK else None)),
         index=facts.get("index"),
         error=facts.get("error"),
     )
 
 
-def _demand(name: str, value: Any, kind: str, is_right: Callable[[Any], object]) -> None:
-    if not is_right(value):
-        raise ValueError(f"{name} must be {kind}, not {value!r}")
+def _validate_field(name: str, value: Any, expected: str, is_valid: Callable[[Any], object]) -> None:
+    if not is_valid(value):
+        raise ValueError(f"{name} must be {expected}, not {value!r}")
 
 
-def _is_count(value: Any) -> bool:
+def _is_non_negative_int(value: Any) -> bool:
     return type(value) is int and value >= 0
 
 
-def _named(event: Event) -> str:
+def _describe_operation(event: Event) -> str:
     return " ".join(str(each) for each in (event.f, event.resource, event.key) if each not in ("", None))

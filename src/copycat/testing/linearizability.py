@@ -32,19 +32,19 @@ from copycat.testing.history import UNSTATED, History, HistoryError, Operation
 S = TypeVar("S", bound=Hashable)
 
 STEPS_MAX: Final = 1_000_000  # takes a second or two, and at most a few hundred megabytes
-SHOWN_MAX: Final = 5  # in an explanation
+OPERATIONS_SHOWN_MAX: Final = 5  # in an explanation
 
 
-class _Answer(enum.Enum):
+class _StepResult(enum.Enum):
     IMPOSSIBLE = "impossible"
 
 
-IMPOSSIBLE: Final = _Answer.IMPOSSIBLE
+IMPOSSIBLE: Final = _StepResult.IMPOSSIBLE
 """The value that `Model.step` returns if an operation cannot produce its recorded result in the given state."""
 
-Impossible: TypeAlias = Literal[_Answer.IMPOSSIBLE]
+Impossible: TypeAlias = Literal[_StepResult.IMPOSSIBLE]
 
-Line: TypeAlias = "tuple[int, Line] | None"  # a linked list of the ordered operations, last first
+MoveChain: TypeAlias = "tuple[int, MoveChain] | None"  # a linked list of the ordered operations, last first
 
 
 class Whole(enum.Enum):
@@ -145,10 +145,10 @@ class Failure(Generic[S]):
     described: str
 
     def __str__(self) -> str:
-        lines = [f"{_name(self.part)}: no order of its {self.total} operations explains their results."]
+        lines = [f"{_describe_partition(self.part)}: no order of its {self.total} operations explains their results."]
         if self.order:
             lines.append(f"The order that gets furthest has {len(self.order)} of them. It ends with")
-            lines += [f"    {each}" for each in self.order[-SHOWN_MAX:]]
+            lines += [f"    {each}" for each in self.order[-OPERATIONS_SHOWN_MAX:]]
             lines.append(f"and leaves {self.described}. What would have to be next, and cannot be:")
         else:
             lines.append(f"At first there is {self.described}. What would have to be first, and cannot be:")
@@ -182,7 +182,7 @@ class Verdict:
     def explanation(self) -> str:
         """A human-readable explanation of the verdict."""
         lines = [str(each) for each in self.failures]
-        lines += [f"{_name(each)}: undecided, because the steps have run out" for each in self.undecided]
+        lines += [f"{_describe_partition(each)}: undecided, because the steps have run out" for each in self.undecided]
         if not lines:
             lines.append(f"{self.operations} operations in {self.parts} parts are linearizable")
         return "\n".join(lines)
@@ -202,7 +202,7 @@ def check(history: History | Iterable[Operation], model: Model[S], *, steps_max:
     failures = []
     undecided = []
     steps = 0
-    parts = _parts(wanted, model)
+    parts = _partition_operations(wanted, model)
     for part, members in parts.items():
         search = _Search(members, model, steps_max)
         found = search.run()
@@ -224,7 +224,7 @@ def check(history: History | Iterable[Operation], model: Model[S], *, steps_max:
     )
 
 
-def _parts(operations: list[Operation], model: Model[S]) -> dict[tuple[str, Hashable], list[Operation]]:
+def _partition_operations(operations: list[Operation], model: Model[S]) -> dict[tuple[str, Hashable], list[Operation]]:
     """Group the operations by resource and partition key, preserving their order."""
     keys = [model.partition(each) for each in operations]
     undivided = {each.resource for each, key in zip(operations, keys, strict=True) if key is WHOLE}
@@ -246,33 +246,33 @@ class _Search(Generic[S]):
     def __init__(self, operations: list[Operation], model: Model[S], steps_max: int) -> None:
         self.steps = 0
         self._model = model
-        self._safe = model.reads | model.early
+        self._no_backtrack_operations = model.reads | model.early
         self._steps_max = steps_max
-        self._known = [each for each in operations if each.ended is not None]
-        self._ends = [each.ended for each in operations if each.ended is not None]
-        self._unknown = [each for each in operations if each.ended is None]
-        self._twins = _twins(self._unknown)
-        count = len(self._known)
+        self._completed = [each for each in operations if each.ended is not None]
+        self._completion_positions = [each.ended for each in operations if each.ended is not None]
+        self._indeterminate = [each for each in operations if each.ended is None]
+        self._previous_equivalent = _find_previous_equivalents(self._indeterminate)
+        count = len(self._completed)
         # The circular linked list of unordered operations. Its sentinel node has the number `count`.
-        self._after = [*range(1, count + 1), 0]
-        self._before = [count, *range(count)]
-        self._furthest = (-1, -1)  # the completion that blocked the best order, and that order's length
-        self._dead_end: tuple[S, Line, list[int]]
+        self._next_links = [*range(1, count + 1), 0]
+        self._previous_links = [count, *range(count)]
+        self._furthest_progress = (-1, -1)  # the completion that blocked the best order, and that order's length
+        self._dead_end: tuple[S, MoveChain, list[int]]
 
     def run(self) -> Conclusion:
         """Run the search, and count its steps in `steps`."""
         step = self._model.step
-        known = self._known
-        unknown = self._unknown
+        known = self._completed
+        unknown = self._indeterminate
         count = left = len(known)
         state = self._model.initial()
         low = 0
         mask = 0
         extra = 0
         seen: dict[tuple[int, int, S], list[int]] = {(low, mask, state): [extra]}
-        line: Line = None
-        back: list[tuple[int, S, int, int, int, Line, Iterator[int]]] = []  # the backtracking stack
-        moves = iter(self._moves(extra))
+        line: MoveChain = None
+        back: list[tuple[int, S, int, int, int, MoveChain, Iterator[int]]] = []  # the backtracking stack
+        moves = iter(self._candidate_moves(extra))
         while left:
             for move in moves:
                 self.steps += 1
@@ -293,68 +293,68 @@ class _Search(Generic[S]):
                 if any(each & used == each for each in before):
                     continue
                 before.append(used)
-                if self._operation(move).f in self._safe:
+                if self._operation(move).f in self._no_backtrack_operations:
                     moves = iter(())  # if any valid order exists, one continues with this move
                 back.append((move, state, low, mask, extra, line, moves))
                 (low, mask, state), extra, line = place, used, (move, line)
                 if move < count:
-                    self._take(move)
+                    self._unlink(move)
                     left -= 1
-                moves = iter(self._moves(extra))
+                moves = iter(self._candidate_moves(extra))
                 break
             else:
-                self._note(state, extra, line, len(back))
+                self._record_dead_end(state, extra, line, len(back))
                 if not back:
                     return Conclusion.NOT_LINEARIZABLE
                 move, state, low, mask, extra, line, moves = back.pop()
                 if move < count:
-                    self._put_back(move)
+                    self._relink(move)
                     left += 1
         return Conclusion.LINEARIZABLE
 
-    def _moves(self, extra: int) -> list[int]:
+    def _candidate_moves(self, extra: int) -> list[int]:
         """Return the candidates for the next operation, with those of unknown outcome last.
 
         A candidate must have been invoked before the earliest completion among the unordered operations.
         """
-        known = self._known
+        known = self._completed
         moves = []
         end = None
         count = len(known)
-        move = self._after[count]
+        move = self._next_links[count]
         while move != count and (end is None or known[move].begun < end):
             moves.append(move)
-            end = self._ends[move] if end is None else min(end, self._ends[move])
-            move = self._after[move]
+            end = self._completion_positions[move] if end is None else min(end, self._completion_positions[move])
+            move = self._next_links[move]
         if late := self._model.late:
-            moves = [each for each in moves if self._ends[each] == end or known[each].f not in late]
-        for number, operation in enumerate(self._unknown):
+            moves = [each for each in moves if self._completion_positions[each] == end or known[each].f not in late]
+        for number, operation in enumerate(self._indeterminate):
             if end is None or operation.begun > end:
                 break
-            twin = self._twins[number]
+            twin = self._previous_equivalent[number]
             if not extra >> number & 1 and (twin is None or extra >> twin & 1):
                 moves.append(count + number)
         return moves
 
-    def _take(self, move: int) -> None:
-        before = self._before[move]
-        after = self._after[move]
-        self._after[before], self._before[after] = after, before
+    def _unlink(self, move: int) -> None:
+        before = self._previous_links[move]
+        after = self._next_links[move]
+        self._next_links[before], self._previous_links[after] = after, before
 
-    def _put_back(self, move: int) -> None:
-        self._after[self._before[move]] = self._before[self._after[move]] = move
+    def _relink(self, move: int) -> None:
+        self._next_links[self._previous_links[move]] = self._previous_links[self._next_links[move]] = move
 
-    def _note(self, state: S, extra: int, line: Line, length: int) -> None:
+    def _record_dead_end(self, state: S, extra: int, line: MoveChain, length: int) -> None:
         """Record this dead end if it is the furthest so far, by completions passed and then by length."""
-        moves = self._moves(extra)
-        end = min(self._ends[move] for move in moves if move < len(self._known))
-        if (end, length) > self._furthest:
-            self._furthest = (end, length)
+        moves = self._candidate_moves(extra)
+        end = min(self._completion_positions[move] for move in moves if move < len(self._completed))
+        if (end, length) > self._furthest_progress:
+            self._furthest_progress = (end, length)
             self._dead_end = (state, line, moves)
 
     def _operation(self, move: int) -> Operation:
-        count = len(self._known)
-        return self._known[move] if move < count else self._unknown[move - count]
+        count = len(self._completed)
+        return self._completed[move] if move < count else self._indeterminate[move - count]
 
     def failure(self, part: tuple[str, Hashable]) -> Failure[S]:
         """Build the counterexample after `run` has found no valid order."""
@@ -371,13 +371,13 @@ class _Search(Generic[S]):
             order=tuple(reversed(order)),
             state=state,
             stuck=tuple(stuck),
-            total=len(self._known) + len(self._unknown),
+            total=len(self._completed) + len(self._indeterminate),
             reasons=tuple(self._model.expected(state, each) for each in stuck),
             described=self._model.describe(state),
         )
 
 
-def _twins(operations: list[Operation]) -> list[int | None]:
+def _find_previous_equivalents(operations: list[Operation]) -> list[int | None]:
     """Return, for each operation, the index of the nearest earlier identical operation, or None.
 
     The earlier operation can always be used in place of the later one.
@@ -391,6 +391,6 @@ def _twins(operations: list[Operation]) -> list[int | None]:
     return twins
 
 
-def _name(part: tuple[str, Hashable]) -> str:
+def _describe_partition(part: tuple[str, Hashable]) -> str:
     resource, key = part
     return " ".join(each for each in (resource, "" if key in (None, WHOLE) else repr(key)) if each) or "the history"

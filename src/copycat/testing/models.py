@@ -45,20 +45,20 @@ class MapModel(Model[MapState]):
             case "get":
                 return previous, state
             case "put":
-                return previous, _with(state, key, previous, argument)
+                return previous, _replace_entry(state, key, previous, argument)
             case "put_if_absent":
-                return previous, state if previous is not None else _with(state, key, None, argument)
+                return previous, state if previous is not None else _replace_entry(state, key, None, argument)
             case "replace":
-                return previous, state if previous is None else _with(state, key, previous, argument)
+                return previous, state if previous is None else _replace_entry(state, key, previous, argument)
             case "replace_value" | "cas":
-                old, new = _pair(operation)
+                old, new = _argument_pair(operation)
                 is_so = previous is not None and previous == old
-                return is_so, _with(state, key, previous, new) if is_so else state
+                return is_so, _replace_entry(state, key, previous, new) if is_so else state
             case "remove":
-                return previous, _with(state, key, previous, None)
+                return previous, _replace_entry(state, key, previous, None)
             case "remove_value":
                 is_so = previous is not None and previous == argument
-                return is_so, _with(state, key, previous, None) if is_so else state
+                return is_so, _replace_entry(state, key, previous, None) if is_so else state
             case "contains_key":
                 return previous is not None, state
             case "contains_value":
@@ -72,7 +72,7 @@ class MapModel(Model[MapState]):
         raise self.stranger(operation)
 
 
-def _pair(operation: Operation) -> tuple[Any, Any]:
+def _argument_pair(operation: Operation) -> tuple[Any, Any]:
     """Return the two arguments of an operation such as compare-and-set."""
     match operation.argument:
         case (old, new):
@@ -80,7 +80,7 @@ def _pair(operation: Operation) -> tuple[Any, Any]:
     raise HistoryError(f"{operation}: its value must be a list of the expected and the new value")
 
 
-def _with(state: MapState, key: Hashable, previous: Any, value: Any) -> MapState:
+def _replace_entry(state: MapState, key: Hashable, previous: Any, value: Any) -> MapState:
     """Return the map with `value` instead of `previous` at `key`. None stands for a missing entry."""
     if previous is not None:
         state -= {(key, previous)}
@@ -111,7 +111,7 @@ class ValueModel(Model[Any]):
             case "get_and_set":
                 return state, operation.argument
             case "compare_and_set" | "cas":
-                expected, new = _pair(operation)
+                expected, new = _argument_pair(operation)
                 return (True, new) if state == expected else (False, state)
         raise self.stranger(operation)
 
@@ -182,7 +182,7 @@ class SetModel(Model[frozenset[Hashable]]):
 
 
 FREE: Final = 0
-MAYBE: Final = -1
+MAYBE_HELD: Final = -1
 
 LockState = tuple[int, int]  # the holder's fencing token, FREE or MAYBE_HELD, and the last known token
 
@@ -209,7 +209,7 @@ class LockModel(Model[LockState]):
 
     def describe(self, state: LockState) -> str:
         holder, last = state
-        words = {FREE: "a free lock", MAYBE: "a lock that may be held"}
+        words = {FREE: "a free lock", MAYBE_HELD: "a lock that may be held"}
         return f"{words.get(holder, f'a lock held by token {holder}')}, after token {last}"
 
     def step(self, state: LockState, operation: Operation) -> LockState | Impossible:
@@ -223,13 +223,13 @@ class LockModel(Model[LockState]):
                     # A `try_lock` with an unknown result may simply have been refused.
                     return state if operation.f == "try_lock" and result is UNSTATED else IMPOSSIBLE
                 if result is UNSTATED:
-                    return MAYBE, last
+                    return MAYBE_HELD, last
                 if not isinstance(result, int):
                     raise HistoryError(f"{operation}: the result of a grant is its token")
                 return (result, result) if result > last else IMPOSSIBLE
             case "unlock":
                 token = operation.argument
-                held = token == holder or (holder == MAYBE and token > last)
+                held = token == holder or (holder == MAYBE_HELD and token > last)
                 if result is False:
                     return IMPOSSIBLE if token == holder else state
                 if held:
@@ -237,11 +237,11 @@ class LockModel(Model[LockState]):
                 return state if result is UNSTATED else IMPOSSIBLE
             case "lost":
                 token = operation.argument
-                if token == holder or (holder == MAYBE and token > last):
+                if token == holder or (holder == MAYBE_HELD and token > last):
                     return FREE, token
                 return IMPOSSIBLE
             case "is_locked":
-                if result is UNSTATED or holder == MAYBE:
+                if result is UNSTATED or holder == MAYBE_HELD:
                     return state
                 return state if result == (holder != FREE) else IMPOSSIBLE
         raise self.stranger(operation)
@@ -281,7 +281,7 @@ class SemaphoreModel(Model[SemaphoreState]):
             case "lock" if operation.result is UNSTATED:
                 return state
             case "lock":
-                permits, limit = _pair(operation)
+                permits, limit = _argument_pair(operation)
                 if not isinstance(operation.result, int):
                     raise HistoryError(f"{operation}: the result of a grant is its token")
                 if operation.result <= last or permits + sum(each for _, each in held) > limit:
@@ -303,8 +303,8 @@ class SemaphoreModel(Model[SemaphoreState]):
         return "that token holds permits" if operation.result is False else "that token holds none"
 
 
-Taken = frozenset[tuple[int, Hashable]]  # token and item
-QueueState = tuple[frozenset[Hashable], Taken, int]  # waiting items, held items, and the last known token
+HeldItems = frozenset[tuple[int, Hashable]]  # token and item
+QueueState = tuple[frozenset[Hashable], HeldItems, int]  # waiting items, held items, and the last known token
 
 
 class QueueModel(Model[QueueState]):
@@ -348,7 +348,7 @@ class QueueModel(Model[QueueState]):
                     return IMPOSSIBLE
                 return waiting - {item}, held | {(token, item)}, token
             case "hand_on":
-                token, items = _pair(operation)
+                token, items = _argument_pair(operation)
                 ended = {each for each in held if each[0] == token}
                 return (waiting.union(items), held - ended, last) if ended else IMPOSSIBLE
             case "done" | "back" | "lost":

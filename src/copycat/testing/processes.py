@@ -19,23 +19,23 @@ from pathlib import Path
 from typing import Any
 
 from copycat.errors import CopycatError
-from copycat.raft.inquiry import Answers, ask_all, summary
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, summary
 from copycat.raft.protocol.members import Member
 
 LOOPBACK = "127.0.0.1"
-PREFIX = "COPYCAT_"
+ENVIRONMENT_PREFIX = "COPYCAT_"
 PORTS = range(20_000, 32_000)
 """The ports that test servers may use.
 
 They are below the ephemeral ports (from 32,768 on Linux and 49,152 on macOS), so that no outgoing connection takes the
 port of a server that is down.
 """
-PORTS_EACH = 200
+PORTS_PER_PROCESS = 200
 """The number of ports that each process reserves, and hands out round-robin."""
 
 POLL_S = 0.05
-PATIENCE_S = 30.0
-ANSWER_S = 1.0  # a server that takes longer to report its status counts as unreachable
+WAIT_TIMEOUT_S = 30.0
+STATUS_TIMEOUT_S = 1.0  # a server that takes longer to report its status counts as unreachable
 LOG_BYTES_SHOWN = 2000
 
 
@@ -47,8 +47,8 @@ class LocalCluster:
     """Server processes named "a", "b", "c" …, each with a data directory and a log file under `directory`."""
 
     _popen: Callable[..., "subprocess.Popen[bytes]"] = subprocess.Popen
-    _patience_s = PATIENCE_S
-    _answer_s = ANSWER_S
+    _wait_timeout_s = WAIT_TIMEOUT_S
+    _status_timeout_s = STATUS_TIMEOUT_S
 
     def __init__(self, directory: Path, size: int = 3) -> None:
         self.directory = directory
@@ -114,9 +114,9 @@ class LocalCluster:
 
     # -- waiting -----------------------------------------------------------------------------------------------------
 
-    async def answers(self) -> Answers:
+    async def query_statuses(self) -> StatusByMember:
         """Request the status of every server."""
-        return await ask_all(list(self.members.values()), timeout=self._answer_s)
+        return await fetch_cluster_status(list(self.members.values()), timeout=self._status_timeout_s)
 
     async def wait_for_leader(self, names: Iterable[str] | None = None) -> dict[str, Any]:
         """Wait until the named servers, by default all, agree on a leader, and return the cluster's status summary.
@@ -127,7 +127,7 @@ class LocalCluster:
         wanted = list(names if names is not None else self.members)
 
         async def settled() -> dict[str, Any] | None:
-            cluster = summary(await self.answers())
+            cluster = summary(await self.query_statuses())
             leaders = {cluster["members"][name].get("leader") for name in wanted}
             return cluster if cluster["leader"] in wanted and leaders == {cluster["leader"]} else None
 
@@ -140,23 +140,23 @@ class LocalCluster:
             ClusterError: If the wait times out, or a server exits.
         """
         try:
-            async with asyncio.timeout(self._patience_s):
+            async with asyncio.timeout(self._wait_timeout_s):
                 while (found := await probe()) is None:
                     self._check_alive()
                     await asyncio.sleep(POLL_S)
                 return found
         except TimeoutError as error:
             raise ClusterError(
-                f"timed out after {self._patience_s:g} s of waiting for {what}{self._logs(self._processes)}"
+                f"timed out after {self._wait_timeout_s:g} s of waiting for {what}{self._log_tails(self._processes)}"
             ) from error
 
     def _check_alive(self) -> None:
         ended = {name: process.returncode for name, process in self._processes.items() if process.poll() is not None}
         if ended:
             statuses = ", ".join(f"{name} with exit status {status}" for name, status in ended.items())
-            raise ClusterError(f"servers ended by themselves: {statuses}{self._logs(ended)}")
+            raise ClusterError(f"servers ended by themselves: {statuses}{self._log_tails(ended)}")
 
-    def _logs(self, names: Iterable[str]) -> str:
+    def _log_tails(self, names: Iterable[str]) -> str:
         """Return the last lines of the named servers' logs, for an error message."""
         logs = ""
         for name in names:
@@ -167,7 +167,7 @@ class LocalCluster:
 
 def clean_environment() -> dict[str, str]:
     """Return this process's environment without the `COPYCAT_` variables, which child processes must not inherit."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
+    return {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
 
 
 def free_ports(count: int) -> list[int]:
@@ -179,37 +179,37 @@ def free_ports(count: int) -> list[int]:
     Raises:
         ClusterError: If not enough ports are available.
     """
-    return _own_ports(os.getpid()).take(count)
+    return _port_range_for_process(os.getpid()).take(count)
 
 
 @cache
-def _own_ports(_process_id: int) -> "_OwnPorts":
+def _port_range_for_process(_process_id: int) -> "_ReservedPortRange":
     """Return this process's reserved port range. It is cached by process id, so a forked child reserves its own."""
-    return _OwnPorts()
+    return _ReservedPortRange()
 
 
-class _OwnPorts:
+class _ReservedPortRange:
     """A range within PORTS that one process reserves by binding the range's first port number for UDP."""
 
     def __init__(self) -> None:
-        self._claim = socket.socket(type=socket.SOCK_DGRAM)
-        firsts = PORTS[::PORTS_EACH]
+        self._reservation_socket = socket.socket(type=socket.SOCK_DGRAM)
+        firsts = PORTS[::PORTS_PER_PROCESS]
         for first in random.sample(firsts, len(firsts)):
             try:
-                self._claim.bind((LOOPBACK, first))
+                self._reservation_socket.bind((LOOPBACK, first))
             except OSError:
                 continue
-            self._ports = deque(range(first, first + PORTS_EACH))
-            atexit.register(self._claim.close)  # avoids a ResourceWarning at exit
+            self._ports = deque(range(first, first + PORTS_PER_PROCESS))
+            atexit.register(self._reservation_socket.close)  # avoids a ResourceWarning at exit
             return
-        self._claim.close()
+        self._reservation_socket.close()
         raise ClusterError(
             f"{len(firsts)} processes use the ports from {PORTS.start} to {PORTS.stop - 1} on {LOOPBACK}"
         )
 
     def take(self, count: int) -> list[int]:
         found: list[int] = []
-        for _ in range(PORTS_EACH):
+        for _ in range(PORTS_PER_PROCESS):
             if len(found) == count:
                 break
             port = self._ports[0]
@@ -221,5 +221,5 @@ class _OwnPorts:
                     continue
             found.append(port)
         if len(found) < count:
-            raise ClusterError(f"there are no {count} free ports among {PORTS_EACH} on {LOOPBACK}")
+            raise ClusterError(f"there are no {count} free ports among {PORTS_PER_PROCESS} on {LOOPBACK}")
         return found

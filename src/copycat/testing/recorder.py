@@ -23,11 +23,11 @@ from copycat.testing.history import (
     OK,
     UNSTATED,
     Event,
+    EventOrderValidator,
     History,
     HistoryError,
-    OpenCalls,
-    frozen,
-    header,
+    header_line,
+    to_hashable,
 )
 from copycat.util.clock import Clock, SystemClock
 
@@ -57,13 +57,13 @@ class Recorder:
         **facts: Any,
     ) -> None:
         self._clock = clock if clock is not None else SystemClock()
-        self._next = first
-        self._step = step
+        self._next_process = first
+        self._process_step = step
         self._facts = facts
-        self._open_calls = OpenCalls()
+        self._validator = EventOrderValidator()
         self._events: list[Event] = []
         self._lock = threading.Lock()  # keeps the lines in timestamp order
-        first_line = header(facts)
+        first_line = header_line(facts)
         self._file: TextIO | None = None
         if path is not None:
             self._file = open(path, "w", encoding="utf-8", buffering=1)  # noqa: SIM115 – this is its context manager
@@ -109,8 +109,8 @@ class Recorder:
         """
         with self._lock:
             time = round(self._clock.monotonic() * 1e9)
-            event = Event(time=time, key=frozen(key), value=frozen(value), **facts)
-            self._open_calls.take(event)
+            event = Event(time=time, key=to_hashable(key), value=to_hashable(value), **facts)
+            self._validator.add_event(event)
             if self._file is None:
                 self._events.append(event)
             else:
@@ -119,8 +119,8 @@ class Recorder:
     def new_process(self) -> int:
         """Return an unused process number."""
         with self._lock:
-            process = self._next
-            self._next += self._step
+            process = self._next_process
+            self._next_process += self._process_step
             return process
 
 
@@ -134,7 +134,7 @@ class Caller:
         self._recorder = recorder
         self._resource = resource
         self._process: int | None = None
-        self._open: dict[str, Any] | None = None
+        self._open_operation: dict[str, Any] | None = None
 
     async def record(
         self,
@@ -180,19 +180,19 @@ class Caller:
         path = self._resource if resource is None else resource
         about = {"process": self._process, "f": f, "resource": path, "key": key}
         self._recorder.take(type=INVOKE, value=value, **about)
-        self._open = about
+        self._open_operation = about
 
     def ok(self, value: Any = UNSTATED, *, index: int | None = None, error: str | None = None) -> None:
         """Record that the open operation took effect, with the result `value`, or UNSTATED if that is unknown."""
-        self._end(OK, value=value, index=index, error=error)
+        self._record_completion(OK, value=value, index=index, error=error)
 
     def fail(self, error: str | None = None) -> None:
         """Record that the open operation did not take effect, and never will."""
-        self._end(FAIL, error=error)
+        self._record_completion(FAIL, error=error)
 
     def info(self, error: str | None = None) -> None:
         """Record that the outcome of the open operation is unknown."""
-        self._end(INFO, error=error)
+        self._record_completion(INFO, error=error)
         self._process = None
 
     def failed(self, error: BaseException) -> None:
@@ -206,8 +206,8 @@ class Caller:
         else:
             self.info(words)
 
-    def _end(self, kind: str, **facts: Any) -> None:
-        about, self._open = self._open, None
+    def _record_completion(self, kind: str, **facts: Any) -> None:
+        about, self._open_operation = self._open_operation, None
         if about is None:
             raise HistoryError(f"{kind} ends an operation, and this caller has none open")
         self._recorder.take(type=kind, **about, **facts)

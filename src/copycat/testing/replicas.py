@@ -9,15 +9,15 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from copycat.errors import check
-from copycat.raft.machine.executor import Ended, LogExecutor, Machines, Outcome, Registered
+from copycat.raft.machine.executor import LogExecutor, Machines, Outcome, Registered, SessionTerminated
 from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.sessions import ServerSession
-from copycat.raft.protocol.entries import REGISTER, BlockKind, End, ItemKind, pack_item
+from copycat.raft.protocol.entries import REGISTER, BlockKind, ItemKind, SessionEndReason, pack_item
 from copycat.raft.protocol.wire import decode_operations, encode_msgpack, encode_results
 
 R = TypeVar("R", bound="Replica")
 
-FOR_EVER = 1 << 60
+ACK_EVERYTHING = 1 << 60
 SESSION_TIMEOUT_MS = 5_000
 
 
@@ -69,7 +69,7 @@ class ReplicatedLog(Generic[R]):
         self.blocks: list[Block] = []
         self.time = 1_000
         self.make = make
-        self._nonces = 0
+        self._nonce_count = 0
         self._on_published = on_published
 
     @property
@@ -93,13 +93,13 @@ class ReplicatedLog(Generic[R]):
         check(all(each == published[0] for each in published), "all replicas publish the same events", *published)
         if published[0] and self._on_published is not None:
             self._on_published(published[0])
-        return first[0] if first else Ended(0, End.UNKNOWN)
+        return first[0] if first else SessionTerminated(0, SessionEndReason.UNKNOWN)
 
     def advance(self, seconds: float) -> None:
         """Advance log time by `seconds`, and append ticks until all due timers have fired."""
         self.time += round(seconds * 1000)
         self.tick()
-        while self.replicas[0].executor.is_late:
+        while self.replicas[0].executor.has_overdue_timers:
             self.tick()
 
     def tick(self) -> None:
@@ -108,8 +108,8 @@ class ReplicatedLog(Generic[R]):
 
     def register(self) -> int:
         """Open a session, and return its id."""
-        self._nonces += 1
-        blob = REGISTER.pack(self._nonces.to_bytes(16, "big"), bytes(16), SESSION_TIMEOUT_MS)
+        self._nonce_count += 1
+        blob = REGISTER.pack(self._nonce_count.to_bytes(16, "big"), bytes(16), SESSION_TIMEOUT_MS)
         outcome = self.append(ItemKind.REGISTER, 0, 0, 0, 1, blob)
         if not isinstance(outcome, Registered):
             raise TypeError(outcome)
@@ -117,7 +117,7 @@ class ReplicatedLog(Generic[R]):
 
     def end(self, session: int, *, expired: bool = False) -> None:
         """Close a session, or expire it if `expired` is true."""
-        self.append(ItemKind.EXPIRE if expired else ItemKind.UNREGISTER, session, 0, FOR_EVER, 1, b"")
+        self.append(ItemKind.EXPIRE if expired else ItemKind.UNREGISTER, session, 0, ACK_EVERYTHING, 1, b"")
 
     def replay(self) -> R:
         """Create a new replica, apply the whole log to it, and return it."""

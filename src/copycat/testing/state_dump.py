@@ -18,7 +18,7 @@ from functools import cache
 from types import BuiltinMethodType, FunctionType, MethodType, NoneType
 from typing import Any, Final
 
-from copycat.io.msgpack import FLAT, LEAVES
+from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.host import MachineHost, ReplicaContext
@@ -27,22 +27,22 @@ from copycat.raft.machine.timers import Timer, Timers
 from copycat.raft.protocol import state_machine
 from copycat.raft.protocol.state_machine import Derived, StateMachine
 
-_IS: Any = object.__eq__
+_IDENTITY_EQ: Any = object.__eq__
 _type: Any = type  # hides from mypy that the class is a cache key, which it considers unhashable
-_CODE = (FunctionType, MethodType, BuiltinMethodType, type)
+_CODE_TYPES = (FunctionType, MethodType, BuiltinMethodType, type)
 
-KEPT_TWICE: Final = "(an object that stands elsewhere, too: freeze its class, or keep it once)"
+SHARED_OBJECT_HINT: Final = "(an object that stands elsewhere, too: freeze its class, or keep it once)"
 
 
 def dump(value: Any) -> Any:
     """Return a nested tuple that is equal for any two objects with the same types and contents."""
-    return _dump(value, _Seen())
+    return _dump(value, _VisitedObjects())
 
 
-class _Seen(dict[int, int]):
+class _VisitedObjects(dict[int, int]):
     """The objects that a dump has visited, as a mapping from `id` to visit order."""
 
-    has_foreign = False
+    has_opaque_object = False
 
 
 def differences(first: Any, second: Any, path: str = "") -> str:
@@ -59,24 +59,24 @@ def differences(first: Any, second: Any, path: str = "") -> str:
             found = "; ".join(part for part in parts if part)
             if found:
                 return found
-    return f"{path or 'the object'}: {_shown(first)} and {_shown(second)}"
+    return f"{path or 'the object'}: {_to_readable(first)} and {_to_readable(second)}"
 
 
-def _shown(dumped: Any) -> Any:
+def _to_readable(dumped: Any) -> Any:
     """Strip the type tags from a dump, to make it readable in an error message."""
     match dumped:
         case (("value", _), value):
             return value
         case (("items", _), *items):
-            return [_shown(item) for item in items]
+            return [_to_readable(item) for item in items]
         case (("pairs", _), *pairs):
-            return {_hashable(_shown(key)): _shown(value) for key, value in pairs}
+            return {_hashable(_to_readable(key)): _to_readable(value) for key, value in pairs}
         case (("members", _), members):
-            return {_hashable(_shown(member)) for member in members}
+            return {_hashable(_to_readable(member)) for member in members}
         case (("fields", name), *fields):
-            return f"{name}({', '.join(f'{field}={_shown(value)!r}' for field, value in fields)})"
+            return f"{name}({', '.join(f'{field}={_to_readable(value)!r}' for field, value in fields)})"
         case ("seen before", _):
-            return KEPT_TWICE
+            return SHARED_OBJECT_HINT
     return dumped
 
 
@@ -84,86 +84,91 @@ def _hashable(value: Any) -> Any:
     return value if value.__hash__ is not None else repr(value)
 
 
-def _dump(value: Any, seen: _Seen) -> Any:
-    return _way(_type(value))(value, seen)  # inlined in the loops below, for speed
+def _dump(value: Any, seen: _VisitedObjects) -> Any:
+    return _dumper_for_type(_type(value))(value, seen)  # inlined in the loops below, for speed
 
 
 @cache
-def _way(kind: Any) -> Callable[[Any, _Seen], Any]:
+def _dumper_for_type(cls: Any) -> Callable[[Any, _VisitedObjects], Any]:
     """Return the function that dumps instances of a class. It is cached, because a state has many objects."""
-    name = kind.__qualname__
+    name = cls.__qualname__
     mark = ("value", name)
-    if issubclass(kind, (int, str, bytes, NoneType)):
+    if issubclass(cls, (int, str, bytes, NoneType)):
         return lambda value, _: (mark, value)
-    if issubclass(kind, Enum):
+    if issubclass(cls, Enum):
         return lambda value, _: (mark, value.name)
-    if issubclass(kind, float):
+    if issubclass(cls, float):
         return lambda value, _: (mark, repr(value))  # makes NaNs equal, and distinguishes -0.0
-    if issubclass(kind, _CODE):
+    if issubclass(cls, _CODE_TYPES):
         return lambda value, _: ("code", getattr(value, "__qualname__", name))
-    if issubclass(kind, (MachineHost, ReplicaContext, Serializer)):
+    if issubclass(cls, (MachineHost, ReplicaContext, Serializer)):
         return lambda _, __: ("of the replica", name)
-    if issubclass(kind, ServerSession):
+    if issubclass(cls, ServerSession):
         return lambda session, _: ("session", session.id, session.is_open)
-    if issubclass(kind, Timers):
+    if issubclass(cls, Timers):
         return lambda timers, seen: (
             ("items", "timers"),
             timers.sequence,
-            *[_dump(timer, seen) for timer in timers.view()[0]],
+            *[_dump(timer, seen) for timer in timers.capture_pending()[0]],
         )
-    if issubclass(kind, Derived):
+    if issubclass(cls, Derived):
         return lambda _, __: ("derived", name)
-    if issubclass(kind, Timer):
+    if issubclass(cls, Timer):
         return _dump_timer
-    whole = _contents(kind, name)
-    return whole if _is_frozen(kind) else _once(whole)  # aliasing an immutable object is harmless
+    whole = _contents_dumper(cls, name)
+    return whole if _is_frozen(cls) else _with_alias_detection(whole)  # aliasing an immutable object is harmless
 
 
-def _once(whole: Callable[[Any, _Seen], Any]) -> Callable[[Any, _Seen], Any]:
+def _with_alias_detection(
+    dump_contents: Callable[[Any, _VisitedObjects], Any],
+) -> Callable[[Any, _VisitedObjects], Any]:
     """Wrap a dump function, so that further references to an already visited object are dumped as a marker."""
 
-    def dump(value: Any, seen: _Seen) -> Any:
+    def dump(value: Any, seen: _VisitedObjects) -> Any:
         identity = id(value)
         if identity in seen:
             return ("seen before", seen[identity])
         seen[identity] = len(seen)
-        return whole(value, seen)
+        return dump_contents(value, seen)
 
     return dump
 
 
-def _contents(kind: Any, name: str) -> Callable[[Any, _Seen], Any]:
-    if issubclass(kind, dict):
+def _contents_dumper(cls: Any, name: str) -> Callable[[Any, _VisitedObjects], Any]:
+    if issubclass(cls, dict):
         mark = ("pairs", name)
         return lambda value, seen: (
             mark,
-            *[(_way(_type(key))(key, seen), _way(_type(held))(held, seen)) for key, held in value.items()],
+            *[
+                (_dumper_for_type(_type(key))(key, seen), _dumper_for_type(_type(held))(held, seen))
+                for key, held in value.items()
+            ],
         )
-    if issubclass(kind, (list, tuple, deque)):
+    if issubclass(cls, (list, tuple, deque)):
         mark = ("items", name)
-        return lambda value, seen: (mark, *[_way(_type(held))(held, seen) for held in value])
-    if issubclass(kind, (set, frozenset)):
+        return lambda value, seen: (mark, *[_dumper_for_type(_type(held))(held, seen) for held in value])
+    if issubclass(cls, (set, frozenset)):
         mark = ("members", name)
-        return lambda value, seen: (mark, frozenset([_way(_type(held))(held, seen) for held in value]))
+        return lambda value, seen: (mark, frozenset([_dumper_for_type(_type(held))(held, seen) for held in value]))
     return _dump_fields
 
 
-def _dump_timer(timer: Timer, seen: _Seen) -> Any:
+def _dump_timer(timer: Timer, seen: _VisitedObjects) -> Any:
     called = (timer.target, timer.method, _dump(timer.arguments, seen))
-    return ("timer", timer.id, timer.waits, called, timer.due, timer.interval_ms)
+    return ("timer", timer.id, timer.is_pending, called, timer.due, timer.interval_ms)
 
 
-def _dump_fields(value: Any, seen: _Seen) -> Any:
+def _dump_fields(value: Any, seen: _VisitedObjects) -> Any:
     name = type(value).__qualname__
     fields = _fields(value)
     if fields is None:
         if _is_comparable(value):
             return ("value", name), value  # for example Decimal, UUID or datetime
-        seen.has_foreign = True
+        seen.has_opaque_object = True
         return "of another library", name
-    held = [(field, _way(_type(each))(each, seen)) for field, each in fields]
-    if seen.has_foreign and _has_own_snapshot(value):
-        held.append(("snapshot()", _dump(list(value.snapshot()), _Seen())))
+    held = [(field, _dumper_for_type(_type(each))(each, seen)) for field, each in fields]
+    if seen.has_opaque_object and _has_own_snapshot(value):
+        held.append(("snapshot()", _dump(list(value.snapshot()), _VisitedObjects())))
     return (("fields", name), *held)
 
 
@@ -173,41 +178,45 @@ def _has_own_snapshot(value: Any) -> bool:
     return isinstance(value, getattr(state_machine, "StatePart", ()))  # which earlier releases lack
 
 
-def _is_frozen(kind: Any) -> bool:
+def _is_frozen(cls: Any) -> bool:
     """Return whether instances of a class are shallowly immutable."""
-    if issubclass(kind, (tuple, frozenset)) or kind in LEAVES:
+    if issubclass(cls, (tuple, frozenset)) or cls in EXTENSION_ENCODERS:
         return True
-    parameters = getattr(kind, "__dataclass_params__", None) or getattr(kind, "__struct_config__", None)
+    parameters = getattr(cls, "__dataclass_params__", None) or getattr(cls, "__struct_config__", None)
     return parameters is not None and bool(parameters.frozen)
 
 
 def _is_comparable(value: Any) -> bool:
     """Return whether `value` defines an `==` that compares contents and returns a bool."""
-    return type(value).__eq__ is not _IS and (value == value) is True
+    return type(value).__eq__ is not _IDENTITY_EQ and (value == value) is True
 
 
 def _fields(value: Any) -> list[tuple[str, Any]] | None:
     """Return an object's attributes in a canonical order, or None if it has no inspectable attributes."""
-    kind: Any = type(value)
-    held = [(slot, getattr(value, slot)) for slot in _slots(kind) if hasattr(value, slot)]
+    cls: Any = type(value)
+    held = [(slot, getattr(value, slot)) for slot in _slots(cls) if hasattr(value, slot)]
     if not hasattr(value, "__dict__"):
         return held or None
-    fields = sorted({**_defaults(kind), **vars(value)}.items())
+    fields = sorted({**_class_defaults(cls), **vars(value)}.items())
     return held + [(name, each) for name, each in fields if not isinstance(each, Derived)]
 
 
-def _defaults(kind: type) -> dict[str, Any]:
+def _class_defaults(cls: type) -> dict[str, Any]:
     """Return the class-level attribute defaults of a state machine, which an instance may not have overridden."""
-    if not issubclass(kind, StateMachine):
+    if not issubclass(cls, StateMachine):
         return {}
-    classes = kind.__mro__[kind.__mro__.index(StateMachine) - 1 :: -1]
+    classes = cls.__mro__[cls.__mro__.index(StateMachine) - 1 :: -1]
     attributes = {name: each for base in classes for name, each in vars(base).items()}
-    return {name: each for name, each in attributes.items() if type(each) in FLAT and not name.startswith("__")}
+    return {
+        name: each
+        for name, each in attributes.items()
+        if type(each) in SCALAR_OR_NONE_TYPES and not name.startswith("__")
+    }
 
 
 @cache
-def _slots(kind: type) -> tuple[str, ...]:
-    all_slots = [base.__dict__.get("__slots__", ()) for base in kind.__mro__]
+def _slots(cls: type) -> tuple[str, ...]:
+    all_slots = [base.__dict__.get("__slots__", ()) for base in cls.__mro__]
     return tuple(name for slots in all_slots for name in ((slots,) if isinstance(slots, str) else slots))
 
 
@@ -234,8 +243,8 @@ def dump_replica(executor: LogExecutor) -> ReplicaDump:
             session.sequence,
             session.ack,
             session.activity_index,
-            [run[1:] for run in session.runs],
-            _queued(session),
+            [run[1:] for run in session.stored_results],
+            _dump_event_queue(session),
         ]
         for session in executor.sessions
     }
@@ -261,10 +270,10 @@ def replica_differences(first: ReplicaDump, second: ReplicaDump) -> str:
     return "; ".join(filter(None, found)) or "the resources stand in another order"
 
 
-def _queued(session: ServerSession) -> list[Any]:
+def _dump_event_queue(session: ServerSession) -> list[Any]:
     """Return the last index, acknowledged index, size and pending batches of a session's event queue."""
     queue = session.events
     if queue is None:
         return []
     head = [queue.index, queue.ack, queue.count, queue.size]
-    return [*head, *([batch.index, batch.previous, *batch.events] for batch in queue.waiting())]
+    return [*head, *([batch.index, batch.previous, *batch.events] for batch in queue.unacknowledged_batches())]

@@ -15,15 +15,15 @@ if TYPE_CHECKING:
     from dataclasses import Field
 
 
-class _Fields:
+class _LazyDataclassFields:
     """A descriptor that builds `__dataclass_fields__` on first access, so that a Struct passes as a dataclass."""
 
     def __get__(self, record: object, kind: type[Struct]) -> Mapping[str, Any]:
-        return _fields_of(kind)
+        return _build_dataclass_fields(kind)
 
 
 @cache
-def _fields_of(kind: type[Struct]) -> Mapping[str, Any]:
+def _build_dataclass_fields(kind: type[Struct]) -> Mapping[str, Any]:
     import dataclasses  # imported lazily, because few programs need it
 
     from msgspec.structs import fields
@@ -43,4 +43,4 @@ class DataStruct(Struct, frozen=True):
     if TYPE_CHECKING:
         __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
     else:
-        __dataclass_fields__ = _Fields()
+        __dataclass_fields__ = _LazyDataclassFields()

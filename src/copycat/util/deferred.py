@@ -14,11 +14,11 @@ from importlib import import_module
 from typing import Any, Final, TypeVar, cast
 
 from copycat.errors import CopycatError
-from copycat.util.loop_thread import is_loop_thread, on_own_thread
+from copycat.util.loop_thread import is_loop_thread, run_in_new_thread
 
 T = TypeVar("T")
 
-USED_BY_SERVERS: Final = ("uvloop", "ctypes")
+OPTIONAL_SERVER_MODULES: Final = ("uvloop", "ctypes")
 """Optional modules that a server imports in the caller's thread when it starts and locks its directory."""
 
 
@@ -79,59 +79,59 @@ class DeferredObject:
 
     async def open(self, *arguments: Any, **named: Any) -> Any:
         """Load the modules, build the object and open it."""
-        await _load(self)
-        return await _built(self).open(*arguments, **named)
+        await _import_in_thread(self)
+        return await _materialize(self).open(*arguments, **named)
 
     async def close(self) -> None:
         """Close the object, so that it cannot be opened later."""
-        await _load(self)
+        await _import_in_thread(self)
         try:
-            built = _built(self)
+            built = _materialize(self)
         except (CopycatError, TypeError):
             return  # the arguments are invalid, so the object can never be opened; `open` reports the error
         await built.close()
 
     async def __aenter__(self) -> Any:
-        await _load(self)
-        return await _built(self).__aenter__()
+        await _import_in_thread(self)
+        return await _materialize(self).__aenter__()
 
     async def __aexit__(self, *exception: object) -> Any:
-        return await _built(self).__aexit__(*exception)
+        return await _materialize(self).__aexit__(*exception)
 
     def __await__(self) -> Generator[Any, None, Any]:
-        yield from _load(self).__await__()
-        return (yield from _built(self).__await__())
+        yield from _import_in_thread(self).__await__()
+        return (yield from _materialize(self).__await__())
 
     def __enter__(self) -> Any:
-        return _built(self).__enter__()
+        return _materialize(self).__enter__()
 
     def __exit__(self, *exception: object) -> Any:
-        return _built(self).__exit__(*exception)
+        return _materialize(self).__exit__(*exception)
 
     def __reduce__(self) -> Any:
-        return _built(self).__reduce__()
+        return _materialize(self).__reduce__()
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(_built(self), name)
+        return getattr(_materialize(self), name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        setattr(_built(self), name, value)
+        setattr(_materialize(self), name, value)
 
     def __repr__(self) -> str:
         return f"<{self._classes[0].rpartition('.')[2]}, not opened yet>"
 
 
-async def _load(deferred: DeferredObject) -> None:
+async def _import_in_thread(deferred: DeferredObject) -> None:
     if type(deferred) is not DeferredObject:
         return
     try:
-        loading = on_own_thread(deferred._load, "copycat-loading")
+        loading = run_in_new_thread(deferred._load, "copycat-loading")
     except RuntimeError:
         return  # no thread can be started, as in virtual time, so `build` imports the modules itself
     await loading
 
 
-def _built(deferred: DeferredObject) -> Any:
+def _materialize(deferred: DeferredObject) -> Any:
     """Turn `deferred` into the real object in place, unless that has already happened, and return it."""
     if type(deferred) is DeferredObject:
         real = deferred._build()

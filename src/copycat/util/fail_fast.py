@@ -27,6 +27,6 @@ class FailFast(float):
         timeout.limit = limit
         return timeout
 
-    def with_left(self, seconds: float) -> Self:
+    def with_remaining(self, seconds: float) -> Self:
         """Return a copy of this timeout with only `seconds` remaining, for a call that has already waited."""
         return self.of(self.patience, self.limit, left=seconds)

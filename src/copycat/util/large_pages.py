@@ -12,25 +12,25 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from copycat.util.loop_thread import OwnThread
+from copycat.util.loop_thread import ManagedThread
 
 PAGE_BYTES: Final = 2 << 20
-REST_SECONDS: Final = 10.0
-LARGE_BYTES: Final = 64 << 20
+POLL_INTERVAL_SECONDS: Final = 10.0
+RESIDENT_BYTES_MIN: Final = 64 << 20
 """The resident size below which a process gains nothing from huge pages."""
 
-GROWTH: Final = 1.25  # request again once the process has grown by this factor
-FULL: Final = 0.95
+GROWTH_FACTOR: Final = 1.25  # request again once the process has grown by this factor
+RESIDENT_FRACTION_MIN: Final = 0.95
 """The fraction of a memory region that must be resident, because the unused part of a huge page also takes memory."""
 
-PIECE_BYTES: Final = 32 << 20
+REQUEST_BYTES: Final = 32 << 20
 """The size of one `madvise` request. It takes about 50 ms, so the thread can exit promptly."""
 
-SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
-USED = Path("/proc/self/statm")
-REGIONS = Path("/proc/self/smaps")
+HUGE_PAGE_SETTING_PATH = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+STATM_PATH = Path("/proc/self/statm")
+SMAPS_PATH = Path("/proc/self/smaps")
 
-COLLAPSE: Final = 25  # since Linux 6.1; creates huge pages synchronously
+MADV_COLLAPSE: Final = 25  # since Linux 6.1; creates huge pages synchronously
 
 
 def use_large_pages() -> None:
@@ -39,29 +39,29 @@ def use_large_pages() -> None:
     Only servers call this, because it affects the memory of the whole process.
     """
     try:
-        if "[never]" in SETTING.read_text():
+        if "[never]" in HUGE_PAGE_SETTING_PATH.read_text():
             return
     except OSError:  # not Linux, or a kernel without transparent huge pages
         return
     ended = threading.Event()
-    OwnThread(lambda: look(ended), "copycat-pages", ended.set).start()
+    ManagedThread(lambda: monitor_memory_growth(ended), "copycat-pages", ended.set).start()
 
 
-def look(ended: threading.Event) -> None:
+def monitor_memory_growth(ended: threading.Event) -> None:
     """Request huge pages whenever this process has grown, until `ended` is set or the kernel proves unsupported."""
-    asked_at = LARGE_BYTES / GROWTH
+    asked_at = RESIDENT_BYTES_MIN / GROWTH_FACTOR
     with suppress(OSError, ImportError):  # /proc or ctypes is missing; huge pages are optional
-        while not ended.wait(REST_SECONDS):
-            used = int(USED.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-            if used >= asked_at * GROWTH:
+        while not ended.wait(POLL_INTERVAL_SECONDS):
+            used = int(STATM_PATH.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            if used >= asked_at * GROWTH_FACTOR:
                 asked_at = used
-                with REGIONS.open() as lines:
-                    pieces = list(full_pieces(lines))
-                if not all(ended.is_set() or ask(start, size) for start, size in pieces):
+                with SMAPS_PATH.open() as lines:
+                    pieces = list(eligible_ranges(lines))
+                if not all(ended.is_set() or request_huge_pages(start, size) for start, size in pieces):
                     return
 
 
-def full_pieces(lines: Iterable[str]) -> Iterator[tuple[int, int]]:
+def eligible_ranges(lines: Iterable[str]) -> Iterator[tuple[int, int]]:
     """Yield the start and size of each memory range that suits huge pages, given the lines of /proc/self/smaps."""
     start = end = 0
     for line in lines:
@@ -70,13 +70,13 @@ def full_pieces(lines: Iterable[str]) -> Iterator[tuple[int, int]]:
             start, end = (int(address, 16) for address in name.split("-"))
             if rest[0] != "rw-p" or rest[4:] not in ([], ["[heap]"]):
                 end = start
-        elif name == "Rss:" and int(rest[0]) << 10 >= FULL * (end - start):
+        elif name == "Rss:" and int(rest[0]) << 10 >= RESIDENT_FRACTION_MIN * (end - start):
             last = end - end % PAGE_BYTES
-            for at in range(start + -start % PAGE_BYTES, last, PIECE_BYTES):
-                yield at, min(PIECE_BYTES, last - at)
+            for at in range(start + -start % PAGE_BYTES, last, REQUEST_BYTES):
+                yield at, min(REQUEST_BYTES, last - at)
 
 
-def ask(start: int, size: int) -> bool:
+def request_huge_pages(start: int, size: int) -> bool:
     """Request huge pages for a memory range, and return False if the kernel does not support the request.
 
     The kernel may decline individual ranges, which is not an error.
@@ -84,5 +84,5 @@ def ask(start: int, size: int) -> bool:
     import ctypes  # imported lazily, because most processes never need it
     import errno
 
-    done = ctypes.CDLL(None, use_errno=True).madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), COLLAPSE)
+    done = ctypes.CDLL(None, use_errno=True).madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), MADV_COLLAPSE)
     return done == 0 or ctypes.get_errno() != errno.EINVAL

@@ -51,17 +51,17 @@ from copycat.util.lazy_import import paused_collector
 with suppress(RuntimeError):
     import concurrent.futures.thread  # noqa: F401  # only for its hook
 
-CLOSE_RANGE: Final = 436
+SYS_CLOSE_RANGE: Final = 436
 """The Linux system call number of close_range(2) on every architecture that Python supports, except Alpha."""
-UNSHARED: Final = 2
-LAST: Final = (1 << 32) - 1
+CLOSE_RANGE_UNSHARE: Final = 2
+UINT32_MAX: Final = (1 << 32) - 1
 
-PATIENCE_SECONDS: Final = 5.0
+HELPER_THREAD_TIMEOUT_SECONDS: Final = 5.0
 """How long to wait for the helper thread of a `ThreadPrivateFile`. Some host programs do not let threads run."""
 
 STANDARD_STREAMS: Final = (0, 1, 2)
 
-GROUP_FILE: Final = "group-{}"
+GROUP_MARKER_FILE: Final = "group-{}"
 """The name pattern of the marker file that declares a directory shared by all users of a group, given its id.
 
 The directory's mode is not sufficient, because container volumes may be group-writable without anyone intending it.
@@ -75,7 +75,7 @@ OPEN_MAX = 10_240
 Source: setrlimit(2) of macOS.
 """
 
-DESCRIPTORS_KEPT: Final = 256
+RESERVED_DESCRIPTORS: Final = 256
 """The number of descriptors reserved for files and outgoing connections, which incoming connections may not use.
 
 A connection must be accepted before it can be refused, and a member that cannot open a file has to halt.
@@ -84,41 +84,41 @@ A connection must be accepted before it can be refused, and a member that cannot
 IMPORT_WAIT_SECONDS: Final = 10.0
 """The longest time that a fork waits for imports."""
 
-ON_DEMAND: Final = ("copycat", "ctypes", "grp", "hashlib", "tempfile", "uvloop")
+LAZILY_IMPORTED_PACKAGES: Final = ("copycat", "ctypes", "grp", "hashlib", "tempfile", "uvloop")
 """The packages that Copycat imports on first use, possibly in an application thread."""
 
-PROGRAM_THREADS: Final = ("copycat-listeners", "copycat-function")
+APPLICATION_THREAD_PREFIXES: Final = ("copycat-listeners", "copycat-function")
 """The name prefixes of Copycat's threads that run application code, whose imports may take arbitrarily long."""
 
-_endless_imports: set[str] = set()  # imports that timed out during a fork; later forks do not wait for them
-_own: set[int] = set()
-_no_fork = threading.RLock()
+_timed_out_imports: set[str] = set()  # imports that timed out during a fork; later forks do not wait for them
+_protected_descriptors: set[int] = set()
+_fork_lock = threading.RLock()
 
 
-def kept_from_children(opening: Callable[[], int]) -> int:
+def open_protected_from_forks(opening: Callable[[], int]) -> int:
     """Call `opening` to open a descriptor, protect the descriptor from forked children, and return it.
 
     Forks in other threads wait until the descriptor is registered, so no child can inherit a usable copy.
     """
     install_fork_hooks()
-    with _no_fork:
+    with _fork_lock:
         descriptor = opening()
-        keep_from_children(descriptor)
+        protect_from_forks(descriptor)
     return descriptor
 
 
-def keep_from_children(descriptor: int) -> None:
+def protect_from_forks(descriptor: int) -> None:
     """Register `descriptor` to be redirected to /dev/null in forked children, until it is unregistered."""
     install_fork_hooks()
-    _own.add(descriptor)
+    _protected_descriptors.add(descriptor)
 
 
-def forget(descriptor: int) -> None:
+def unprotect_descriptor(descriptor: int) -> None:
     """Stop protecting `descriptor` from forked children. It is safe to call this twice.
 
     Call it before closing the descriptor, because its number may be reused.
     """
-    _own.discard(descriptor)
+    _protected_descriptors.discard(descriptor)
 
 
 def stop_listening(descriptor: int) -> None:
@@ -134,7 +134,7 @@ def stop_listening(descriptor: int) -> None:
             listener.detach()
 
 
-def heirs(path: str, owner: int) -> list[int]:
+def find_inheriting_processes(path: str, owner: int) -> list[int]:
     """Return the ids of the processes that still have `path` open although the process `owner` has exited.
 
     The list is empty while `owner` is alive, or if the system has no /proc. It omits other users' processes. This scans
@@ -160,23 +160,25 @@ def _has_open(process: str, file: os.stat_result) -> bool:
     return False
 
 
-def _lead_nowhere() -> None:
+def _redirect_descriptors_to_devnull() -> None:
     """In a forked child, redirect all protected descriptors to /dev/null.
 
     They are not closed, because inherited objects will eventually close these descriptor numbers themselves.
     """
-    if not _own:
+    if not _protected_descriptors:
         return
     nowhere = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-    for descriptor in _own - {nowhere}:  # uvloop closes a broken connection one iteration before reporting it
+    for descriptor in _protected_descriptors - {
+        nowhere
+    }:  # uvloop closes a broken connection one iteration before reporting it
         os.dup2(nowhere, descriptor, inheritable=False)
     os.close(nowhere)
-    _own.clear()
+    _protected_descriptors.clear()
 
 
 def _allow_forks() -> None:
     with suppress(RuntimeError):  # the hooks were installed while this fork was in progress
-        _no_fork.release()
+        _fork_lock.release()
 
 
 @cache
@@ -184,17 +186,17 @@ def install_fork_hooks() -> None:
     """Install the fork hooks that protect descriptors and imports. Python offers no way to remove them."""
     # The hook that is registered last runs first. An importing thread may need the locks that the other hooks take, so
     # the fork waits before it takes them. It waits again afterwards, for imports that have begun in the meantime.
-    os.register_at_fork(before=_wait_for_own_imports, after_in_child=_lead_nowhere)
-    os.register_at_fork(before=_no_fork.acquire, after_in_parent=_allow_forks, after_in_child=_allow_forks)
+    os.register_at_fork(before=_wait_for_own_imports, after_in_child=_redirect_descriptors_to_devnull)
+    os.register_at_fork(before=_fork_lock.acquire, after_in_parent=_allow_forks, after_in_child=_allow_forks)
     os.register_at_fork(before=_wait_for_own_imports)
 
 
 def _wait_for_own_imports() -> None:
     now = SystemClock().monotonic
     until = now() + IMPORT_WAIT_SECONDS
-    while modules := _own_imports() - _endless_imports:
+    while modules := _own_imports() - _timed_out_imports:
         if now() > until:
-            _endless_imports.update(modules)
+            _timed_out_imports.update(modules)
         time.sleep(0.001)
 
 
@@ -209,12 +211,16 @@ def _own_imports() -> set[str]:
     own_threads = {
         thread.ident
         for thread in threading.enumerate()
-        if thread.name.startswith("copycat-") and not thread.name.startswith(PROGRAM_THREADS)
+        if thread.name.startswith("copycat-") and not thread.name.startswith(APPLICATION_THREAD_PREFIXES)
     }
-    return {name for name, owner in others.items() if owner in own_threads or name.partition(".")[0] in ON_DEMAND}
+    return {
+        name
+        for name, owner in others.items()
+        if owner in own_threads or name.partition(".")[0] in LAZILY_IMPORTED_PACKAGES
+    }
 
 
-class HiddenFile:
+class ThreadPrivateFile:
     """Holds a file open in one thread's private descriptor table, so that no forked child can inherit it.
 
     This upholds a guarantee of "Share a directory": when the serving process exits, another process takes over, even if
@@ -240,20 +246,20 @@ class HiddenFile:
 
     def __init__(self, descriptor: int) -> None:
         close = _close_range()
-        self._process = os.getpid()  # 0 once it is closed
-        self._end = allocate_lock()
-        self._ended = allocate_lock()
+        self._process_id = os.getpid()  # 0 once it is closed
+        self._close_requested = allocate_lock()
+        self._close_finished = allocate_lock()
         ready = allocate_lock()
-        for lock in (self._end, self._ended, ready):
+        for lock in (self._close_requested, self._close_finished, ready):
             lock.acquire()
         outcomes = deque[object]()
         steps: list[Callable[[], object]] = [
-            partial(close, descriptor + 1, LAST, UNSHARED),
-            *([partial(close, 0, descriptor - 1, UNSHARED)] if descriptor else []),
+            partial(close, descriptor + 1, UINT32_MAX, CLOSE_RANGE_UNSHARE),
+            *([partial(close, 0, descriptor - 1, CLOSE_RANGE_UNSHARE)] if descriptor else []),
             ready.release,
-            self._end.acquire,  # blocks until `close` is called
-            partial(close, 0, LAST, UNSHARED),
-            self._ended.release,
+            self._close_requested.acquire,  # blocks until `close` is called
+            partial(close, 0, UINT32_MAX, CLOSE_RANGE_UNSHARE),
+            self._close_finished.release,
         ]
         with paused_collector():
             unblocked = pthread_sigmask(SIG_BLOCK, valid_signals())  # the new thread inherits this mask
@@ -263,19 +269,19 @@ class HiddenFile:
                 raise OSError(str(error)) from error
             finally:
                 pthread_sigmask(SIG_SETMASK, unblocked)
-            has_begun = ready.acquire(timeout=PATIENCE_SECONDS)
+            has_begun = ready.acquire(timeout=HELPER_THREAD_TIMEOUT_SECONDS)
         if not has_begun or any(outcomes[number] for number in range(steps.index(ready.release))):
             self.close()
             raise OSError("the system gives no thread a table of open files of its own")
 
     def close(self) -> None:
         """Close the file, and wait until its lock is released. This does nothing if repeated or called in a child."""
-        if os.getpid() != self._process:
+        if os.getpid() != self._process_id:
             return
-        self._process = 0
+        self._process_id = 0
         with paused_collector():
-            self._end.release()
-            self._ended.acquire(timeout=PATIENCE_SECONDS)
+            self._close_requested.release()
+            self._close_finished.acquire(timeout=HELPER_THREAD_TIMEOUT_SECONDS)
 
 
 def _close_range() -> Callable[[int, int, int], int]:
@@ -293,7 +299,7 @@ def _close_range() -> Callable[[int, int, int], int]:
     system = ctypes.PyDLL(None).syscall
     system.argtypes = [ctypes.c_long] * 4
     system.restype = ctypes.c_long
-    return partial(system, CLOSE_RANGE)
+    return partial(system, SYS_CLOSE_RANGE)
 
 
 class Owner(NamedTuple):
@@ -307,7 +313,7 @@ class Owner(NamedTuple):
     group: int
     is_group: bool = False
 
-    def give(self, file: int) -> None:
+    def apply_to(self, file: int) -> None:
         """Change the ownership of an open file or directory, and grant the group access if `is_group` is true.
 
         Raises:
@@ -319,7 +325,7 @@ class Owner(NamedTuple):
             os.fchmod(file, stat.S_IMODE(mode) | (stat.S_ISGID | 0o770 if stat.S_ISDIR(mode) else 0o660))
 
 
-def owner_in(directory: int) -> Owner | None:
+def owner_for_new_files(directory: int) -> Owner | None:
     """Return the owner for files that this process creates in the open `directory`, or None for default ownership.
 
     Raises:
@@ -329,12 +335,12 @@ def owner_in(directory: int) -> Owner | None:
     user = there.st_uid if there.st_uid and os.geteuid() == 0 else UNCHANGED
     if there.st_mode & stat.S_IWGRP:
         with suppress(FileNotFoundError):
-            os.stat(GROUP_FILE.format(there.st_gid), dir_fd=directory, follow_symlinks=False)
+            os.stat(GROUP_MARKER_FILE.format(there.st_gid), dir_fd=directory, follow_symlinks=False)
             return Owner(user, there.st_gid, is_group=True)
     return None if user == UNCHANGED else Owner(user, there.st_gid)
 
 
-def group_number(group: object) -> int:
+def resolve_group_id(group: object) -> int:
     """Return the id of a local group, given its name or id.
 
     Raises:
@@ -354,8 +360,8 @@ def group_number(group: object) -> int:
         number = group
     else:
         raise TypeError(f"group is {group!r}; it must be the name or the number of a group of this host")
-    if not 0 <= number < LAST:
-        raise ConfigurationError(f"group is {group!r}; its number must be from 0 to {LAST - 1}", option="group")
+    if not 0 <= number < UINT32_MAX:
+        raise ConfigurationError(f"group is {group!r}; its number must be from 0 to {UINT32_MAX - 1}", option="group")
     if os.geteuid() != 0 and number not in (os.getegid(), *os.getgroups()):
         raise ConfigurationError(
             f"user {os.geteuid()} is not in group {group!r}: add it, and start this program again", option="group"
@@ -363,7 +369,7 @@ def group_number(group: object) -> int:
     return number
 
 
-def become_owner(directory: str, needed: Iterable[str]) -> None:
+def drop_root_to_directory_owner(directory: str, needed: Iterable[str]) -> None:
     """If running as root, permanently switch to the user and group that own `directory`.
 
     The process stays root if that user cannot read all the files in `needed`.
@@ -391,7 +397,7 @@ def become_owner(directory: str, needed: Iterable[str]) -> None:
         os.setgroups(groups)
 
 
-def give_socket(path: str) -> None:
+def set_socket_owner(path: str) -> None:
     """Make the newly created socket at `path` accessible only to the user or group that owns its directory.
 
     Raises:
@@ -399,15 +405,15 @@ def give_socket(path: str) -> None:
     """
     directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        if (owner := owner_in(directory)) is None:
+        if (owner := owner_for_new_files(directory)) is None:
             os.chmod(path, 0o600)
         else:
-            give_by_name(os.path.basename(path), directory, owner)
+            set_owner_by_name(os.path.basename(path), directory, owner)
     finally:
         os.close(directory)
 
 
-def give_by_name(name: str, directory: int, owner: Owner) -> None:
+def set_owner_by_name(name: str, directory: int, owner: Owner) -> None:
     """Change the owner and mode of the file or socket `name` in an open directory, without following links.
 
     Symbolic links and files with several hard links are left unchanged.
@@ -429,12 +435,12 @@ def give_by_name(name: str, directory: int, owner: Owner) -> None:
             os.chown(f"/proc/self/fd/{file}", owner.user, owner.group)
             os.chmod(f"/proc/self/fd/{file}", mode)
         else:
-            _give_without_proc(name, directory, there, owner, mode)
+            _set_owner_without_proc(name, directory, there, owner, mode)
     finally:
         os.close(file)
 
 
-def _give_without_proc(name: str, directory: int, there: os.stat_result, owner: Owner, mode: int) -> None:
+def _set_owner_without_proc(name: str, directory: int, there: os.stat_result, owner: Owner, mode: int) -> None:
     """Change a file's owner through a hard link in a private directory, where no other user can replace it."""
     private = f"copycat-new-{os.urandom(8).hex()}"
     with contextlib.ExitStack() as undo:
@@ -452,7 +458,7 @@ def _give_without_proc(name: str, directory: int, there: os.stat_result, owner: 
             os.chmod(name, mode, dir_fd=inside)
 
 
-def make_room(count: int) -> None:
+def ensure_free_descriptors(count: int) -> None:
     """Check that this process can open `count` more files, and that none of them would become a standard stream.
 
     A program may be started without stdin, stdout or stderr. The next file that it opens then gets that descriptor
@@ -480,7 +486,7 @@ def descriptors_for_connections() -> float:
     openable, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if openable == resource.RLIM_INFINITY:
         return inf
-    return max(openable - DESCRIPTORS_KEPT, openable // 2)
+    return max(openable - RESERVED_DESCRIPTORS, openable // 2)
 
 
 def is_short_of_descriptors(descriptor: int, connections: int) -> bool:
@@ -495,11 +501,11 @@ def is_short_of_descriptors(descriptor: int, connections: int) -> bool:
         connections: The number of other connections to the same port.
     """
     spare = descriptors_for_connections()
-    margin = max(min(spare, DESCRIPTORS_KEPT) // 8, 8)
+    margin = max(min(spare, RESERVED_DESCRIPTORS) // 8, 8)
     return connections >= margin and descriptor >= spare + margin
 
 
-def open_as_many_as_allowed() -> None:
+def raise_open_file_limit() -> None:
     """Raise the soft limit on open files as far as allowed, because each client connection needs a descriptor."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:

@@ -22,7 +22,7 @@ from math import inf
 from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 from copycat.errors import ConfigurationError
-from copycat.util.first_guesses import deprecated
+from copycat.util.usage_hints import deprecated
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -38,18 +38,25 @@ class NotGiven:
         return "..."
 
 
-SIZES: Final = {
+BYTES_PER_UNIT: Final = {
     "B": 1,
     **{f"{letter}iB": 1024**power for power, letter in enumerate("KMGT", 1)},
     **{f"{letter}B": 1000**power for power, letter in enumerate("KMGT", 1)},
 }
 """The number of bytes in each size unit."""
 
-TIMES: Final = {"us": 1, "ms": 1000, "s": 10**6, "m": 60 * 10**6, "h": 3600 * 10**6, "d": 86_400 * 10**6}
+MICROSECONDS_PER_UNIT: Final = {
+    "us": 1,
+    "ms": 1000,
+    "s": 10**6,
+    "m": 60 * 10**6,
+    "h": 3600 * 10**6,
+    "d": 86_400 * 10**6,
+}
 """The number of microseconds in each time unit."""
 
 
-def amount_of(text: str, units: Mapping[str, int]) -> int | None:
+def parse_quantity(text: str, units: Mapping[str, int]) -> int | None:
     """Parse a number with a unit from `units`, such as 1.5GiB or 500ms, or return None if `text` has another form."""
     found = re.fullmatch(r"(\d{1,20}(?:\.\d+)?) ?([A-Za-z]+)", text, re.ASCII)
     return round(float(found[1]) * units[found[2]]) if found and found[2] in units else None
@@ -63,23 +70,23 @@ class Range(NamedTuple):
         zero: A description of what 0 means. If it is set, 0 is valid even below the minimum.
     """
 
-    least: float
-    most: float = inf
+    minimum: float
+    maximum: float = inf
     unit: str = ""
     zero: str = ""
 
-    def has(self, number: float) -> bool:
+    def contains(self, number: float) -> bool:
         """Return whether `number` is a valid value for the option."""
-        return (self.least <= number <= self.most and number < inf) or (number == 0 and bool(self.zero))
+        return (self.minimum <= number <= self.maximum and number < inf) or (number == 0 and bool(self.zero))
 
     def require(self, name: str, number: float) -> None:
         """Raise ConfigurationError if `number` is not a valid value for the option called `name`."""
-        if self.has(number):
+        if self.contains(number):
             return
-        if self.most < inf:
-            words = f"{self.least} to {self.most} {self.unit}"
+        if self.maximum < inf:
+            words = f"{self.minimum} to {self.maximum} {self.unit}"
         else:
-            words = f"{self.least} or more" if self.least else f"a number of {self.unit}"
+            words = f"{self.minimum} or more" if self.minimum else f"a number of {self.unit}"
         zero = f", or 0: {self.zero}" if self.zero else ""
         raise ConfigurationError(f"{name} is {number!r}; it must be {words}{zero}", option=name)
 
@@ -97,38 +104,38 @@ class Options:
     def __post_init__(self) -> None:
         """Validate and normalize the options. Subclasses override this."""
 
-    def expect_ranges(self) -> None:
+    def validate_ranges(self) -> None:
         """Raise ConfigurationError if an option that is not None lies outside its range in `RANGES`."""
         for name, within in self.RANGES.items():
             if (number := getattr(self, name)) is not None:
                 within.require(name, number)
 
-    def expect(self, name: str, kind: Any, words: str) -> None:
+    def validate_type(self, name: str, expected_type: Any, description: str) -> None:
         """Raise ConfigurationError if the option `name` is neither None nor of `expected_type`.
 
         Args:
             description: A description of the expected type, for the error message.
         """
         value = getattr(self, name)
-        if value is not None and not isinstance(value, kind):
-            raise ConfigurationError(f"{name}= is {words}, not {value!r}", option=name)
+        if value is not None and not isinstance(value, expected_type):
+            raise ConfigurationError(f"{name}= is {description}, not {value!r}", option=name)
 
-    def read(self, name: str, reader: Callable[[Any], object]) -> None:
+    def parse_option(self, name: str, reader: Callable[[Any], object]) -> None:
         """Replace the value of the option `name` with `reader(value)`, attributing any error to that option."""
-        with at_fault(name):
-            self.settle(name, reader(getattr(self, name)))
+        with attribute_errors_to(name):
+            self.set_normalized(name, reader(getattr(self, name)))
 
-    def settle(self, name: str, value: object) -> None:
+    def set_normalized(self, name: str, value: object) -> None:
         """Set an option of this frozen instance to its normalized value. Call this only from `__post_init__`."""
         object.__setattr__(self, name, value)
 
-    def part(self, kind: type["Options"]) -> dict[str, Any]:
+    def subset_for(self, options_class: type["Options"]) -> dict[str, Any]:
         """Return the values of the options that `options_class` also declares, by name."""
-        return {field.name: getattr(self, field.name) for field in fields(kind)}
+        return {field.name: getattr(self, field.name) for field in fields(options_class)}
 
 
 @contextmanager
-def at_fault(option: str) -> Iterator[None]:
+def attribute_errors_to(option: str) -> Iterator[None]:
     """Attribute a ConfigurationError raised inside the block to `option`, unless it already names an option."""
     try:
         yield
@@ -137,20 +144,22 @@ def at_fault(option: str) -> Iterator[None]:
         raise
 
 
-def takes(kind: Callable[P, "Options"]) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
+def with_options_signature(
+    options_class: Callable[P, "Options"],
+) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     """Return a decorator that gives a constructor the signature and documentation of an options class."""
 
     def decorate(construct: Any) -> Any:
-        construct.__wrapped__ = kind.__init__  # `inspect.signature` follows this attribute
-        construct.__doc__ = explanation(kind)
+        construct.__wrapped__ = options_class.__init__  # `inspect.signature` follows this attribute
+        construct.__doc__ = combined_docstring(options_class)
         return construct
 
     return decorate
 
 
-def explanation(kind: Any) -> str:
+def combined_docstring(options_class: Any) -> str:
     """Return the concatenated docstrings of an options class and its base classes."""
-    declaring = [each for each in kind.__mro__ if issubclass(each, Options) and each is not Options]
+    declaring = [each for each in options_class.__mro__ if issubclass(each, Options) and each is not Options]
     return "\n\n".join(cleandoc(each.__doc__ or "") for each in declaring)
 
 

@@ -20,13 +20,13 @@ from copycat.errors import ConfigurationError
 _log = logging.getLogger(__name__)
 
 SCHEME: Final = "copycat://"
-DIRECTORY: Final = SCHEME + "/"
+DIRECTORY_URL_PREFIX: Final = SCHEME + "/"
 """The prefix of a URL that names a local directory, which has three slashes."""
 PREFERENCES: Final = ("leader", "followers")
 
 _ADDRESSES: Final = re.compile(r"[^/\\\s]+:\d+(,[^/\\\s]+:\d+)*")
 _IP: Final = re.compile(r"(\d+\.){3}\d+|\[?(?P<six>[0-9A-Fa-f]*(:[0-9A-Fa-f.]*){2,})\]?")
-_SLIPPED: Final = re.compile(r"copycat(:/+|(:(?!\d+(,|$))|//+)(?=[^/]+:\d))(?P<rest>.+)")
+_MALFORMED_URL: Final = re.compile(r"copycat(:/+|(:(?!\d+(,|$))|//+)(?=[^/]+:\d))(?P<rest>.+)")
 """Matches a `copycat://` URL that lacks a colon or slash, for example because `Path` has collapsed its slashes.
 
 It does not match `copycat:5001`, which is an address.
@@ -62,7 +62,7 @@ class Servers(NamedTuple):
     is_only: bool = False
 
 
-def place_of(target: object) -> DataDirectory | Servers:
+def parse_location(target: object) -> DataDirectory | Servers:
     """Parse `target` as a directory (a string or a path) or as a `copycat://` URL.
 
     Raises:
@@ -76,22 +76,22 @@ def place_of(target: object) -> DataDirectory | Servers:
             "replica in memory"
         )
     text = _trimmed(given)
-    if text.startswith(SCHEME) and not text.startswith(DIRECTORY):
-        return _servers(text, given[len(given.rstrip()) :])
-    if not (text.startswith(DIRECTORY) or os.path.exists(text)):
+    if text.startswith(SCHEME) and not text.startswith(DIRECTORY_URL_PREFIX):
+        return _parse_server_url(text, given[len(given.rstrip()) :])
+    if not (text.startswith(DIRECTORY_URL_PREFIX) or os.path.exists(text)):
         ip = _IP.fullmatch(text)
-        if slipped := _SLIPPED.fullmatch(text):
+        if slipped := _MALFORMED_URL.fullmatch(text):
             host, _, _ = slipped["rest"].partition("/")
             if _PORT.search(host):
-                raise _two_readings(given, SCHEME + slipped["rest"], text)
-            raise _two_readings(given, f"{SCHEME}{host}:5001", f"/{slipped['rest']}")
+                raise _ambiguity_error(given, SCHEME + slipped["rest"], text)
+            raise _ambiguity_error(given, f"{SCHEME}{host}:5001", f"/{slipped['rest']}")
         if isinstance(target, str) and (ip or _ADDRESSES.fullmatch(text)):
             address = text if ip is None else f"[{ip['six']}]:5001" if ip["six"] else f"{text}:5001"
-            raise _two_readings(given, SCHEME + address, text)
-    return DataDirectory(directory_of(given), text.startswith(DIRECTORY))
+            raise _ambiguity_error(given, SCHEME + address, text)
+    return DataDirectory(parse_directory(given), text.startswith(DIRECTORY_URL_PREFIX))
 
 
-def directory_of(given: str) -> str:
+def parse_directory(given: str) -> str:
     """Parse a directory path or directory URL, in a context where a list of servers is not allowed.
 
     Raises:
@@ -100,10 +100,11 @@ def directory_of(given: str) -> str:
     text = _trimmed(given)
     if not text:
         raise ConfigurationError(f"{given!r} names no place: a directory is /srv/data, servers are {SCHEME}host:5001")
-    is_url = text.startswith(DIRECTORY)
+    is_url = text.startswith(DIRECTORY_URL_PREFIX)
     if "://" in text and not is_url:
         raise ConfigurationError(
-            f"{given!r} is no directory, which reads /srv/data or {DIRECTORY}srv/data; servers are {SCHEME}host:5001"
+            f"{given!r} is no directory, which reads /srv/data or {DIRECTORY_URL_PREFIX}srv/data; servers are "
+            f"{SCHEME}host:5001"
         )
     if is_url:
         name = text.removeprefix(SCHEME)
@@ -114,12 +115,12 @@ def directory_of(given: str) -> str:
         readings = [os.path.expanduser(text), text, given]
     there = {os.path.realpath(each): each for each in reversed(readings) if os.path.isdir(each)}
     if len(there) > 1:
-        named = " or ".join(repr(SCHEME + quote(each) if is_url else _exact(each)) for each in there)
+        named = " or ".join(repr(SCHEME + quote(each) if is_url else _unambiguous_path(each)) for each in there)
         raise ConfigurationError(f"{given!r} has two readings, and there is a directory for each: write {named}")
     likely = [each for each in readings if os.path.isdir(os.path.dirname(each) or os.curdir)]
     directory = [*there.values(), *likely, *readings][0]
     warn_if_unexpanded(directory.removeprefix("/") if is_url else directory)
-    return _exact(directory)
+    return _unambiguous_path(directory)
 
 
 @lru_cache(maxsize=64)  # a path is parsed several times on its way to the disk
@@ -139,19 +140,19 @@ def _trimmed(text: str) -> str:
     return text.removeprefix(_BYTE_ORDER_MARK).strip()
 
 
-def _exact(path: str) -> str:
+def _unambiguous_path(path: str) -> str:
     """Return `path` in a form that parses unambiguously, even if it starts with `~` or has surrounding spaces."""
     return os.path.join(os.path.abspath(path), "") if path != path.strip() or path.startswith("~") else path
 
 
-def _two_readings(given: str, servers: str, directory: str) -> ConfigurationError:
+def _ambiguity_error(given: str, servers: str, directory: str) -> ConfigurationError:
     return ConfigurationError(
         f"{given!r} has two readings: to connect to servers write {servers!r}, for a directory "
         f"{os.path.abspath(directory)!r}"
     )
 
 
-def _servers(text: str, end: str) -> Servers:
+def _parse_server_url(text: str, end: str) -> Servers:
     """Parse a `copycat://` URL that lists servers.
 
     Args:
@@ -184,6 +185,6 @@ def _servers(text: str, end: str) -> Servers:
     if members and not _PORT.search(members):
         raise ConfigurationError(
             f"{text!r} names no port: a server is {SCHEME}{members}:5001, and a directory has three slashes, as "
-            f"{DIRECTORY}srv/shop/data"
+            f"{DIRECTORY_URL_PREFIX}srv/shop/data"
         )
     return Servers(members, unquote(namespace.strip("/")), prefers, tls, is_only)

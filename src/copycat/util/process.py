@@ -6,9 +6,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-SIZE_MAX = 64
+PROCESS_NAME_BYTES_MAX = 64
 
-UNKNOWN_BOOT = "unknown-boot@"
+UNKNOWN_BOOT_PREFIX = "unknown-boot@"
 """The prefix of the result of `boot_id` on systems that provide no boot id."""
 
 
@@ -25,7 +25,7 @@ def process_name(path: str = "") -> str:
     if program == "__main__.py":  # started with `python -m`
         program = os.path.basename(folder)
     name = f"{program[:24]}[{os.getpid()}]@{_socket.gethostname()}"
-    return name.encode("utf-8", "replace")[:SIZE_MAX].decode("utf-8", "ignore")
+    return name.encode("utf-8", "replace")[:PROCESS_NAME_BYTES_MAX].decode("utf-8", "ignore")
 
 
 def boot_id() -> str:
@@ -41,10 +41,10 @@ def boot_id() -> str:
             return _sysctl(b"kern.bootsessionuuid")
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:
-        return f"{UNKNOWN_BOOT}{_socket.gethostname()}"
+        return f"{UNKNOWN_BOOT_PREFIX}{_socket.gethostname()}"
 
 
-def process_space() -> str:
+def pid_namespace() -> str:
     """Return a name for this process's PID namespace, or "" if the system has no namespaces.
 
     Processes in different containers can have the same process id.
@@ -55,7 +55,7 @@ def process_space() -> str:
         return ""
 
 
-def bury(name: str) -> bool:
+def reap_children(name: str) -> bool:
     """Reap the exited child processes called `name`, and return whether any children of that name are still running.
 
     An orphaned process becomes a child of the first process in its container. If that is an application rather than an

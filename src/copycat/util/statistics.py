@@ -94,20 +94,20 @@ class CommitTimes:
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self.durations = Histogram()
         self._monotonic = monotonic
-        self.under_way: deque[tuple[int, float]] = deque()  # last index and append time of each unapplied block
+        self.in_flight: deque[tuple[int, float]] = deque()  # last index and append time of each unapplied block
 
-    def stored(self, last_index: int) -> None:
+    def record_appended(self, last_index: int) -> None:
         """Record that the leader has appended a block that ends at `last_index`."""
-        self.under_way.append((last_index, self._monotonic()))
+        self.in_flight.append((last_index, self._monotonic()))
 
-    def applied(self, index: int) -> None:
+    def record_applied(self, index: int) -> None:
         """Record the latency of all blocks up to `index`, which are now applied. `in_flight` must not be empty."""
-        under_way = self.under_way
+        under_way = self.in_flight
         if under_way[0][0] <= index:
             now = self._monotonic()
             while under_way and under_way[0][0] <= index:
                 self.durations.record(round((now - under_way.popleft()[1]) * 1e9))
 
-    def forget(self) -> None:
+    def discard_in_flight(self) -> None:
         """Discard the unapplied blocks after losing leadership, because the new leader may overwrite them."""
-        self.under_way.clear()
+        self.in_flight.clear()

@@ -2,14 +2,14 @@
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.web.console import Console
     from copycat.web.metrics import Collector
     from copycat.web.serving import EtcdServer
 else:
-    __getattr__ = load_later(
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "Collector": "copycat.web.metrics",

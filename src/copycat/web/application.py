@@ -8,20 +8,37 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from copycat.errors import NOT_ALLOWED, AuthenticationError, ClosedError
-from copycat.handle import HEALTH_SECONDS
-from copycat.io.http import Application, HttpError, Receive, Scope, Send, answer, header, is_local, refuse
-from copycat.io.transport.transport import PRINCIPAL, Principal
+from copycat.handle import HEALTH_TIMEOUT_SECONDS
+from copycat.io.http import (
+    Application,
+    HttpError,
+    Receive,
+    Scope,
+    Send,
+    get_header,
+    is_direct_local_request,
+    send_error,
+    send_response,
+)
+from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal
 from copycat.raft.server.incoming import caller_of
 from copycat.raft.server.server import RaftServer
 from copycat.shared.copycat import SharedCopycat
-from copycat.util.loop_thread import run_on
+from copycat.util.loop_thread import run_on_loop
 from copycat.web import runbooks
-from copycat.web.metrics import ANSWER_SECONDS, TEXT_FORMAT, Durations, Meter, Metric, as_text
+from copycat.web.metrics import (
+    READ_TIMEOUT_SECONDS,
+    TEXT_FORMAT,
+    DurationHistogram,
+    Meter,
+    Metric,
+    format_prometheus_text,
+)
 
 T = TypeVar("T")
 
-FRESH: Final = (("cache-control", "no-store"),)
-ELSEWHERE: Final = "another process of this host runs the member"
+NO_STORE_HEADERS: Final = (("cache-control", "no-store"),)
+SERVED_ELSEWHERE_MESSAGE: Final = "another process of this host runs the member"
 
 
 class MemberApplication:
@@ -32,10 +49,10 @@ class MemberApplication:
         fallback: The application that handles all other paths. Without it, they return 404.
     """
 
-    def __init__(self, subject: RaftServer | SharedCopycat, others: Application | None = None) -> None:
-        self._watched = _watched(subject)
-        self._health = {"/livez": self._watched.live, "/readyz": self._watched.ready}
-        self._others = others
+    def __init__(self, subject: RaftServer | SharedCopycat, fallback: Application | None = None) -> None:
+        self._monitor = _create_monitor(subject)
+        self._health_checks = {"/livez": self._monitor.check_liveness, "/readyz": self._monitor.check_readiness}
+        self._fallback = fallback
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
@@ -43,20 +60,25 @@ class MemberApplication:
             return
         path: str = scope["path"]
         try:
-            if path.startswith(runbooks.PLACE):
-                await _answer_runbook(scope, send, self._watched.addresses)
+            if path.startswith(runbooks.URL_PREFIX):
+                await _send_runbook(scope, send, self._monitor.addresses)
             elif path == "/metrics":
-                _require_reading(scope)
-                await answer(send, await self._watched.metrics(is_local(scope)), kind=TEXT_FORMAT, headers=FRESH)
-            elif path in self._health:
-                _require_reading(scope)
-                await answer(send, f"{await self._health[path]()}\n", headers=FRESH)
-            elif self._others is None:
+                _require_get_or_head(scope)
+                await send_response(
+                    send,
+                    await self._monitor.metrics(is_direct_local_request(scope)),
+                    content_type=TEXT_FORMAT,
+                    headers=NO_STORE_HEADERS,
+                )
+            elif path in self._health_checks:
+                _require_get_or_head(scope)
+                await send_response(send, f"{await self._health_checks[path]()}\n", headers=NO_STORE_HEADERS)
+            elif self._fallback is None:
                 raise HttpError(404, "there is nothing here; there are /livez, /readyz, /metrics")
             else:
-                await self._others(scope, receive, send)
+                await self._fallback(scope, receive, send)
         except HttpError as error:
-            await refuse(send, error)
+            await send_error(send, error)
 
 
 class MetricsApplication:
@@ -66,45 +88,49 @@ class MetricsApplication:
     """
 
     def __init__(self, subject: RaftServer | SharedCopycat) -> None:
-        self._watched = _watched(subject)
+        self._monitor = _create_monitor(subject)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
         if scope["type"] != "http":
             return
         try:
-            if scope["path"].startswith(runbooks.PLACE):
-                await _answer_runbook(scope, send, "")
+            if scope["path"].startswith(runbooks.URL_PREFIX):
+                await _send_runbook(scope, send, "")
                 return
             if scope["path"] != "/metrics":
                 raise HttpError(404, "there is nothing here; there is /metrics")
-            _require_reading(scope)
-            if (principal := scope.get(PRINCIPAL)) is None:
+            _require_get_or_head(scope)
+            if (principal := scope.get(PRINCIPAL_SCOPE_KEY)) is None:
                 raise HttpError(403, f"{NOT_ALLOWED}show a certificate of this cluster: `copycat certificates --users`")
-            await self._watched.require_right(principal)
-            await answer(send, await self._watched.metrics(is_trusted=True), kind=TEXT_FORMAT, headers=FRESH)
+            await self._monitor.require_metrics_right(principal)
+            await send_response(
+                send, await self._monitor.metrics(is_trusted=True), content_type=TEXT_FORMAT, headers=NO_STORE_HEADERS
+            )
         except HttpError as error:
-            await refuse(send, error)
+            await send_error(send, error)
 
 
-def _require_reading(scope: Scope) -> None:
+def _require_get_or_head(scope: Scope) -> None:
     if scope["method"] not in ("GET", "HEAD"):
         raise HttpError(405, "only GET and HEAD are allowed")
 
 
-async def _answer_runbook(scope: Scope, send: Send, addresses: str) -> None:
+async def _send_runbook(scope: Scope, send: Send, addresses: str) -> None:
     """Send the requested runbook, as HTML to a browser and as plain text to other clients.
 
     Args:
         addresses: The members' addresses, to show with the runbook's commands. Empty if unknown.
     """
-    _require_reading(scope)
-    name = scope["path"].removeprefix(runbooks.PLACE)
-    if "text/html" in (header(scope, "accept") or ""):
-        guards = (*FRESH, ("content-security-policy", runbooks.POLICY))
-        await answer(send, runbooks.as_page(name, addresses), kind="text/html; charset=utf-8", headers=guards)
+    _require_get_or_head(scope)
+    name = scope["path"].removeprefix(runbooks.URL_PREFIX)
+    if "text/html" in (get_header(scope, "accept") or ""):
+        headers = (*NO_STORE_HEADERS, ("content-security-policy", runbooks.CONTENT_SECURITY_POLICY))
+        await send_response(
+            send, runbooks.render_html(name, addresses), content_type="text/html; charset=utf-8", headers=headers
+        )
     else:
-        await answer(send, f"{runbooks.as_text(name)}\n", headers=FRESH)
+        await send_response(send, f"{runbooks.render_text(name)}\n", headers=NO_STORE_HEADERS)
 
 
 class HaltedApplication:
@@ -114,24 +140,24 @@ class HaltedApplication:
         reason: Why the member was removed or has halted.
     """
 
-    def __init__(self, why: str) -> None:
-        self._why = why
+    def __init__(self, reason: str) -> None:
+        self._reason = reason
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Respond with 200 to /livez, and with 503 and the reason to all other requests."""
         if scope["type"] != "http":
             return
         if scope["path"] == "/livez":
-            await answer(send, "live: a restart would not help\n", headers=FRESH)
+            await send_response(send, "live: a restart would not help\n", headers=NO_STORE_HEADERS)
         else:
-            await refuse(send, HttpError(503, f"not ready: {self._why}"))
+            await send_error(send, HttpError(503, f"not ready: {self._reason}"))
 
 
-def _watched(subject: RaftServer | SharedCopycat) -> "WatchedServer | WatchedDirectory":
-    return WatchedServer(subject) if isinstance(subject, RaftServer) else WatchedDirectory(subject)
+def _create_monitor(subject: RaftServer | SharedCopycat) -> "ServerMonitor | SharedDirectoryMonitor":
+    return ServerMonitor(subject) if isinstance(subject, RaftServer) else SharedDirectoryMonitor(subject)
 
 
-class WatchedServer:
+class ServerMonitor:
     """Provides the health checks and metrics of a Raft server, which may be opened later.
 
     A failed check raises an HttpError that gives the reason.
@@ -142,23 +168,23 @@ class WatchedServer:
 
     def __init__(self, server: RaftServer) -> None:
         self.server = server
-        self._meter = Meter(server)
+        self._metrics_reader = Meter(server)
 
     @property
     def addresses(self) -> str:
         """The members' addresses, comma-separated as the command line expects them. Safe to read from any thread."""
         return ",".join(each.address for each in self.server.identity.members)
 
-    async def live(self) -> str:
+    async def check_liveness(self) -> str:
         """Return the response text for /livez, or raise HttpError if the process should be restarted."""
         health = self.server.health
-        if (why_not := health.why_not_live()) is not None:
-            raise HttpError(503, why_not)
-        return "live" if health.seen_at is not None else "live: not open"
+        if (reason := health.why_not_live()) is not None:
+            raise HttpError(503, reason)
+        return "live" if health.last_check_at is not None else "live: not open"
 
-    async def ready(self) -> str:
+    async def check_readiness(self) -> str:
         """Return the response text for /readyz, or raise HttpError if this member cannot serve reads and writes."""
-        status = await self._ask(self.server.status)
+        status = await self._call_on_server_loop(self.server.status)
         if status.why_not_ready is not None:
             raise HttpError(503, f"not ready: {status.why_not_ready}")
         return f"ready: {status.leader} leads"
@@ -170,13 +196,13 @@ class WatchedServer:
         """
         server = self.server
 
-        def read() -> list[Metric | Durations]:
-            is_open = server.certificate is None and not server.judge.is_strict
-            return self._meter.read(names_paths=is_trusted or is_open)
+        def read() -> list[Metric | DurationHistogram]:
+            is_open = server.certificate is None and not server.authorizer.enforces_permissions
+            return self._metrics_reader.read(include_paths=is_trusted or is_open)
 
-        return as_text(await self._ask(read))
+        return format_prometheus_text(await self._call_on_server_loop(read))
 
-    async def require_right(self, principal: Principal) -> None:
+    async def require_metrics_right(self, principal: Principal) -> None:
         """Check that the caller may read metrics.
 
         Raises:
@@ -185,52 +211,52 @@ class WatchedServer:
         """
         server = self.server
 
-        async def why_not() -> str:
-            await server.judge.refresh_rules()
+        async def find_refusal_reason() -> str:
+            await server.authorizer.refresh_rules()
             try:
-                server.judge.check_welcome(principal)
+                server.authorizer.check_caller_allowed(principal)
             except AuthenticationError as error:
                 return str(error)
             driver = server.driver
-            if driver is None or not server.judge.knows_rules:
-                raise HttpError(503, server.judge.why_undecided)
-            why = driver.requests.administration.why_no_metrics(caller_of(principal))
+            if driver is None or not server.authorizer.knows_rules:
+                raise HttpError(503, server.authorizer.rules_unknown_message)
+            why = driver.requests.administration.why_metrics_denied(caller_of(principal))
             return why and NOT_ALLOWED + why
 
-        if why := await self._run(why_not):
+        if why := await self._run_on_server_loop(find_refusal_reason):
             raise HttpError(403, why)
 
-    async def _ask(self, question: Callable[[], T]) -> T:
+    async def _call_on_server_loop(self, function: Callable[[], T]) -> T:
         """Call `function` on the server's event loop and return its result.
 
         Raises:
             HttpError: 503 if the server is not open or does not respond in time.
         """
 
-        async def ask() -> T:
-            return question()
+        async def call() -> T:
+            return function()
 
-        return await self._run(ask)
+        return await self._run_on_server_loop(call)
 
-    async def _run(self, ask: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _run_on_server_loop(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine function on the server's event loop and return its result.
 
         Raises:
             HttpError: 503 if the server is not open or does not respond in time.
         """
-        own = self.server.member.id
+        member_id = self.server.member.id
         loop = self.server.loop
         try:
             if loop is not None:
-                return await run_on(loop, ask(), seconds=ANSWER_SECONDS)
+                return await run_on_loop(loop, function(), seconds=READ_TIMEOUT_SECONDS)
         except TimeoutError:
-            raise HttpError(503, f"not ready: {own} is busy, or still starting") from None
+            raise HttpError(503, f"not ready: {member_id} is busy, or still starting") from None
         except ClosedError:
             pass
-        raise HttpError(503, f"not ready: {own} is starting, or has closed")
+        raise HttpError(503, f"not ready: {member_id} is starting, or has closed")
 
 
-class WatchedDirectory:
+class SharedDirectoryMonitor:
     """Provides the health checks and metrics of a shared directory, with the same methods as `ServerMonitor`.
 
     The directory's member runs either in this process or in another process, and can move between them.
@@ -238,38 +264,42 @@ class WatchedDirectory:
 
     def __init__(self, cc: SharedCopycat) -> None:
         self._cc = cc
-        self._held: WatchedServer | None = None
+        self._cached_monitor: ServerMonitor | None = None
 
     @property
-    def _member(self) -> WatchedServer | None:
+    def _local_monitor(self) -> ServerMonitor | None:
         """The monitor of the directory's member, or None if the member does not run in this process."""
         server = self._cc.server
         if server is None:
             return None
-        if self._held is None or self._held.server is not server:
-            self._held = WatchedServer(server)
-        return self._held
+        if self._cached_monitor is None or self._cached_monitor.server is not server:
+            self._cached_monitor = ServerMonitor(server)
+        return self._cached_monitor
 
     addresses = ""  # commands are given the directory instead
 
-    async def live(self) -> str:
-        return f"live: {ELSEWHERE}" if (member := self._member) is None else await member.live()
+    async def check_liveness(self) -> str:
+        return (
+            f"live: {SERVED_ELSEWHERE_MESSAGE}"
+            if (member := self._local_monitor) is None
+            else await member.check_liveness()
+        )
 
-    async def ready(self) -> str:
+    async def check_readiness(self) -> str:
         loop = self._cc.loop
         if loop is None:
             raise HttpError(503, "not ready: it is starting, or has closed")
-        health = await run_on(loop, self._cc.health(), seconds=2 * HEALTH_SECONDS)
+        health = await run_on_loop(loop, self._cc.health(), seconds=2 * HEALTH_TIMEOUT_SECONDS)
         if not health.ready:
             raise HttpError(503, f"not ready: {health.why_not}")
         return "ready"
 
     async def metrics(self, is_trusted: bool) -> bytes:
-        member = self._member
-        return f"# {ELSEWHERE}\n".encode() if member is None else await member.metrics(is_trusted)
+        member = self._local_monitor
+        return f"# {SERVED_ELSEWHERE_MESSAGE}\n".encode() if member is None else await member.metrics(is_trusted)
 
-    async def require_right(self, principal: Principal) -> None:
+    async def require_metrics_right(self, principal: Principal) -> None:
         # Refuse rather than skip the check: the member could move to this process before the metrics are read.
-        if (member := self._member) is None:
-            raise HttpError(503, ELSEWHERE)
-        await member.require_right(principal)
+        if (member := self._local_monitor) is None:
+            raise HttpError(503, SERVED_ELSEWHERE_MESSAGE)
+        await member.require_metrics_right(principal)

@@ -24,31 +24,31 @@ from typing import Any, Final, Protocol
 
 from copycat.io.http import (
     HEADER_BYTES_MAX,
-    PROGRESS_BYTES,
-    REQUEST_SECONDS,
-    TEXT,
-    UNREAD_SECONDS,
+    REQUEST_PROGRESS_BYTES,
+    REQUEST_TIMEOUT_SECONDS,
+    SEND_TIMEOUT_SECONDS,
+    TEXT_CONTENT_TYPE,
     Message,
     Receive,
     Scope,
     Send,
 )
 from copycat.io.transport.connection import describe_error
-from copycat.io.transport.group import COMPLAINT_INTERVAL
-from copycat.io.transport.tcp import keep_alive
-from copycat.io.transport.transport import PRINCIPAL, Principal, principal_of
+from copycat.io.transport.group import DROP_WARNING_INTERVAL_SECONDS
+from copycat.io.transport.tcp import enable_keep_alive
+from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal, principal_from_certificate
 from copycat.util.open_files import is_short_of_descriptors
 from copycat.util.tasks import TaskOwner
 
 _log = logging.getLogger(__name__)
 
-CHECK_SECONDS: Final = 1.0
+TIMEOUT_CHECK_SECONDS: Final = 1.0
 """How often the time limits of all connections are checked. A timer for each request would slow every request."""
 
-ACCEPTS_MAX: Final = 16
+ACCEPTS_PER_ITERATION_MAX: Final = 16
 """The maximum number of connections accepted per event-loop iteration, so that a burst does not delay requests."""
 
-PIECE_BYTES: Final = 4 << 10
+PARSE_CHUNK_BYTES: Final = 4 << 10
 """The maximum number of bytes passed to the HTTP parser at a time.
 
 The parser queues every request that it finds, and each queued request takes about 2 KiB.
@@ -60,7 +60,7 @@ UNPARSED_BYTES_MAX: Final = 64 << 10
 Below this limit, reading continues so that a disconnect is noticed.
 """
 
-HTTP2_MARK: Final = b"PRI * HTTP/2"
+HTTP2_PREFACE_START: Final = b"PRI * HTTP/2"
 
 
 class Http2Protocol(Protocol):
@@ -78,7 +78,7 @@ class Http2Protocol(Protocol):
         """Handle bytes from the client. The other methods of `asyncio.Protocol` are also called."""
 
 
-MakeHttp2 = Callable[[Principal | None, set[Any]], Http2Protocol]
+Http2ProtocolFactory = Callable[[Principal | None, set[Any]], Http2Protocol]
 """A factory for the protocol object of an HTTP/2 connection.
 
 It receives the identity from the caller's certificate, and uvicorn's set of connections, in which the protocol stays
@@ -98,7 +98,7 @@ class HttpListener:
         sockets: The listening sockets.
         server: The `uvicorn.Server` whose application handles the requests. It does not listen on any socket itself.
         tls: The TLS context, or None for plain HTTP.
-        http2: Creates the protocol for an HTTP/2 client. If None, HTTP/2 is treated as an invalid request.
+        http2_factory: Creates the protocol for an HTTP/2 client. If None, HTTP/2 is treated as an invalid request.
         connections_max: The maximum number of open connections.
     """
 
@@ -108,12 +108,12 @@ class HttpListener:
         server: Any,
         *,
         tls: ssl.SSLContext | None,
-        http2: MakeHttp2 | None,
+        http2: Http2ProtocolFactory | None,
         connections_max: int,
     ) -> None:
         self.server = server
-        self.http1 = _observed(server.config.http_protocol_class)
-        self.http2 = http2
+        self.http1_protocol_class = _instrument_protocol(server.config.http_protocol_class)
+        self.http2_factory = http2
         self.connections: set[HttpConnection] = set()
         self._sockets = sockets
         self._name = f"port {sockets[0].getsockname()[1]}"
@@ -121,13 +121,13 @@ class HttpListener:
         self._connections_max = connections_max
         self._tasks = TaskOwner("http-handshake")
         self._timer: asyncio.TimerHandle | None = None
-        self._warned_at = -inf
+        self._last_warning_time = -inf
 
     def start(self) -> None:
         """Start accepting connections and enforcing their timeouts."""
         for each in self._sockets:
             each.setblocking(False)
-        self._check()
+        self._check_timeouts()
 
     def close(self) -> None:
         """Close the listening sockets, and the connections that have sent nothing yet."""
@@ -145,18 +145,18 @@ class HttpListener:
         for connection in list(self.connections):
             connection.abort()
 
-    def _check(self) -> None:
+    def _check_timeouts(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(CHECK_SECONDS, self._check)
+        self._timer = loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
         for each in self._sockets:
             # Register the socket again, because `_accept` unregisters it after an error.
             loop.add_reader(each.fileno(), self._accept, each)
         now = loop.time()
         for connection in list(self.connections):
-            connection.check(now)
+            connection.check_timeouts(now)
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(ACCEPTS_MAX):
+        for _ in range(ACCEPTS_PER_ITERATION_MAX):
             try:
                 accepted, _ = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -168,7 +168,7 @@ class HttpListener:
             accepted.setblocking(False)
             count = len(self.connections)
             is_full = count >= self._connections_max or is_short_of_descriptors(accepted.fileno(), count)
-            if is_full and not self._evict():
+            if is_full and not self._evict_idle_connection():
                 self._refuse(accepted)
                 return
             connection = HttpConnection(self, accepted)
@@ -177,7 +177,7 @@ class HttpListener:
             if is_full:
                 return  # the descriptor of the evicted connection is closed in the next iteration
 
-    def _evict(self) -> bool:
+    def _evict_idle_connection(self) -> bool:
         """Close the connection that has waited longest for its client, and return whether there was one."""
         oldest = min(self.connections, key=HttpConnection.waiting_since)
         if oldest.waiting_since() == inf:
@@ -191,12 +191,14 @@ class HttpListener:
         self._warn(f"is at its limit of {count} connections, and refuses new ones")
         with accepted, suppress(OSError):
             if self._tls is None:
-                accepted.send(_refusal(HTTPStatus.SERVICE_UNAVAILABLE, f"too many connections (limit {count})"))
+                accepted.send(
+                    _encode_error_response(HTTPStatus.SERVICE_UNAVAILABLE, f"too many connections (limit {count})")
+                )
 
     def _warn(self, text: str) -> None:
         now = asyncio.get_running_loop().time()
-        if now - self._warned_at >= COMPLAINT_INTERVAL:
-            self._warned_at = now
+        if now - self._last_warning_time >= DROP_WARNING_INTERVAL_SECONDS:
+            self._last_warning_time = now
             _log.warning("%s %s: check its clients, and the open-file limit (ulimit -n)", self._name, text)
 
 
@@ -217,28 +219,28 @@ class HttpConnection(asyncio.Protocol):
         self._transport: Any = None  # None until the TLS handshake is done
         self._is_tls = False
         self._is_http2 = False
-        self._unparsed = bytearray()
-        self._is_paused = False
+        self._unparsed_input = bytearray()
+        self._is_reading_paused = False
         # Set while uvicorn waits for the application to consume the buffered input.
-        self._is_held = False
-        self._since = self._loop.time()
+        self._is_parsing_paused = False
+        self._wait_started_at = self._loop.time()
         # Bytes parsed since the parser last completed the headers, a body chunk or a request.
         self._header_bytes = 0
         self._body_bytes = 0  # parsed since `_wait_started_at`
         self._is_in_request = False  # a request has partially arrived
         self._is_in_body = False
-        self._received = 0  # counts only complete requests
-        self._answered = 0
+        self._requests_received = 0  # counts only complete requests
+        self._responses_completed = 0
         # uvicorn's state for each request whose response is not complete yet.
-        self._cycles: deque[Any] = deque()
-        self._progress = (0, 0, 0)  # at the last timeout check
+        self._request_cycles: deque[Any] = deque()
+        self._last_progress = (0, 0, 0)  # at the last timeout check
         self._stalled_since = inf
 
     async def open(self, tls: ssl.SSLContext | None) -> None:
         """Hand the socket to the event loop, and do the TLS handshake if there is one."""
         self._is_tls = tls is not None
         # Otherwise the watch of a client whose host has vanished would last forever.
-        keep_alive(self._socket)
+        enable_keep_alive(self._socket)
         try:
             await self._loop.connect_accepted_socket(lambda: self, self._socket, ssl=tls)
         except OSError as error:
@@ -258,58 +260,60 @@ class HttpConnection(asyncio.Protocol):
 
     def waiting_since(self) -> float:
         """Return the time at which the connection started waiting for its client, or infinity if it is not waiting."""
-        return self._stalled_since if self._is_busy else self._since
+        return self._stalled_since if self._is_busy else self._wait_started_at
 
     @property
     def _is_busy(self) -> bool:
         if self._is_http2:
             return bool(self.protocol.is_busy)
         # The body of a watch or of a lease keep-alive may stay open for as long as its response does.
-        return self._received > self._answered or self._is_held or self._is_responding
+        return self._requests_received > self._responses_completed or self._is_parsing_paused or self._is_responding
 
     @property
     def _is_responding(self) -> bool:
-        return bool(self._cycles and self._cycles[0].response_started)
+        return bool(self._request_cycles and self._request_cycles[0].response_started)
 
-    def check(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Close the connection if its client has exceeded a time limit."""
         if self._transport is None:
-            if now - self._since > REQUEST_SECONDS:
+            if now - self._wait_started_at > REQUEST_TIMEOUT_SECONDS:
                 self.abort()
             return
         if self._is_tls and self._transport.is_closing():
             # The event loop has its own timeout for the TLS shutdown, and the transport's methods may fail during it.
             return
         unsent = self._transport.get_write_buffer_size()
-        progress = (unsent, len(self._unparsed), self._answered)
-        if not (unsent or self._is_paused):
+        progress = (unsent, len(self._unparsed_input), self._responses_completed)
+        if not (unsent or self._is_reading_paused):
             self._stalled_since = inf
-        elif progress != self._progress or self._stalled_since == inf:
+        elif progress != self._last_progress or self._stalled_since == inf:
             self._stalled_since = now
-        self._progress = progress
+        self._last_progress = progress
         # A watch may lag behind its events indefinitely, because it resumes from the history and buffers only one
         # message. But while reading is paused, its client could disconnect unnoticed.
-        if now - self._stalled_since > UNREAD_SECONDS and (self._is_paused or not self.is_streaming):
+        if now - self._stalled_since > SEND_TIMEOUT_SECONDS and (self._is_reading_paused or not self.is_streaming):
             self.abort()
         elif self._is_busy:
-            self._since = now
+            self._wait_started_at = now
         elif not self._transport.is_closing():
-            self._check_wait(now - self._since)
+            self._enforce_wait_limit(now - self._wait_started_at)
 
-    def _check_wait(self, seconds: float) -> None:
+    def _enforce_wait_limit(self, seconds: float) -> None:
         if self._is_in_request:
-            if seconds > REQUEST_SECONDS:
-                self._reject(HTTPStatus.REQUEST_TIMEOUT, f"the request did not arrive within {REQUEST_SECONDS:g} s")
+            if seconds > REQUEST_TIMEOUT_SECONDS:
+                self._reject(
+                    HTTPStatus.REQUEST_TIMEOUT, f"the request did not arrive within {REQUEST_TIMEOUT_SECONDS:g} s"
+                )
             return
-        is_idle = self.protocol.is_established if self._is_http2 else self._answered > 0
-        if seconds > (self._listener.server.config.timeout_keep_alive if is_idle else REQUEST_SECONDS):
+        is_idle = self.protocol.is_established if self._is_http2 else self._responses_completed > 0
+        if seconds > (self._listener.server.config.timeout_keep_alive if is_idle else REQUEST_TIMEOUT_SECONDS):
             self._transport.close()
 
     def _reject(self, status: HTTPStatus, text: str) -> None:
         """Close the connection, with an error response unless the request already has a response."""
         _log.info("closed the HTTP connection of %s: %s", self._transport.get_extra_info("peername"), text)
-        if self._answered == self._received and not self._is_responding:
-            self._transport.write(_refusal(status, text))
+        if self._responses_completed == self._requests_received and not self._is_responding:
+            self._transport.write(_encode_error_response(status, text))
         self._transport.close()
 
     # -- callbacks from the transport ----------------------------------------------------------------------------------
@@ -319,12 +323,12 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._listener.connections.discard(self)
-        self._unparsed.clear()
-        for cycle in self._cycles:  # uvicorn notifies only the last of several pipelined requests
+        self._unparsed_input.clear()
+        for cycle in self._request_cycles:  # uvicorn notifies only the last of several pipelined requests
             cycle.disconnected = True
             cycle.message_event.set()
         # Break reference cycles so that the buffers are freed now, because a server rarely collects garbage.
-        self._cycles.clear()
+        self._request_cycles.clear()
         protocol, self.protocol = self.protocol, None
         if protocol is not None:
             protocol.connection_lost(error)
@@ -340,10 +344,10 @@ class HttpConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_http2:
             if self.protocol.is_established:
-                self._since = self._loop.time()
+                self._wait_started_at = self._loop.time()
             self.protocol.data_received(data)
             return
-        self._unparsed += data
+        self._unparsed_input += data
         if self.protocol is None:
             self._choose_protocol()
         else:
@@ -351,61 +355,70 @@ class HttpConnection(asyncio.Protocol):
 
     def _choose_protocol(self) -> None:
         listener = self._listener
-        first = self._unparsed
-        if listener.http2 is not None and len(first) < len(HTTP2_MARK) and HTTP2_MARK.startswith(first):
+        first = self._unparsed_input
+        if (
+            listener.http2_factory is not None
+            and len(first) < len(HTTP2_PREFACE_START)
+            and HTTP2_PREFACE_START.startswith(first)
+        ):
             return
         tls = self._transport.get_extra_info("ssl_object")
-        principal = None if tls is None else principal_of(tls.getpeercert())
-        if listener.http2 is not None and first.startswith(HTTP2_MARK):
+        principal = None if tls is None else principal_from_certificate(tls.getpeercert())
+        if listener.http2_factory is not None and first.startswith(HTTP2_PREFACE_START):
             self._is_http2 = True
-            self._unparsed = bytearray()
-            self.protocol = listener.http2(principal, listener.server.server_state.connections)
+            self._unparsed_input = bytearray()
+            self.protocol = listener.http2_factory(principal, listener.server.server_state.connections)
             self.protocol.connection_made(self._transport)
             self.protocol.data_received(bytes(first))
         else:
-            self.protocol = listener.http1(self, listener.server, principal)
+            self.protocol = listener.http1_protocol_class(self, listener.server, principal)
             self.protocol.connection_made(self._transport)
             self._parse()
 
     def _parse(self) -> None:
         """Feed buffered input to the HTTP parser, holding back pipelined requests while a response is pending."""
-        unparsed = self._unparsed
+        unparsed = self._unparsed_input
         transport = self._transport
-        while unparsed and self._received <= self._answered and not self._is_held and not transport.is_closing():
-            piece = bytes(unparsed[: min(PIECE_BYTES, HEADER_BYTES_MAX - self._header_bytes)])
-            del unparsed[: len(piece)]
-            self._header_bytes += len(piece)
-            self.protocol.data_received(piece)
+        while (
+            unparsed
+            and self._requests_received <= self._responses_completed
+            and not self._is_parsing_paused
+            and not transport.is_closing()
+        ):
+            chunk = bytes(unparsed[: min(PARSE_CHUNK_BYTES, HEADER_BYTES_MAX - self._header_bytes)])
+            del unparsed[: len(chunk)]
+            self._header_bytes += len(chunk)
+            self.protocol.data_received(chunk)
             if self._header_bytes >= HEADER_BYTES_MAX and not transport.is_closing():
                 what = "chunk extensions or trailers" if self._is_in_body else "request line and headers"
                 text = f"the {what} have more than {HEADER_BYTES_MAX >> 10} KiB"
                 self._reject(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text)
         if transport.is_closing():
             unparsed.clear()
-        elif self._is_paused != (len(unparsed) > UNPARSED_BYTES_MAX):
-            self._is_paused = not self._is_paused
-            (transport.pause_reading if self._is_paused else transport.resume_reading)()
+        elif self._is_reading_paused != (len(unparsed) > UNPARSED_BYTES_MAX):
+            self._is_reading_paused = not self._is_reading_paused
+            (transport.pause_reading if self._is_reading_paused else transport.resume_reading)()
 
     def _parse_soon(self) -> None:
-        if self._unparsed:
+        if self._unparsed_input:
             self._loop.call_soon(self._parse)
 
     # -- callbacks from uvicorn's protocol -----------------------------------------------------------------------------
 
     def pause_reading(self) -> None:
         """Stop feeding input to the HTTP parser."""
-        self._is_held = True
+        self._is_parsing_paused = True
 
     def resume_reading(self) -> None:
         """Resume feeding input to the HTTP parser."""
-        self._is_held = False
+        self._is_parsing_paused = False
         self._parse_soon()
 
-    def on_request_begun(self) -> None:
+    def on_request_started(self) -> None:
         """Record that a request has started to arrive. Repeated calls for the same request have no effect."""
         if not self._is_in_request:
             self._is_in_request = True
-            self._restart_wait()
+            self._reset_wait_timer()
 
     def on_headers(self) -> None:
         """Record that a request's headers are complete."""
@@ -414,43 +427,44 @@ class HttpConnection(asyncio.Protocol):
 
     def on_cycle(self, cycle: Any) -> None:
         """Track uvicorn's `RequestResponseCycle` for the request whose headers were just parsed."""
-        self._cycles.append(cycle)
+        self._request_cycles.append(cycle)
 
     def on_body(self, size: int) -> None:
         """Record that `size` bytes of a request body have arrived."""
         self._header_bytes = 0
         self._body_bytes += size
-        if self._body_bytes >= PROGRESS_BYTES:
-            self._restart_wait()
+        if self._body_bytes >= REQUEST_PROGRESS_BYTES:
+            self._reset_wait_timer()
 
     def on_request_complete(self) -> None:
         """Record that a request has been received completely."""
         self._header_bytes = 0
         self._is_in_request = False
         self._is_in_body = False
-        self._received += 1
+        self._requests_received += 1
 
     def on_response_complete(self) -> None:
         """Record that a response is complete, which may happen before its request has fully arrived."""
-        if self._cycles:  # empty if the connection was lost
-            self._cycles.popleft()
-        self._answered += 1
-        self._restart_wait()
+        if self._request_cycles:  # empty if the connection was lost
+            self._request_cycles.popleft()
+        self._responses_completed += 1
+        self._reset_wait_timer()
         self._parse_soon()
 
-    def _restart_wait(self) -> None:
-        self._since = self._loop.time()
+    def _reset_wait_timer(self) -> None:
+        self._wait_started_at = self._loop.time()
         self._body_bytes = 0
 
 
-def _observed(protocol: Any) -> Any:
+def _instrument_protocol(protocol: Any) -> Any:
     """Subclass uvicorn's httptools or h11 protocol, so that it reports its progress to an `HttpConnection`.
 
-    The subclass also adds the identity from the caller's certificate to each request's scope, under `PRINCIPAL`.
+    The subclass also adds the identity from the caller's certificate to each request's scope, under
+    `PRINCIPAL_SCOPE_KEY`.
     """
     import h11  # uvicorn requires it
 
-    class Observed(protocol):  # type: ignore[misc]  # the base class is chosen at run time
+    class InstrumentedProtocol(protocol):  # type: ignore[misc]  # the base class is chosen at run time
         app: Any
         flow: Any
 
@@ -459,14 +473,14 @@ def _observed(protocol: Any) -> Any:
             super().__init__(config=server.config, server_state=server.server_state, app_state={})
             app = self.app
 
-            async def introduced(scope: Scope, receive: Receive, send: Send) -> None:
+            async def app_with_principal(scope: Scope, receive: Receive, send: Send) -> None:
                 def observed_send(message: Message) -> Awaitable[None]:
                     connection.is_streaming = message.get("more_body", False)
                     return send(message)
 
-                await app(scope | {PRINCIPAL: principal}, receive, observed_send)
+                await app(scope | {PRINCIPAL_SCOPE_KEY: principal}, receive, observed_send)
 
-            self.app = introduced
+            self.app = app_with_principal
             if hasattr(self, "conn"):
                 self._next_h11_event = self.conn.next_event
                 self.conn.next_event = self._observe_h11_event
@@ -501,20 +515,20 @@ def _observed(protocol: Any) -> Any:
             event = self._next_h11_event()
             kind = type(event)
             if kind is h11.Request:
-                self._connection.on_request_begun()
+                self._connection.on_request_started()
                 self._connection.on_headers()
             elif kind is h11.Data:
                 self._connection.on_body(len(event.data))
             elif kind is h11.EndOfMessage:
                 self._connection.on_request_complete()
             elif event is h11.NEED_DATA and self.conn.trailing_data[0]:
-                self._connection.on_request_begun()
+                self._connection.on_request_started()
             return event
 
         # httptools calls the following methods.
 
         def on_message_begin(self) -> None:
-            self._connection.on_request_begun()
+            self._connection.on_request_started()
             super().on_message_begin()
 
         def on_headers_complete(self) -> None:
@@ -529,10 +543,10 @@ def _observed(protocol: Any) -> Any:
             self._connection.on_request_complete()
             super().on_message_complete()
 
-    return Observed
+    return InstrumentedProtocol
 
 
-def _refusal(status: HTTPStatus, text: str) -> bytes:
+def _encode_error_response(status: HTTPStatus, text: str) -> bytes:
     """Return a complete HTTP/1.1 error response with `connection: close`."""
-    headers = f"content-type: {TEXT}\r\ncontent-length: {len(text) + 1}\r\nconnection: close"
+    headers = f"content-type: {TEXT_CONTENT_TYPE}\r\ncontent-length: {len(text) + 1}\r\nconnection: close"
     return f"HTTP/1.1 {status.value} {status.phrase}\r\n{headers}\r\n\r\n{text}\n".encode()

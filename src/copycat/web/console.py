@@ -19,7 +19,8 @@ from importlib.resources import files
 from typing import Any, Final, TypeVar
 from urllib.parse import parse_qs
 
-from copycat.coordination.claim_queue import LINE, LINE_MAX, UNKNOWN_AGE
+from copycat.adapters.base import ADAPTERS, PageReader, is_error, unwrap_result
+from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
 from copycat.errors import (
     AuthenticationError,
     ConfigurationError,
@@ -34,33 +35,32 @@ from copycat.io.http import (
     Receive,
     Scope,
     Send,
-    answer,
-    answer_json,
-    is_local,
-    is_of_own_page,
+    is_direct_local_request,
+    is_same_origin,
     read_json,
-    refuse,
+    send_error,
+    send_json,
+    send_response,
 )
-from copycat.kinds.kind import KINDS, PageReader, found_or_raised, is_error
-from copycat.raft.protocol.status import Details
-from copycat.resource.operations import CATALOG, GET, LIST, PAGE_MAX, SESSIONS, Entry
-from copycat.web.overview import Source, overview, source_of
+from copycat.raft.protocol.status import StatusDetailsRequest
+from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry
+from copycat.web.overview import ConsoleBackend, build_overview, create_backend
 
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-Allow = Callable[[Scope, str | None], bool | Awaitable[bool]]
+AllowCallback = Callable[[Scope, str | None], bool | Awaitable[bool]]
 
-POLICY: Final = (
+CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'"
 )
-GUARDS: Final = (("content-security-policy", POLICY), ("referrer-policy", "no-referrer"))
-FRESH: Final = (*GUARDS, ("cache-control", "no-store"))
+SECURITY_HEADERS: Final = (("content-security-policy", CONTENT_SECURITY_POLICY), ("referrer-policy", "no-referrer"))
+NO_STORE_HEADERS: Final = (*SECURITY_HEADERS, ("cache-control", "no-store"))
 ACTION_BYTES_MAX: Final = 4096
 
-PAGES: Final = {
+STATIC_FILES: Final = {
     "": ("page.html", "text/html; charset=utf-8"),
     "style.css": ("style.css", "text/css; charset=utf-8"),
     "script.js": ("script.js", "text/javascript; charset=utf-8"),
@@ -69,7 +69,7 @@ PAGES: Final = {
     "icon.svg": ("icon.svg", "image/svg+xml"),
 }
 
-FOREIGN: Final = (
+REMOTE_CALLER_MESSAGE: Final = (
     "the console answers programs of this host only: open it there, or through `ssh -L` or `kubectl port-forward`. "
     "To show it to others, mount Console(cc, allow=...) in a program that authenticates its users"
 )
@@ -90,84 +90,93 @@ class Console:
         ConfigurationError: If `cc` is not a Copycat.
     """
 
-    def __init__(self, cc: Any, *, allow: Allow | None = None, acts: bool = False) -> None:
-        self._source = source_of(cc)
+    def __init__(self, cc: Any, *, allow: AllowCallback | None = None, acts: bool = False) -> None:
+        self._backend = create_backend(cc)
         self._allow = allow
-        self._acts = acts
+        self._actions_enabled = acts
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
         if scope["type"] != "http":
             return  # for example, the server's lifespan events
         try:
-            await self._answer(scope, receive, send)
+            await self._handle_request(scope, receive, send)
         except HttpError as refusal:
-            await refuse(send, refusal)
+            await send_error(send, refusal)
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _handle_request(self, scope: Scope, receive: Receive, send: Send) -> None:
         await self._require_allowed(scope, None)
-        path = _path_of(scope)
+        path = _relative_path(scope)
         if path is None:
-            place = f"{scope.get('root_path', '')}/"
-            await answer(send, "", status=308, headers=[*GUARDS, ("location", place)])
+            location = f"{scope.get('root_path', '')}/"
+            await send_response(send, "", status=308, headers=[*SECURITY_HEADERS, ("location", location)])
         elif path == "act":
-            await self._act(scope, receive)
-            await answer_json(send, {}, headers=GUARDS)
+            await self._perform_action(scope, receive)
+            await send_json(send, {}, headers=SECURITY_HEADERS)
         elif scope["method"] not in ("GET", "HEAD"):
             raise HttpError(405, "only GET and HEAD are allowed")
-        elif path in PAGES:
-            name, kind = PAGES[path]
-            await answer(send, _read(name), kind=kind, headers=[*GUARDS, ("cache-control", "no-cache")])
+        elif path in STATIC_FILES:
+            name, kind = STATIC_FILES[path]
+            await send_response(
+                send,
+                _read_static_file(name),
+                content_type=kind,
+                headers=[*SECURITY_HEADERS, ("cache-control", "no-cache")],
+            )
         elif path == "actions.json":
-            await answer_json(send, [each for each in ACTIONS if await self._is_allowed(scope, each)], headers=FRESH)
-        elif path in READERS:
+            await send_json(
+                send, [each for each in ACTIONS if await self._is_allowed(scope, each)], headers=NO_STORE_HEADERS
+            )
+        elif path in JSON_ENDPOINTS:
             query = scope.get("query_string", b"").decode("latin-1")
-            asked = {name: values[-1] for name, values in parse_qs(query).items()}
-            await answer_json(send, await _or_refused(READERS[path](self._source, asked)), headers=FRESH)
+            parameters = {name: values[-1] for name, values in parse_qs(query).items()}
+            await send_json(
+                send, await _translate_errors(JSON_ENDPOINTS[path](self._backend, parameters)), headers=NO_STORE_HEADERS
+            )
         else:
             raise HttpError(404, "there is nothing here; the console is one level up")
 
-    async def _act(self, scope: Scope, receive: Receive) -> None:
+    async def _perform_action(self, scope: Scope, receive: Receive) -> None:
         """Log and perform the action that the request body `{"action": name, "of": …}` describes.
 
         Raises:
             HttpError: If the action is invalid, forbidden or fails. To prevent cross-site request forgery, this
                 includes any request that does not come from the console's own page.
         """
-        if scope["method"] != "POST" or not is_of_own_page(scope):
+        if scope["method"] != "POST" or not is_same_origin(scope):
             raise HttpError(403, "only the console's own page may ask for this")
-        asked = await read_json(scope, receive, ACTION_BYTES_MAX)
-        name = asked.get("action") if isinstance(asked, dict) else None
+        body = await read_json(scope, receive, ACTION_BYTES_MAX)
+        name = body.get("action") if isinstance(body, dict) else None
         if not isinstance(name, str) or name not in ACTIONS:
             raise HttpError(400, f"there is no such action; there are {', '.join(ACTIONS)}")
-        kind, do = ACTIONS[name]
-        of = asked.get("of")
-        if type(of) is not kind:
+        argument_type, perform = ACTIONS[name]
+        of = body.get("of")
+        if type(of) is not argument_type:
             raise HttpError(400, f"invalid argument for {name!r}: of={of!r:.50}")
         await self._require_allowed(scope, name)
         client = scope.get("client")
         who = client[0] if client else "an unknown caller"
         what = name if of is None else f"{name} {of!r}"
         _log.warning("%s asks the console for this: %s", who, what, extra={"event": "console", "action": name})
-        await _or_refused(do(self._source, of))
+        await _translate_errors(perform(self._backend, of))
 
     async def _require_allowed(self, scope: Scope, action: str | None) -> None:
         """Raise HttpError 403 unless the caller may perform `action`, or may view the console if that is None."""
         if await self._is_allowed(scope, action):
             return
-        if self._allow is None and not is_local(scope):
-            raise HttpError(403, FOREIGN)
+        if self._allow is None and not is_direct_local_request(scope):
+            raise HttpError(403, REMOTE_CALLER_MESSAGE)
         raise HttpError(403, f"you may not ask for this: {action}" if action else "you may not see the console")
 
     async def _is_allowed(self, scope: Scope, action: str | None) -> bool:
         """Return whether the caller may perform `action`, or may view the console if that is None."""
         if self._allow is None:
-            return is_local(scope) and (action is None or self._acts)
+            return is_direct_local_request(scope) and (action is None or self._actions_enabled)
         allowed = self._allow(scope, action)
         return bool(await allowed if inspect.isawaitable(allowed) else allowed)
 
 
-async def _or_refused(work: Awaitable[T]) -> T:
+async def _translate_errors(work: Awaitable[T]) -> T:
     """Await `work` and return its result, converting Copycat errors and timeouts to HttpError."""
     try:
         return await work
@@ -183,7 +192,7 @@ async def _or_refused(work: Awaitable[T]) -> T:
         raise HttpError(503, str(error)) from error
 
 
-def _path_of(scope: Scope) -> str | None:
+def _relative_path(scope: Scope) -> str | None:
     """Return the request path relative to the console's mount point.
 
     The result is None for the mount point itself without a trailing slash. Some frameworks strip the mount point from
@@ -196,36 +205,42 @@ def _path_of(scope: Scope) -> str | None:
 
 
 @cache
-def _read(name: str) -> bytes:
+def _read_static_file(name: str) -> bytes:
     return files("copycat.web").joinpath(name).read_bytes()
 
 
-ACTIONS: Final[dict[str, tuple[type, Callable[[Source, Any], Awaitable[None]]]]] = {
-    "hand over": (str, lambda source, member: source.hand_over(member)),
+ACTIONS: Final[dict[str, tuple[type, Callable[[ConsoleBackend, Any], Awaitable[None]]]]] = {
+    "hand over": (str, lambda source, member: source.transfer_leadership(member)),
     "snapshot": (type(None), lambda source, _: source.take_snapshot()),
     "end session": (int, lambda source, session_id: source.end_session(session_id)),
 }
 """Maps each action's name to the required type of its `of` argument, and the function that performs it."""
 
-Asked = dict[str, str]
+QueryParameters = dict[str, str]
 """The query parameters of a request. If a name is repeated, the last value wins."""
 
 
-async def resources(source: Source, asked: Asked) -> dict[str, Any]:
+async def list_resources(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, Any]:
     """Return one page of the resources whose paths start with `prefix` and sort after `after`.
 
     Each resource has a `path`, a `type`, and a `brief` with summary numbers or None. `hidden` is true if the page is
     empty and permissions may hide resources from the user.
     """
-    reader = PageReader(source.ask)
-    rows = await reader.ask_one(CATALOG, LIST, asked.get("prefix", ""), asked.get("after", ""), reader.rows + 1)
+    reader = PageReader(source.run_queries)
+    rows = await reader.run_query(
+        CATALOG, LIST, parameters.get("prefix", ""), parameters.get("after", ""), reader.rows_per_page + 1
+    )
     is_limited = False
     if not rows:
-        (answer,) = await reader.ask([(CATALOG, SESSIONS, 0, 1, "")])
+        (answer,) = await reader.run_queries([(CATALOG, SESSIONS, 0, 1, "")])
         is_limited = isinstance(answer, PermissionDeniedError)
-    shown = [(path, target, name, KINDS.get(name)) for path, target, name, *_ in rows[: reader.rows]]
-    questions = {path: (target, *kind.brief) for path, target, _, kind in shown if kind is not None and kind.brief}
-    briefs = dict(zip(questions, await reader.ask([*questions.values()]), strict=True))
+    shown = [(path, target, name, ADAPTERS.get(name)) for path, target, name, *_ in rows[: reader.rows_per_page]]
+    queries = {
+        path: (target, *kind.summary_query)
+        for path, target, _, kind in shown
+        if kind is not None and kind.summary_query
+    }
+    briefs = dict(zip(queries, await reader.run_queries([*queries.values()]), strict=True))
     return {
         "resources": [
             {
@@ -235,12 +250,12 @@ async def resources(source: Source, asked: Asked) -> dict[str, Any]:
             }
             for path, _, name, kind in shown
         ],
-        "more": len(rows) > reader.rows,
+        "more": len(rows) > reader.rows_per_page,
         "hidden": is_limited,
     }
 
 
-async def resource(source: Source, asked: Asked) -> dict[str, Any]:
+async def read_resource(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, Any]:
     """Return the contents of the resource at `path`.
 
     For a map or a set, return one page of the entries whose keys start with `prefix` and sort after `after`.
@@ -248,101 +263,106 @@ async def resource(source: Source, asked: Asked) -> dict[str, Any]:
     Raises:
         UnknownResourceError: If there is no such resource.
     """
-    reader = PageReader(source.ask)
-    path = asked.get("path", "")
-    entry: Entry | None = await reader.ask_one(CATALOG, GET, path)
+    reader = PageReader(source.run_queries)
+    path = parameters.get("path", "")
+    entry: Entry | None = await reader.run_query(CATALOG, GET, path)
     if entry is None:
         raise UnknownResourceError(f"there is no resource at {path!r} any more")
     target, name, version, _ = entry
-    if (kind := KINDS.get(name)) is None:
+    if (kind := ADAPTERS.get(name)) is None:
         return {"path": path, "type": name, "version": version}
-    page = await kind.page(reader, target, asked.get("prefix", ""), asked.get("after", ""))
+    page = await kind.console_page(reader, target, parameters.get("prefix", ""), parameters.get("after", ""))
     return {"path": path, "type": kind.name, "version": version} | page
 
 
-async def sessions(source: Source, asked: Asked) -> dict[str, Any]:
+async def list_sessions(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, Any]:
     """Return one page of the sessions after the id `after`, oldest first, whose names contain `name`."""
-    after = asked.get("after", "0")
+    after = parameters.get("after", "0")
     if not (after.isascii() and after.isdigit()):
         raise HttpError(400, f"after must be a session id, not {after!r:.50}")
-    reader = PageReader(source.ask)
-    rows = await reader.ask_one(CATALOG, SESSIONS, int(after), reader.rows + 1, asked.get("name", ""))
-    shown = {id_: {"id": id_, "name": name, "timeout_ms": timeout_ms} for id_, timeout_ms, name in rows[: reader.rows]}
-    _, answers = await source.statuses(Details(sessions=tuple(shown)))
-    for told in answers.values():
-        for id_, member, silent_ms in told.get("details", {}).get("sessions", ()):
+    reader = PageReader(source.run_queries)
+    rows = await reader.run_query(CATALOG, SESSIONS, int(after), reader.rows_per_page + 1, parameters.get("name", ""))
+    shown = {
+        id_: {"id": id_, "name": name, "timeout_ms": timeout_ms}
+        for id_, timeout_ms, name in rows[: reader.rows_per_page]
+    }
+    _, answers = await source.fetch_statuses(StatusDetailsRequest(sessions=tuple(shown)))
+    for status in answers.values():
+        for id_, member, silent_ms in status.get("details", {}).get("sessions", ()):
             shown[id_] |= {"member": member, "silent_ms": silent_ms}
-    for id_, paths in (await _held_by(reader, shown)).items():
+    for id_, paths in (await _find_held_paths(reader, shown)).items():
         shown[id_]["holds"] = paths
-    return {"sessions": list(shown.values()), "more": len(rows) > reader.rows}
+    return {"sessions": list(shown.values()), "more": len(rows) > reader.rows_per_page}
 
 
-PAGES_MAX: Final = 10
+CATALOG_PAGES_MAX: Final = 10
 """The maximum number of pages of the resource catalog that are scanned for the locks that sessions hold."""
 
 
-async def _held_by(reader: PageReader, sessions: Container[int]) -> dict[int, list[str]]:
+async def _find_held_paths(reader: PageReader, sessions: Container[int]) -> dict[int, list[str]]:
     """Return the paths of the resources that each given session holds, by session id.
 
     Only the first `CATALOG_PAGES_MAX` pages of the resource catalog are scanned.
     """
     found: dict[int, list[str]] = {}
     after = ""
-    for _ in range(PAGES_MAX):
-        rows = await reader.ask_one(CATALOG, LIST, "", after, PAGE_MAX)
-        held = [(path, target) for path, target, name, *_ in rows if name in KINDS and KINDS[name].is_claimed]
-        lines = await reader.ask([(target, LINE, LINE_MAX) for _, target in held])
+    for _ in range(CATALOG_PAGES_MAX):
+        rows = await reader.run_query(CATALOG, LIST, "", after, PAGE_ITEMS_MAX)
+        held = [(path, target) for path, target, name, *_ in rows if name in ADAPTERS and ADAPTERS[name].has_wait_queue]
+        lines = await reader.run_queries([(target, LIST_REQUESTS, LISTED_REQUESTS_MAX) for _, target in held])
         for (path, _), line in zip(held, lines, strict=True):
             holders = [] if is_error(line) else line[2]
             for session in {session for session, *_ in holders if session in sessions}:
                 found.setdefault(session, []).append(path)
-        if len(rows) < PAGE_MAX:
+        if len(rows) < PAGE_ITEMS_MAX:
             break
         after = rows[-1][0]
     return found
 
 
-LONG_MS: Final = 60_000
-SHOWN_MAX: Final = 5
-HELD: Final = {name for name, kind in KINDS.items() if kind.is_claimed and not kind.is_awaited}
+LONG_WAIT_MS: Final = 60_000
+WAITS_SHOWN_MAX: Final = 5
+LOCK_TYPE_NAMES: Final = {
+    name for name, kind in ADAPTERS.items() if kind.has_wait_queue and not kind.expects_long_waits
+}
 
 
-async def long_waits(source: Source) -> dict[str, Any]:
+async def list_long_waits(source: ConsoleBackend) -> dict[str, Any]:
     """Return the locks that one session has held for a long time while another session waits.
 
     Such a lock blocks a program even though the cluster is healthy. Elections and queues are excluded, because waiting
-    is normal there. Only the first `PAGE_MAX` resources are scanned, and each lock is queried for only one holder and
-    one waiter.
+    is normal there. Only the first `PAGE_ITEMS_MAX` resources are scanned, and each lock is queried for only one holder
+    and one waiter.
 
     Returns:
         A JSON object. `waits` lists the longest-held locks first, each with its `path`, the numbers of holders and
         waiters, and its first holder's identity and age. `more` is the number of further such locks.
     """
-    (rows,) = await source.ask([(CATALOG, LIST, "", "", PAGE_MAX)])
-    held = [(path, target) for path, target, name, *_ in found_or_raised(rows) if name in HELD]
-    lines = await source.ask([(target, LINE, 1) for _, target in held])
+    (rows,) = await source.run_queries([(CATALOG, LIST, "", "", PAGE_ITEMS_MAX)])
+    held = [(path, target) for path, target, name, *_ in unwrap_result(rows) if name in LOCK_TYPE_NAMES]
+    lines = await source.run_queries([(target, LIST_REQUESTS, 1) for _, target in held])
     found = [
         (path, line)
         for (path, _), line in zip(held, lines, strict=True)
-        if not isinstance(line, Exception) and _is_long(*line)  # skip deleted or unreadable locks
+        if not isinstance(line, Exception) and _is_long_wait(*line)  # skip deleted or unreadable locks
     ]
-    found.sort(key=lambda each: -_age(each[1][2]))
-    shown = found[:SHOWN_MAX]
-    names = await PageReader(source.ask).session_names(line[2][0][0] for _, line in shown) if shown else {}
-    return {"waits": [_wait(path, line, names) for path, line in shown], "more": len(found) - len(shown)}
+    found.sort(key=lambda each: -_first_request_age_ms(each[1][2]))
+    shown = found[:WAITS_SHOWN_MAX]
+    names = await PageReader(source.run_queries).session_names(line[2][0][0] for _, line in shown) if shown else {}
+    return {"waits": [_wait_as_json(path, line, names) for path, line in shown], "more": len(found) - len(shown)}
 
 
-def _is_long(_holding: int, _waiting: int, holders: list[list[int]], line: list[list[int]]) -> bool:
-    return bool(holders and line) and min(_age(holders), _age(line)) >= LONG_MS
+def _is_long_wait(_holding: int, _waiting: int, holders: list[list[int]], line: list[list[int]]) -> bool:
+    return bool(holders and line) and min(_first_request_age_ms(holders), _first_request_age_ms(line)) >= LONG_WAIT_MS
 
 
-def _age(claims: list[list[int]]) -> float:
+def _first_request_age_ms(requests: list[list[int]]) -> float:
     """Return the age of the first lock request in milliseconds, or infinity if its age is unknown."""
-    age_ms = claims[0][2]
+    age_ms = requests[0][2]
     return float("inf") if age_ms == UNKNOWN_AGE else age_ms
 
 
-def _wait(path: str, line: list[Any], names: dict[int, str]) -> dict[str, Any]:
+def _wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dict[str, Any]:
     holding, waiting, ((session, _, age_ms, _), *_), _ = line
     return {
         "path": path,
@@ -354,11 +374,11 @@ def _wait(path: str, line: list[Any], names: dict[int, str]) -> dict[str, Any]:
     }
 
 
-READERS: Final[dict[str, Callable[[Source, Asked], Awaitable[Any]]]] = {
-    "cluster.json": lambda source, _: overview(source),
-    "waits.json": lambda source, _: long_waits(source),
-    "resources.json": resources,
-    "resource.json": resource,
-    "sessions.json": sessions,
+JSON_ENDPOINTS: Final[dict[str, Callable[[ConsoleBackend, QueryParameters], Awaitable[Any]]]] = {
+    "cluster.json": lambda source, _: build_overview(source),
+    "waits.json": lambda source, _: list_long_waits(source),
+    "resources.json": list_resources,
+    "resource.json": read_resource,
+    "sessions.json": list_sessions,
 }
 """Maps the path of each JSON endpoint to the function that produces its response."""

@@ -20,30 +20,37 @@ from copycat.raft.core.leader import Leader
 from copycat.raft.protocol.wire import Reason
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.server import RaftServer
-from copycat.raft.server.status import KINDS, OVER, Status
+from copycat.raft.server.status import KINDS, RESOLVED_SUFFIX, Status
 from copycat.util.statistics import Histogram
 
-PREFIX = "copycat_"
+METRIC_PREFIX = "copycat_"
 GAUGE = "gauge"
 COUNTER = "counter"
 
 ROLES = ("forming", "follower", "candidate", "leader", "passive", "halted")
-REASONS = (Reason.GAP, Reason.OVERLOADED, Reason.TOO_LARGE, Reason.MALFORMED, Reason.NO_SPACE, Reason.NO_MEMORY)
+REJECTION_REASONS = (
+    Reason.GAP,
+    Reason.OVERLOADED,
+    Reason.TOO_LARGE,
+    Reason.MALFORMED,
+    Reason.NO_SPACE,
+    Reason.NO_MEMORY,
+)
 """The reasons for rejecting commands, which are the label values of `copycat_rejected_total`."""
 
-SHIPPED, OTHER = "copycat.", "other"
+BUILTIN_TYPE_PREFIX, OTHER_TYPE_LABEL = "copycat.", "other"
 """The prefix of built-in type names, and the label value under which all other resource types are counted."""
 
-QUEUES_MAX = 100
+LABELLED_QUEUES_MAX = 100
 """The number of queues, in order of path, that get their own series. The rest are summed under the path ""."""
 
-BUCKET_BITS = range(16, 35)
+BUCKET_EXPONENTS = range(16, 35)
 """Histogram buckets end at 2**n nanoseconds for each n in this range, from 65 µs to 17 s."""
 
-BOUNDS = tuple((1 << bits) / 1e9 for bits in BUCKET_BITS)
+BUCKET_BOUNDS_SECONDS = tuple((1 << bits) / 1e9 for bits in BUCKET_EXPONENTS)
 """The upper bounds of the histogram buckets, in seconds."""
 
-BOUND_NAMES = tuple(map(repr, BOUNDS))
+BUCKET_LABELS = tuple(map(repr, BUCKET_BOUNDS_SECONDS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +63,13 @@ class Metric:
 
     name: str
     kind: str
-    text: str
+    help_text: str
     labels: tuple[str, ...]
-    rows: Mapping[tuple[str, ...], float]
+    samples: Mapping[tuple[str, ...], float]
 
 
 @dataclass(frozen=True, slots=True)
-class Durations:
+class DurationHistogram:
     """A snapshot of a histogram of durations.
 
     Attributes:
@@ -70,7 +77,7 @@ class Durations:
     """
 
     name: str
-    text: str
+    help_text: str
     buckets: Sequence[int]
     count: int
     total_seconds: float
@@ -81,11 +88,11 @@ class Meter:
 
     def __init__(self, server: RaftServer) -> None:
         self.server = server
-        self._resources: dict[str, int] = {}
+        self._resource_counts: dict[str, int] = {}
         self._queues: list[tuple[str, int]] = []  # (path, resource id), sorted
-        self._seen: object = None  # identifies the set of resources that was last counted
+        self._counted_state_key: object = None  # identifies the set of resources that was last counted
 
-    def read(self, *, names_paths: bool = True) -> list[Metric | Durations]:
+    def read(self, *, include_paths: bool = True) -> list[Metric | DurationHistogram]:
         """Return the current values of all metrics.
 
         Args:
@@ -98,16 +105,18 @@ class Meter:
         status = self.server.status()
         driver = server.driver
         build = (__version__, status.id, status.cluster_id)
-        self._look_at_resources(driver)
+        self._refresh_resource_counts(driver)
         return [
-            *_problems(server, status),
-            _one("entries_total", COUNTER, "Client entries written to the log", server.health.history.written),
-            *_consensus(status, driver),
-            *_storage(status, driver),
-            *_memory(server),
-            *_clients(status, driver),
-            _by("resources", GAUGE, "Resources by type", "type", self._resources),
-            *self._queue_lengths(driver, QUEUES_MAX if names_paths else 0),
+            *_health_metrics(server, status),
+            _unlabelled_metric(
+                "entries_total", COUNTER, "Client entries written to the log", server.health.history.entries_written
+            ),
+            *_consensus_metrics(status, driver),
+            *_storage_metrics(status, driver),
+            *_memory_metrics(server),
+            *_client_metrics(status, driver),
+            _labelled_metric("resources", GAUGE, "Resources by type", "type", self._resource_counts),
+            *self._queue_lengths(driver, LABELLED_QUEUES_MAX if include_paths else 0),
             Metric(
                 "build_info", GAUGE, "Always 1; labels identify this build", ("version", "id", "cluster"), {build: 1}
             ),
@@ -116,111 +125,142 @@ class Meter:
     def _queue_lengths(self, driver: Driver | None, named: int) -> Iterator[Metric]:
         hosts = driver.executor.machines.hosts if driver is not None else {}
         waiting = Counter({"": 0})
-        aside = Counter({"": 0})
+        dead_lettered = Counter({"": 0})
         for number, (path, target) in enumerate(self._queues):
             if isinstance(machine := hosts[target].machine, QueueMachine):
-                for counts, length in zip((waiting, aside), machine.lengths(), strict=True):
+                for counts, length in zip((waiting, dead_lettered), machine.lengths(), strict=True):
                     counts[path if number < named else ""] += length
-        yield _by("queue_items", GAUGE, "Waiting items; an empty path sums all other queues", "path", waiting)
-        yield _by("queue_items_set_aside", GAUGE, "Dead-lettered items, which failed too often", "path", aside)
+        yield _labelled_metric(
+            "queue_items", GAUGE, "Waiting items; an empty path sums all other queues", "path", waiting
+        )
+        yield _labelled_metric(
+            "queue_items_set_aside", GAUGE, "Dead-lettered items, which failed too often", "path", dead_lettered
+        )
 
-    def _look_at_resources(self, driver: Driver | None) -> None:
+    def _refresh_resource_counts(self, driver: Driver | None) -> None:
         """Recount the resources by type, and list the queues, if the set of resources has changed.
 
         Resource ids only increase, so any change alters either the number of resources or the highest id.
         """
         hosts = driver.executor.machines.hosts if driver is not None else {}
         seen = (id(hosts), len(hosts), max(hosts, default=0))
-        if seen != self._seen:
+        if seen != self._counted_state_key:
             names = Counter(host.machine.type_name for target, host in hosts.items() if target)
-            own = {name: names.pop(name, 0) for name, _ in self.server.identity.types if name.startswith(SHIPPED)}
-            self._seen, self._resources = seen, {**own, OTHER: names.total()}
+            own = {
+                name: names.pop(name, 0)
+                for name, _ in self.server.identity.types
+                if name.startswith(BUILTIN_TYPE_PREFIX)
+            }
+            self._counted_state_key, self._resource_counts = seen, {**own, OTHER_TYPE_LABEL: names.total()}
             queues = (each for each in hosts.items() if isinstance(each[1].machine, QueueMachine))
             self._queues = sorted((host.path, target) for target, host in queues)
 
 
-def _problems(server: RaftServer, status: Status) -> Iterator[Metric | Durations]:
+def _health_metrics(server: RaftServer, status: Status) -> Iterator[Metric | DurationHistogram]:
     health = server.health
     current = {problem.name for problem in status.problems}
-    events = {name: count for name, count in health.problems.counts.items() if not name.endswith(OVER)}
-    yield _by("problem", GAUGE, "1 while the problem is active", "problem", {name: name in current for name in KINDS})
-    yield _by("events_total", COUNTER, "Problems that started, and other events", "event", events)
-    yield _one("leader_changes_total", COUNTER, "Leader changes, including re-elections", health.leader_changes)
-    yield _one(
+    events = {name: count for name, count in health.problems.counts.items() if not name.endswith(RESOLVED_SUFFIX)}
+    yield _labelled_metric(
+        "problem", GAUGE, "1 while the problem is active", "problem", {name: name in current for name in KINDS}
+    )
+    yield _labelled_metric("events_total", COUNTER, "Problems that started, and other events", "event", events)
+    yield _unlabelled_metric(
+        "leader_changes_total", COUNTER, "Leader changes, including re-elections", health.leader_changes
+    )
+    yield _unlabelled_metric(
         "certificate_end_timestamp_seconds",
         GAUGE,
         "Earliest expiry time of this member's certificates; 0 without TLS",
-        health.certificate_end or 0,
+        health.earliest_certificate_expiry or 0,
     )
-    yield _durations("loop_lag_seconds", "Event loop lag, sampled about once a second", health.lateness)
+    yield _histogram_metric("loop_lag_seconds", "Event loop lag, sampled about once a second", health.loop_lag)
 
 
-def _consensus(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
+def _consensus_metrics(status: Status, driver: Driver | None) -> Iterator[Metric | DurationHistogram]:
     others = [name for name in status.members if name != status.id]
     reachable = {name: name not in status.unreachable for name in others}
     role = driver.raft.role if driver is not None else None
     lacking = dict.fromkeys(others, 0)
     if isinstance(role, Leader):
         lacking |= {name: status.last_index - progress.match_index for name, progress in role.members.items()}
-    commits = driver.commits.durations if driver is not None else Histogram()
-    yield _by("role", GAUGE, "1 for the role of this member", "role", {name: name == status.role for name in ROLES})
-    yield _one("has_leader", GAUGE, "Whether this member reaches a leader", status.leader is not None)
-    yield _one("term", GAUGE, "Current Raft term", status.term)
-    yield _by("member_reachable", GAUGE, "Whether another member can be reached from here", "member", reachable)
-    yield _by("member_lag_entries", GAUGE, "Entries that a member lacks, as seen by the leader", "member", lacking)
-    yield _durations("commit_duration_seconds", "Time from appending a block to applying it, on the leader", commits)
+    commits = driver.commit_times.durations if driver is not None else Histogram()
+    yield _labelled_metric(
+        "role", GAUGE, "1 for the role of this member", "role", {name: name == status.role for name in ROLES}
+    )
+    yield _unlabelled_metric("has_leader", GAUGE, "Whether this member reaches a leader", status.leader is not None)
+    yield _unlabelled_metric("term", GAUGE, "Current Raft term", status.term)
+    yield _labelled_metric(
+        "member_reachable", GAUGE, "Whether another member can be reached from here", "member", reachable
+    )
+    yield _labelled_metric(
+        "member_lag_entries", GAUGE, "Entries that a member lacks, as seen by the leader", "member", lacking
+    )
+    yield _histogram_metric(
+        "commit_duration_seconds", "Time from appending a block to applying it, on the leader", commits
+    )
 
 
-def _storage(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
+def _storage_metrics(status: Status, driver: Driver | None) -> Iterator[Metric | DurationHistogram]:
     needed = 0
     taken_ms = 0
     flushes = Histogram()
     if driver is not None:
         flushes = driver.flusher.durations
-        needed = driver.snapshots.space.mark_bytes
+        needed = driver.snapshots.space.upper_threshold_bytes
         taken_ms = driver.snapshots.taker.newest_ms
-    yield _one("commit_index", GAUGE, "Index of the last committed entry", status.commit_index)
-    yield _one("applied_index", GAUGE, "Index of the last applied entry", status.applied_index)
-    yield _one("snapshot_index", GAUGE, "Last entry in the newest snapshot", status.snapshot_index)
-    yield _one("snapshot_timestamp_seconds", GAUGE, "Time of the newest snapshot's last entry", taken_ms / 1000)
-    yield _one("checked_index", GAUGE, "Last index at which the state matched the majority", status.checked_index)
-    yield _one("log_first_index", GAUGE, "First entry in the log", status.first_index)
-    yield _one("disk_free_bytes", GAUGE, "Free disk space; 0 if not measured", status.free_bytes or 0)
-    yield _one("disk_needed_bytes", GAUGE, "Free disk space below which a leader refuses commands", needed)
-    yield _durations("flush_duration_seconds", "Flushes of the log to disk", flushes)
+    yield _unlabelled_metric("commit_index", GAUGE, "Index of the last committed entry", status.commit_index)
+    yield _unlabelled_metric("applied_index", GAUGE, "Index of the last applied entry", status.applied_index)
+    yield _unlabelled_metric("snapshot_index", GAUGE, "Last entry in the newest snapshot", status.snapshot_index)
+    yield _unlabelled_metric(
+        "snapshot_timestamp_seconds", GAUGE, "Time of the newest snapshot's last entry", taken_ms / 1000
+    )
+    yield _unlabelled_metric(
+        "checked_index", GAUGE, "Last index at which the state matched the majority", status.checked_index
+    )
+    yield _unlabelled_metric("log_first_index", GAUGE, "First entry in the log", status.first_index)
+    yield _unlabelled_metric("disk_free_bytes", GAUGE, "Free disk space; 0 if not measured", status.free_bytes or 0)
+    yield _unlabelled_metric(
+        "disk_needed_bytes", GAUGE, "Free disk space below which a leader refuses commands", needed
+    )
+    yield _histogram_metric("flush_duration_seconds", "Flushes of the log to disk", flushes)
 
 
-def _memory(server: RaftServer) -> Iterator[Metric | Durations]:
+def _memory_metrics(server: RaftServer) -> Iterator[Metric | DurationHistogram]:
     used = server.memory.used_bytes or 0
     limit = server.memory.limit_bytes
-    yield _one("memory_bytes", GAUGE, "Memory used by the process; 0 if not measured", used)
-    yield _one(
+    yield _unlabelled_metric("memory_bytes", GAUGE, "Memory used by the process; 0 if not measured", used)
+    yield _unlabelled_metric(
         "memory_limit_bytes", GAUGE, "Memory use above which a leader accepts only removals; 0 for no limit", limit
     )
 
 
-def _clients(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
+def _client_metrics(status: Status, driver: Driver | None) -> Iterator[Metric | DurationHistogram]:
     requests = driver.requests if driver is not None else None
-    rejected = {reason.name.lower(): requests.rejected[reason] if requests is not None else 0 for reason in REASONS}
-    expired = driver.requests.expired if driver is not None else 0
-    yield _one("sessions", GAUGE, "Open sessions of the cluster", status.sessions)
-    yield _one("clients", GAUGE, "Clients connected to this member", status.clients)
-    yield _one("sessions_expired_total", COUNTER, "Sessions that expired", expired)
-    yield _by("rejected_total", COUNTER, "Rejected batches of commands", "reason", rejected)
-    yield _one("protocol_errors_total", COUNTER, "Connections closed for protocol errors", status.protocol_errors)
+    rejected = {
+        reason.name.lower(): requests.rejected_batches[reason] if requests is not None else 0
+        for reason in REJECTION_REASONS
+    }
+    expired = driver.requests.expired_session_count if driver is not None else 0
+    yield _unlabelled_metric("sessions", GAUGE, "Open sessions of the cluster", status.sessions)
+    yield _unlabelled_metric("clients", GAUGE, "Clients connected to this member", status.clients)
+    yield _unlabelled_metric("sessions_expired_total", COUNTER, "Sessions that expired", expired)
+    yield _labelled_metric("rejected_total", COUNTER, "Rejected batches of commands", "reason", rejected)
+    yield _unlabelled_metric(
+        "protocol_errors_total", COUNTER, "Connections closed for protocol errors", status.protocol_errors
+    )
 
 
-def _one(name: str, kind: str, text: str, value: float) -> Metric:
+def _unlabelled_metric(name: str, kind: str, text: str, value: float) -> Metric:
     return Metric(name, kind, text, (), {(): value})
 
 
-def _by(name: str, kind: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
+def _labelled_metric(name: str, kind: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
     return Metric(name, kind, text, (label,), {(each,): value for each, value in values.items()})
 
 
-def _durations(name: str, text: str, histogram: Histogram) -> Durations:
-    buckets = histogram.counts_up_to(BUCKET_BITS)
-    return Durations(name, text, buckets, histogram.count, histogram.total_ns / 1e9)
+def _histogram_metric(name: str, text: str, histogram: Histogram) -> DurationHistogram:
+    buckets = histogram.counts_up_to(BUCKET_EXPONENTS)
+    return DurationHistogram(name, text, buckets, histogram.count, histogram.total_ns / 1e9)
 
 
 # -- the text format ---------------------------------------------------------------------------------------------------
@@ -228,46 +268,49 @@ def _durations(name: str, text: str, histogram: Histogram) -> Durations:
 TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
 
 
-def as_text(metrics: Sequence[Metric | Durations]) -> bytes:
+def format_prometheus_text(metrics: Sequence[Metric | DurationHistogram]) -> bytes:
     """Encode metrics in the Prometheus text exposition format.
 
     Source: Prometheus documentation, "Exposition formats", version 0.0.4.
     """
     lines: list[str] = []
     for each in metrics:
-        name = PREFIX + each.name
+        name = METRIC_PREFIX + each.name
         kind = each.kind if isinstance(each, Metric) else "histogram"
-        lines += (f"# HELP {name} {each.text}", f"# TYPE {name} {kind}")
+        lines += (f"# HELP {name} {each.help_text}", f"# TYPE {name} {kind}")
         if isinstance(each, Metric):
-            lines += [f"{_series(name, each.labels, values)} {value + 0!r}" for values, value in each.rows.items()]
+            lines += [
+                f"{_format_series_name(name, each.labels, values)} {value + 0!r}"
+                for values, value in each.samples.items()
+            ]
         else:
-            lines += map("{} {}".format, _buckets(name), [*each.buckets, each.count])
+            lines += map("{} {}".format, _bucket_series_names(name), [*each.buckets, each.count])
             lines += (f"{name}_sum {each.total_seconds!r}", f"{name}_count {each.count}")
     return "\n".join([*lines, ""]).encode()
 
 
-SERIES_KEPT = 1024  # formatted series names
+SERIES_CACHE_SIZE = 1024  # formatted series names
 
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
-@lru_cache(SERIES_KEPT)
-def _series(name: str, labels: tuple[str, ...], values: tuple[str, ...]) -> str:
+@lru_cache(SERIES_CACHE_SIZE)
+def _format_series_name(name: str, labels: tuple[str, ...], values: tuple[str, ...]) -> str:
     if not labels:
         return name
     pairs = [f'{label}="{value.translate(_ESCAPES)}"' for label, value in zip(labels, values, strict=True)]
     return f"{name}{{{','.join(pairs)}}}"
 
 
-@lru_cache(SERIES_KEPT)
-def _buckets(name: str) -> list[str]:
-    return [f'{name}_bucket{{le="{bound}"}}' for bound in (*BOUND_NAMES, "+Inf")]
+@lru_cache(SERIES_CACHE_SIZE)
+def _bucket_series_names(name: str) -> list[str]:
+    return [f'{name}_bucket{{le="{bound}"}}' for bound in (*BUCKET_LABELS, "+Inf")]
 
 
 # -- for prometheus-client: the metrics of a replica within a program --------------------------------------------------
 
 
-ANSWER_SECONDS = 1.0
+READ_TIMEOUT_SECONDS = 1.0
 
 
 class Collector:
@@ -288,9 +331,9 @@ class Collector:
         copycat = getattr(cc, "_awaited", cc)  # unwrap a blocking Copycat
         if not isinstance(copycat, Copycat) or not hasattr(copycat, "server"):
             raise ConfigurationError(f"{cc!r} has no replica, so it has no metrics: scrape the servers, with --http")
-        self._families: Any = families
+        self._prometheus_core: Any = families
         self._copycat: Any = copycat
-        self._meter: Meter | None = None
+        self._metrics_reader: Meter | None = None
 
     def describe(self) -> list[Any]:
         """Return an empty list, so that the registry does not call `collect` on registration, before `cc` is open."""
@@ -298,37 +341,43 @@ class Collector:
 
     def collect(self) -> Iterator[Any]:
         """Yield the current metrics, or nothing if the replica is not open or runs in another process."""
-        for each in self._read():
-            yield self._histogram(each) if isinstance(each, Durations) else self._family(each)
+        for each in self._read_metrics():
+            yield (
+                self._to_histogram_family(each) if isinstance(each, DurationHistogram) else self._to_metric_family(each)
+            )
 
-    def _read(self) -> Sequence[Metric | Durations]:
+    def _read_metrics(self) -> Sequence[Metric | DurationHistogram]:
         server: RaftServer | None = self._copycat.server
         loop = server.loop if server is not None else None
         if server is None or loop is None or loop.is_closed():
             return []
-        if self._meter is None or self._meter.server is not server:
-            self._meter = Meter(server)
-        meter = self._meter
+        if self._metrics_reader is None or self._metrics_reader.server is not server:
+            self._metrics_reader = Meter(server)
+        meter = self._metrics_reader
 
-        async def read() -> Sequence[Metric | Durations]:
+        async def read() -> Sequence[Metric | DurationHistogram]:
             return meter.read()
 
         try:
             if loop is asyncio._get_running_loop():
                 return meter.read()
-            return asyncio.run_coroutine_threadsafe(read(), loop).result(ANSWER_SECONDS)
+            return asyncio.run_coroutine_threadsafe(read(), loop).result(READ_TIMEOUT_SECONDS)
         except (ClosedError, TimeoutError):
             return []
 
-    def _family(self, metric: Metric) -> Any:
-        kind = self._families.CounterMetricFamily if metric.kind == COUNTER else self._families.GaugeMetricFamily
-        family = kind(PREFIX + metric.name, metric.text, labels=metric.labels)
-        for labels, value in metric.rows.items():
+    def _to_metric_family(self, metric: Metric) -> Any:
+        kind = (
+            self._prometheus_core.CounterMetricFamily
+            if metric.kind == COUNTER
+            else self._prometheus_core.GaugeMetricFamily
+        )
+        family = kind(METRIC_PREFIX + metric.name, metric.help_text, labels=metric.labels)
+        for labels, value in metric.samples.items():
             family.add_metric(labels, value)
         return family
 
-    def _histogram(self, durations: Durations) -> Any:
-        buckets = [*zip(BOUND_NAMES, durations.buckets, strict=True), ("+Inf", durations.count)]
-        return self._families.HistogramMetricFamily(
-            PREFIX + durations.name, durations.text, buckets=buckets, sum_value=durations.total_seconds
+    def _to_histogram_family(self, durations: DurationHistogram) -> Any:
+        buckets = [*zip(BUCKET_LABELS, durations.buckets, strict=True), ("+Inf", durations.count)]
+        return self._prometheus_core.HistogramMetricFamily(
+            METRIC_PREFIX + durations.name, durations.help_text, buckets=buckets, sum_value=durations.total_seconds
         )

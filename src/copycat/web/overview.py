@@ -26,55 +26,63 @@ from copycat.errors import (
 )
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.stale import StaleClient
-from copycat.raft.inquiry import Answers, administer, ask, change_members, has_answered, summary, why_refused
-from copycat.raft.protocol.health import said_together
+from copycat.raft.inquiry import (
+    StatusByMember,
+    administer,
+    change_members,
+    fetch_member_status,
+    is_status,
+    summary,
+    why_certificate_refused,
+)
+from copycat.raft.protocol.health import merge_problem_texts
 from copycat.raft.protocol.members import Change, ChangeRequest
 from copycat.raft.protocol.operations import ConsistencyLevel, OperationFailure
-from copycat.raft.protocol.rights import MEMBER_PREFIX, UNITS, Act, Caller, quotas_in_words
-from copycat.raft.protocol.status import AccessRequest, Details
+from copycat.raft.protocol.rights import MEMBER_PREFIX, QUOTA_UNITS, AdminCommand, Caller, describe_quota_key
+from copycat.raft.protocol.status import AccessRequest, StatusDetailsRequest
 from copycat.raft.protocol.wire import decode_results, encode_operations
 from copycat.raft.server.server import RaftServer
-from copycat.raft.server.status import OVER, SAMPLE_S
+from copycat.raft.server.status import RESOLVED_SUFFIX, SAMPLE_INTERVAL_SECONDS
 from copycat.replica import CopycatReplica
 from copycat.shared.copycat import SharedCopycat
 from copycat.util.address import Address
-from copycat.util.loop_thread import run_on
+from copycat.util.loop_thread import run_on_loop
 
-ANSWER_SECONDS: Final = 2.0
-STATUS_SECONDS: Final = 1.0
-ACTION_SECONDS: Final = 5.0
-SNAPSHOT_SECONDS: Final = 60.0
+QUERY_TIMEOUT_SECONDS: Final = 2.0
+STATUS_TIMEOUT_SECONDS: Final = 1.0
+ACTION_TIMEOUT_SECONDS: Final = 5.0
+SNAPSHOT_TIMEOUT_SECONDS: Final = 60.0
 
-AT_ONCE: Final = 50
+QUERIES_PER_ITERATION: Final = 50
 """The number of console queries that a member runs before yielding to the event loop. They take about 2 ms."""
 
-Question = tuple[Any, ...]
+QuerySpec = tuple[Any, ...]
 """A state machine query: the resource's id, the query's operation id, and then its arguments."""
 
 
-class Source(Protocol):
+class ConsoleBackend(Protocol):
     """The interface through which the console reads and administers a cluster.
 
     Its methods raise CopycatError on failure, and TimeoutError if there is no response in time.
     """
 
-    async def ask(self, questions: Sequence[Question]) -> list[Any]:
+    async def run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
         """Run the queries and return their results. The result of a failed query is its exception."""
 
-    async def statuses(self, details: Details) -> tuple[str, Answers]:
+    async def fetch_statuses(self, details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
         """Request every member's status, with the given details.
 
         Returns:
             The id of the local member ("" for a client), and the statuses by member id.
         """
 
-    async def own_quotas(self) -> list[Any]:
+    async def fetch_own_quotas(self) -> list[Any]:
         """Return the quotas that apply to a user who may not see all quotas, as rows of `Quotas.usage`.
 
         The list is empty if the quotas cannot be queried at the moment.
         """
 
-    async def hand_over(self, member: str) -> None:
+    async def transfer_leadership(self, member: str) -> None:
         """Transfer leadership to `member`."""
 
     async def end_session(self, session_id: int) -> None:
@@ -84,7 +92,7 @@ class Source(Protocol):
         """Make the local member take a snapshot."""
 
 
-class MemberSource:
+class MemberBackend:
     """A console backend that reads from the member in this process, without permission checks.
 
     Args:
@@ -95,73 +103,78 @@ class MemberSource:
         self._server = server
         self._client = client
 
-    async def ask(self, questions: Sequence[Question]) -> list[Any]:
+    async def run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
         """Run the queries against the local member's state."""
-        loop = _loop_of(self._server)
-        return await run_on(loop, self._ask(questions), seconds=ANSWER_SECONDS)
+        loop = _require_loop(self._server)
+        return await run_on_loop(loop, self._run_queries(queries), seconds=QUERY_TIMEOUT_SECONDS)
 
-    async def _ask(self, questions: Sequence[Question]) -> list[Any]:
+    async def _run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
         driver = self._server.driver
         if driver is None:
             raise NoLeaderError("this member has no state yet: its cluster has not formed")
-        own = Caller(MEMBER_PREFIX + self._server.member.id)
+        caller = Caller(MEMBER_PREFIX + self._server.member.id)
         results = []
-        for number, (target, query, *arguments) in enumerate(questions):
-            if number % AT_ONCE == 0:
+        for number, (target, query, *arguments) in enumerate(queries):
+            if number % QUERIES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
             operation = encode_operations([[target, 0, query, *arguments]])
-            results.append(_result_of(driver.executor.query(None, operation, 1, own)))
+            results.append(_decode_query_result(driver.executor.query(None, operation, 1, caller)))
         return results
 
-    async def statuses(self, details: Details) -> tuple[str, Answers]:
+    async def fetch_statuses(self, details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
         """Read the local member's status directly, and request the other members' statuses over the network."""
-        loop = _loop_of(self._server)
-        return await run_on(loop, self._statuses(details), seconds=ANSWER_SECONDS)
+        loop = _require_loop(self._server)
+        return await run_on_loop(loop, self._fetch_statuses(details), seconds=QUERY_TIMEOUT_SECONDS)
 
-    async def _statuses(self, details: Details) -> tuple[str, Answers]:
+    async def _fetch_statuses(self, details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
         own = {**self._server.status().as_dict(), "details": self._server.details(details)}
         transport = self._server.transport
         others = [each for each in self._server.identity.members if each.id != own["id"]]
         answers = await asyncio.gather(
-            *(ask(each, STATUS_SECONDS, transport=transport, details=details) for each in others)
+            *(
+                fetch_member_status(each, STATUS_TIMEOUT_SECONDS, transport=transport, details=details)
+                for each in others
+            )
         )
         names = [each.id for each in others]
         return own["id"], dict(sorted({own["id"]: own, **dict(zip(names, answers, strict=True))}.items()))
 
-    async def own_quotas(self) -> list[Any]:
+    async def fetch_own_quotas(self) -> list[Any]:
         """Return an empty list, because a member's status already includes all quotas."""
         return []
 
-    async def hand_over(self, member: str) -> None:
-        loop = _loop_of(self._server)
+    async def transfer_leadership(self, member: str) -> None:
+        loop = _require_loop(self._server)
         asked = ChangeRequest(Change.TRANSFER, member)
-        work = change_members(self._server.transport, self._addresses, asked, ACTION_SECONDS)
-        await run_on(loop, work, seconds=ACTION_SECONDS + 1)
+        work = change_members(self._server.transport, self._addresses, asked, ACTION_TIMEOUT_SECONDS)
+        await run_on_loop(loop, work, seconds=ACTION_TIMEOUT_SECONDS + 1)
 
     async def end_session(self, session_id: int) -> None:
         # A standalone member has no address to connect to, so use its in-process client.
         if self._client is not None:
-            await ClientSource(self._client).end_session(session_id)
+            await ClientBackend(self._client).end_session(session_id)
             return
-        loop = _loop_of(self._server)
-        asked = AccessRequest(Act.END_SESSION, [session_id])
-        work = administer(self._server.transport, self._addresses, asked, ACTION_SECONDS)
-        await run_on(loop, work, seconds=ACTION_SECONDS + 1)
+        loop = _require_loop(self._server)
+        asked = AccessRequest(AdminCommand.END_SESSION, [session_id])
+        work = administer(self._server.transport, self._addresses, asked, ACTION_TIMEOUT_SECONDS)
+        await run_on_loop(loop, work, seconds=ACTION_TIMEOUT_SECONDS + 1)
 
     async def take_snapshot(self) -> None:
-        loop = _loop_of(self._server)
-        await run_on(loop, self._take_snapshot(), seconds=SNAPSHOT_SECONDS)
+        loop = _require_loop(self._server)
+        await run_on_loop(loop, self._take_snapshot(), seconds=SNAPSHOT_TIMEOUT_SECONDS)
 
     async def _take_snapshot(self) -> None:
         await self._server.take_snapshot()
-        self._server.health.problems.note("by_hand", f"{self._server.member.id} took a snapshot, as it was asked to")
+        self._server.health.problems.record_incident(
+            "by_hand", f"{self._server.member.id} took a snapshot, as it was asked to"
+        )
 
     @property
     def _addresses(self) -> list[Address]:
         return [member.endpoint for member in self._server.identity.members]
 
 
-class ClientSource:
+class ClientBackend:
     """A console backend that reads through a client, and shows only the data that the client's user may see.
 
     While there is no leader, it reads from the member with the highest applied index.
@@ -169,69 +182,73 @@ class ClientSource:
 
     def __init__(self, client: RaftClient) -> None:
         self._client = client
-        self._gets_quotas = True
+        self._can_query_quotas = True
 
-    async def ask(self, questions: Sequence[Question]) -> list[Any]:
+    async def run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
         """Run the queries through the client's session, or against one member's stale state if it is disconnected."""
-        loop = _loop_of(self._client)
-        return await run_on(loop, self._ask(questions), seconds=ANSWER_SECONDS)
+        loop = _require_loop(self._client)
+        return await run_on_loop(loop, self._run_queries(queries), seconds=QUERY_TIMEOUT_SECONDS)
 
-    async def _ask(self, questions: Sequence[Question]) -> list[Any]:
+    async def _run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
         if self._client.is_connected:
-            return await _answers_of(self._client, questions)
-        async with StaleClient(self._client.members, transport=self._client.transport) as alone:
-            return await _answers_of(alone, questions)
+            return await _query_serializable(self._client, queries)
+        async with StaleClient(self._client.members, transport=self._client.transport) as stale_client:
+            return await _query_serializable(stale_client, queries)
 
-    async def statuses(self, details: Details) -> tuple[str, Answers]:
-        loop = _loop_of(self._client)
-        return "", await run_on(loop, self._client.statuses(STATUS_SECONDS, details), seconds=ANSWER_SECONDS)
+    async def fetch_statuses(self, details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
+        loop = _require_loop(self._client)
+        return "", await run_on_loop(
+            loop, self._client.statuses(STATUS_TIMEOUT_SECONDS, details), seconds=QUERY_TIMEOUT_SECONDS
+        )
 
-    async def own_quotas(self) -> list[Any]:
-        if not self._gets_quotas:
+    async def fetch_own_quotas(self) -> list[Any]:
+        if not self._can_query_quotas:
             return []
-        loop = _loop_of(self._client)
+        loop = _require_loop(self._client)
         try:
-            work = self._client.administer(Act.QUOTAS, timeout=ANSWER_SECONDS)
-            rows: list[Any] = (await run_on(loop, work, seconds=ANSWER_SECONDS + 1))["usage"]
+            work = self._client.administer(AdminCommand.QUOTAS, timeout=QUERY_TIMEOUT_SECONDS)
+            rows: list[Any] = (await run_on_loop(loop, work, seconds=QUERY_TIMEOUT_SECONDS + 1))["usage"]
         # An earlier release refuses this request and logs every attempt, so stop sending it.
         except PermissionDeniedError:
-            self._gets_quotas = False
+            self._can_query_quotas = False
             return []
         except (CopycatError, TimeoutError):
             return []
         return rows
 
-    async def hand_over(self, member: str) -> None:
-        loop = _loop_of(self._client)
-        await run_on(loop, self._client.transfer_leadership(member, ACTION_SECONDS), seconds=ACTION_SECONDS + 1)
+    async def transfer_leadership(self, member: str) -> None:
+        loop = _require_loop(self._client)
+        await run_on_loop(
+            loop, self._client.transfer_leadership(member, ACTION_TIMEOUT_SECONDS), seconds=ACTION_TIMEOUT_SECONDS + 1
+        )
 
     async def end_session(self, session_id: int) -> None:
-        loop = _loop_of(self._client)
-        work = self._client.administer(Act.END_SESSION, session_id, timeout=ACTION_SECONDS)
-        await run_on(loop, work, seconds=ACTION_SECONDS + 1)
+        loop = _require_loop(self._client)
+        work = self._client.administer(AdminCommand.END_SESSION, session_id, timeout=ACTION_TIMEOUT_SECONDS)
+        await run_on_loop(loop, work, seconds=ACTION_TIMEOUT_SECONDS + 1)
 
     async def take_snapshot(self) -> None:
         """Raise ConfigurationError, because only a member can take a snapshot."""
         raise ConfigurationError("only a member's console can take a snapshot, and this is a client's console")
 
 
-async def _answers_of(client: RaftClient, questions: Sequence[Question]) -> list[Any]:
+async def _query_serializable(client: RaftClient, queries: Sequence[QuerySpec]) -> list[Any]:
     level = ConsistencyLevel.SERIALIZABLE
-    asked: list[Future[Any]] = [
-        client.query(target, 0, operation_id, arguments, consistency=level, timeout=ANSWER_SECONDS)
-        for target, operation_id, *arguments in questions
+    futures: list[Future[Any]] = [
+        client.query(target, 0, operation_id, arguments, consistency=level, timeout=QUERY_TIMEOUT_SECONDS)
+        for target, operation_id, *arguments in queries
     ]
-    return await asyncio.gather(*asked, return_exceptions=True)
+    return await asyncio.gather(*futures, return_exceptions=True)
 
 
-def _loop_of(opened: RaftServer | RaftClient) -> asyncio.AbstractEventLoop:
+def _require_loop(opened: RaftServer | RaftClient) -> asyncio.AbstractEventLoop:
     """Return the event loop of a server or client, or raise ClosedError if it is not open."""
     if opened.loop is None:
         raise ClosedError("the Copycat of this console is not open: open it before serving requests")
     return opened.loop
 
 
-def _result_of(answer: bytes | None) -> Any:
+def _decode_query_result(answer: bytes | None) -> Any:
     if answer is None:
         return TooLargeError("the result does not fit in a frame")
     (result,) = decode_results(answer)
@@ -240,7 +257,7 @@ def _result_of(answer: bytes | None) -> Any:
     return result
 
 
-def source_of(cc: Any) -> Source:
+def create_backend(cc: Any) -> ConsoleBackend:
     """Return the console backend for a Raft server, or for an asynchronous or blocking Copycat.
 
     Raises:
@@ -248,17 +265,17 @@ def source_of(cc: Any) -> Source:
     """
     copycat = getattr(cc, "_awaited", cc)  # unwrap a blocking Copycat
     if isinstance(copycat, RaftServer):
-        return MemberSource(copycat)
+        return MemberBackend(copycat)
     if isinstance(copycat, CopycatReplica):
-        return MemberSource(copycat.server, copycat._session)
+        return MemberBackend(copycat.server, copycat._session)
     if isinstance(copycat, CopycatClient | SharedCopycat):
-        return ClientSource(copycat._session)
+        return ClientBackend(copycat._session)
     raise ConfigurationError(f"a console shows the cluster of a Copycat, as copycat.open() gives it, not {cc!r}")
 
 
-Answer = Mapping[str, Any]
+Report = Mapping[str, Any]
 
-TITLES: Final = {
+PROBLEM_TITLES: Final = {
     "no_leader": "{member} found no leader",
     "low_space": "Too little free disk space at {member}",
     "low_memory": "Memory limit reached at {member}",
@@ -285,33 +302,33 @@ TITLES: Final = {
 A problem that is not listed is titled with its name. `{member}` may stand for several members.
 """
 
-REFUSED: Final = "refused"
+REFUSED_PROBLEM: Final = "refused"
 """The name of the pseudo-problem that is shown when every member refuses the console user's certificate."""
 
-REFUSING: Final = {
-    REFUSED: "The cluster refuses your certificate",
+WRITES_BLOCKED_TITLES: Final = {
+    REFUSED_PROBLEM: "The cluster refuses your certificate",
     "no_leader": "Nothing can be written: there is no leader",
     "low_space": "Nothing can be written: there is too little free disk space",
     "low_memory": "Nothing can be written: {leader} has reached its memory limit",
 }
 """The titles that replace those in `PROBLEM_TITLES` while the problem blocks all writes."""
 
-TOLD: Final = {"no_spare": "one more loss stops all writes; "}
+REDUNDANT_PREFIXES: Final = {"no_spare": "one more loss stops all writes; "}
 """For each problem, a prefix that is removed from its description because it repeats the title."""
 
-BEGINS_WITH_A_MEMBER: Final = ("left_behind", "unreachable")
+UNCAPITALIZED_PROBLEMS: Final = ("left_behind", "unreachable")
 """The problems whose description starts with a member id, and therefore must not be capitalized."""
 
-UNREACHABLE_TODO: Final = "Check whether its process runs, is suspended or hangs, and start it again."
-RUNBOOKS: Final = {"unreachable": "a-member-does-not-answer", REFUSED: ""}
+UNREACHABLE_ADVICE: Final = "Check whether its process runs, is suspended or hangs, and start it again."
+RUNBOOK_OVERRIDES: Final = {"unreachable": "a-member-does-not-answer", REFUSED_PROBLEM: ""}
 """The runbook for each problem that has no runbook under its own name. An empty string means no runbook."""
 
 INCIDENTS_MAX: Final = 30
-SAMPLE_MS: Final = round(SAMPLE_S * 1000)
-TOGETHER_MS: Final = 5_000
+SAMPLE_MS: Final = round(SAMPLE_INTERVAL_SECONDS * 1000)
+INCIDENT_MERGE_WINDOW_MS: Final = 5_000
 """Matching incidents that members report within this many milliseconds are shown as one."""
 
-TERM: Final = re.compile(r"\bterm \d+")
+TERM_PATTERN: Final = re.compile(r"\bterm \d+")
 """Matches the term in the text of a leader change.
 
 Such incidents are merged by term rather than by time, because a term has only one leader, and a restarted or
@@ -319,22 +336,22 @@ partitioned member reports the change late.
 """
 
 
-async def overview(source: Source) -> dict[str, Any]:
+async def build_overview(source: ConsoleBackend) -> dict[str, Any]:
     """Return the JSON object for the console's overview: problems, incidents, history, quotas and members.
 
     Its `hidden` field is true if the user may not see the members' state.
     """
-    seen_from, answers = await source.statuses(Details(history=True, quotas=True))
+    seen_from, answers = await source.fetch_statuses(StatusDetailsRequest(history=True, quotas=True))
     cluster = summary(answers)
-    present = {name: answer for name, answer in answers.items() if has_answered(answer)}
+    present = {name: answer for name, answer in answers.items() if is_status(answer)}
     own = present.get(seen_from) or next(iter(present.values()), {})
     last = max((answer.get("last_index", 0) for answer in present.values()), default=0)
     addresses: Mapping[str, str] = own.get("members", {})
     is_hidden = bool(present) and not any("members" in answer for answer in present.values())
-    told = (answer.get("details", {}).get("quotas") for answer in present.values())
-    quotas: list[Any] = next(filter(None, told), [])
+    quota_lists = (answer.get("details", {}).get("quotas") for answer in present.values())
+    quotas: list[Any] = next(filter(None, quota_lists), [])
     if is_hidden and cluster["leader"] is not None:
-        quotas = await source.own_quotas()
+        quotas = await source.fetch_own_quotas()
     return {
         "cluster": own.get("cluster_id", "")[:8],
         "seen_from": seen_from,
@@ -342,122 +359,122 @@ async def overview(source: Source) -> dict[str, Any]:
         "leader": cluster["leader"],
         "term": cluster["term"],
         "hidden": is_hidden,
-        "problems": found_problems(cluster),
-        "incidents": found_incidents(present.values()),
-        "history": found_history(present.values()),
-        "quotas": found_quotas(quotas),
-        "members": [_member(name, answer, addresses.get(name, ""), last) for name, answer in answers.items()],
+        "problems": collect_problems(cluster),
+        "incidents": collect_incidents(present.values()),
+        "history": merge_write_history(present.values()),
+        "quotas": quotas_as_json(quotas),
+        "members": [_member_as_json(name, answer, addresses.get(name, ""), last) for name, answer in answers.items()],
     }
 
 
-def found_problems(cluster: Answer) -> list[dict[str, Any]]:
+def collect_problems(cluster: Report) -> list[dict[str, Any]]:
     """Return the cluster's problems, most severe first, merging the reports of different members.
 
     Each problem has a `name`, `title`, `text`, `todo`, `runbook`, `since_ms` and `stops_writes`.
     """
-    answers: Mapping[str, Answer] = cluster["members"]
+    answers: Mapping[str, Report] = cluster["members"]
     found = [problem for answer in answers.values() for problem in answer.get("problems", ())]
     names = {problem["name"] for problem in found}
     refused_for = "no_leader" if cluster["leader"] is None else cluster["refuses_for"]
-    if refusal := why_refused(answers):
-        found = [{"name": REFUSED, "member": "", "text": refusal, "todo": ""}]
-        names = {REFUSED}
-        refused_for = REFUSED
+    if refusal := why_certificate_refused(answers):
+        found = [{"name": REFUSED_PROBLEM, "member": "", "text": refusal, "todo": ""}]
+        names = {REFUSED_PROBLEM}
+        refused_for = REFUSED_PROBLEM
     elif refused_for == "no_leader" and "no_leader" not in names:
         found.append({"name": "no_leader", "member": "", "text": cluster["why_no_leader"], "todo": ""})
         names.add("no_leader")
-    if names.isdisjoint(("no_leader", "no_spare", REFUSED)):  # these already name the unreachable members
+    if names.isdisjoint(("no_leader", "no_spare", REFUSED_PROBLEM)):  # these already name the unreachable members
         found += [
             {
                 "name": "unreachable",
                 "member": name,
                 "text": f"not reached: {name}: {answer['unreachable']}",
-                "todo": UNREACHABLE_TODO,
+                "todo": UNREACHABLE_ADVICE,
             }
             for name, answer in answers.items()
-            if not has_answered(answer)
+            if not is_status(answer)
         ]
-    alike: dict[tuple[str, str], list[Answer]] = {}
+    alike: dict[tuple[str, str], list[Report]] = {}
     for each in found:
         alike.setdefault((each["name"], each["todo"]), []).append(each)
-    shown = [_problem(told, cluster["leader"], refused_for) for told in alike.values()]
-    order = [*TITLES, *(each["name"] for each in shown)]  # a newer release may report unlisted problems
+    shown = [_merge_problem_reports(reports, cluster["leader"], refused_for) for reports in alike.values()]
+    order = [*PROBLEM_TITLES, *(each["name"] for each in shown)]  # a newer release may report unlisted problems
     shown.sort(key=lambda each: (not each["stops_writes"], order.index(each["name"])))
     return shown
 
 
-def _problem(told: list[Answer], leader: str | None, refused_for: str | None) -> dict[str, Any]:
+def _merge_problem_reports(reports: list[Report], leader: str | None, refused_for: str | None) -> dict[str, Any]:
     """Merge several members' reports of the same problem into one JSON object."""
-    name = told[0]["name"]
-    stops_writes = name == refused_for and (leader is None or leader in [each["member"] for each in told])
-    title = REFUSING[name].format(leader=leader) if stops_writes else _title(name, told)
+    name = reports[0]["name"]
+    stops_writes = name == refused_for and (leader is None or leader in [each["member"] for each in reports])
+    title = WRITES_BLOCKED_TITLES[name].format(leader=leader) if stops_writes else _problem_title(name, reports)
     return {
         "name": name,
         "title": title,
-        "text": _sentence(name, told),
-        "todo": told[0]["todo"],
-        "runbook": RUNBOOKS.get(name, name),
-        "since_ms": min((each["since_ms"] for each in told if "since_ms" in each), default=None),
+        "text": _problem_description(name, reports),
+        "todo": reports[0]["todo"],
+        "runbook": RUNBOOK_OVERRIDES.get(name, name),
+        "since_ms": min((each["since_ms"] for each in reports if "since_ms" in each), default=None),
         "stops_writes": stops_writes,
     }
 
 
-def _members(told: list[Answer]) -> str:
+def _join_member_names(reports: list[Report]) -> str:
     """Return the ids of the reporting members in the form "a, b and c"."""
-    *others, last = dict.fromkeys(each["member"] for each in told)
+    *others, last = dict.fromkeys(each["member"] for each in reports)
     return f"{', '.join(others)} and {last}" if others else str(last)
 
 
-def _title(name: str, told: list[Answer]) -> str:
-    return TITLES.get(name, name.replace("_", " ").capitalize()).format(member=_members(told))
+def _problem_title(name: str, reports: list[Report]) -> str:
+    return PROBLEM_TITLES.get(name, name.replace("_", " ").capitalize()).format(member=_join_member_names(reports))
 
 
-def _sentence(name: str, told: list[Answer]) -> str:
+def _problem_description(name: str, reports: list[Report]) -> str:
     """Return a problem's description, without the leading label that the title already conveys."""
     # For a cluster-wide problem, one member's report is enough.
-    is_of_cluster = "{member}" not in TITLES.get(name, "") or name == "no_leader"
-    text = said_together(each["text"] for each in (told[:1] if is_of_cluster else told))
+    is_of_cluster = "{member}" not in PROBLEM_TITLES.get(name, "") or name == "no_leader"
+    text = merge_problem_texts(each["text"] for each in (reports[:1] if is_of_cluster else reports))
     label, _, rest = text.partition(": ")
-    said = (rest if rest and label.count(" ") < 4 else text).removeprefix(TOLD.get(name, ""))
-    return said if name in BEGINS_WITH_A_MEMBER else said[:1].upper() + said[1:]
+    description = (rest if rest and label.count(" ") < 4 else text).removeprefix(REDUNDANT_PREFIXES.get(name, ""))
+    return description if name in UNCAPITALIZED_PROBLEMS else description[:1].upper() + description[1:]
 
 
-def found_incidents(answers: Iterable[Answer]) -> list[dict[str, Any]]:
+def collect_incidents(answers: Iterable[Report]) -> list[dict[str, Any]]:
     """Return recent incidents, newest first, merging matching reports of different members.
 
     Each incident has a `title`, and a `text` that may be empty.
     """
-    found: list[list[Answer]] = []
-    latest: dict[str, list[Answer]] = {}
+    found: list[list[Report]] = []
+    latest: dict[str, list[Report]] = {}
     for each in sorted(
         (each for answer in answers for each in answer.get("incidents", ())), key=lambda it: it["time_ms"]
     ):
-        is_problem = each["name"].removesuffix(OVER) in TITLES
-        term = TERM.search(each["text"]) if each["name"] == "leader_changed" else None
+        is_problem = each["name"].removesuffix(RESOLVED_SUFFIX) in PROBLEM_TITLES
+        term = TERM_PATTERN.search(each["text"]) if each["name"] == "leader_changed" else None
         what = term[0] if term else each["name"] if is_problem else each["text"]
-        if what not in latest or (not term and each["time_ms"] - latest[what][0]["time_ms"] > TOGETHER_MS):
+        if what not in latest or (not term and each["time_ms"] - latest[what][0]["time_ms"] > INCIDENT_MERGE_WINDOW_MS):
             latest[what] = []
             found.append(latest[what])
         latest[what].append(each)
-    return [_incident(told) for told in found[: -INCIDENTS_MAX - 1 : -1]]
+    return [_merge_incident_reports(reports) for reports in found[: -INCIDENTS_MAX - 1 : -1]]
 
 
-def _incident(told: list[Answer]) -> dict[str, Any]:
+def _merge_incident_reports(reports: list[Report]) -> dict[str, Any]:
     """Merge several members' reports of the same incident into one JSON object."""
-    name = told[0]["name"]
-    text = told[0]["text"]
-    if name in TITLES:
-        title = _title(name, told)
-        text = _sentence(name, told)
-    elif name.endswith(OVER):
-        title = f"{_members(told)}: {text}"
+    name = reports[0]["name"]
+    text = reports[0]["text"]
+    if name in PROBLEM_TITLES:
+        title = _problem_title(name, reports)
+        text = _problem_description(name, reports)
+    elif name.endswith(RESOLVED_SUFFIX):
+        title = f"{_join_member_names(reports)}: {text}"
         text = ""
     else:
         title, _, text = text.partition(": ")
-    return {"time_ms": told[0]["time_ms"], "title": title, "text": text, "is_bad": name in TITLES}
+    return {"time_ms": reports[0]["time_ms"], "title": title, "text": text, "is_bad": name in PROBLEM_TITLES}
 
 
-def found_history(answers: Iterable[Answer]) -> list[list[float | None]]:
+def merge_write_history(answers: Iterable[Report]) -> list[list[float | None]]:
     """Return the last hour's ten-second samples as [time in ms, writes per second, commit latency in ms].
 
     Every member records the write rate, but only the leader measures the commit latency. The samples of all members are
@@ -473,20 +490,22 @@ def found_history(answers: Iterable[Answer]) -> list[list[float | None]]:
     return [found[at] for at in sorted(found)]
 
 
-def found_quotas(rows: Iterable[Any]) -> list[dict[str, Any]]:
+def quotas_as_json(rows: Iterable[Any]) -> list[dict[str, Any]]:
     """Return a JSON object for each quota, with its owner, the usage of each limit, and the number of refusals."""
     return [
         {
-            "team": quotas_in_words(team),
-            "shares": {unit: [used, limit] for unit, used, limit in zip(UNITS, used_up, limits, strict=True) if limit},
+            "team": describe_quota_key(team),
+            "shares": {
+                unit: [used, limit] for unit, used, limit in zip(QUOTA_UNITS, used_up, limits, strict=True) if limit
+            },
             "refusals": refusals,
         }
         for team, limits, used_up, refusals in rows
     ]
 
 
-def _member(name: str, answer: Answer, address: str, last_index: int) -> dict[str, Any]:
-    if not has_answered(answer):
+def _member_as_json(name: str, answer: Report, address: str, last_index: int) -> dict[str, Any]:
+    if not is_status(answer):
         return {"id": name, "address": address, "role": "unreachable", "why": answer["unreachable"]}
     return {
         "id": name,

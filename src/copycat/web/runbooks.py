@@ -11,11 +11,11 @@ from typing import Final
 
 from copycat.io.http import HttpError
 
-PLACE: Final = "/runbooks/"
+URL_PREFIX: Final = "/runbooks/"
 
-POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
+CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
 
-_HEAD: Final = """\
+_HTML_HEAD: Final = """\
 <!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -30,10 +30,10 @@ code {{ font-size: 0.9em; }} pre {{ overflow-x: auto; }} li {{ margin: 0.5rem 0;
 """
 
 _LINK: Final = re.compile(r"\[([^]]+)\]\((#?)([^)]+)\)")
-_SPAN: Final = re.compile(rf"`([^`]+)`|\*\*([^*]+)\*\*|{_LINK.pattern}")
-_ITEM: Final = re.compile(r"^(?:\d+\.|-) ", re.MULTILINE)
+_INLINE_MARKUP: Final = re.compile(rf"`([^`]+)`|\*\*([^*]+)\*\*|{_LINK.pattern}")
+_LIST_ITEM: Final = re.compile(r"^(?:\d+\.|-) ", re.MULTILINE)
 
-_COMMANDS: Final = """\
+_MEMBERS_HINT: Final = """\
 
 Tell the commands once where the members are and, with TLS, who you are (`COPYCAT_TLS`):
 
@@ -42,63 +42,66 @@ export COPYCAT_MEMBERS={addresses}
 ```"""
 
 
-def as_text(name: str) -> str:
+def render_text(name: str) -> str:
     """Return a runbook as plain text. `name` is the name of a problem, or the anchor of the runbook's heading.
 
     Raises:
         HttpError: 404 if there is no such runbook.
     """
-    heading, text = _found(name)
-    return _LINK.sub(_shown, f"## {heading}\n{text}").rstrip()
+    heading, text = _find_runbook(name)
+    return _LINK.sub(_link_as_text, f"## {heading}\n{text}").rstrip()
 
 
-def _shown(link: re.Match[str]) -> str:
+def _link_as_text(link: re.Match[str]) -> str:
     """Convert a Markdown link to plain text: its label, followed by the URL path if it points to another runbook."""
     label, here, target = link.groups()
-    return f"{label} ({PLACE}{target})" if here else label
+    return f"{label} ({URL_PREFIX}{target})" if here else label
 
 
-def as_page(name: str, addresses: str = "") -> str:
+def render_html(name: str, addresses: str = "") -> str:
     """Return a runbook as an HTML page.
 
     Args:
         addresses: The members' addresses, to show with the runbook's commands. Empty if unknown.
     """
-    heading, text = _found(name)
+    heading, text = _find_runbook(name)
     if addresses and "`copycat " in text:
-        text = text.rstrip() + "\n" + _COMMANDS.format(addresses=addresses)
-    blocks = map(_block, re.split(r"\n{2,}", text.strip()))
-    return _HEAD.format(title=escape(heading.replace("_", " ").capitalize())) + "\n".join(blocks)
+        text = text.rstrip() + "\n" + _MEMBERS_HINT.format(addresses=addresses)
+    blocks = map(_render_block, re.split(r"\n{2,}", text.strip()))
+    return _HTML_HEAD.format(title=escape(heading.replace("_", " ").capitalize())) + "\n".join(blocks)
 
 
-def _block(text: str) -> str:
+def _render_block(text: str) -> str:
     """Convert one Markdown paragraph, list, table or code block to HTML."""
     if text.startswith("```"):
         return f"<pre><code>{escape(text.strip('`').strip())}</code></pre>"
     if text.startswith("|"):
-        return _table(text)
-    if not _ITEM.match(text):
-        return f"<p>{_spans(text)}</p>"
+        return _render_table(text)
+    if not _LIST_ITEM.match(text):
+        return f"<p>{_render_inline(text)}</p>"
     kind = "ul" if text.startswith("-") else "ol"
-    items = "".join(f"<li>{_spans(item)}</li>" for item in _ITEM.split(text)[1:])
+    items = "".join(f"<li>{_render_inline(item)}</li>" for item in _LIST_ITEM.split(text)[1:])
     return f"<{kind}>{items}</{kind}>"
 
 
-def _table(text: str) -> str:
+def _render_table(text: str) -> str:
     """Convert a Markdown table to one HTML list per row, because a phone is too narrow for the columns."""
     (_, *headings), _, *rows = (line.strip("| ").split(" | ") for line in text.splitlines())
     parts = []
     for first, *cells in rows:
-        items = (f"<li><i>{_spans(name)}</i> – {_spans(cell)}</li>" for name, cell in zip(headings, cells, strict=True))
-        parts.append(f"<p><b>{_spans(first)}</b></p><ul>{''.join(items)}</ul>")
+        items = (
+            f"<li><i>{_render_inline(name)}</i> – {_render_inline(cell)}</li>"
+            for name, cell in zip(headings, cells, strict=True)
+        )
+        parts.append(f"<p><b>{_render_inline(first)}</b></p><ul>{''.join(items)}</ul>")
     return "".join(parts)
 
 
-def _spans(text: str) -> str:
+def _render_inline(text: str) -> str:
     """Convert inline Markdown to HTML. Links to other runbooks are kept, and all other links become plain text."""
     parts = list[str]()
     end = 0
-    for found in _SPAN.finditer(text):
+    for found in _INLINE_MARKUP.finditer(text):
         code, strong, label, here, target = found.groups()
         parts.append(escape(text[end : found.start()]))
         if code:
@@ -106,24 +109,24 @@ def _spans(text: str) -> str:
         elif strong:
             parts.append(f"<b>{escape(strong)}</b>")
         else:
-            parts.append(f'<a href="{escape(target)}">{_spans(label)}</a>' if here else _spans(label))
+            parts.append(f'<a href="{escape(target)}">{_render_inline(label)}</a>' if here else _render_inline(label))
         end = found.end()
     return "".join([*parts, escape(text[end:])])
 
 
-def _found(name: str) -> tuple[str, str]:
-    if (found := _runbooks().get(name)) is None:
-        raise HttpError(404, f"there is no such runbook; there are {', '.join(_runbooks())}")
+def _find_runbook(name: str) -> tuple[str, str]:
+    if (found := _load_runbooks().get(name)) is None:
+        raise HttpError(404, f"there is no such runbook; there are {', '.join(_load_runbooks())}")
     return found
 
 
 @cache
-def _runbooks() -> dict[str, tuple[str, str]]:
+def _load_runbooks() -> dict[str, tuple[str, str]]:
     """Return the heading and text of each runbook, by the anchor of its heading."""
     whole = files("copycat.web").joinpath("runbooks.md").read_text(encoding="utf-8")
     parts = [part.partition("\n") for part in whole.split("\n## ")[1:]]
-    return {_anchor(heading): (heading, text) for heading, _, text in parts}
+    return {_heading_to_anchor(heading): (heading, text) for heading, _, text in parts}
 
 
-def _anchor(heading: str) -> str:
+def _heading_to_anchor(heading: str) -> str:
     return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")

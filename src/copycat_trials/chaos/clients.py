@@ -24,26 +24,26 @@ from copycat.raft.client.client import RaftClient
 from copycat.raft.protocol.members import parse_members
 from copycat.resource import ConsistencyLevel
 from copycat.testing.recorder import Recorder
-from copycat.testing.simulator.loop import Streams
+from copycat.testing.simulator.loop import RandomStreams
 from copycat.util.clock import SystemClock
 from copycat.util.loop_thread import new_event_loop
 from copycat.util.tasks import TaskOwner
 from copycat_trials.workload.ledger import Ledger
-from copycat_trials.workload.reads import look_at
-from copycat_trials.workload.work import CALL_SECONDS, Site
-from copycat_trials.workload.workload import Workload
+from copycat_trials.workload.reads import record_read
+from copycat_trials.workload.work import CALL_TIMEOUT_SECONDS, WorkloadContext
+from copycat_trials.workload.workload import WorkloadRunner
 
-WORKS = ("map", "value", "lock", "ledger", "topic", "reads")
-REST = "rest"
-RESTING = "resting"
+CHAOS_WORKLOADS = ("map", "value", "lock", "ledger", "topic", "reads")
+STOP_COMMAND = "rest"
+STOPPED_REPLY = "resting"
 
-NUMBERS_STEP = 1000  # between the history process numbers of one client process
-STAY_SECONDS = 0.05  # short, because eras are short
+PROCESS_NUMBER_STEP = 1000  # between the history process numbers of one client process
+LOCK_INTERVAL_SECONDS = 0.05  # short, because eras are short
 POLL_SECONDS = 0.05
 
-LOOKERS = 3  # clients that only send SERIALIZABLE reads to one server
-LOOK_SECONDS = 2.0  # the mean interval between one reader's requests
-LOOK_SESSION_SECONDS = 30.0
+READERS_PER_SERVER = 3  # clients that only send SERIALIZABLE reads to one server
+READ_INTERVAL_SECONDS = 2.0  # the mean interval between one reader's requests
+READER_SESSION_SECONDS = 30.0
 """The session timeout of the clients that read from a single server.
 
 A client that waits a second for a response abandons the connection, and so misses the stale response that a paused
@@ -54,7 +54,7 @@ R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Job:
+class ChaosClientJob:
     """The arguments of a client process.
 
     Attributes:
@@ -71,32 +71,32 @@ class Job:
 
     members: str
     slot: int
-    life: int
+    start_number: int
     seed: int
     file: str
-    began: float
+    run_started_at: float
     era: float
     pace: float
     session: float
 
-    def as_text(self) -> str:
+    def to_json(self) -> str:
         """Encode the job as a single command-line argument."""
         return json.dumps(asdict(self))
 
 
-def client_of(members: str, **options: Any) -> Copycat:
+def create_client(members: str, **options: Any) -> Copycat:
     """Create a client that uses only these addresses, because discovered addresses would bypass the proxies."""
-    return Copycat(RaftClient(parse_members(members), discover=False, **options), timeout=CALL_SECONDS)
+    return Copycat(RaftClient(parse_members(members), discover=False, **options), timeout=CALL_TIMEOUT_SECONDS)
 
 
-class ProcessGround:
+class ProcessEnvironment:
     """The environment in which a workload runs inside a real process: its clock, clients and tasks.
 
     All processes of a run read the same clock, so their `now` values are comparable.
     """
 
-    def __init__(self, job: Job) -> None:
-        self.streams = Streams(job.seed)
+    def __init__(self, job: ChaosClientJob) -> None:
+        self.streams = RandomStreams(job.seed)
         self.problems: list[str] = []
         self.rush = asyncio.Event()
         self._job = job
@@ -107,11 +107,11 @@ class ProcessGround:
     @property
     def now(self) -> float:
         """The time since the run started, in seconds."""
-        return self._clock.monotonic() - self._job.began
+        return self._clock.monotonic() - self._job.run_started_at
 
     async def client(self, name: str, *, members: str | None = None, **options: Any) -> Copycat:
         """Open a client of the servers in `members`, by default of all servers."""
-        client = client_of(self._job.members if members is None else members, name=name, **options)
+        client = create_client(self._job.members if members is None else members, name=name, **options)
         self._clients.append(client)
         return await client.open()
 
@@ -125,23 +125,25 @@ class ProcessGround:
 
     async def close(self) -> None:
         """Cancel the tasks, and close the clients."""
-        self._tasks.expect_the_end()
+        self._tasks.announce_shutdown()
         await self._tasks.close()
         await asyncio.gather(*(client.close() for client in self._clients), return_exceptions=True)
 
 
-def site_of(job: Job, ground: ProcessGround, recorder: Recorder) -> Site:
+def create_workload_context(
+    job: ChaosClientJob, environment: ProcessEnvironment, recorder: Recorder
+) -> WorkloadContext:
     """Create the context for a chaos run's workloads, with the job's pace and era."""
-    return Site(ground, recorder, pace=job.pace, stay=STAY_SECONDS, era=job.era)
+    return WorkloadContext(environment, recorder, pace=job.pace, hold_interval=LOCK_INTERVAL_SECONDS, era=job.era)
 
 
-class Worker:
+class ClientWorker:
     """Runs the workloads of one client process."""
 
-    def __init__(self, job: Job, recorder: Recorder) -> None:
+    def __init__(self, job: ChaosClientJob, recorder: Recorder) -> None:
         self._job = job
-        self._ground = ProcessGround(job)
-        self._workload = Workload(site_of(job, self._ground, recorder), WORKS)
+        self._environment = ProcessEnvironment(job)
+        self._workload = WorkloadRunner(create_workload_context(job, self._environment, recorder), CHAOS_WORKLOADS)
 
     async def run(self) -> None:
         """Run the workloads until they are stopped, then wait until all events have been received.
@@ -149,66 +151,66 @@ class Worker:
         Raises:
             CopycatError: If a workload reported a problem.
         """
-        name = f"{self._job.slot}.{self._job.life}"
+        name = f"{self._job.slot}.{self._job.start_number}"
         try:
-            await self._workload.begin(name, session_timeout=self._job.session)
-            for number, server in enumerate(self._job.members.split(",") * LOOKERS):
-                self._ground.run_on(name, self._look(server, f"{name}/{number}"))
-            while self._workload.living or not self._workload.site.is_over:
-                await self._pause()
-            print(RESTING, flush=True)  # noqa: T201 – to the process that started this one
+            await self._workload.start_client(name, session_timeout=self._job.session)
+            for number, server in enumerate(self._job.members.split(",") * READERS_PER_SERVER):
+                self._environment.run_on(name, self._poll_server(server, f"{name}/{number}"))
+            while self._workload.active_clients or not self._workload.context.is_stopped:
+                await self._check_and_sleep()
+            print(STOPPED_REPLY, flush=True)  # noqa: T201 – to the process that started this one
             while not self._workload.is_settled():
-                await self._pause()
+                await self._check_and_sleep()
         finally:
-            await self._ground.close()
+            await self._environment.close()
 
-    async def _pause(self) -> None:
-        if self._ground.problems:
-            raise CopycatError("; ".join(self._ground.problems))
+    async def _check_and_sleep(self) -> None:
+        if self._environment.problems:
+            raise CopycatError("; ".join(self._environment.problems))
         await asyncio.sleep(POLL_SECONDS)
 
-    async def _look(self, server: str, name: str) -> None:
+    async def _poll_server(self, server: str, name: str) -> None:
         """Repeatedly read the ledger's length from one server, through a dedicated client."""
-        work = self._workload.works["reads"]
-        chooser = self._ground.streams[name]
-        reach = partial(self._ground.client, name, members=server, session_timeout=LOOK_SESSION_SECONDS)
-        client = await work.insist(reach)
+        work = self._workload.workloads["reads"]
+        rng = self._environment.streams[name]
+        reach = partial(self._environment.client, name, members=server, session_timeout=READER_SESSION_SECONDS)
+        client = await work.retry_until_success(reach)
         ledger: Ledger = await work.create(client, work.path, Ledger)
-        share = self._workload.site.pace / LOOK_SECONDS
-        await work.repeat(chooser, lambda _: look_at(work, name, ledger, ConsistencyLevel.SERIALIZABLE), share=share)
+        share = self._workload.context.pace / READ_INTERVAL_SECONDS
+        await work.repeat(rng, lambda _: record_read(work, name, ledger, ConsistencyLevel.SERIALIZABLE), share=share)
 
-    def rest(self) -> None:
+    def stop_requests(self) -> None:
         """Stop sending new requests."""
         self._workload.stop()
 
 
-async def work(job: Job) -> None:
+async def run_job(job: ChaosClientJob) -> None:
     """Run a client job until it finishes or stdin is closed."""
     loop = asyncio.get_running_loop()
     orders = asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
-    with Recorder(job.file, first=job.life, step=NUMBERS_STEP, slot=job.slot) as recorder:
-        worker = Worker(job, recorder)
+    with Recorder(job.file, first=job.start_number, step=PROCESS_NUMBER_STEP, slot=job.slot) as recorder:
+        worker = ClientWorker(job, recorder)
         async with asyncio.TaskGroup() as tasks:
             working = tasks.create_task(worker.run(), name="worker")
-            obeying = tasks.create_task(_obey(orders, worker), name="orders")
+            obeying = tasks.create_task(_read_commands(orders, worker), name="orders")
             await asyncio.wait((working, obeying), return_when=asyncio.FIRST_COMPLETED)
             for task in (working, obeying):
                 task.cancel()
 
 
-async def _obey(orders: asyncio.StreamReader, worker: Worker) -> None:
+async def _read_commands(orders: asyncio.StreamReader, worker: ClientWorker) -> None:
     """Handle commands from the parent process until stdin is closed."""
     while order := await orders.readline():
-        if order.decode().strip() == REST:
-            worker.rest()
+        if order.decode().strip() == STOP_COMMAND:
+            worker.stop_requests()
 
 
 def main() -> int:
     """Run the client job that is given on the command line."""
     logging.basicConfig(level="INFO", format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(work(Job(**json.loads(sys.argv[1]))))
+        runner.run(run_job(ChaosClientJob(**json.loads(sys.argv[1]))))
     return 0
 
 

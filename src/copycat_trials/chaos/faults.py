@@ -15,20 +15,20 @@ from typing import Any, Final, Protocol
 from copycat.testing.recorder import Recorder
 from copycat.util.tasks import TaskOwner
 from copycat_trials.chaos.proxy import Direction, Link
-from copycat_trials.chaos.servers import ChaosServers, TracingError, client_name, why_no_strace
+from copycat_trials.chaos.servers import ChaosServers, TracingError, client_name, strace_unavailable_reason
 from copycat_trials.faults import FAULTS, draw_link
-from copycat_trials.nemesis import Action, Arguments, Chance, End, Fault, Nemesis
+from copycat_trials.nemesis import Action, Arguments, EndFault, Fault, FaultPicker, Nemesis
 
-PAUSE_SECONDS = 2.0  # the mean interval between the starts of two faults
-LONG = 3.0  # long enough for a new leader's writes to exceed the staleness bound of reads
-LONGEST = 6.0  # longer than the clients' session timeout
-BURY_SECONDS = 0.1
-END_SECONDS = 0.3  # time for a member to exit after its disk has failed
+FAULT_INTERVAL_SECONDS = 2.0  # the mean interval between the starts of two faults
+LEADER_PAUSE_SECONDS_MIN = 3.0  # long enough for a new leader's writes to exceed the staleness bound of reads
+FAULT_SECONDS_MAX = 6.0  # longer than the clients' session timeout
+REAP_INTERVAL_SECONDS = 0.1
+EXIT_WAIT_SECONDS = 0.3  # time for a member to exit after its disk has failed
 
-Lane = tuple[Link, Direction]
+LinkDirection = tuple[Link, Direction]
 
 
-class Clients(Protocol):
+class ClientControl(Protocol):
     """The operations on client processes that faults need."""
 
     count: int
@@ -39,7 +39,7 @@ class Clients(Protocol):
     def resume(self, slot: int) -> None: ...
 
 
-class Processes:
+class ProcessFaultTarget:
     """The FaultTarget for real server and client processes.
 
     Steps that take time run as background tasks, one at a time and in order.
@@ -53,51 +53,55 @@ class Processes:
     """
 
     def __init__(
-        self, servers: ChaosServers, clients: Clients, recorder: Recorder, leader: Callable[[], str | None]
+        self, servers: ChaosServers, clients: ClientControl, recorder: Recorder, leader: Callable[[], str | None]
     ) -> None:
-        self.done: Counter[str] = Counter()
-        self.undone: dict[str, str] = {}
+        self.fault_counts: Counter[str] = Counter()
+        self.failed_injections: dict[str, str] = {}
         self._recorder = recorder
         self._servers = servers
         self._clients = clients
         self._leader = leader
         self._loop = asyncio.get_running_loop()
-        self._began = 0.0
+        self._started_at = 0.0
         self._failures: list[BaseException] = []
         self._tasks = TaskOwner("faults", on_failure=self._failures.append)
-        self._turn = asyncio.Lock()
+        self._serial_lock = asyncio.Lock()
 
-    async def suffer(self, seed: int, seconds: float, kinds: Iterable[str], without: Iterable[str] = ()) -> None:
+    async def inject_faults(
+        self, seed: int, seconds: float, kinds: Iterable[str], excluded: Iterable[str] = ()
+    ) -> None:
         """Inject and record faults of the categories `kinds` for `seconds`. Call `heal` afterwards.
 
         Args:
             excluded: The faults to skip, as returned by `find_unsupported_faults`.
         """
-        faults = {f"{kind}: {what}": fault for kind, each in KINDS.items() for what, fault in each.items()}
-        nemesis = Nemesis(self, faults, lambda action, has_begun: self.in_turn(note(action, has_begun)))
+        faults = {f"{kind}: {what}": fault for kind, each in FAULTS_BY_CATEGORY.items() for what, fault in each.items()}
+        nemesis = Nemesis(self, faults, lambda action, has_begun: self.run_serially(record_fault(action, has_begun)))
 
-        async def note(action: Action, has_begun: bool) -> None:
-            if action.fault not in self.undone:
+        async def record_fault(action: Action, has_begun: bool) -> None:
+            if action.fault not in self.failed_injections:
                 kind, _, what = action.fault.partition(": ")
-                self.done[action.fault] += has_begun
+                self.fault_counts[action.fault] += has_begun
                 facts = {"kind": kind, "what": what, "whom": [name for _, name in action.hosts()]}
                 state = "begins" if has_begun else "ends"
                 number = nemesis.actions.index(action)
                 self._recorder.fault(kind, {**facts, "number": number, "state": state})
 
-        self._began, chooser = self._loop.time(), Random(f"{seed}/faults")
-        names = in_turn(chooser, kinds, without)
-        nemesis.draw(chooser, names, pause=PAUSE_SECONDS, length=LONGEST, first=1.0, before=seconds - 0.5)
+        self._started_at, rng = self._loop.time(), Random(f"{seed}/faults")
+        names = cycle_fault_names(rng, kinds, excluded)
+        nemesis.start_random(
+            rng, names, pause=FAULT_INTERVAL_SECONDS, length=FAULT_SECONDS_MAX, first=1.0, before=seconds - 0.5
+        )
         while self.now < seconds:
-            await asyncio.sleep(min(seconds - self.now, BURY_SECONDS))
-            self._bury()
+            await asyncio.sleep(min(seconds - self.now, REAP_INTERVAL_SECONDS))
+            self._reap_exited_servers()
             if self._failures:
                 raise self._failures[0]
         nemesis.stop()
 
     async def heal(self) -> None:
         """Remove all link, disk and clock faults, and resume or restart all servers."""
-        await self.in_turn(self._heal())
+        await self.run_serially(self._heal())
         self._recorder.fault("heal")
 
     async def _heal(self) -> None:
@@ -106,36 +110,36 @@ class Processes:
             link.heal()
         for name in servers.members:
             servers.untrace(name)
-            servers.limit_files(name, None)
+            servers.limit_file_size(name, None)
             servers.shift_clock(name, 0)
             servers.resume(name)
-        await asyncio.sleep(END_SECONDS)
-        self._bury()
-        servers.failing.clear()
+        await asyncio.sleep(EXIT_WAIT_SECONDS)
+        self._reap_exited_servers()
+        servers.disk_fault_counts.clear()
         await servers.bring_up(servers.members)
 
-    def _bury(self) -> None:
+    def _reap_exited_servers(self) -> None:
         """Record the servers that have exited by themselves in the history."""
-        for name in self._servers.bury():
+        for name in self._servers.reap_exited():
             self._recorder.fault("ended", name)
 
     @property
     def now(self) -> float:
         """The time since fault injection started, in seconds."""
-        return self._loop.time() - self._began
+        return self._loop.time() - self._started_at
 
     def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> None:
         """Schedule `call` for the time `at`, in seconds since fault injection started."""
-        self._loop.call_at(self._began + at, call, *arguments)
+        self._loop.call_at(self._started_at + at, call, *arguments)
 
-    def in_turn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def run_serially(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Start a task that runs `work` after all previously submitted work has finished."""
 
-        async def do() -> None:
-            async with self._turn:
+        async def run_locked() -> None:
+            async with self._serial_lock:
                 await work
 
-        return self._tasks.start(do(), name="fault")
+        return self._tasks.start(run_locked(), name="fault")
 
     def leader(self) -> str:
         """Return the name of the leader, or of the first member if no leader is known."""
@@ -158,52 +162,52 @@ class Processes:
     def crash(self, *names: str, power: bool = False) -> None:
         """Send SIGKILL to the named servers and clients. `power` is ignored."""
         self._servers.take_down(name for name in names if name in self._servers.members)
-        for slot in self._slots(names):
+        for slot in self._client_slots(names):
             self._clients.kill(slot)
 
     def revive(self, *names: str) -> None:
         """Restart the named servers and clients if they are down."""
-        self.in_turn(self._revive(names))
+        self.run_serially(self._revive(names))
 
     async def _revive(self, names: Sequence[str]) -> None:
         await self._servers.bring_up(name for name in names if name in self._servers.members)
-        for slot in self._slots(names):
+        for slot in self._client_slots(names):
             await self._clients.restart(slot)
 
-    def pause(self, name: str) -> End:
+    def pause(self, name: str) -> EndFault:
         """Send SIGSTOP to the named process, and return a function that resumes it."""
-        for slot in self._slots([name]):
+        for slot in self._client_slots([name]):
             self._clients.pause(slot)
             return lambda: self._clients.resume(slot)
         self._servers.pause(name)
         return lambda: self._servers.resume(name)
 
-    def pause_at_work(self, host: str) -> End:
+    def pause_while_busy(self, host: str) -> EndFault:
         """Send SIGSTOP to a server as soon as it is busy, and return a function that resumes it."""
 
         async def pause() -> None:
-            await self._servers.wait_for_work(host)
+            await self._servers.wait_until_busy(host)
             self._servers.pause(host)
 
-        self.in_turn(pause())
+        self.run_serially(pause())
         return lambda: self._servers.resume(host)
 
-    def _slots(self, names: Iterable[str]) -> list[int]:
+    def _client_slots(self, names: Iterable[str]) -> list[int]:
         clients = self.living_clients()
         return [clients.index(name) for name in names if name in clients]
 
     # -- links -------------------------------------------------------------------------------------------------------
 
-    def lanes(self, some: Iterable[str], others: Iterable[str]) -> Iterator[Lane]:
+    def link_directions(self, some: Iterable[str], others: Iterable[str]) -> Iterator[LinkDirection]:
         """Yield each (link, direction) that carries data from `some` to `others`, whichever side connected."""
         some = list(some)
         others = list(others)
         yield from ((link, Direction.FORWARD) for link in self._servers.links_between(some, others))
         yield from ((link, Direction.BACKWARD) for link in self._servers.links_between(others, some))
 
-    def partition(self, side: Sequence[str], other: Sequence[str], *, one_way: bool = False) -> End:
+    def partition(self, side: Sequence[str], other: Sequence[str], *, one_way: bool = False) -> EndFault:
         """Block traffic from `side` to `other`, and back unless `one_way`. Return a function that unblocks it."""
-        held = [*self.lanes(side, other), *(() if one_way else self.lanes(other, side))]
+        held = [*self.link_directions(side, other), *(() if one_way else self.link_directions(other, side))]
         for link, direction in held:
             link.hold(direction)
 
@@ -213,18 +217,18 @@ class Processes:
 
         return end
 
-    def isolate(self, name: str) -> End:
+    def isolate(self, name: str) -> EndFault:
         """Partition one host from all other hosts, and return a function that heals the partition."""
         return self.partition([name], [other for other in (*self.there(), *self.living_clients()) if other != name])
 
-    def slow_link(self, source: str, target: str, latency: float, rate: float) -> End:
+    def slow_link(self, source: str, target: str, latency: float, rate: float) -> EndFault:
         """Slow down the traffic between two hosts, and return a function that restores it.
 
         Args:
             latency: The added delay, in seconds.
             rate: The bandwidth, in bytes per second. 0 means no limit.
         """
-        links = [link for link, _ in self.lanes([source], [target])]
+        links = [link for link, _ in self.link_directions([source], [target])]
         for link in links:
             link.delay = latency
             link.bytes_per_second = rate or None
@@ -238,37 +242,37 @@ class Processes:
 
     # -- disks and clocks --------------------------------------------------------------------------------------------
 
-    def slow_disk(self, name: str, seconds: float) -> End:
+    def slow_disk(self, name: str, seconds: float) -> EndFault:
         """Delay each of a server's syncs by `seconds`, and return a function that removes the delay."""
-        return self._trace(name, "slow sync", f"fdatasync:delay_enter={int(seconds * 1e6)}")
+        return self._inject_syscall_fault(name, "slow sync", f"fdatasync:delay_enter={int(seconds * 1e6)}")
 
-    def fail_disk(self, name: str) -> End:
+    def fail_disk(self, name: str) -> EndFault:
         """Make a server's next sync fail, and return a function that repairs the disk and restarts the server."""
-        return self._trace(name, "sync error", "fdatasync:error=EIO:when=1")
+        return self._inject_syscall_fault(name, "sync error", "fdatasync:error=EIO:when=1")
 
-    def fill_disk(self, name: str, free: float) -> End:
+    def fill_disk(self, name: str, free: float) -> EndFault:
         """Limit a server's files to `free` bytes each, and return a function that removes the limit."""
-        self._servers.limit_files(name, int(free))
-        self._servers.expect_end(name)
-        return lambda: self.in_turn(self._mend_disk(name))
+        self._servers.limit_file_size(name, int(free))
+        self._servers.expect_disk_exit(name)
+        return lambda: self.run_serially(self._repair_disk(name))
 
-    def _trace(self, name: str, what: str, injection: str) -> End:
+    def _inject_syscall_fault(self, name: str, what: str, injection: str) -> EndFault:
         async def trace() -> None:
             try:
                 await self._servers.trace(name, injection)
             except TracingError as error:
-                self.undone[f"disk: {what}"] = str(error)
+                self.failed_injections[f"disk: {what}"] = str(error)
 
-        self._servers.expect_end(name)
-        self.in_turn(trace())
-        return lambda: self.in_turn(self._mend_disk(name))
+        self._servers.expect_disk_exit(name)
+        self.run_serially(trace())
+        return lambda: self.run_serially(self._repair_disk(name))
 
-    async def _mend_disk(self, name: str) -> None:
+    async def _repair_disk(self, name: str) -> None:
         self._servers.untrace(name)
-        self._servers.limit_files(name, None)
-        await asyncio.sleep(END_SECONDS)
-        self._bury()
-        self._servers.expect_end(name, is_over=True)
+        self._servers.limit_file_size(name, None)
+        await asyncio.sleep(EXIT_WAIT_SECONDS)
+        self._reap_exited_servers()
+        self._servers.expect_disk_exit(name, is_over=True)
         await self._servers.bring_up([name])
 
     def skew(self, name: str, *, jump: float) -> None:
@@ -279,45 +283,47 @@ class Processes:
 # -- the table of faults -----------------------------------------------------------------------------------------------
 
 
-def _draw_leader(chance: Chance[Processes]) -> Arguments:
-    return {"host": chance.ground.leader()}
+def _draw_leader(picker: FaultPicker[ProcessFaultTarget]) -> Arguments:
+    return {"host": picker.cluster.leader()}
 
 
-def _draw_leader_and_members(chance: Chance[Processes]) -> Arguments:
+def _draw_leader_apart_from_members(picker: FaultPicker[ProcessFaultTarget]) -> Arguments:
     """Draw a partition that separates the leader from the other members, but not from the clients.
 
     Any write that the leader acknowledged without a quorum would then be lost.
     """
-    leader = chance.ground.leader()
-    return {"side": (leader,), "other": tuple(name for name in chance.ground.there() if name != leader)}
+    leader = picker.cluster.leader()
+    return {"side": (leader,), "other": tuple(name for name in picker.cluster.there() if name != leader)}
 
 
-def _spoiling(spoil: Callable[[Link, Direction], object]) -> Fault:
+def _one_shot_link_fault(damage_link: Callable[[Link, Direction], object]) -> Fault:
     """Create a fault that applies `damage_link` once to the traffic from one random host to another."""
 
-    def begin(ground: Processes, source: str, target: str) -> None:
-        for lane in ground.lanes([source], [target]):
-            spoil(*lane)
+    def begin(ground: ProcessFaultTarget, source: str, target: str) -> None:
+        for lane in ground.link_directions([source], [target]):
+            damage_link(*lane)
 
-    return Fault(draw=draw_link, begin=begin, lasts=False)
+    return Fault(draw=draw_link, begin=begin, has_duration=False)
 
 
 KILL = FAULTS["kill"]
 PARTITION = FAULTS["partition"]
 
-KINDS: Final[Mapping[str, Mapping[str, Fault]]] = {
+FAULTS_BY_CATEGORY: Final[Mapping[str, Mapping[str, Fault]]] = {
     "kill": {
-        "one": replace(KILL, draw=lambda chance: {"members": (chance.member(),)}),
-        "leader": replace(KILL, draw=lambda chance: {"members": (chance.ground.leader(),)}),
-        "all": replace(KILL, draw=lambda chance: {"members": tuple(chance.ground.there())}),
+        "one": replace(KILL, draw=lambda picker: {"members": (picker.member(),)}),
+        "leader": replace(KILL, draw=lambda picker: {"members": (picker.cluster.leader(),)}),
+        "all": replace(KILL, draw=lambda picker: {"members": tuple(picker.cluster.there())}),
     },
     "pause": {
         "one": FAULTS["pause"],
-        "leader at work": Fault(draw=_draw_leader, begin=Processes.pause_at_work, shortest=LONG),
+        "leader at work": Fault(
+            draw=_draw_leader, begin=ProcessFaultTarget.pause_while_busy, duration_min=LEADER_PAUSE_SECONDS_MIN
+        ),
     },
     "partition": {
         "leader": replace(FAULTS["isolate"], draw=_draw_leader),
-        "leader with clients": replace(PARTITION, draw=_draw_leader_and_members),
+        "leader with clients": replace(PARTITION, draw=_draw_leader_apart_from_members),
         "halves": PARTITION,
         "one way": FAULTS["one-way-partition"],
         "bridge": FAULTS["bridge"],
@@ -325,24 +331,24 @@ KINDS: Final[Mapping[str, Mapping[str, Fault]]] = {
     "network": {
         "slow": FAULTS["slow-link"],
         "stall": Fault(
-            draw=draw_link, begin=lambda ground, source, target: ground.partition([source], [target], one_way=True)
+            draw=draw_link, begin=lambda cluster, source, target: cluster.partition([source], [target], one_way=True)
         ),
-        "cut": _spoiling(Link.cut),
-        "drop": _spoiling(lambda link, _: link.drop()),
-        "forget": _spoiling(lambda link, _: link.forget()),
-        "corrupt": _spoiling(Link.corrupt),
+        "cut": _one_shot_link_fault(Link.cut),
+        "drop": _one_shot_link_fault(lambda link, _: link.reset_connections()),
+        "forget": _one_shot_link_fault(lambda link, _: link.make_half_open()),
+        "corrupt": _one_shot_link_fault(Link.corrupt),
     },
     "disk": {"full": FAULTS["fill-disk"], "sync error": FAULTS["fail-disk"], "slow sync": FAULTS["slow-disk"]},
     "clock": {"jump": FAULTS["jump-clock"]},
     "client": {
-        "kill": replace(KILL, draw=lambda chance: {"members": (chance.client(),)}),
+        "kill": replace(KILL, draw=lambda picker: {"members": (picker.client(),)}),
         "pause": FAULTS["pause-client"],
     },
 }
 """The faults of a chaos run, by category and variant."""
 
 
-def impossible(kinds: Sequence[str], why_no_clock: str | None = None) -> dict[str, str]:
+def find_unsupported_faults(kinds: Sequence[str], why_no_clock: str | None = None) -> dict[str, str]:
     """Return the fault categories and variants among `kinds` that this machine cannot inject, with the reasons.
 
     Args:
@@ -354,7 +360,7 @@ def impossible(kinds: Sequence[str], why_no_clock: str | None = None) -> dict[st
     if "disk" in kinds:
         if not hasattr(resource, "prlimit"):
             found["disk: full"] = "this system has no prlimit, which makes files unable to grow"
-        no_strace = why_no_strace()
+        no_strace = strace_unavailable_reason()
         if no_strace is not None:
             found["disk: sync error"] = found["disk: slow sync"] = no_strace
         if "disk: full" in found and no_strace is not None:
@@ -362,7 +368,7 @@ def impossible(kinds: Sequence[str], why_no_clock: str | None = None) -> dict[st
     return found
 
 
-def in_turn(chooser: Random, kinds: Iterable[str], without: Iterable[str] = ()) -> Iterator[str]:
+def cycle_fault_names(rng: Random, kinds: Iterable[str], excluded: Iterable[str] = ()) -> Iterator[str]:
     """Yield fault names of the form "CATEGORY: VARIANT" forever, in shuffled rounds.
 
     Every category occurs once before any category repeats, and likewise for the variants of a category.
@@ -370,11 +376,11 @@ def in_turn(chooser: Random, kinds: Iterable[str], without: Iterable[str] = ()) 
     Args:
         excluded: The faults to skip, as returned by `find_unsupported_faults`.
     """
-    possible = [kind for kind in kinds if kind not in without]
+    possible = [kind for kind in kinds if kind not in excluded]
     left: dict[str, list[str]] = {kind: [] for kind in possible}
     while possible:
-        for kind in chooser.sample(possible, len(possible)):
+        for kind in rng.sample(possible, len(possible)):
             if not left[kind]:
-                names = [name for what in KINDS[kind] if (name := f"{kind}: {what}") not in without]
-                left[kind] = chooser.sample(names, len(names))
+                names = [name for what in FAULTS_BY_CATEGORY[kind] if (name := f"{kind}: {what}") not in excluded]
+                left[kind] = rng.sample(names, len(names))
             yield left[kind].pop()

@@ -10,21 +10,21 @@ from pathlib import Path
 
 from copycat.testing.history import FAIL, INFO, INVOKE, OK, Event, History, read
 from copycat.testing.processes import clean_environment
-from copycat_trials.chaos.clients import REST, RESTING, Job
+from copycat_trials.chaos.clients import STOP_COMMAND, STOPPED_REPLY, ChaosClientJob
 from copycat_trials.chaos.servers import ChaosServers, client_name
 
-OK_LINE = b'"type": "ok"'
+OK_EVENT_MARKER = b'"type": "ok"'
 
 
 @dataclass(slots=True)
-class Life:
+class ClientProcess:
     """One client process of a chaos run.
 
     Attributes:
         killed_at: When the process was killed, in nanoseconds on the monotonic clock, or None if it was not.
     """
 
-    job: Job
+    job: ChaosClientJob
     process: asyncio.subprocess.Process
     killed_at: int | None = None
 
@@ -43,46 +43,48 @@ class ClientProcesses:
         now: A function that returns the monotonic time in nanoseconds.
     """
 
-    def __init__(self, directory: Path, servers: ChaosServers, count: int, job: Job, now: Callable[[], int]) -> None:
+    def __init__(
+        self, directory: Path, servers: ChaosServers, count: int, job: ChaosClientJob, now: Callable[[], int]
+    ) -> None:
         self._directory = directory
         self._servers = servers
         self._job = job
         self._now = now
         self.count = count
-        self.lives: list[Life] = []
-        self._current: dict[int, Life] = {}
+        self.all_processes: list[ClientProcess] = []
+        self._process_by_slot: dict[int, ClientProcess] = {}
 
     # -- control -----------------------------------------------------------------------------------------------------
 
     async def start(self, slot: int) -> None:
         """Start a client process in an empty slot."""
-        life = len(self.lives)
-        view = self._servers.view_of(client_name(slot))
-        file = self._directory / f"{life}.jsonl"
-        job = replace(self._job, members=view, slot=slot, life=life, file=str(file))
-        with (self._directory / f"{life}.log").open("ab") as log:
+        start_number = len(self.all_processes)
+        view = self._servers.members_seen_by(client_name(slot))
+        file = self._directory / f"{start_number}.jsonl"
+        job = replace(self._job, members=view, slot=slot, start_number=start_number, file=str(file))
+        with (self._directory / f"{start_number}.log").open("ab") as log:
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "copycat_trials.chaos.clients", job.as_text()),
+                *(sys.executable, "-m", "copycat_trials.chaos.clients", job.to_json()),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
                 env=clean_environment(),
                 start_new_session=True,
             )
-        self._current[slot] = Life(job, process)
-        self.lives.append(self._current[slot])
+        self._process_by_slot[slot] = ClientProcess(job, process)
+        self.all_processes.append(self._process_by_slot[slot])
 
     async def restart(self, slot: int) -> None:
         """Start a replacement if the client in `slot` was killed."""
-        if self._current[slot].killed_at is not None:
+        if self._process_by_slot[slot].killed_at is not None:
             await self.start(slot)
 
     def kill(self, slot: int) -> None:
         """Send SIGKILL to the client in `slot`, and record the time."""
-        life = self._current[slot]
-        if life.killed_at is None and life.process.returncode is None:
-            life.process.kill()
-            life.killed_at = self._now()
+        client = self._process_by_slot[slot]
+        if client.killed_at is None and client.process.returncode is None:
+            client.process.kill()
+            client.killed_at = self._now()
 
     def pause(self, slot: int) -> None:
         self._signal(slot, signal.SIGSTOP)
@@ -91,7 +93,7 @@ class ClientProcesses:
         self._signal(slot, signal.SIGCONT)
 
     def _signal(self, slot: int, number: signal.Signals) -> None:
-        process = self._current[slot].process
+        process = self._process_by_slot[slot].process
         if process.returncode is None:
             process.send_signal(number)
 
@@ -103,59 +105,59 @@ class ClientProcesses:
 
     async def close(self) -> None:
         """Kill all client processes, and wait for them to exit."""
-        for life in self.lives:
-            if life.process.returncode is None:
-                life.process.kill()
-            await life.process.wait()
+        for client in self.all_processes:
+            if client.process.returncode is None:
+                client.process.kill()
+            await client.process.wait()
 
     # -- status and results ------------------------------------------------------------------------------------------
 
-    def acknowledged(self) -> list[int]:
+    def acknowledged_counts(self) -> list[int]:
         """Return the number of acknowledged operations of each current client process, by slot."""
-        files = [Path(life.job.file) for life in self._all()]
-        return [file.read_bytes().count(OK_LINE) if file.exists() else 0 for file in files]
+        files = [Path(life.job.file) for life in self._current_processes()]
+        return [file.read_bytes().count(OK_EVENT_MARKER) if file.exists() else 0 for file in files]
 
     def failures(self) -> list[str]:
         """Return a message for each client process that exited with an error without being killed."""
         return [
-            f"{life.name} ended with exit status {life.process.returncode}: {self._last_words(life)}"
-            for life in self.lives
+            f"{life.name} ended with exit status {life.process.returncode}: {self._last_log_line(life)}"
+            for life in self.all_processes
             if life.killed_at is None and life.process.returncode not in (None, 0)
         ]
 
-    async def rest(self) -> None:
+    async def stop_requests(self) -> None:
         """Make all clients stop sending requests, and wait until their pending requests have completed."""
-        await asyncio.gather(*(self._rest(life) for life in self._all()))
+        await asyncio.gather(*(self._stop_requests_of(life) for life in self._current_processes()))
 
-    async def _rest(self, life: Life) -> None:
-        if life.process.stdin is None or life.process.stdout is None:
+    async def _stop_requests_of(self, client: ClientProcess) -> None:
+        if client.process.stdin is None or client.process.stdout is None:
             return
-        life.process.stdin.write(f"{REST}\n".encode())
-        while (line := await life.process.stdout.readline()) and line.decode().strip() != RESTING:
+        client.process.stdin.write(f"{STOP_COMMAND}\n".encode())
+        while (line := await client.process.stdout.readline()) and line.decode().strip() != STOPPED_REPLY:
             pass
 
     async def wait(self) -> None:
         """Wait until all clients have received their remaining events and exited."""
-        await asyncio.gather(*(life.process.wait() for life in self._all()))
+        await asyncio.gather(*(life.process.wait() for life in self._current_processes()))
 
-    def _all(self) -> list[Life]:
-        return [self._current[slot] for slot in range(self.count)]
+    def _current_processes(self) -> list[ClientProcess]:
+        return [self._process_by_slot[slot] for slot in range(self.count)]
 
-    def _last_words(self, life: Life) -> str:
-        lines = (self._directory / f"{life.job.life}.log").read_text(errors="replace").strip().splitlines()
+    def _last_log_line(self, client: ClientProcess) -> str:
+        lines = (self._directory / f"{client.job.start_number}.log").read_text(errors="replace").strip().splitlines()
         return lines[-1] if lines else "nothing was logged"
 
     def histories(self) -> list[History]:
         """Read the history of each client process. The listeners of a killed process count as closed."""
         found = []
-        for life in self.lives:
-            if Path(life.job.file).exists():
-                history = read(life.job.file)
-                found.append(history if life.killed_at is None else cut_short(history, life.killed_at))
+        for client in self.all_processes:
+            if Path(client.job.file).exists():
+                history = read(client.job.file)
+                found.append(history if client.killed_at is None else close_killed_listeners(history, client.killed_at))
         return found
 
 
-def cut_short(history: History, at: int) -> History:
+def close_killed_listeners(history: History, at: int) -> History:
     """Return a killed process's history with its listeners closed at the time of the kill, `at`, in nanoseconds."""
     at = max([at, *(event.time for event in history.events[-1:])])
     latest: dict[int | str, Event] = {}  # the latest event of each process that has listened

@@ -14,7 +14,7 @@ from copycat.util.address import Address
 from copycat.util.tasks import TaskOwner
 
 CHUNK_BYTES = 64 * 1024
-NARROW_CHUNK_BYTES = 1024  # so that a throttled link delivers data steadily instead of in bursts
+THROTTLED_CHUNK_BYTES = 1024  # so that a throttled link delivers data steadily instead of in bursts
 BACKLOG = 128
 
 
@@ -25,11 +25,11 @@ class Direction(enum.Enum):
     BACKWARD = "backward"
 
 
-BOTH = tuple(Direction)
+BOTH_DIRECTIONS = tuple(Direction)
 
 
 @dataclass(slots=True)
-class Lane:
+class DirectionState:
     """The injected faults in one direction of a link.
 
     Attributes:
@@ -39,9 +39,9 @@ class Lane:
     """
 
     open: asyncio.Event
-    holds: int = 0
-    cuts: int = 0
-    flips: int = 0
+    hold_count: int = 0
+    pending_cuts: int = 0
+    pending_bit_flips: int = 0
 
 
 class Link:
@@ -64,11 +64,11 @@ class Link:
         self.delay = 0.0
         self.bytes_per_second: float | None = None
         self._random = random
-        self._lanes = {direction: Lane(asyncio.Event()) for direction in Direction}
-        for lane in self._lanes.values():
+        self._directions = {direction: DirectionState(asyncio.Event()) for direction in Direction}
+        for lane in self._directions.values():
             lane.open.set()
         self._server: asyncio.Server | None = None
-        self._wires: dict[_Wire, None] = {}
+        self._connections: dict[_ProxiedConnection, None] = {}
         self._tasks = TaskOwner(f"link-{name}")
 
     def __repr__(self) -> str:
@@ -77,13 +77,13 @@ class Link:
     @property
     def connections(self) -> int:
         """The number of connections that are open."""
-        return len(self._wires)
+        return len(self._connections)
 
     async def start(self) -> None:
         """Start accepting connections. It is safe to call this twice."""
         if self._server is None:
             self._server = await asyncio.start_server(
-                self._take, self.address.host, self.address.port, backlog=BACKLOG, limit=CHUNK_BYTES
+                self._on_accept, self.address.host, self.address.port, backlog=BACKLOG, limit=CHUNK_BYTES
             )
 
     def refuse(self) -> None:
@@ -91,7 +91,7 @@ class Link:
         if self._server is not None:
             self._server.close()
             self._server = None
-        self.drop()
+        self.reset_connections()
 
     async def close(self) -> None:
         """Stop listening, and reset all connections."""
@@ -102,65 +102,65 @@ class Link:
 
     def hold(self, *directions: Direction) -> None:
         """Block traffic in the given directions, by default both. Connections stay open, and new connections hang."""
-        for direction in directions or BOTH:
-            lane = self._lanes[direction]
-            lane.holds += 1
+        for direction in directions or BOTH_DIRECTIONS:
+            lane = self._directions[direction]
+            lane.hold_count += 1
             lane.open.clear()
 
     def release(self, *directions: Direction) -> None:
         """Undo one `hold`. The held data is delivered once no hold remains."""
-        for direction in directions or BOTH:
-            lane = self._lanes[direction]
-            lane.holds = max(0, lane.holds - 1)
-            if not lane.holds:
+        for direction in directions or BOTH_DIRECTIONS:
+            lane = self._directions[direction]
+            lane.hold_count = max(0, lane.hold_count - 1)
+            if not lane.hold_count:
                 lane.open.set()
 
-    def drop(self) -> None:
+    def reset_connections(self) -> None:
         """Reset every connection, at both ends."""
-        for wire in list(self._wires):
+        for wire in list(self._connections):
             wire.abort()
 
-    def forget(self) -> None:
+    def make_half_open(self) -> None:
         """Reset every connection at the server's end only. The client is not notified, and its data is discarded."""
-        for wire in list(self._wires):
-            wire.forget()
+        for wire in list(self._connections):
+            wire.make_half_open()
 
     def cut(self, direction: Direction = Direction.FORWARD) -> None:
         """Forward only half of the next chunk of data, and then close its connection."""
-        self._lanes[direction].cuts += 1
+        self._directions[direction].pending_cuts += 1
 
     def corrupt(self, direction: Direction = Direction.FORWARD) -> None:
         """Flip one bit in the next chunk of data."""
-        self._lanes[direction].flips += 1
+        self._directions[direction].pending_bit_flips += 1
 
     def heal(self) -> None:
         """Remove all faults. Connections stay open, except that half-open connections are reset."""
         self.delay = 0.0
         self.bytes_per_second = None
-        for lane in self._lanes.values():
-            lane.holds = lane.cuts = lane.flips = 0
+        for lane in self._directions.values():
+            lane.hold_count = lane.pending_cuts = lane.pending_bit_flips = 0
             lane.open.set()
-        for wire in list(self._wires):
-            if wire.is_forgotten:
+        for wire in list(self._connections):
+            if wire.is_half_open:
                 wire.abort()
 
     # -- connections -------------------------------------------------------------------------------------------------
 
-    def _take(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _on_accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._tasks.start(self._serve(reader, writer), name=f"link-{self.name}")
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        wire = _Wire(self, reader, writer)
-        self._wires[wire] = None
+        wire = _ProxiedConnection(self, reader, writer)
+        self._connections[wire] = None
         try:
             await wire.run()
         finally:
-            self._wires.pop(wire)
+            self._connections.pop(wire)
             wire.close()
 
-    async def pass_on(self, data: bytes, direction: Direction, writer: asyncio.StreamWriter) -> bool:
+    async def forward(self, data: bytes, direction: Direction, writer: asyncio.StreamWriter) -> bool:
         """Forward `data`, applying the link's faults. Return False if the connection must be closed."""
-        lane = self._lanes[direction]
+        lane = self._directions[direction]
         if self.delay:
             await asyncio.sleep(self.delay)
         if self.bytes_per_second is not None:
@@ -168,12 +168,12 @@ class Link:
         await lane.open.wait()
         if writer.is_closing():
             return False
-        if lane.flips:
-            lane.flips -= 1
+        if lane.pending_bit_flips:
+            lane.pending_bit_flips -= 1
             at = self._random.randrange(len(data))
             data = data[:at] + bytes([data[at] ^ 1 << self._random.randrange(8)]) + data[at + 1 :]
-        if lane.cuts:
-            lane.cuts -= 1
+        if lane.pending_cuts:
+            lane.pending_cuts -= 1
             writer.write(data[: len(data) // 2])
             await writer.drain()
             return False
@@ -184,62 +184,62 @@ class Link:
     @property
     def chunk_bytes(self) -> int:
         """The maximum number of bytes to forward at a time."""
-        return CHUNK_BYTES if self.bytes_per_second is None else NARROW_CHUNK_BYTES
+        return CHUNK_BYTES if self.bytes_per_second is None else THROTTLED_CHUNK_BYTES
 
 
-class _Wire:
+class _ProxiedConnection:
     """One proxied connection, which consists of a socket to the client and a socket to the server."""
 
     def __init__(self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.is_forgotten = False
+        self.is_half_open = False
         self._link = link
-        self._near = reader, writer
-        self._far: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
-        self._over = asyncio.Event()
+        self._client_streams = reader, writer
+        self._server_streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+        self._finished = asyncio.Event()
 
     async def run(self) -> None:
         """Forward data in both directions until either end closes or a fault breaks the connection."""
         target = self._link.target
         try:
-            far = self._far = await asyncio.open_connection(target.host, target.port, limit=CHUNK_BYTES)
+            far = self._server_streams = await asyncio.open_connection(target.host, target.port, limit=CHUNK_BYTES)
         except OSError:
             self.abort()
             return
         async with asyncio.TaskGroup() as tasks:
             pumps = [
-                tasks.create_task(self._pump(self._near[0], far[1], Direction.FORWARD)),
-                tasks.create_task(self._pump(far[0], self._near[1], Direction.BACKWARD)),
+                tasks.create_task(self._pump(self._client_streams[0], far[1], Direction.FORWARD)),
+                tasks.create_task(self._pump(far[0], self._client_streams[1], Direction.BACKWARD)),
             ]
-            await self._over.wait()
+            await self._finished.wait()
             for pump in pumps:
                 pump.cancel()
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
         try:
             while data := await reader.read(self._link.chunk_bytes):
-                is_whole = self.is_forgotten or await self._link.pass_on(data, direction, writer)
-                if not is_whole and not self.is_forgotten:  # it may have become half open during the await
+                is_whole = self.is_half_open or await self._link.forward(data, direction, writer)
+                if not is_whole and not self.is_half_open:  # it may have become half open during the await
                     break
         except OSError:
             pass  # one end has closed
-        if not self.is_forgotten or direction is Direction.FORWARD:
-            self._over.set()
+        if not self.is_half_open or direction is Direction.FORWARD:
+            self._finished.set()
 
-    def forget(self) -> None:
+    def make_half_open(self) -> None:
         """Reset the connection to the server without notifying the client."""
-        if self._far is not None:
-            self.is_forgotten = True
-            self._far[1].transport.abort()
+        if self._server_streams is not None:
+            self.is_half_open = True
+            self._server_streams[1].transport.abort()
 
     def close(self) -> None:
         """Close both ends after flushing their buffered data."""
-        self._near[1].close()
-        if self._far is not None:
-            self._far[1].close()
+        self._client_streams[1].close()
+        if self._server_streams is not None:
+            self._server_streams[1].close()
 
     def abort(self) -> None:
         """Reset both ends."""
-        self._over.set()
-        self._near[1].transport.abort()
-        if self._far is not None:
-            self._far[1].transport.abort()
+        self._finished.set()
+        self._client_streams[1].transport.abort()
+        if self._server_streams is not None:
+            self._server_streams[1].transport.abort()

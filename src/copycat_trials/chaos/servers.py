@@ -22,13 +22,13 @@ from typing import Any
 
 from copycat.errors import CopycatError
 from copycat.raft.protocol.members import Member
-from copycat.raft.server.disk import EXIT_STATUS, HALTED_STATUS
+from copycat.raft.server.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, LocalCluster, clean_environment, free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
 
 RESOURCES = "copycat_trials.workload.ledger:LedgerMachine"
-GLANCE_SECONDS, GLANCES_MAX = 0.001, 300
+BUSY_POLL_SECONDS, BUSY_POLLS_MAX = 0.001, 300
 
 
 class ChaosServers(LocalCluster):
@@ -54,11 +54,11 @@ class ChaosServers(LocalCluster):
         super().__init__(directory, size)
         self._clock_library = clock_library
         self._options = options
-        self._limited: set[int] = set()
+        self._size_limited_pids: set[int] = set()
         self._tracers: dict[str, subprocess.Popen[str]] = {}
-        self.failing: Counter[str] = Counter()  # active disk faults, by member
-        self._failed: set[int] = set()
-        self.ended: list[str] = []
+        self.disk_fault_counts: Counter[str] = Counter()  # active disk faults, by member
+        self._disk_faulted_pids: set[int] = set()
+        self.unexpected_exits: list[str] = []
         self.stopped_by_disk = 0  # servers that exited, correctly, because of a disk fault
         pairs = [
             *permutations(self.members, 2),
@@ -85,7 +85,7 @@ class ChaosServers(LocalCluster):
         for link in self.links.values():
             await link.close()
 
-    def view_of(self, source: str) -> str:
+    def members_seen_by(self, source: str) -> str:
         """Return the member list for the member or client `source`, with the addresses of its own proxies."""
         return ",".join(
             str(member if name == source else Member(name, LOOPBACK, self.links[source, name].address.port))
@@ -94,7 +94,7 @@ class ChaosServers(LocalCluster):
 
     def command(self, name: str) -> list[str]:
         command = super().command(name)
-        command[command.index("--members") + 1] = self.view_of(name)
+        command[command.index("--members") + 1] = self.members_seen_by(name)
         return [*command, "--resources", RESOURCES, *self._options]
 
     def environment(self, name: str) -> dict[str, str]:
@@ -102,7 +102,7 @@ class ChaosServers(LocalCluster):
         if self._clock_library is not None:
             file = self._clock_file(name)
             if not file.exists():
-                set_shift(file, 0)
+                set_clock_shift(file, 0)
             environment |= clock_environment(self._clock_library, file)
         return environment
 
@@ -134,18 +134,18 @@ class ChaosServers(LocalCluster):
         """Send SIGSTOP to the named server if it is up."""
         self._signal(name, signal.SIGSTOP)
 
-    async def wait_for_work(self, name: str) -> None:
+    async def wait_until_busy(self, name: str) -> None:
         """Wait briefly until the named server's process is not sleeping. This can be detected only on Linux.
 
         A server that is paused while it is idle checks the clock first when it resumes. A server that is paused while
         it is busy first handles the messages that have arrived since.
         """
-        for _ in range(GLANCES_MAX):
-            if self._is_at_work(name):
+        for _ in range(BUSY_POLLS_MAX):
+            if self._is_busy(name):
                 return
-            await asyncio.sleep(GLANCE_SECONDS)
+            await asyncio.sleep(BUSY_POLL_SECONDS)
 
-    def _is_at_work(self, name: str) -> bool:
+    def _is_busy(self, name: str) -> bool:
         """Return whether the server's process is not sleeping, or True if its state is unknown."""
         try:
             state = Path(f"/proc/{self.process_id(name)}/stat").read_text()
@@ -161,17 +161,17 @@ class ChaosServers(LocalCluster):
         if self.is_up(name) and self._processes[name].poll() is None:
             self._processes[name].send_signal(number)
 
-    def expect_end(self, name: str, *, is_over: bool = False) -> None:
+    def expect_disk_exit(self, name: str, *, is_over: bool = False) -> None:
         """Record that a disk fault has started, or ended if `is_over`, so that the server may exit because of it.
 
         The exit is also accepted after the fault has ended, because the server may have been paused or the machine may
         be busy.
         """
-        self.failing[name] += -1 if is_over else 1
+        self.disk_fault_counts[name] += -1 if is_over else 1
         if name in self._processes:
-            self._failed.add(self.process_id(name))
+            self._disk_faulted_pids.add(self.process_id(name))
 
-    def bury(self) -> list[str]:
+    def reap_exited(self) -> list[str]:
         """Clean up the servers that have exited by themselves, and return their names.
 
         Exits that no disk fault explains are added to `unexpected_exits`.
@@ -180,13 +180,13 @@ class ChaosServers(LocalCluster):
         names = list(dead)
         for name, process in dead.items():
             # A disk failure during startup produces the same exit status as any other startup error.
-            is_starting = process.returncode in (1, HALTED_STATUS) and self.failing[name] > 0
-            if is_starting or (process.returncode == EXIT_STATUS and process.pid in self._failed):
+            is_starting = process.returncode in (1, HALTED_EXIT_STATUS) and self.disk_fault_counts[name] > 0
+            if is_starting or (process.returncode == EXIT_STATUS and process.pid in self._disk_faulted_pids):
                 self.stopped_by_disk += 1
             else:
                 lines = self.log_file(name).read_text(errors="replace").strip().splitlines()
                 words = lines[-1] if lines else "nothing was logged"
-                self.ended.append(f"{name} ended by itself with exit status {process.returncode}: {words}")
+                self.unexpected_exits.append(f"{name} ended by itself with exit status {process.returncode}: {words}")
         self.take_down(names)
         return names
 
@@ -206,7 +206,7 @@ class ChaosServers(LocalCluster):
 
     # -- disk and clock faults ---------------------------------------------------------------------------------------
 
-    def limit_files(self, name: str, size: int | None) -> None:
+    def limit_file_size(self, name: str, size: int | None) -> None:
         """Simulate a full disk by limiting a server's files to `size` bytes. None removes the limit.
 
         This sets the process's RLIMIT_FSIZE, so that its writes fail with EFBIG.
@@ -214,9 +214,9 @@ class ChaosServers(LocalCluster):
         if not self.is_up(name) or self._processes[name].poll() is not None:
             return
         process = self.process_id(name)
-        if size is None and process not in self._limited:
+        if size is None and process not in self._size_limited_pids:
             return
-        self._limited.add(process)
+        self._size_limited_pids.add(process)
         try:
             _, hard = resource.prlimit(process, resource.RLIMIT_FSIZE)
             resource.prlimit(process, resource.RLIMIT_FSIZE, (hard if size is None else size, hard))
@@ -230,17 +230,17 @@ class ChaosServers(LocalCluster):
             TracingError: If strace cannot attach.
         """
         if self.is_up(name) and self._processes[name].poll() is None and name not in self._tracers:
-            self._tracers[name] = await asyncio.to_thread(attach, self.process_id(name), injection)
+            self._tracers[name] = await asyncio.to_thread(attach_strace, self.process_id(name), injection)
 
     def untrace(self, name: str) -> None:
         """Detach strace from the named server, if it is attached."""
         tracer = self._tracers.pop(name, None)
         if tracer is not None:
-            let_go(tracer)
+            detach_strace(tracer)
 
     def shift_clock(self, name: str, seconds: int) -> None:
         """Offset the named server's wall clock by `seconds`. The offset persists across restarts."""
-        set_shift(self._clock_file(name), seconds)
+        set_clock_shift(self._clock_file(name), seconds)
 
     def _clock_file(self, name: str) -> Path:
         return self.directory / f"{name}.clock"
@@ -249,7 +249,7 @@ class ChaosServers(LocalCluster):
 
     async def statuses(self) -> Mapping[str, Mapping[str, Any]]:
         """Return the status of each server that responds, by member id."""
-        return {name: answer for name, answer in (await self.answers()).items() if "role" in answer}
+        return {name: answer for name, answer in (await self.query_statuses()).items() if "role" in answer}
 
 
 def client_name(slot: int) -> str:
@@ -259,10 +259,10 @@ def client_name(slot: int) -> str:
 
 # -- clocks ------------------------------------------------------------------------------------------------------------
 
-SHIFT_FILE = "CHAOS_CLOCK_FILE"  # names the file that contains the clock offset in seconds
+CLOCK_SHIFT_FILE_VARIABLE = "CHAOS_CLOCK_FILE"  # names the file that contains the clock offset in seconds
 _SHIFT = struct.Struct("=q")
 
-SOURCE = f"""\
+CLOCK_LIBRARY_SOURCE = f"""\
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -278,7 +278,7 @@ static int (*real_clock_gettime)(clockid_t, struct timespec *);
 
 __attribute__((constructor)) static void attach(void)
 {{
-    const char *path = getenv("{SHIFT_FILE}");
+    const char *path = getenv("{CLOCK_SHIFT_FILE_VARIABLE}");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     real_clock_gettime = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
     if (file < 0)
@@ -324,7 +324,7 @@ class ClockError(CopycatError):
     """Wall clocks cannot be shifted on this machine."""
 
 
-def build_library(directory: Path) -> Path:
+def build_clock_library(directory: Path) -> Path:
     """Compile a preload library that shifts a process's wall clock, and return its path in `directory`.
 
     The library changes only CLOCK_REALTIME. Timers, waits and the other clocks are unaffected. (libfaketime changes
@@ -340,7 +340,7 @@ def build_library(directory: Path) -> Path:
         raise ClockError("there is no C compiler (cc), with which the library that shifts a wall clock is made")
     source = directory / "clock.c"
     library = directory / "clock.so"
-    source.write_text(SOURCE)
+    source.write_text(CLOCK_LIBRARY_SOURCE)
     command = [compiler, "-shared", "-fPIC", "-O1", "-o", str(library), str(source), "-ldl"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
@@ -348,7 +348,7 @@ def build_library(directory: Path) -> Path:
     return library
 
 
-def set_shift(file: Path, seconds: int) -> None:
+def set_clock_shift(file: Path, seconds: int) -> None:
     """Set the wall clock offset of the process that was started with `file`. It takes effect immediately."""
     with file.open("r+b" if file.exists() else "wb") as target:  # in place: processes have it mapped
         target.write(_SHIFT.pack(seconds))
@@ -356,7 +356,7 @@ def set_shift(file: Path, seconds: int) -> None:
 
 def clock_environment(library: Path, file: Path) -> dict[str, str]:
     """Return the environment variables that preload the clock library. `file` must already exist."""
-    return {"LD_PRELOAD": str(library), SHIFT_FILE: str(file)}
+    return {"LD_PRELOAD": str(library), CLOCK_SHIFT_FILE_VARIABLE: str(file)}
 
 
 # -- system calls that fail --------------------------------------------------------------------------------------------
@@ -366,28 +366,28 @@ class TracingError(CopycatError):
     """strace did not attach."""
 
 
-def why_no_strace() -> str | None:
+def strace_unavailable_reason() -> str | None:
     """Return the reason why strace cannot inject faults on this machine, or None if it can.
 
     Like a real injection, the probe attaches to a running process that is not a child of strace.
     """
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as waiting:
         try:
-            let_go(attach(waiting.pid, "fdatasync:error=EIO:when=1"))
+            detach_strace(attach_strace(waiting.pid, "fdatasync:error=EIO:when=1"))
         except TracingError as error:
             return str(error)
     return None
 
 
 ATTACH_SECONDS_MAX = 10.0
-REFUSED = "Operation not permitted"
-WAY_OUT = (
+PTRACE_DENIED_MESSAGE = "Operation not permitted"
+PTRACE_PERMISSION_HINT = (
     "run this as root, in a container with --cap-add=SYS_PTRACE; or let every process attach, until the next boot, "
     "with `sudo sysctl kernel.yama.ptrace_scope=0`"
 )
 
 
-def attach(process_id: int, injection: str) -> subprocess.Popen[str]:
+def attach_strace(process_id: int, injection: str) -> subprocess.Popen[str]:
     """Attach strace to a process to make system calls fail or stall, and return once it has attached.
 
     Attaching needs more privileges than starting a program under strace. With Yama's ptrace_scope 1, which is Ubuntu's
@@ -414,22 +414,25 @@ def attach(process_id: int, injection: str) -> subprocess.Popen[str]:
         )
     except FileNotFoundError:
         raise TracingError("strace is not installed") from None
-    patience = Timer(ATTACH_SECONDS_MAX, tracer.kill)
-    patience.start()
-    said = []
+    timeout_timer = Timer(ATTACH_SECONDS_MAX, tracer.kill)
+    timeout_timer.start()
+    stderr_lines = []
     try:
         for line in tracer.stderr or ():
             if " attached" in line:
                 return tracer
-            said.append(line.strip())
+            stderr_lines.append(line.strip())
     finally:
-        patience.cancel()
-    let_go(tracer)
-    reason = "; ".join(said) or f"it ended with status {tracer.returncode} and said nothing"
-    raise TracingError(f"strace cannot attach to a process: {reason}" + (f": {WAY_OUT}" if REFUSED in reason else ""))
+        timeout_timer.cancel()
+    detach_strace(tracer)
+    reason = "; ".join(stderr_lines) or f"it ended with status {tracer.returncode} and said nothing"
+    raise TracingError(
+        f"strace cannot attach to a process: {reason}"
+        + (f": {PTRACE_PERMISSION_HINT}" if PTRACE_DENIED_MESSAGE in reason else "")
+    )
 
 
-def let_go(tracer: subprocess.Popen[str]) -> None:
+def detach_strace(tracer: subprocess.Popen[str]) -> None:
     """Terminate strace. The traced process keeps running."""
     tracer.terminate()
     tracer.wait()

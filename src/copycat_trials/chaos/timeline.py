@@ -14,40 +14,40 @@ from string import Template
 from typing import Any
 
 from copycat.testing.history import FAIL, INVOKE, NEMESIS, OK, History
-from copycat_trials.chaos.clients import NUMBERS_STEP
-from copycat_trials.chaos.faults import KINDS
-from copycat_trials.chaos.judge import is_write
-from copycat_trials.workload.work import kind_of
+from copycat_trials.chaos.clients import PROCESS_NUMBER_STEP
+from copycat_trials.chaos.faults import FAULTS_BY_CATEGORY
+from copycat_trials.chaos.judge import is_acknowledged_write
+from copycat_trials.workload.work import strip_era
 
 ROWS = ("map", "value", "counter", "lock", "ledger", "topic", "reads")
 OUTCOMES = (OK, FAIL, "unknown")
 
 WIDTH = 1200
-LEFT = 84
-RIGHT = 16
+LEFT_MARGIN = 84
+RIGHT_MARGIN = 16
 RATE_HEIGHT = 90
 LEADER_HEIGHT = 20
 FAULT_HEIGHT = 16
 ROW_HEIGHT = 5
 GAP = 14
-BINS = 240
-TICKS = 12
-SECOND = 1e9
+RATE_BINS = 240
+AXIS_TICKS_MAX = 12
+NS_PER_SECOND = 1e9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Band:
+class FaultSpan:
     """The time span of one fault, in nanoseconds."""
 
-    kind: str
-    what: str
-    whom: str
+    category: str
+    variant: str
+    hosts: str
     begins: int
     ends: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stroke:
+class OperationSpan:
     """The time span of one client operation, in nanoseconds.
 
     Attributes:
@@ -63,7 +63,7 @@ class Stroke:
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
+class Timeline:
     """The data that the timeline of a chaos run displays. Times are in nanoseconds.
 
     Attributes:
@@ -74,14 +74,14 @@ class Picture:
 
     begins: int
     ends: int
-    strokes: list[Stroke]
-    bands: list[Band]
+    operations: list[OperationSpan]
+    faults: list[FaultSpan]
     leaders: list[tuple[int, str | None]]
     writes: list[int]
-    healed: int | None
+    healed_at: int | None
 
 
-def picture_of(history: History, slots: Mapping[int, int]) -> Picture:
+def build_timeline(history: History, slots: Mapping[int, int]) -> Timeline:
     """Extract the timeline's data from a history.
 
     Args:
@@ -93,49 +93,57 @@ def picture_of(history: History, slots: Mapping[int, int]) -> Picture:
     nemesis = [event for event in history.events if event.process == NEMESIS]
     leaders = [(event.time, dict(event.value)["leader"]) for event in nemesis if event.f == "leader"]
     healed = next((event.time for event in nemesis if event.f == "heal"), None)
-    writes = [event.time for event in history.events if is_write(event)]
-    return Picture(
-        begins, ends, list(_strokes(history, slots, ends)), list(_bands(history, ends)), leaders, writes, healed
+    writes = [event.time for event in history.events if is_acknowledged_write(event)]
+    return Timeline(
+        begins,
+        ends,
+        list(_operation_spans(history, slots, ends)),
+        list(_fault_spans(history, ends)),
+        leaders,
+        writes,
+        healed,
     )
 
 
-def _strokes(history: History, slots: Mapping[int, int], end: int) -> Iterator[Stroke]:
+def _operation_spans(history: History, slots: Mapping[int, int], end: int) -> Iterator[OperationSpan]:
     begun: dict[int | str, int] = {}
     what: dict[int | str, tuple[int, str]] = {}
     for event in history.events:
         if not isinstance(event.process, int) or event.f in ("receive", "lost", "listen", "close"):
             continue
-        slot = slots.get(event.process % NUMBERS_STEP)
-        row = kind_of(event.resource)
+        slot = slots.get(event.process % PROCESS_NUMBER_STEP)
+        row = strip_era(event.resource)
         if slot is None or row not in ROWS:
             continue
         if event.type == INVOKE:
             begun[event.process], what[event.process] = event.time, (slot, row)
         else:
             outcome = event.type if event.type in (OK, FAIL) else "unknown"
-            yield Stroke(slot=slot, row=row, outcome=outcome, begins=begun.pop(event.process), ends=event.time)
+            yield OperationSpan(slot=slot, row=row, outcome=outcome, begins=begun.pop(event.process), ends=event.time)
     for process, since in begun.items():  # never completed, because the client was killed
         slot, row = what[process]
-        yield Stroke(slot=slot, row=row, outcome="unknown", begins=since, ends=min(end, since + int(SECOND / 2)))
+        yield OperationSpan(
+            slot=slot, row=row, outcome="unknown", begins=since, ends=min(end, since + int(NS_PER_SECOND / 2))
+        )
 
 
-def _bands(history: History, end: int) -> Iterator[Band]:
+def _fault_spans(history: History, end: int) -> Iterator[FaultSpan]:
     begun: dict[int, tuple[int, dict[str, Any]]] = {}
     for event in history.events:
-        if event.process != NEMESIS or event.f not in KINDS:
+        if event.process != NEMESIS or event.f not in FAULTS_BY_CATEGORY:
             continue
         facts = dict(event.value)
         if facts["state"] == "begins":
             begun[facts["number"]] = event.time, facts
         elif facts["number"] in begun:
-            yield _band(*begun.pop(facts["number"]), event.time)
+            yield _fault_span(*begun.pop(facts["number"]), event.time)
     for since, facts in begun.values():
-        yield _band(since, facts, end)
+        yield _fault_span(since, facts, end)
 
 
-def _band(since: int, facts: Mapping[str, Any], until: int) -> Band:
+def _fault_span(since: int, facts: Mapping[str, Any], until: int) -> FaultSpan:
     whom = ", ".join(facts["whom"])
-    return Band(kind=facts["kind"], what=facts["what"], whom=whom, begins=since, ends=until)
+    return FaultSpan(category=facts["kind"], variant=facts["what"], hosts=whom, begins=since, ends=until)
 
 
 # -- drawing -----------------------------------------------------------------------------------------------------------
@@ -143,7 +151,7 @@ def _band(since: int, facts: Mapping[str, Any], until: int) -> Band:
 
 def render(history: History, *, slots: Mapping[int, int], members: Sequence[str], verdict: Mapping[str, Any]) -> str:
     """Return the HTML page for a run's history and verdict."""
-    drawing = _Drawing(picture_of(history, slots), members, max(slots.values(), default=-1) + 1)
+    drawing = _SvgRenderer(build_timeline(history, slots), members, max(slots.values(), default=-1) + 1)
     counts = verdict["operations"]
     figures = {
         "operations": sum(counts.values()),
@@ -179,19 +187,19 @@ def _check_row(check: Mapping[str, Any]) -> str:
 
 def _problems(verdict: Mapping[str, Any]) -> Iterator[str]:
     for check in verdict["checks"]:
-        yield from (f"{check['name']}: {breach}" for breach in check["breaches"])
+        yield from (f"{check['name']}: {violation}" for violation in check["breaches"])
     yield from verdict["problems"]
     yield from (f"not possible on that machine: {what}: {why}" for what, why in verdict["impossible"].items())
 
 
-class _Drawing:
+class _SvgRenderer:
     """Draws a Timeline as SVG, from top to bottom. `_top` is the y coordinate of the next section."""
 
-    def __init__(self, picture: Picture, members: Sequence[str], clients: int) -> None:
-        self._picture = picture
+    def __init__(self, picture: Timeline, members: Sequence[str], clients: int) -> None:
+        self._timeline = picture
         self._members = list(members)
         self._clients = clients
-        self._scale = (WIDTH - LEFT - RIGHT) / (picture.ends - picture.begins)
+        self._scale = (WIDTH - LEFT_MARGIN - RIGHT_MARGIN) / (picture.ends - picture.begins)
         self._top = 10
         self._parts: list[str] = []
 
@@ -201,42 +209,45 @@ class _Drawing:
         self._draw_leaders()
         self._draw_faults()
         self._draw_clients()
-        self._draw_times()
-        body = "\n".join([*self._shine(), *self._parts])
+        self._draw_time_axis()
+        body = "\n".join([*self._fault_backgrounds(), *self._parts])
         size = f'viewBox="0 0 {WIDTH} {self._top}"'
         return f'<svg {size} role="img" aria-label="operations, leaders and faults over time">\n{body}\n</svg>'
 
     def _x(self, time: int) -> float:
-        inside = min(max(time, self._picture.begins), self._picture.ends)
-        return round(LEFT + (inside - self._picture.begins) * self._scale, 1)
+        inside = min(max(time, self._timeline.begins), self._timeline.ends)
+        return round(LEFT_MARGIN + (inside - self._timeline.begins) * self._scale, 1)
 
     def _label(self, text: str, y: float) -> None:
-        self._parts.append(f'<text class="label" x="{LEFT - 8}" y="{y:g}">{escape(text)}</text>')
+        self._parts.append(f'<text class="label" x="{LEFT_MARGIN - 8}" y="{y:g}">{escape(text)}</text>')
 
-    def _shine(self) -> Iterator[str]:
+    def _fault_backgrounds(self) -> Iterator[str]:
         """Yield a faint, full-height background rectangle for each fault."""
-        for band in self._picture.bands:
+        for band in self._timeline.faults:
             x = self._x(band.begins)
             width = max(1.0, self._x(band.ends) - self._x(band.begins))
-            yield f'<rect class="shine k-{band.kind}" x="{x:g}" y="0" width="{width:.1f}" height="{self._top - 18}"/>'
+            yield (
+                f'<rect class="shine k-{band.category}" x="{x:g}" y="0" width="{width:.1f}" height="{self._top - 18}"/>'
+            )
 
     def _draw_rate(self) -> None:
-        picture = self._picture
-        length = (picture.ends - picture.begins) / BINS
-        bins = [0] * BINS
+        picture = self._timeline
+        length = (picture.ends - picture.begins) / RATE_BINS
+        bins = [0] * RATE_BINS
         for time in picture.writes:
             if picture.begins <= time <= picture.ends:
-                bins[min(BINS - 1, int((time - picture.begins) / length))] += 1
-        rates = [count / (length / SECOND) for count in bins]
+                bins[min(RATE_BINS - 1, int((time - picture.begins) / length))] += 1
+        rates = [count / (length / NS_PER_SECOND) for count in bins]
         highest = max(rates) or 1.0
         bottom = self._top + RATE_HEIGHT
-        step = (WIDTH - LEFT - RIGHT) / BINS
+        step = (WIDTH - LEFT_MARGIN - RIGHT_MARGIN) / RATE_BINS
         points = [
-            f"{LEFT + (at + 0.5) * step:.1f},{bottom - rate / highest * RATE_HEIGHT:.1f}"
+            f"{LEFT_MARGIN + (at + 0.5) * step:.1f},{bottom - rate / highest * RATE_HEIGHT:.1f}"
             for at, rate in enumerate(rates)
         ]
         self._parts.append(
-            f'<polygon class="rate" points="{LEFT},{bottom} {" ".join(points)} {WIDTH - RIGHT},{bottom}"/>'
+            f'<polygon class="rate" points="{LEFT_MARGIN},{bottom} {" ".join(points)} '
+            f'{WIDTH - RIGHT_MARGIN},{bottom}"/>'
         )
         self._label("writes/s", self._top + RATE_HEIGHT / 2)
         self._label(f"{highest:,.0f}", self._top + 8)
@@ -245,7 +256,7 @@ class _Drawing:
         self._top = bottom + GAP
 
     def _draw_leaders(self) -> None:
-        picture = self._picture
+        picture = self._timeline
         starts = [*picture.leaders, (picture.ends, None)]
         self._label("leader", self._top + LEADER_HEIGHT * 0.7)
         for (since, leader), (until, _) in pairwise(starts):
@@ -258,15 +269,15 @@ class _Drawing:
         self._top += LEADER_HEIGHT + GAP
 
     def _draw_faults(self) -> None:
-        kinds = [kind for kind in KINDS if any(band.kind == kind for band in self._picture.bands)]
+        kinds = [kind for kind in FAULTS_BY_CATEGORY if any(band.category == kind for band in self._timeline.faults)]
         for kind in kinds:
             self._label(kind, self._top + FAULT_HEIGHT * 0.72)
-            for band in self._picture.bands:
-                if band.kind == kind:
+            for band in self._timeline.faults:
+                if band.category == kind:
                     x = self._x(band.begins)
                     width = max(2.0, self._x(band.ends) - self._x(band.begins))
-                    words = f"{band.what} {band.whom}" if len(band.whom) < 14 else band.what
-                    title = f"{kind}, {band.what}: {band.whom}, {(band.ends - band.begins) / SECOND:.1f} s"
+                    words = f"{band.variant} {band.hosts}" if len(band.hosts) < 14 else band.variant
+                    title = f"{kind}, {band.variant}: {band.hosts}, {(band.ends - band.begins) / NS_PER_SECOND:.1f} s"
                     shown = words if len(words) * 5.2 < width else ""
                     self._rect(f"fault k-{kind}", x, width, FAULT_HEIGHT - 3, title, shown)
             self._top += FAULT_HEIGHT
@@ -289,17 +300,17 @@ class _Drawing:
                 moves = []
                 for number, row in enumerate(ROWS):
                     y = self._top + (number + 0.5) * ROW_HEIGHT
-                    moves += [f"M{x:g} {y:g}h{width:.1f}" for x, width in self._merged(slot, row, outcome)]
+                    moves += [f"M{x:g} {y:g}h{width:.1f}" for x, width in self._merged_spans(slot, row, outcome)]
                 if moves:
                     title = f"client {slot}: {outcome}; rows: {', '.join(ROWS)}"
                     self._parts.append(f'<path class="o-{outcome}" d="{"".join(moves)}"><title>{title}</title></path>')
             self._top += len(ROWS) * ROW_HEIGHT + GAP - 4
 
-    def _merged(self, slot: int, row: str, outcome: str) -> Iterable[tuple[float, float]]:
+    def _merged_spans(self, slot: int, row: str, outcome: str) -> Iterable[tuple[float, float]]:
         """Return the (x, width) of one row's operations, widened to be visible and merged where they touch."""
         spans = sorted(
             (self._x(each.begins), self._x(each.ends))
-            for each in self._picture.strokes
+            for each in self._timeline.operations
             if (each.slot, each.row, each.outcome) == (slot, row, outcome)
         )
         found: list[list[float]] = []
@@ -312,19 +323,21 @@ class _Drawing:
         return [(left, right - left) for left, right in found]
 
     def _line(self, y: float) -> None:
-        self._parts.append(f'<path class="line" d="M{LEFT} {y:g}H{WIDTH - RIGHT}"/>')
+        self._parts.append(f'<path class="line" d="M{LEFT_MARGIN} {y:g}H{WIDTH - RIGHT_MARGIN}"/>')
 
-    def _draw_times(self) -> None:
-        picture = self._picture
-        length = (picture.ends - picture.begins) / SECOND
-        step = next(each for each in (0.1, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 3600) if length / each <= TICKS)
+    def _draw_time_axis(self) -> None:
+        picture = self._timeline
+        length = (picture.ends - picture.begins) / NS_PER_SECOND
+        step = next(
+            each for each in (0.1, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 3600) if length / each <= AXIS_TICKS_MAX
+        )
         bottom = self._top
         for number in range(ceil(length / step)):
-            x = self._x(picture.begins + round(number * step * SECOND))
+            x = self._x(picture.begins + round(number * step * NS_PER_SECOND))
             self._parts.append(f'<path class="line" d="M{x:g} 0V{bottom}"/>')
             self._parts.append(f'<text class="tick" x="{x:g}" y="{bottom + 12}">{number * step:g} s</text>')
-        if picture.healed is not None:
-            x = self._x(picture.healed)
+        if picture.healed_at is not None:
+            x = self._x(picture.healed_at)
             self._parts.append(f'<path class="healed" d="M{x:g} 0V{bottom}"><title>all is healed</title></path>')
             self._parts.append(f'<text class="tick" x="{x:g}" y="{bottom - 2}">healed</text>')
         self._top = bottom + 18

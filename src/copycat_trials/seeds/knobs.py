@@ -25,7 +25,7 @@ class Knob(NamedTuple):
 
     constant: str
     modules: tuple[str, ...]
-    least: float = 1
+    minimum: float = 1
 
     @property
     def default(self) -> float:
@@ -36,65 +36,65 @@ class Knob(NamedTuple):
 
 KNOBS: Final = {
     # The budgets of one event-loop iteration.
-    "scan-seconds": Knob("LOOK_SECONDS", ("raft.server.driver",), 0.00001),
-    "passes": Knob("PASSES_MAX", ("raft.server.driver",)),
-    "apply-bytes": Knob("APPLY_BYTES_A_PASS", ("raft.server.driver",)),
-    "recent-bytes": Knob("RECENT_BYTES_MAX", ("raft.server.driver",)),
-    "freed-objects": Knob("FREED_AT_ONCE", ("raft.machine.timers",)),
+    "scan-seconds": Knob("SCAN_SECONDS_PER_TURN", ("raft.server.driver",), 0.00001),
+    "passes": Knob("PASSES_PER_TURN_MAX", ("raft.server.driver",)),
+    "apply-bytes": Knob("APPLY_BYTES_PER_PASS", ("raft.server.driver",)),
+    "recent-bytes": Knob("BLOCK_CACHE_BYTES_MAX", ("raft.server.driver",)),
+    "freed-objects": Knob("OBJECTS_FREED_PER_STEP", ("raft.machine.timers",)),
     # Snapshots and backups.
-    "copied-entries": Knob("COPIED_AT_ONCE", ("raft.machine.timers", "raft.machine.host")),
-    "weighed-resources": Knob("WEIGHED_AT_ONCE", ("raft.machine.snapshot",)),
-    "small-state": Knob("FEW", ("raft.machine.tables",)),
-    "encoded-values": Knob("STEP_COUNT_MAX", ("io.serializer",), 4),
-    "encoded-bytes": Knob("STEP_BYTES", ("io.serializer",), 100),
-    "copied-values": Knob("COPY_COUNT_MAX", ("io.serializer",), 4),
+    "copied-entries": Knob("ENTRIES_COPIED_PER_STEP", ("raft.machine.timers", "raft.machine.host")),
+    "weighed-resources": Knob("RESOURCES_SIZED_PER_STEP", ("raft.machine.snapshot",)),
+    "small-state": Knob("SMALL_STATE_OBJECTS_MAX", ("raft.machine.tables",)),
+    "encoded-values": Knob("CHUNK_ITEMS_MAX", ("io.serializer",), 4),
+    "encoded-bytes": Knob("CHUNK_TARGET_BYTES", ("io.serializer",), 100),
+    "copied-values": Knob("SNAPSHOT_CHUNK_ITEMS_MAX", ("io.serializer",), 4),
     "part-bytes": Knob("PART_BYTES", ("resource.state",), 64),
-    "backup-chunk-bytes": Knob("PIECE_BYTES", ("raft.client.backup",), 500),
+    "backup-chunk-bytes": Knob("CHUNK_BYTES", ("raft.client.backup",), 500),
     # State checks and quota counts.
-    "hashed-bytes": Knob("PIECE_BYTES", ("raft.server.state_checks",), 1000),
+    "hashed-bytes": Knob("HASH_CHUNK_BYTES", ("raft.server.state_checks",), 1000),
     "hashed-sections": Knob("SECTIONS_MAX", ("raft.server.state_checks",)),
-    "counted-bytes": Knob("PIECE_BYTES", ("raft.server.usage",)),
-    "count-valid-bytes": Knob("BYTES_A_MS", ("raft.server.usage",)),
-    "count-valid-resources": Knob("RESOURCES_A_MS", ("raft.server.usage",)),
+    "counted-bytes": Knob("COUNT_BYTES_PER_PASS", ("raft.server.usage",)),
+    "count-valid-bytes": Knob("BYTES_PER_VALIDITY_MS", ("raft.server.usage",)),
+    "count-valid-resources": Knob("RESOURCES_PER_VALIDITY_MS", ("raft.server.usage",)),
     # Expiry.
-    "timers-per-block": Knob("TIMERS_A_BLOCK", ("raft.machine.timers",)),
-    "timers-per-resource": Knob("TIMERS_IN_TURN", ("raft.machine.timers",)),
-    "cancelled-timers": Knob("SPARE", ("raft.machine.timers",)),
-    "log-time-ms": Knob("TIME_KEPT_MS", ("raft.server.duties",), 100),
-    "expired-sessions": Knob("EXPIRED_AT_ONCE", ("raft.server.admission",)),
-    "ephemeral-removed": Knob("GONE_AT_ONCE", ("resource.entries",)),
-    "ephemeral-removed-per-ms": Knob("GONE_A_MILLISECOND", ("resource.entries",)),
-    "ephemeral-restored": Knob("RETURNED_AT_ONCE", ("resource.entries",)),
-    "queue-skipped": Knob("PASSED_OVER_MAX", ("coordination.queue_machine",)),
-    "queue-stale-ids": Knob("SPARE", ("coordination.queue_machine",)),
-    "queue-stale-groups": Knob("SPARE", ("coordination.queue_index",)),
+    "timers-per-block": Knob("TIMERS_PER_BLOCK_MAX", ("raft.machine.timers",)),
+    "timers-per-resource": Knob("FAIR_SHARE_TIMERS", ("raft.machine.timers",)),
+    "cancelled-timers": Knob("STALE_HEAP_ENTRIES_ALLOWED", ("raft.machine.timers",)),
+    "log-time-ms": Knob("TICK_INTERVAL_MS_MIN", ("raft.server.leader_tasks",), 100),
+    "expired-sessions": Knob("EXPIRIES_PER_HEARTBEAT_MAX", ("raft.server.admission",)),
+    "ephemeral-removed": Knob("REMOVE_AT_ONCE_MAX", ("resource.entries",)),
+    "ephemeral-removed-per-ms": Knob("REMOVALS_PER_MS", ("resource.entries",)),
+    "ephemeral-restored": Knob("RESTORE_BATCH_SIZE", ("resource.entries",)),
+    "queue-skipped": Knob("EXPIRED_SKIPS_MAX", ("coordination.queue_machine",)),
+    "queue-stale-ids": Knob("STALE_HEAP_ENTRIES_ALLOWED", ("coordination.queue_machine",)),
+    "queue-stale-groups": Knob("STALE_HEAP_ENTRIES_ALLOWED", ("coordination.queue_index",)),
     # Paged responses and events.
     "queue-page-items": Knob("PAGE_ITEMS_MAX", ("coordination.queue_machine", "coordination.queue")),
     "page-keys": Knob("PAGE_KEYS_MAX", ("collections.watching",)),
     "page-bytes": Knob("PAGE_BYTES_MAX", ("collections.watching",)),
-    "page-scanned-keys": Knob("LOOKED_AT_MAX", ("collections.watching",)),
-    "sorted-keys": Knob("RUN_KEYS", ("collections.watched_machine",)),
-    "page-changes": Knob("PAGE_COUNT", ("resource.state",)),
+    "page-scanned-keys": Knob("PAGE_SCANNED_KEYS_MAX", ("collections.watching",)),
+    "sorted-keys": Knob("SORT_BATCH_KEYS", ("collections.watched_machine",)),
+    "page-changes": Knob("PAGE_CHANGES_MAX", ("resource.state",)),
     "result-part-bytes": Knob("RESULTS_PART_BYTES", ("raft.protocol.entries", "raft.machine.executor"), 16),
     "event-frame-bytes": Knob("FRAME_BYTES_MAX", ("raft.server.event_delivery",), 64),
 }
 
-SHARES: Final = (0.0, 0.4, 0.8, 1.0)
+LOWERING_PROBABILITIES: Final = (0.0, 0.4, 0.8, 1.0)
 """The possible probabilities with which a seed lowers each knob. Each seed picks one of them."""
 
-SKEW: Final = 4
+SKEW_EXPONENT: Final = 4
 """Biases knob values towards their minimum, because most of a knob's range is larger than any simulated state."""
 
 
 def draw_knobs(rng: Random) -> tuple[str, ...]:
     """Choose random knobs to lower, and return each as a `name=value` string."""
-    share = rng.choice(SHARES)
+    share = rng.choice(LOWERING_PROBABILITIES)
     drawn = []
     for name, knob in KNOBS.items():
         is_lowered = rng.random() < share
-        value = knob.least * (knob.default / knob.least) ** (rng.random() ** SKEW)
+        value = knob.minimum * (knob.default / knob.minimum) ** (rng.random() ** SKEW_EXPONENT)
         if is_lowered:
-            drawn.append(f"{name}={round(value) if isinstance(knob.least, int) else round(value, 6)}")
+            drawn.append(f"{name}={round(value) if isinstance(knob.minimum, int) else round(value, 6)}")
     return tuple(drawn)
 
 
@@ -111,17 +111,17 @@ def parse_knobs(settings: Iterable[str]) -> dict[str, float]:
             raise ValueError(f"there is no knob {name}; there are {', '.join(KNOBS)}")
         knob = KNOBS[name]
         try:
-            value = type(knob.least)(text)
+            value = type(knob.minimum)(text)
         except ValueError:
             value = None
-        if value is None or not knob.least <= value <= knob.default:
-            raise ValueError(f"knob {name} takes a number from {knob.least} to {knob.default}, not {text!r}")
+        if value is None or not knob.minimum <= value <= knob.default:
+            raise ValueError(f"knob {name} takes a number from {knob.minimum} to {knob.default}, not {text!r}")
         values[name] = value
     return values
 
 
 @contextmanager
-def knobs_set(settings: Iterable[str]) -> Iterator[None]:
+def override_knobs(settings: Iterable[str]) -> Iterator[None]:
     """Override the given knobs in the whole process, and restore their defaults on exit."""
     with ExitStack() as restore:
         for name, value in parse_knobs(settings).items():

@@ -24,41 +24,47 @@ from copycat.errors import CopycatError
 from copycat.raft.core.leader import Leader
 from copycat.raft.protocol.levels import Level
 from copycat.testing.recorder import Recorder
-from copycat.testing.simulator.cluster import NAMES, SimulatedCluster, SimulationError, judge_ends_of_sessions, simulate
+from copycat.testing.simulator.cluster import (
+    MEMBER_NAMES,
+    SimulatedCluster,
+    SimulationError,
+    check_reported_session_expiry,
+    simulate,
+)
 from copycat.testing.simulator.hindrance import Hindrance
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.releases import Release
 from copycat.util.lazy_import import paused_collector
 from copycat_trials.faults import DRIFT_MAX, FAULTS
-from copycat_trials.nemesis import Action, Nemesis, at_random
+from copycat_trials.nemesis import Action, Nemesis, random_fault_names
 from copycat_trials.seeds.backups import start_backups
-from copycat_trials.seeds.knobs import knobs_set
+from copycat_trials.seeds.knobs import override_knobs
 from copycat_trials.seeds.settings import Settings
-from copycat_trials.workload.reads import STALENESS, staleness_seconds
-from copycat_trials.workload.work import JUDGE, Site
-from copycat_trials.workload.workload import MACHINES, NEXT_MACHINES, RUSH, Workload
+from copycat_trials.workload.reads import STALENESS_FACT, staleness_seconds
+from copycat_trials.workload.work import FINAL_READER, WorkloadContext
+from copycat_trials.workload.workload import BURST_WORKLOAD, MACHINES, UPGRADED_MACHINES, WorkloadRunner
 
 __all__ = ["Report", "Settings", "run_seed"]
 
-SECONDS = 60.0
+FAULT_PHASE_SECONDS = 60.0
 """The default time for which faults are injected, in simulated seconds."""
 
 LIVENESS_SECONDS = 60.0
 """The time within which a healed cluster must recover fully."""
 
-FORMING = ("kill", "stop", "renew")
+BOOTSTRAP_FAULTS = ("kill", "stop", "renew")
 """The faults that are injected during bootstrap, before the last member has started for the first time."""
 
-LAST_SECONDS = 8.0  # permanent faults start this long before the fault phase ends
-UPGRADE_PAUSES = 8  # the mean interval between upgrades is the fault phase divided by this
+PERMANENT_FAULT_LEAD_SECONDS = 8.0  # permanent faults start this long before the fault phase ends
+UPGRADE_INTERVALS_PER_RUN = 8  # the mean interval between upgrades is the fault phase divided by this
 
 CHECK_SECONDS = 0.25
 """The interval at which a run checks for recorded problems while faults are injected."""
 
-EARLIER = Release.of(*MACHINES, level=Level.FIRST)
+EARLIER_RELEASE = Release.of(*MACHINES, level=Level.FIRST)
 
-COUNTERS = ("checked", "marks", "messages", "faults")
+REPORT_COUNTERS = ("checked", "marks", "messages", "faults")
 """The fields of Report that are Counter objects."""
 
 
@@ -81,7 +87,7 @@ class Report:
 
     seed: int
     settings: Settings
-    fault_seconds: float = SECONDS
+    fault_seconds: float = FAULT_PHASE_SECONDS
     actions: list[Action] = field(default_factory=list, repr=False)
     problems: list[str] = field(default_factory=list)
     seconds: float = 0.0
@@ -104,7 +110,7 @@ class Report:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the report as JSON-compatible values, without `actions`."""
-        counters = {name: dict(sorted(getattr(self, name).items())) for name in COUNTERS}
+        counters = {name: dict(sorted(getattr(self, name).items())) for name in REPORT_COUNTERS}
         known = {**asdict(self), **counters}
         del known["actions"]
         return known
@@ -113,7 +119,7 @@ class Report:
 def run_seed(
     seed: int,
     *,
-    seconds: float = SECONDS,
+    seconds: float = FAULT_PHASE_SECONDS,
     settings: Settings | None = None,
     actions: Sequence[Action] | None = None,
     options: Mapping[str, Any] | None = None,
@@ -128,17 +134,17 @@ def run_seed(
     """
     report = Report(seed=seed, settings=settings or Settings.of_seed(seed), fault_seconds=seconds)
 
-    async def play(cluster: SimulatedCluster, workload: Workload) -> None:
+    async def play(cluster: SimulatedCluster, workload: WorkloadRunner) -> None:
         nemesis = Nemesis(cluster, FAULTS)
         report.actions = nemesis.actions
-        await _run(cluster, workload, nemesis, report, actions)
+        await _run_fault_phase_and_check(cluster, workload, nemesis, report, actions)
 
-    return simulated(report, play, options)
+    return run_scenario(report, play, options)
 
 
-async def _run(
+async def _run_fault_phase_and_check(
     cluster: SimulatedCluster,
-    workload: Workload,
+    workload: WorkloadRunner,
     nemesis: Nemesis,
     report: Report,
     actions: Sequence[Action] | None,
@@ -146,26 +152,26 @@ async def _run(
     settings = report.settings
     seconds = report.fault_seconds
     if settings.forming:
-        await _form(cluster, nemesis, settings, actions)
+        await _bootstrap_with_faults(cluster, nemesis, settings, actions)
     if settings.former:
-        await cluster.membership.outlive(settings.former)
+        await cluster.membership.add_former_members(settings.former)
     for number in range(1, settings.clients + 1):
         beside = f"client-{number - 2}" if number > 2 else None  # later clients share the first two's connections
-        await workload.begin(f"client-{number}", beside=beside, session_timeout=settings.session_timeout)
-        judge_ends_of_sessions(cluster, f"client-{number}")
+        await workload.start_client(f"client-{number}", beside=beside, session_timeout=settings.session_timeout)
+        check_reported_session_expiry(cluster, f"client-{number}")
     end = cluster.loop.now + seconds
     if actions is None:
-        chooser = cluster.streams["faults"]
+        rng = cluster.streams["faults"]
         length = settings.fault_length
-        last = max(end - LAST_SECONDS, cluster.loop.now + seconds / 2) if settings.last else end
-        nemesis.draw(
-            chooser, at_random(chooser, settings.faults), pause=settings.fault_pause, length=length, before=last
+        last = max(end - PERMANENT_FAULT_LEAD_SECONDS, cluster.loop.now + seconds / 2) if settings.last else end
+        nemesis.start_random(
+            rng, random_fault_names(rng, settings.faults), pause=settings.fault_pause, length=length, before=last
         )
-        nemesis.draw_in_order(chooser, settings.last, at=last, length=length)
+        nemesis.start_in_order(rng, settings.last, at=last, length=length)
         if settings.upgrade:
             _draw_upgrades(cluster, nemesis, settings, seconds)
     else:
-        nemesis.follow([action for action in actions if action.at >= settings.forming])
+        nemesis.replay([action for action in actions if action.at >= settings.forming])
     backups = start_backups(cluster, settings.backup_interval) if settings.backup_interval else None
     try:
         await cluster.until(lambda: cluster.loop.now >= end, 2 * seconds, "the end of the faults", every=CHECK_SECONDS)
@@ -174,27 +180,31 @@ async def _run(
         if backups is not None:
             backups.cancel()
     if cluster.hindrances.members:
-        await mend(cluster)
-        await endure(cluster)
+        await heal_and_restart(cluster)
+        await check_progress_without_minority(cluster)
         cluster.hindrances.end()
-    report.problems += await conclude(cluster, workload, settings)
+    report.problems += await finish_and_check(cluster, workload, settings)
 
 
-async def _form(
+async def _bootstrap_with_faults(
     cluster: SimulatedCluster, nemesis: Nemesis, settings: Settings, actions: Sequence[Action] | None
 ) -> None:
     """Kill, stop and wipe members during bootstrap, then start the last member and wait for a leader."""
     if actions is None:
-        chooser = cluster.streams["forming"]
+        rng = cluster.streams["forming"]
         length = settings.forming / 2
         # Start no fault in the last second, or it might still be in progress when the last member starts.
-        nemesis.draw(
-            chooser, at_random(chooser, FORMING), pause=settings.forming / 5, length=length, before=settings.forming - 1
+        nemesis.start_random(
+            rng,
+            random_fault_names(rng, BOOTSTRAP_FAULTS),
+            pause=settings.forming / 5,
+            length=length,
+            before=settings.forming - 1,
         )
     else:
-        nemesis.follow([action for action in actions if action.at < settings.forming])
+        nemesis.replay([action for action in actions if action.at < settings.forming])
     await cluster.until(lambda: cluster.loop.now >= settings.forming, 2 * settings.forming, "the last member to start")
-    cluster.start(*settings.latecomers)
+    cluster.start(*settings.late_members)
     await cluster.until(lambda: all(node.is_up for node in cluster.nodes.values()), LIVENESS_SECONDS, "all members")
     await cluster.elected(LIVENESS_SECONDS)
 
@@ -205,20 +215,22 @@ def _draw_upgrades(cluster: SimulatedCluster, nemesis: Nemesis, settings: Settin
     The number of upgrades is within one of the number of members. A member may thus stay behind, or a member that held
     feature levels back may be upgraded again.
     """
-    chooser = cluster.streams["upgrade"]
+    rng = cluster.streams["upgrade"]
     length = settings.fault_length
-    times = chooser.randint(settings.members - 1, settings.members + 1)
+    times = rng.randint(settings.members - 1, settings.members + 1)
     if settings.members > 1:
-        nemesis.draw(chooser, repeat("change-vote"), pause=seconds / UPGRADE_PAUSES, length=length, times=1)
-    nemesis.draw(chooser, repeat("upgrade"), pause=seconds / UPGRADE_PAUSES, length=length, times=times)
+        nemesis.start_random(
+            rng, repeat("change-vote"), pause=seconds / UPGRADE_INTERVALS_PER_RUN, length=length, times=1
+        )
+    nemesis.start_random(rng, repeat("upgrade"), pause=seconds / UPGRADE_INTERVALS_PER_RUN, length=length, times=times)
 
 
 # -- running a scenario ------------------------------------------------------------------------------------------------
 
-Play = Callable[[SimulatedCluster, Workload], Coroutine[Any, Any, None]]
+Scenario = Callable[[SimulatedCluster, WorkloadRunner], Coroutine[Any, Any, None]]
 
 
-def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = None) -> Report:
+def run_scenario(report: Report, play: Scenario, options: Mapping[str, Any] | None = None) -> Report:
     """Run `play` on a cluster with the report's settings, and return the report with its results filled in.
 
     Args:
@@ -231,33 +243,35 @@ def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = No
         cluster.invariants.replays_snapshots = bool(settings.knobs)
         staleness = staleness_seconds(cluster.config) / (1 - DRIFT_MAX)
         clock = SimulatedClock(lambda: cluster.now)
-        facts: dict[str, Any] = {"seed": report.seed, STALENESS: staleness}
+        facts: dict[str, Any] = {"seed": report.seed, STALENESS_FACT: staleness}
         recorder = Recorder(clock=clock, **facts)
-        workload = Workload(Site(cluster, recorder, pace=settings.pace), (*settings.work, RUSH))
+        workload = WorkloadRunner(
+            WorkloadContext(cluster, recorder, pace=settings.pace), (*settings.work, BURST_WORKLOAD)
+        )
         try:
             await play(cluster, workload)
         except SimulationError as error:
             report.problems.append(str(error))
         finally:
-            _gather(cluster, workload, report)
+            _fill_report(cluster, workload, report)
 
     upgraded = {
-        "releases": dict.fromkeys(NAMES[: settings.members], EARLIER),
+        "releases": dict.fromkeys(MEMBER_NAMES[: settings.members], EARLIER_RELEASE),
         "quiet_ms": round(1000 * settings.upgrade),
     }
     try:
         # Garbage collection would take a sixth of the time, and a seed needs only a few dozen megabytes.
-        with paused_collector(), knobs_set(settings.knobs):
+        with paused_collector(), override_knobs(settings.knobs):
             simulate(
                 scenario,
                 settings.members,
                 seed=report.seed,
-                resources=NEXT_MACHINES if settings.upgrade else MACHINES,
+                resources=UPGRADED_MACHINES if settings.upgrade else MACHINES,
                 **(upgraded if settings.upgrade else {}),
                 config=settings.config(),
                 configs=settings.configs(),
                 rule=LinkRule(latency=settings.latency, bytes_per_second=settings.bandwidth or None),
-                late=settings.latecomers,
+                late=settings.late_members,
                 storage={
                     "snapshot_log_size": settings.snapshot_log_size,
                     "snapshot_interval": settings.snapshot_interval,
@@ -274,7 +288,7 @@ def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = No
     return report
 
 
-def _gather(cluster: SimulatedCluster, workload: Workload, report: Report) -> None:
+def _fill_report(cluster: SimulatedCluster, workload: WorkloadRunner, report: Report) -> None:
     known = "; ".join(report.problems)
     report.problems += [problem for problem in cluster.problems if problem not in known]
     report.seconds = cluster.loop.now
@@ -292,36 +306,38 @@ def _gather(cluster: SimulatedCluster, workload: Workload, report: Report) -> No
     report.ok = counts.ok
     report.fail = counts.fail
     report.unknown = counts.unknown
-    report.checked = workload.figures
+    report.checked = workload.checked_counts
 
 
 # -- final liveness checks (reliability §1, invariant 34) --------------------------------------------------------------
 
 
-async def mend(cluster: SimulatedCluster) -> None:
+async def heal_and_restart(cluster: SimulatedCluster) -> None:
     """Heal all temporary faults, restart the members, and wait for a leader and a committed configuration."""
     cluster.heal()
     for name, node in cluster.nodes.items():
         if node.may_start:
             cluster.start(name)
     if removed := [name for name, node in cluster.nodes.items() if node.is_up and cluster.membership.has_left(name)]:
-        await asyncio.sleep(PAUSE_SECONDS)  # let them load their configuration
+        await asyncio.sleep(SHORT_PAUSE_SECONDS)  # let them load their configuration
     # Kill removed members that cannot learn of their removal. A wiped member does not know that it had joined, and
     # keeps requesting to join.
-    for name in (*cluster.forsaken(), *(name for name in removed if cluster.nodes[name].is_lost)):
+    for name in (*cluster.forsaken(), *(name for name in removed if cluster.nodes[name].is_wiped)):
         cluster.crash(name)
         cluster.nodes[name].has_left = True
     await cluster.elected(LIVENESS_SECONDS)
     await cluster.until(lambda: not cluster.membership.is_changing, LIVENESS_SECONDS, "a committed configuration")
 
 
-async def recover(cluster: SimulatedCluster, workload: Workload, settings: Settings) -> None:
+async def check_recovery(cluster: SimulatedCluster, workload: WorkloadRunner, settings: Settings) -> None:
     """Heal the cluster, and check that it makes progress and keeps its leader (invariant 34)."""
-    await mend(cluster)
+    await heal_and_restart(cluster)
     for name in cluster.stranded():
         cluster.crash(name)
-    if len(workload.living) < min(2, settings.clients):  # a single surviving client makes too few calls to check
-        await workload.begin("client-anew", session_timeout=settings.session_timeout)
+    if len(workload.active_clients) < min(
+        2, settings.clients
+    ):  # a single surviving client makes too few calls to check
+        await workload.start_client("client-anew", session_timeout=settings.session_timeout)
     if settings.upgrade:
         await _finish_upgrade(cluster, settings)
     hosts = [node.host for node in cluster.nodes.values() if node.host is not None]
@@ -331,10 +347,10 @@ async def recover(cluster: SimulatedCluster, workload: Workload, settings: Setti
     await asyncio.sleep(settings.election_timeout_ms / 500)
     await cluster.elected(LIVENESS_SECONDS)  # the leader may have stepped down just as the cluster was healed
     term = max(map(cluster.term, cluster.nodes))
-    calm = cluster.loop.now + settings.calm_seconds
+    calm = cluster.loop.now + settings.stable_leader_seconds
     before, calls = workload.counts.ok, 5 * len(settings.work)
     await cluster.until(lambda: workload.counts.ok > before + calls, LIVENESS_SECONDS, "calls to be answered")
-    await answer_all(cluster, LIVENESS_SECONDS)
+    await check_all_clients_served(cluster, LIVENESS_SECONDS)
     await cluster.until(lambda: cluster.loop.now >= calm, LIVENESS_SECONDS, "the stable period")
     if elections := max(map(cluster.term, cluster.nodes)) - term:
         raise SimulationError(f"34: the cluster had no faults, but there were {elections} elections")
@@ -357,51 +373,51 @@ async def _finish_upgrade(cluster: SimulatedCluster, settings: Settings) -> None
         await cluster.until(cluster.releases.are_level, LIVENESS_SECONDS, "levels to rise")
 
 
-async def conclude(cluster: SimulatedCluster, workload: Workload, settings: Settings) -> list[str]:
+async def finish_and_check(cluster: SimulatedCluster, workload: WorkloadRunner, settings: Settings) -> list[str]:
     """Heal the cluster, let the workload finish, and return the violations that its checkers find.
 
     Raises:
         SimulationError: If the cluster does not recover, or the workload does not finish.
     """
-    await recover(cluster, workload, settings)
+    await check_recovery(cluster, workload, settings)
     workload.stop()
-    await cluster.until(lambda: not workload.living, LIVENESS_SECONDS, "pending calls to end")
-    await _look(cluster, workload)
+    await cluster.until(lambda: not workload.active_clients, LIVENESS_SECONDS, "pending calls to end")
+    await _read_final_state(cluster, workload)
     await cluster.until(workload.is_settled, LIVENESS_SECONDS, "all events to be received")
     await cluster.level()
-    return workload.verdicts()
+    return workload.find_violations()
 
 
-async def _look(cluster: SimulatedCluster, workload: Workload) -> None:
+async def _read_final_state(cluster: SimulatedCluster, workload: WorkloadRunner) -> None:
     """Send the final messages, and read the final state of all resources through a new client."""
-    client = await cluster.client(JUDGE)
+    client = await cluster.client(FINAL_READER)
     try:
-        await cluster.run_on(JUDGE, workload.say_last(client))
-        await cluster.run_on(JUDGE, workload.conclude(client))
+        await cluster.run_on(FINAL_READER, workload.send_final_messages(client))
+        await cluster.run_on(FINAL_READER, workload.read_final_state(client))
     except CopycatError as error:
         raise SimulationError(f"the final state cannot be read in the end: {error}") from error
 
 
-WRITER = "writer"
-WRITES = 20
-WRITES_MORE = 30  # to reveal unbounded growth while a member's disk is full
+WRITER_CLIENT = "writer"
+MINORITY_CHECK_WRITES = 20
+FULL_DISK_EXTRA_WRITES = 30  # to reveal unbounded growth while a member's disk is full
 WRITE_BYTES = 8000
-PAUSE_SECONDS = 0.2
-ANSWER_SECONDS = 12.0
+SHORT_PAUSE_SECONDS = 0.2
+WRITE_TIMEOUT_SECONDS = 12.0
 """The timeout of a write, which allows for several elections, or for a few megabytes on a slow link.
 
 It is far shorter than the client's remaining lifetime.
 """
 
-KEPT_TIMES = 3
-KEPT_BYTES = 64 << 10
+LEADER_LOG_FACTOR_MAX = 3
+LEADER_LOG_SLACK_BYTES = 64 << 10
 """The allowance for followers that are catching up, in the limit on a leader's log size.
 
 The limit is LEADER_LOG_FACTOR_MAX times the log size of a healthy follower, plus this many bytes.
 """
 
 
-async def endure(cluster: SimulatedCluster) -> None:
+async def check_progress_without_minority(cluster: SimulatedCluster) -> None:
     """Check that the cluster works normally while a minority has permanent faults (invariant 34).
 
     The other members must have a leader, and acknowledge each write within a time limit. The leader must not accumulate
@@ -410,29 +426,29 @@ async def endure(cluster: SimulatedCluster) -> None:
     Raises:
         SimulationError: If a check fails.
     """
-    client = await cluster.client(WRITER, session_timeout=ANSWER_SECONDS)
+    client = await cluster.client(WRITER_CLIENT, session_timeout=WRITE_TIMEOUT_SECONDS)
     hindered = cluster.hindrances.members
     why = ", ".join(f"{name} is {hindrance} for good" for name, hindrance in hindered.items())
-    writes = WRITES + (WRITES_MORE if Hindrance.FULL in hindered.values() else 0)
+    writes = MINORITY_CHECK_WRITES + (FULL_DISK_EXTRA_WRITES if Hindrance.FULL in hindered.values() else 0)
 
     async def write() -> None:
-        values = await client.create(WRITER, DistributedMap[int, str])
+        values = await client.create(WRITER_CLIENT, DistributedMap[int, str])
         for number in range(writes):
-            await values.put(number % 2, f"{number} ".ljust(WRITE_BYTES, "."), timeout=ANSWER_SECONDS)
-            await asyncio.sleep(PAUSE_SECONDS)
+            await values.put(number % 2, f"{number} ".ljust(WRITE_BYTES, "."), timeout=WRITE_TIMEOUT_SECONDS)
+            await asyncio.sleep(SHORT_PAUSE_SECONDS)
 
     try:
-        await cluster.run_on(WRITER, write())
+        await cluster.run_on(WRITER_CLIENT, write())
     except CopycatError as error:
         raise SimulationError(f"34: {why}, and the others did not answer a write: {error}") from error
     # A slow member eventually accepts the entries, so the leader may retain them until then.
     is_awaited = Hindrance.SLOW in hindered.values()
-    for growth in () if is_awaited else growths(cluster):
+    for growth in () if is_awaited else find_excess_backlog(cluster):
         raise SimulationError(f"34: {why}, and {growth}")
     cluster.invariants.marks.reach("the others got along without a minority")
 
 
-async def answer_all(cluster: SimulatedCluster, seconds: float) -> None:
+async def check_all_clients_served(cluster: SimulatedCluster, seconds: float) -> None:
     """Check that every live client can complete a write within `seconds` (invariant 34).
 
     Raises:
@@ -443,10 +459,10 @@ async def answer_all(cluster: SimulatedCluster, seconds: float) -> None:
         while True:
             try:
                 values = await cluster.clients[name].create("answered", DistributedMap[str, float])
-                await values.put(name, cluster.loop.now, timeout=ANSWER_SECONDS)
+                await values.put(name, cluster.loop.now, timeout=WRITE_TIMEOUT_SECONDS)
                 return
             except CopycatError:
-                await asyncio.sleep(PAUSE_SECONDS)  # the client may need a new session
+                await asyncio.sleep(SHORT_PAUSE_SECONDS)  # the client may need a new session
 
     calls = {name: cluster.run_on(name, call(name)) for name in cluster.clients if not cluster.hosts[name].is_dead}
     await asyncio.wait(calls.values(), timeout=seconds)
@@ -454,7 +470,7 @@ async def answer_all(cluster: SimulatedCluster, seconds: float) -> None:
         raise SimulationError(f"34: the cluster has no faults, but {', '.join(waiting)} got no answer in {seconds:g} s")
 
 
-def growths(cluster: SimulatedCluster) -> Iterator[str]:
+def find_excess_backlog(cluster: SimulatedCluster) -> Iterator[str]:
     """Yield a message for each excess of log entries or in-flight bytes that the leader holds for lagging members."""
     name = cluster.leader()
     rafts = {
@@ -467,9 +483,9 @@ def growths(cluster: SimulatedCluster) -> Iterator[str]:
         return
     kept = {name: raft.log.size_after(raft.log.base_index) for name, raft in rafts.items()}
     well = [size for other, size in kept.items() if other != name]
-    if well and kept[name] > KEPT_TIMES * max(well) + KEPT_BYTES:
+    if well and kept[name] > LEADER_LOG_FACTOR_MAX * max(well) + LEADER_LOG_SLACK_BYTES:
         yield f"{name}, which leads, keeps {kept[name]} bytes of its log, the others {max(well)} at most"
     config = rafts[name].config
     for member, progress in role.members.items():
-        if progress.inflight_bytes > config.inflight_bytes_max + max(config.append_bytes_max, KEPT_BYTES):
+        if progress.inflight_bytes > config.inflight_bytes_max + max(config.append_bytes_max, LEADER_LOG_SLACK_BYTES):
             yield f"{progress.inflight_bytes} bytes are on the way to {member}"

@@ -24,18 +24,18 @@ from typing import Any, get_origin
 import msgspec
 
 from copycat.errors import ConfigurationError, UsageError
-from copycat.testing.simulator.cluster import MEMBERS_MAX, NAMES
+from copycat.testing.simulator.cluster import MEMBER_NAMES, MEMBERS_MAX
 from copycat_trials.faults import FAULTS
-from copycat_trials.nemesis import Action, Value
+from copycat_trials.nemesis import Action, ArgumentValue
 from copycat_trials.seeds.knobs import parse_knobs
 from copycat_trials.seeds.run import Report, Settings, run_seed
-from copycat_trials.workload.workload import WORKS
+from copycat_trials.workload.workload import WORKLOADS
 
 FORMAT = "copycat-simulation/1"
-DRAWING = ("fault_pause", "fault_length", "faults", "last")
+FAULT_GENERATION_SETTINGS = ("fault_pause", "fault_length", "faults", "last")
 """The settings that only control how faults are drawn. Scripts omit them, because they list the faults."""
 SETTINGS: dict[str, "Field[Any]"] = {
-    field.name.replace("_", "-"): field for field in fields(Settings) if field.name not in DRAWING
+    field.name.replace("_", "-"): field for field in fields(Settings) if field.name not in FAULT_GENERATION_SETTINGS
 }
 
 
@@ -88,8 +88,8 @@ class Script:
             raise ScriptError(f"a cluster has 1 to {MEMBERS_MAX} members, not {settings.members}")
         if settings.clients < 1:
             raise ScriptError("a script needs at least 1 client")
-        if not settings.work or not set(settings.work) <= WORKS.keys():
-            raise ScriptError(f"clients do {', '.join(WORKS)}, not {' '.join(settings.work) or 'nothing'}")
+        if not settings.work or not set(settings.work) <= WORKLOADS.keys():
+            raise ScriptError(f"clients do {', '.join(WORKLOADS)}, not {' '.join(settings.work) or 'nothing'}")
         if not 0 < self.seconds < math.inf:
             raise ScriptError(f"seconds must be positive and finite, not {self.seconds:g}")
         try:
@@ -107,9 +107,9 @@ class Script:
     def __str__(self) -> str:
         """Return the script in the text format that `parse` reads."""
         lines = [f"# {line}".rstrip() for line in self.about.splitlines()]
-        lines += [FORMAT, f"seed {self.seed}", f"seconds {_shown(self.seconds)}"]
+        lines += [FORMAT, f"seed {self.seed}", f"seconds {_format_number(self.seconds)}"]
         lines += [
-            f"{name} {' '.join(_words(value))}"
+            f"{name} {' '.join(_format_values(value))}"
             for name, field in SETTINGS.items()
             if (value := getattr(self.settings, field.name)) != field.default
         ]
@@ -129,20 +129,20 @@ def run_script(text: str) -> Report:
 # -- writing -----------------------------------------------------------------------------------------------------------
 
 
-def _words(value: Any) -> Iterator[str]:
+def _format_values(value: Any) -> Iterator[str]:
     for part in value if isinstance(value, tuple) else (value,):
-        yield part if isinstance(part, str) else _shown(part)
+        yield part if isinstance(part, str) else _format_number(part)
 
 
-def _shown(number: float) -> str:
+def _format_number(number: float) -> str:
     """Format a number so that parsing it returns exactly the same value."""
     return str(int(number)) if number == int(number) and abs(number) < 1e15 else repr(number)
 
 
 def _action_text(action: Action) -> str:
-    arguments = [f"{name}={','.join(_words(value))}" for name, value in action.arguments.items()]
-    until = [] if action.until is None else [f"until {_shown(action.until)}"]
-    return " ".join([f"{_shown(action.at):>8}", action.fault, *arguments, *until])
+    arguments = [f"{name}={','.join(_format_values(value))}" for name, value in action.arguments.items()]
+    until = [] if action.until is None else [f"until {_format_number(action.until)}"]
+    return " ".join([f"{_format_number(action.at):>8}", action.fault, *arguments, *until])
 
 
 # -- reading -----------------------------------------------------------------------------------------------------------
@@ -162,10 +162,10 @@ def parse(text: str) -> Script:
         words = line.partition("#")[0].split()
         try:
             if not has_begun:
-                has_begun = _begins(words)
+                has_begun = _is_format_line(words)
                 about += [line.strip().removeprefix("#").removeprefix(" ")] if not words and line.strip() else []
             elif words and words[0][0] in "0123456789.-+":
-                actions.append((number, _action(words)))
+                actions.append((number, _parse_action(words)))
             elif words:
                 _read_setting(words, found)
         except ValueError as error:
@@ -174,7 +174,7 @@ def parse(text: str) -> Script:
         raise ScriptError(f"there is no line {FORMAT}")
     script = Script(
         seed=found.pop("seed", 0),
-        seconds=found.pop("seconds", None) or _enough([action for _, action in actions]),
+        seconds=found.pop("seconds", None) or _default_duration([action for _, action in actions]),
         settings=Settings(**found),
         actions=tuple(action for _, action in actions),
         about="\n".join(about),
@@ -184,13 +184,13 @@ def parse(text: str) -> Script:
     return script
 
 
-def _begins(words: list[str]) -> bool:
+def _is_format_line(words: list[str]) -> bool:
     if words and words != [FORMAT]:
         raise ValueError(f"{FORMAT} comes first, not {' '.join(words)!r}")
     return bool(words)
 
 
-def _enough(actions: list[Action]) -> float:
+def _default_duration(actions: list[Action]) -> float:
     """Return a duration, in seconds, by which all of `actions` have ended."""
     return 5.0 + math.ceil(max((action.until or action.at for action in actions), default=5.0))
 
@@ -217,10 +217,10 @@ def _read_setting(words: list[str], found: dict[str, Any]) -> None:
         raise ValueError(f"{name} {' '.join(values)}: {error}") from None
 
 
-def _action(words: list[str]) -> Action:
+def _parse_action(words: list[str]) -> Action:
     if len(words) < 2:
         raise ValueError("the time must be followed by a fault: " + ", ".join(FAULTS))
-    at = _number(words[0])
+    at = _parse_number(words[0])
     name = words[1]
     rest = words[2:]
     if name not in FAULTS:
@@ -228,28 +228,28 @@ def _action(words: list[str]) -> Action:
     fault = FAULTS[name]
     until = None
     if len(rest) >= 2 and rest[-2] == "until":
-        until = _number(rest[-1])
+        until = _parse_number(rest[-1])
         rest = rest[:-2]
-        if not fault.lasts:
+        if not fault.has_duration:
             raise ValueError(f"{name} ends by itself: it has no until")
         if until < at:
             raise ValueError(f"it ends at {until:g}, before it begins")
-    arguments: dict[str, Value] = {}
+    arguments: dict[str, ArgumentValue] = {}
     for word in rest:
         key, equals, value = word.partition("=")
-        if not equals or key not in fault.takes:
-            raise ValueError(f"{name} takes {_usage(fault.takes)}, not {word}")
-        arguments[key] = READERS.get(key, _number)(value)
-    if missing := [key for key in fault.takes if key not in arguments]:
+        if not equals or key not in fault.argument_names:
+            raise ValueError(f"{name} takes {_usage(fault.argument_names)}, not {word}")
+        arguments[key] = ARGUMENT_PARSERS.get(key, _parse_number)(value)
+    if missing := [key for key in fault.argument_names if key not in arguments]:
         raise ValueError(f"{name} takes {_usage(missing)}, which is missing")
-    return Action(at=at, fault=name, arguments={key: arguments[key] for key in fault.takes}, until=until)
+    return Action(at=at, fault=name, arguments={key: arguments[key] for key in fault.argument_names}, until=until)
 
 
 def _usage(names: tuple[str, ...] | list[str]) -> str:
     return " ".join(f"{name}=…" for name in names)
 
 
-def _number(text: str) -> float:
+def _parse_number(text: str) -> float:
     try:
         number = float(text)
     except ValueError:
@@ -259,24 +259,24 @@ def _number(text: str) -> float:
     return number
 
 
-def _hosts(text: str) -> tuple[str, ...]:
+def _parse_hosts(text: str) -> tuple[str, ...]:
     return tuple(text.split(","))
 
 
-READERS: dict[str, Callable[[str], Value]] = {
+ARGUMENT_PARSERS: dict[str, Callable[[str], ArgumentValue]] = {
     **dict.fromkeys(("host", "member", "client", "source", "target", "kind"), str),
-    **dict.fromkeys(("members", "side", "other", "turned"), _hosts),
+    **dict.fromkeys(("members", "side", "other", "turned"), _parse_hosts),
 }
 """The parser of each non-numeric fault argument, by argument name."""
 
 
-def names_of(settings: Settings) -> tuple[list[str], list[str]]:
+def initial_host_names(settings: Settings) -> tuple[list[str], list[str]]:
     """Return the names of the initial members and of the clients."""
-    return list(NAMES[: settings.members]), [f"client-{number + 1}" for number in range(settings.clients)]
+    return list(MEMBER_NAMES[: settings.members]), [f"client-{number + 1}" for number in range(settings.clients)]
 
 
 def _check_hosts(script: Script, actions: list[tuple[int, Action]]) -> None:
-    members, clients = names_of(script.settings)
+    members, clients = initial_host_names(script.settings)
     for line, action in sorted(actions, key=lambda each: each[1].at):
         if action.fault == "reinforce" and action.arguments["member"] not in members:
             members.append(str(action.arguments["member"]))

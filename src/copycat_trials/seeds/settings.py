@@ -5,38 +5,53 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from copycat.raft.core.config import RaftConfig
-from copycat.testing.simulator.cluster import NAMES
+from copycat.testing.simulator.cluster import MEMBER_NAMES
 from copycat_trials.faults import FAULTS
 from copycat_trials.seeds.knobs import draw_knobs
-from copycat_trials.workload.workload import USUAL_WORKS, WORKS
+from copycat_trials.workload.workload import STANDARD_WORKLOADS, WORKLOADS
 
-DUELS = ("refusing-partition", "old-leader")
-DUELS_SHARE = 0.2
+DUAL_LEADER_FAULTS = ("refusing-partition", "old-leader")
+DUAL_LEADER_FRACTION = 0.2
 """The fraction of seeds that use only the faults that make two members believe they are the leader.
 
 In a mix with other faults, that situation rarely arises.
 """
 
-STANDSTILLS = ("standstill",)
-LOSSES = ("forget", "forget", "forget", "join", "remove", "reinforce")
-STANDSTILLS_SHARE, LOSSES_SHARE = 0.08, 0.12
+LEADER_STALL_FAULTS = ("standstill",)
+DATA_LOSS_FAULTS = ("forget", "forget", "forget", "join", "remove", "reinforce")
+LEADER_STALL_FRACTION, DATA_LOSS_FRACTION = 0.08, 0.12
 """The fractions of seeds that use only leader stalls, or only data loss.
 Stalls need clients that hold locks. Data loss is detectable only by members that are reachable and have not restarted.
 """
 
-CHANGES = ("join", "remove", "change-vote", "hand-over", "hand-over", "silent-heir", "old-leader", "slow-disk", "kill")
-CHANGES_SHARE = 0.3
+MEMBERSHIP_CHANGE_FAULTS = (
+    "join",
+    "remove",
+    "change-vote",
+    "hand-over",
+    "hand-over",
+    "silent-heir",
+    "old-leader",
+    "slow-disk",
+    "kill",
+)
+MEMBERSHIP_CHANGE_FRACTION = 0.3
 """The fraction of seeds that concentrate on membership changes while leadership is unstable."""
 
-FORMING_SECONDS = (3.0, 12.0)
-FORMING_SHARE, BUSY_SHARE, FORMER_SHARE, MIXED_SHARE = 0.2, 0.3, 0.2, 0.2
+BOOTSTRAP_DELAY_SECONDS = (3.0, 12.0)
+DELAYED_BOOTSTRAP_FRACTION, SLOW_COMMANDS_FRACTION, FORMER_MEMBERS_FRACTION, MIXED_SETTINGS_FRACTION = (
+    0.2,
+    0.3,
+    0.2,
+    0.2,
+)
 """The fractions of the seeds with a fast network that have each of these conditions."""
 
-NEVER_AMONG_OTHERS = ("renew", "upgrade", "forget")
-OFTEN = tuple(name for name in FAULTS if name not in NEVER_AMONG_OTHERS and not name.endswith("-for-good"))
+SPECIAL_PURPOSE_FAULTS = ("renew", "upgrade", "forget")
+GENERAL_FAULTS = tuple(name for name in FAULTS if name not in SPECIAL_PURPOSE_FAULTS and not name.endswith("-for-good"))
 """The faults that may start at any time, and any number of times."""
 
-LAST = (
+FINAL_FAULT_SEQUENCES = (
     ("dead-for-good",),
     ("dead-for-good", "unwise-change"),
     ("dead-for-good", "join"),
@@ -48,33 +63,33 @@ LAST = (
     ("cut-for-good", "unwise-change"),
 )
 """The possible sequences of faults at the end of a run, which begin with a fault that lasts through the checks."""
-LAST_SHARE = 0.8
+FINAL_FAULT_FRACTION = 0.8
 
-DISTANT_SHARE = 0.16
+SLOW_NETWORK_FRACTION = 0.16
 """The fraction of seeds with high latency, and also the fraction with low bandwidth and bulk writes.
 
 Seeds that concentrate on dual leaders are excluded.
 """
 BANDWIDTH = 800_000  # bytes per election timeout
 
-MORE_WORK = tuple(kind for kind in WORKS if kind not in (*USUAL_WORKS, "bulk", "slow-commands"))
+OPTIONAL_WORKLOADS = tuple(kind for kind in WORKLOADS if kind not in (*STANDARD_WORKLOADS, "bulk", "slow-commands"))
 """The workloads that only some seeds run.
 
 They cover changing user rights, a watched map, writes guarded by a lock, transactions, and the resource types that were
 added after the first release.
 """
-MORE_WORK_SHARE = 0.15  # the probability of each optional workload
+OPTIONAL_WORKLOAD_FRACTION = 0.15  # the probability of each optional workload
 
-UPGRADE_SHARE = 0.29
+UPGRADE_FRACTION = 0.29
 """The fraction of seeds without data loss that start with an earlier release. That is a quarter of all seeds."""
 QUIET_SECONDS = (0.1, 0.5, 2.0)
 
 LISTING_KNOBS = ("page-keys=", "page-bytes=", "page-scanned-keys=")
 
-FORMER = 3000
+FORMER_MEMBER_COUNT = 3000
 """The number of removed members in a long-lived cluster that replaces its machines every few hours."""
 
-CIRCUMSTANCES: dict[str, Callable[["Settings"], bool]] = {
+SEED_CONDITIONS: dict[str, Callable[["Settings"], bool]] = {
     "a last member that comes late": lambda settings: settings.forming > 0,
     "members that have come and gone": lambda settings: settings.former > 0,
     "members with settings of their own": lambda settings: settings.mixed > 0,
@@ -88,12 +103,12 @@ CIRCUMSTANCES: dict[str, Callable[["Settings"], bool]] = {
 }
 """The conditions that apply throughout the runs of some seeds, each with a predicate on the settings."""
 
-RARE = ("rot", "wipe", "join", "remove", "change-vote")
+RARELY_POSSIBLE_FAULTS = ("rot", "wipe", "join", "remove", "change-vote")
 """The faults that are enabled in twice as many seeds, because the cluster's state seldom allows them."""
 
-KINDS_OF_WORK = 4
+WORKLOADS_PER_SEED = 4
 """The number of standard workloads in a seed. Running all of them would take twice as long and find fewer bugs."""
-CALM_SECONDS = 5.0
+STABLE_LEADER_SECONDS = 5.0
 """The minimum time for which the healed cluster must keep its leader. Heavy workloads extend it."""
 
 
@@ -140,7 +155,7 @@ class Settings:
     former: int = 0
     upgrade: float = 0.0
     session_timeout: float = 2.0
-    work: tuple[str, ...] = tuple(USUAL_WORKS)
+    work: tuple[str, ...] = tuple(STANDARD_WORKLOADS)
     pace: float = 0.3
     fault_pause: float = 1.5
     fault_length: float = 4.0
@@ -156,48 +171,52 @@ class Settings:
     def of_seed(cls, seed: int) -> "Settings":
         """Return the random settings that `seed` determines."""
         drawn = cls.draw(Random(f"{seed}/settings")).with_upgrade(Random(f"{seed}/upgrade"))
-        return drawn.with_more_work(seed).with_incremental_work(Random(f"{seed}/incremental"))
+        return drawn.with_optional_workloads(seed).with_incremental_work(Random(f"{seed}/incremental"))
 
     @classmethod
-    def draw(cls, chooser: Random) -> "Settings":
+    def draw(cls, rng: Random) -> "Settings":
         """Draw random settings for the cluster, the standard workloads and the faults."""
-        election = chooser.choice((300, 500, 1000, 2000))
-        beats = chooser.choice((3, 5, 8))  # heartbeats per election timeout
-        share = chooser.choice((0.2, 0.6))  # a few frequent fault types, or a broad mix
+        election = rng.choice((300, 500, 1000, 2000))
+        beats = rng.choice((3, 5, 8))  # heartbeats per election timeout
+        share = rng.choice((0.2, 0.6))  # a few frequent fault types, or a broad mix
         drawn = cls(
-            members=chooser.choice((1, 2, 3, 3, 3, 3, 4, 5)),
-            clients=chooser.randint(2, 4),
+            members=rng.choice((1, 2, 3, 3, 3, 3, 4, 5)),
+            clients=rng.randint(2, 4),
             election_timeout_ms=election,
             heartbeat_ms=election // beats,
-            lease_ms=round(election * chooser.choice((0.7, 0.9) if beats == 3 else (0.5, 0.7))),
-            append_bytes_max=chooser.choice((1 << 20, 400)),  # catch up at once, or block by block
-            install_bytes_max=chooser.choice((256 << 10, 1000)),
-            snapshot_log_size=chooser.choice((2 << 10, 8 << 10, 32 << 10, 32 << 20)),
-            latency=chooser.choice(((0.0001, 0.001), (0.0005, 0.005), (0.002, 0.03))),
-            session_timeout=chooser.choice((1.0, 3.0, 5.0)),
-            pace=chooser.choice((1.5, 2.0, 3.0)),
-            fault_pause=chooser.choice((0.5, 1.5, 4.0)),
-            fault_length=chooser.choice((1.0, 4.0, 10.0)),
-            faults=tuple(name for name in OFTEN if chooser.random() < (2 * share if name in RARE else share)),
-            work=tuple(sorted(chooser.sample(list(USUAL_WORKS), KINDS_OF_WORK))),
+            lease_ms=round(election * rng.choice((0.7, 0.9) if beats == 3 else (0.5, 0.7))),
+            append_bytes_max=rng.choice((1 << 20, 400)),  # catch up at once, or block by block
+            install_bytes_max=rng.choice((256 << 10, 1000)),
+            snapshot_log_size=rng.choice((2 << 10, 8 << 10, 32 << 10, 32 << 20)),
+            latency=rng.choice(((0.0001, 0.001), (0.0005, 0.005), (0.002, 0.03))),
+            session_timeout=rng.choice((1.0, 3.0, 5.0)),
+            pace=rng.choice((1.5, 2.0, 3.0)),
+            fault_pause=rng.choice((0.5, 1.5, 4.0)),
+            fault_length=rng.choice((1.0, 4.0, 10.0)),
+            faults=tuple(
+                name
+                for name in GENERAL_FAULTS
+                if rng.random() < (2 * share if name in RARELY_POSSIBLE_FAULTS else share)
+            ),
+            work=tuple(sorted(rng.sample(list(STANDARD_WORKLOADS), WORKLOADS_PER_SEED))),
         )
-        kind = chooser.random()
-        if kind < DUELS_SHARE:
-            drawn = drawn._with_duels(chooser)
-        elif kind < DUELS_SHARE + CHANGES_SHARE:
-            drawn = drawn._with_changes()
-        elif kind < DUELS_SHARE + CHANGES_SHARE + STANDSTILLS_SHARE:
-            return drawn.with_standstills(chooser)
-        elif kind < DUELS_SHARE + CHANGES_SHARE + STANDSTILLS_SHARE + LOSSES_SHARE:
-            return drawn.with_losses(chooser)
-        return drawn._with_circumstances(chooser)
+        kind = rng.random()
+        if kind < DUAL_LEADER_FRACTION:
+            drawn = drawn._with_dual_leaders(rng)
+        elif kind < DUAL_LEADER_FRACTION + MEMBERSHIP_CHANGE_FRACTION:
+            drawn = drawn._with_membership_changes()
+        elif kind < DUAL_LEADER_FRACTION + MEMBERSHIP_CHANGE_FRACTION + LEADER_STALL_FRACTION:
+            return drawn.with_leader_stalls(rng)
+        elif kind < DUAL_LEADER_FRACTION + MEMBERSHIP_CHANGE_FRACTION + LEADER_STALL_FRACTION + DATA_LOSS_FRACTION:
+            return drawn.with_data_loss(rng)
+        return drawn._with_random_conditions(rng)
 
-    def _with_duels(self, chooser: Random) -> "Settings":
+    def _with_dual_leaders(self, rng: Random) -> "Settings":
         """Return a copy that maximizes the chance of two members acting as leader, and of detecting it."""
-        election = chooser.choice((1000, 2000))
+        election = rng.choice((1000, 2000))
         return replace(
             self,
-            members=chooser.choice((3, 3, 3, 5)),
+            members=rng.choice((3, 3, 3, 5)),
             clients=4,
             election_timeout_ms=election,
             heartbeat_ms=election // 5,
@@ -205,11 +224,11 @@ class Settings:
             append_bytes_max=400,
             fault_pause=4.0,
             fault_length=4.0,
-            faults=DUELS,
+            faults=DUAL_LEADER_FAULTS,
             work=("ledger", "map", "reads"),
         )
 
-    def _with_changes(self) -> "Settings":
+    def _with_membership_changes(self) -> "Settings":
         """Return a copy with constant membership changes, tuned to expose a member that ignores a change."""
         return replace(
             self,
@@ -222,11 +241,11 @@ class Settings:
             pace=0.8,
             fault_pause=0.7,
             fault_length=2.0,
-            faults=CHANGES,
+            faults=MEMBERSHIP_CHANGE_FAULTS,
             work=("map", "reads"),
         )
 
-    def with_standstills(self, chooser: Random) -> "Settings":
+    def with_leader_stalls(self, rng: Random) -> "Settings":
         """Return a copy in which stalled, deposed leaders respond to clients that hold locks or reconnect."""
         return replace(
             self,
@@ -235,30 +254,30 @@ class Settings:
             election_timeout_ms=500,
             heartbeat_ms=100,
             lease_ms=350,
-            session_timeout=chooser.choice((2.0, 3.0, 5.0)),
+            session_timeout=rng.choice((2.0, 3.0, 5.0)),
             pace=0.3,
             fault_pause=4.0,
             fault_length=4.0,
-            faults=STANDSTILLS,
-            work=("election", "lock", chooser.choice(("map", "presence", "reads"))),
+            faults=LEADER_STALL_FAULTS,
+            work=("election", "lock", rng.choice(("map", "presence", "reads"))),
         )
 
-    def with_losses(self, chooser: Random) -> "Settings":
+    def with_data_loss(self, rng: Random) -> "Settings":
         """Return a copy in which members lose acknowledged data while other members join and leave."""
         return replace(
             self,
-            members=chooser.choice((1, 3, 3, 5)),
+            members=rng.choice((1, 3, 3, 5)),
             election_timeout_ms=500,
             heartbeat_ms=100,
             lease_ms=350,
             pace=0.5,
             fault_pause=0.7,
             fault_length=2.0,
-            faults=LOSSES,
+            faults=DATA_LOSS_FAULTS,
             work=("map", "reads"),
         )
 
-    def _with_distance(self, *, is_far: bool) -> "Settings":
+    def _with_slow_network(self, *, is_far: bool) -> "Settings":
         """Return a copy with high latency if `is_far`, and otherwise with low bandwidth and bulk writes.
 
         A round trip then takes longer than a heartbeat, or a burst of writes takes longer than an election timeout.
@@ -281,29 +300,31 @@ class Settings:
             work=("bulk", *self.work[:2]),
         )
 
-    def _with_circumstances(self, chooser: Random) -> "Settings":
+    def _with_random_conditions(self, rng: Random) -> "Settings":
         """Return a copy with random extra conditions, such as former members, mixed settings or a slow network."""
-        chances = [chooser.random() for _ in range(5)]
-        if self.faults != DUELS and chances[3] < 2 * DISTANT_SHARE:
-            return replace(self._with_distance(is_far=chances[3] < DISTANT_SHARE), last=self._last(chooser))
-        busy = () if self.faults == DUELS or chances[0] >= BUSY_SHARE else ("slow-commands",)
+        chances = [rng.random() for _ in range(5)]
+        if self.faults != DUAL_LEADER_FAULTS and chances[3] < 2 * SLOW_NETWORK_FRACTION:
+            return replace(
+                self._with_slow_network(is_far=chances[3] < SLOW_NETWORK_FRACTION), last=self._draw_final_faults(rng)
+            )
+        busy = () if self.faults == DUAL_LEADER_FAULTS or chances[0] >= SLOW_COMMANDS_FRACTION else ("slow-commands",)
         return replace(
             self,
-            forming=round(chooser.uniform(*FORMING_SECONDS), 1)
-            if chances[1] < FORMING_SHARE and self.members > 1
+            forming=round(rng.uniform(*BOOTSTRAP_DELAY_SECONDS), 1)
+            if chances[1] < DELAYED_BOOTSTRAP_FRACTION and self.members > 1
             else 0.0,
-            former=FORMER if chances[2] < FORMER_SHARE else 0,
-            mixed=int(chances[4] < MIXED_SHARE),
-            last=self._last(chooser),
+            former=FORMER_MEMBER_COUNT if chances[2] < FORMER_MEMBERS_FRACTION else 0,
+            mixed=int(chances[4] < MIXED_SETTINGS_FRACTION),
+            last=self._draw_final_faults(rng),
             work=(*self.work, *busy),
         )
 
-    def _last(self, chooser: Random) -> tuple[str, ...]:
-        return chooser.choice(LAST) if chooser.random() < LAST_SHARE and self.members > 2 else ()
+    def _draw_final_faults(self, rng: Random) -> tuple[str, ...]:
+        return rng.choice(FINAL_FAULT_SEQUENCES) if rng.random() < FINAL_FAULT_FRACTION and self.members > 2 else ()
 
-    def with_more_work(self, seed: int) -> "Settings":
+    def with_optional_workloads(self, seed: int) -> "Settings":
         """Return a copy with the optional workloads that `seed` selects."""
-        more = [work for work in MORE_WORK if Random(f"{seed}/{work}").random() < MORE_WORK_SHARE]
+        more = [work for work in OPTIONAL_WORKLOADS if Random(f"{seed}/{work}").random() < OPTIONAL_WORKLOAD_FRACTION]
         return replace(self, work=(*self.work, *more))
 
     def with_incremental_work(self, rng: Random) -> "Settings":
@@ -319,16 +340,16 @@ class Settings:
             snapshot_interval=rng.choice((2.0, 10.0, 3600.0)),
             check_interval=rng.choice((0.0, 1.0, 4.0, 600.0)),
             # Where disks are lost, acknowledged entries may be lost too, so a backup has no lower bound to check.
-            backup_interval=0.0 if self.faults == LOSSES else rng.choice((0.0, 0.0, 1.0, 5.0)),
+            backup_interval=0.0 if self.faults == DATA_LOSS_FAULTS else rng.choice((0.0, 0.0, 1.0, 5.0)),
         )
 
-    def with_upgrade(self, chooser: Random) -> "Settings":
+    def with_upgrade(self, rng: Random) -> "Settings":
         """Return a copy that randomly includes a rolling upgrade.
 
         Seeds with data loss never upgrade, because only a leader that has not restarted can detect the loss.
         """
-        is_upgraded = chooser.random() < UPGRADE_SHARE and self.faults != LOSSES
-        return replace(self, upgrade=chooser.choice(QUIET_SECONDS) if is_upgraded else 0.0)
+        is_upgraded = rng.random() < UPGRADE_FRACTION and self.faults != DATA_LOSS_FAULTS
+        return replace(self, upgrade=rng.choice(QUIET_SECONDS) if is_upgraded else 0.0)
 
     def config(self) -> RaftConfig:
         """Return the RaftConfig for these settings.
@@ -345,14 +366,14 @@ class Settings:
         )
 
     @property
-    def latecomers(self) -> tuple[str, ...]:
+    def late_members(self) -> tuple[str, ...]:
         """The members whose late start delays bootstrap: either the last member or none."""
-        return (NAMES[self.members - 1],) if self.forming else ()
+        return (MEMBER_NAMES[self.members - 1],) if self.forming else ()
 
     @property
-    def calm_seconds(self) -> float:
+    def stable_leader_seconds(self) -> float:
         """How long the healed cluster must keep its leader, which is long enough for every workload to run."""
-        return CALM_SECONDS * (3 if "bulk" in self.work else 2 if "slow-commands" in self.work else 1)
+        return STABLE_LEADER_SECONDS * (3 if "bulk" in self.work else 2 if "slow-commands" in self.work else 1)
 
     def configs(self) -> dict[str, RaftConfig]:
         """Return each member's RaftConfig if `mixed` is set, and otherwise an empty dict.
@@ -365,4 +386,4 @@ class Settings:
             config, heartbeat_ms=self.heartbeat_ms // 2, inflight_bytes_max=64 << 10, install_bytes_max=4000
         )
         kinds = (config, patient, eager)
-        return {name: kinds[place % len(kinds)] for place, name in enumerate(NAMES)} if self.mixed else {}
+        return {name: kinds[place % len(kinds)] for place, name in enumerate(MEMBER_NAMES)} if self.mixed else {}

@@ -14,33 +14,33 @@ from typing import Any
 
 from copycat.errors import UsageError
 from copycat_trials.faults import FAULTS
-from copycat_trials.nemesis import DIGITS, Action, Value
+from copycat_trials.nemesis import DECIMAL_PLACES, Action, ArgumentValue
 from copycat_trials.seeds.run import Report, Settings
-from copycat_trials.seeds.script import SETTINGS, Script, ScriptError, names_of
+from copycat_trials.seeds.script import SETTINGS, Script, ScriptError, initial_host_names
 
-TRIES = 200
+SHRINK_RUNS_MAX = 200
 """The default limit on candidate runs. For a one-minute simulation, they take a few minutes."""
-USUAL = Settings()
-LEAST = ("members", "clients", "work")  # reduced, instead of being reset to their defaults
-SOON = 1.0  # by then, most clusters have a leader and active clients
+DEFAULT_SETTINGS = Settings()
+MINIMIZED_SETTINGS = ("members", "clients", "work")  # reduced, instead of being reset to their defaults
+WARM_UP_SECONDS = 1.0  # by then, most clusters have a leader and active clients
 
-_WHERE = re.compile(r"^(seed -?\d+: )?(at [\d.]+ s(, member \w+)?: )?")
-_RULE = re.compile(r"(?:^|: )(\d\d?): ")
+_LOCATION_PREFIX = re.compile(r"^(seed -?\d+: )?(at [\d.]+ s(, member \w+)?: )?")
+_INVARIANT_NUMBER = re.compile(r"(?:^|: )(\d\d?): ")
 
 
-def kind(problem: str) -> str:
+def problem_signature(problem: str) -> str:
     """Return a key that identifies a failure across runs: its invariant number, or its message without details."""
-    rule = _RULE.search(problem)
+    rule = _INVARIANT_NUMBER.search(problem)
     if rule is not None:
         return rule[1]
-    said = _WHERE.sub("", problem).partition(": ")[0]
-    return re.sub(r"[\d.]+", "n", said)
+    summary = _LOCATION_PREFIX.sub("", problem).partition(": ")[0]
+    return re.sub(r"[\d.]+", "n", summary)
 
 
 def shrink(
     script: Script,
     *,
-    tries: int = TRIES,
+    tries: int = SHRINK_RUNS_MAX,
     run: Callable[[Script], Report] = Script.run,
     tell: Callable[[str], object] = lambda _: None,
 ) -> Script:
@@ -54,10 +54,10 @@ def shrink(
     Raises:
         UsageError: If `script` does not fail.
     """
-    return _Shrinking(script, tries, run, tell).result()
+    return _Shrinker(script, tries, run, tell).result()
 
 
-class _Shrinking:
+class _Shrinker:
     def __init__(
         self, script: Script, tries: int, run: Callable[[Script], Report], tell: Callable[[str], object]
     ) -> None:
@@ -65,79 +65,79 @@ class _Shrinking:
         if not report.problems:
             raise UsageError(f"there is nothing to shrink: with seed {script.seed} and these faults nothing fails")
         self._best = script
-        self._origin = script
-        self._kind = kind(report.problems[0])
+        self._original = script
+        self._signature = problem_signature(report.problems[0])
         self._report = report
         self._run = run
-        self._tell = tell
-        self._tries = tries
-        self._tried = 0
-        self._known = {str(script)}
+        self._report_progress = tell
+        self._runs_max = tries
+        self._run_count = 0
+        self._seen_scripts = {str(script)}
         tell(f"looking for a smaller script with this failure: {report.problems[0]}")
 
     def result(self) -> Script:
         steps = (
-            self._leave_out_what_comes_later,
-            self._leave_out_kinds_of_faults,
-            self._leave_out_faults,
-            self._spare_members_of_faults,
-            self._do_less_work,
-            partial(self._have_fewer, "clients"),
-            partial(self._have_fewer, "members"),
-            self._begin_sooner,
-            self._say_it_in_round_numbers,
-            self._set_as_usual,
-            self._lower_fewer_knobs,
+            self._shorten_run,
+            self._remove_fault_types,
+            self._remove_faults,
+            self._remove_hosts_from_faults,
+            self._remove_workloads,
+            partial(self._reduce_host_count, "clients"),
+            partial(self._reduce_host_count, "members"),
+            self._shift_faults_earlier,
+            self._round_times,
+            self._reset_settings_to_defaults,
+            self._remove_knobs,
         )
         before = None
-        while before != str(self._best) and self._tried < self._tries:
+        while before != str(self._best) and self._run_count < self._runs_max:
             before = str(self._best)
             for step in steps:
                 step()
-        said = next(problem for problem in self._report.problems if kind(problem) == self._kind)
-        about = f"{said}\nWhat is left of seed {self._origin.seed}, which fails in the same way."
+        said = next(problem for problem in self._report.problems if problem_signature(problem) == self._signature)
+        about = f"{said}\nWhat is left of seed {self._original.seed}, which fails in the same way."
         return replace(self._best, about=about)
 
-    def _is_enough(self, candidate: Script, what: str) -> bool:
+    def _try_candidate(self, candidate: Script, what: str) -> bool:
         """Run `candidate`, and adopt it as the best script if it fails in the same way. Return whether it did."""
         text = str(candidate)
-        if text in self._known or self._tried >= self._tries:
+        if text in self._seen_scripts or self._run_count >= self._runs_max:
             return False
-        self._known.add(text)
+        self._seen_scripts.add(text)
         try:
             candidate.check()
         except ScriptError:
             return False  # a cluster is not required to survive this script
-        self._tried += 1
+        self._run_count += 1
         report = self._run(candidate)
-        if self._kind not in map(kind, report.problems):
+        if self._signature not in map(problem_signature, report.problems):
             return False
         self._best = candidate
         self._report = report
         settings = candidate.settings
-        self._tell(
-            f"{self._tried:4} of {self._tries}: {what}: faults {len(candidate.actions)}, "
+        self._report_progress(
+            f"{self._run_count:4} of {self._runs_max}: {what}: faults {len(candidate.actions)}, "
             f"seconds {candidate.seconds:g}, members {settings.members}, clients {settings.clients}"
         )
         return True
 
     # -- removing parts ----------------------------------------------------------------------------------------------
 
-    def _leave_out_what_comes_later(self) -> None:
+    def _shorten_run(self) -> None:
         failed_at = math.ceil(self._report.seconds)
         for seconds in (failed_at, *(self._best.seconds * part for part in (0.25, 0.5, 0.75))):
             seconds = round(seconds, 1)
-            if SOON <= seconds < self._best.seconds:
+            if WARM_UP_SECONDS <= seconds < self._best.seconds:
                 kept = tuple(action for action in self._best.actions if action.at < seconds)
-                if self._is_enough(replace(self._best, seconds=seconds, actions=kept), "less time"):
+                if self._try_candidate(replace(self._best, seconds=seconds, actions=kept), "less time"):
                     break
 
-    def _leave_out_kinds_of_faults(self) -> None:
+    def _remove_fault_types(self) -> None:
         for name, _ in Counter(action.fault for action in self._best.actions).most_common():
             kept = tuple(action for action in self._best.actions if action.fault != name)
-            self._is_enough(replace(self._best, actions=kept), f"without {name}")
+            self._try_candidate(replace(self._best, actions=kept), f"without {name}")
 
-    def _leave_out_faults(self) -> None:
+    def _remove_faults(self) -> None:
         """Try removing all faults, then each half, and so on down to single faults (ddmin, Zeller and Hildebrandt)."""
         size = len(self._best.actions)
         while size:
@@ -145,67 +145,73 @@ class _Shrinking:
             while start < len(self._best.actions):
                 actions = self._best.actions
                 kept = actions[:start] + actions[start + size :]
-                if not self._is_enough(replace(self._best, actions=kept), "fewer faults"):
+                if not self._try_candidate(replace(self._best, actions=kept), "fewer faults"):
                     start += size
             size //= 2
 
-    def _spare_members_of_faults(self) -> None:
+    def _remove_hosts_from_faults(self) -> None:
         number = 0
         while number < len(self._best.actions):
-            for smaller in _less_hit(self._best.actions[number]):
+            for smaller in _variants_without_one_host(self._best.actions[number]):
                 actions = (*self._best.actions[:number], smaller, *self._best.actions[number + 1 :])
-                if self._is_enough(replace(self._best, actions=actions), "fewer hosts hit"):
+                if self._try_candidate(replace(self._best, actions=actions), "fewer hosts hit"):
                     break
             else:
                 number += 1
 
-    def _do_less_work(self) -> None:
+    def _remove_workloads(self) -> None:
         for gone in self._best.settings.work:
             work = tuple(kind for kind in self._best.settings.work if kind != gone)
-            self._is_enough(replace(self._best, settings=replace(self._best.settings, work=work)), f"without {gone}")
+            self._try_candidate(
+                replace(self._best, settings=replace(self._best.settings, work=work)), f"without {gone}"
+            )
 
-    def _lower_fewer_knobs(self) -> None:
+    def _remove_knobs(self) -> None:
         for gone in self._best.settings.knobs:
             knobs = tuple(knob for knob in self._best.settings.knobs if knob != gone)
-            self._is_enough(replace(self._best, settings=replace(self._best.settings, knobs=knobs)), f"without {gone}")
+            self._try_candidate(
+                replace(self._best, settings=replace(self._best.settings, knobs=knobs)), f"without {gone}"
+            )
 
-    def _have_fewer(self, hosts: str) -> None:
+    def _reduce_host_count(self, hosts: str) -> None:
         for count in range(1, getattr(self._best.settings, hosts)):
-            if self._is_enough(fitted(self._best, **{hosts: count}), f"fewer {hosts}"):
+            if self._try_candidate(resize_cluster(self._best, **{hosts: count}), f"fewer {hosts}"):
                 break
 
     # -- simplifying values ------------------------------------------------------------------------------------------
 
-    def _begin_sooner(self) -> None:
-        early = min((action.at for action in self._best.actions), default=0.0) - SOON
+    def _shift_faults_earlier(self) -> None:
+        early = min((action.at for action in self._best.actions), default=0.0) - WARM_UP_SECONDS
         if early > 0:
-            actions = tuple(_moved(action, lambda time: round(time - early, DIGITS)) for action in self._best.actions)
-            seconds = round(max(self._best.seconds - early, SOON), DIGITS)
-            self._is_enough(replace(self._best, actions=actions, seconds=seconds), "sooner")
+            actions = tuple(
+                _map_times(action, lambda time: round(time - early, DECIMAL_PLACES)) for action in self._best.actions
+            )
+            seconds = round(max(self._best.seconds - early, WARM_UP_SECONDS), DECIMAL_PLACES)
+            self._try_candidate(replace(self._best, actions=actions, seconds=seconds), "sooner")
 
-    def _say_it_in_round_numbers(self) -> None:
+    def _round_times(self) -> None:
         for digits in (0, 1):
-            actions = tuple(_moved(action, partial(round, ndigits=digits)) for action in self._best.actions)
+            actions = tuple(_map_times(action, partial(round, ndigits=digits)) for action in self._best.actions)
             seconds = float(math.ceil(self._best.seconds))
-            if self._is_enough(replace(self._best, actions=actions, seconds=seconds), "round numbers"):
+            if self._try_candidate(replace(self._best, actions=actions, seconds=seconds), "round numbers"):
                 break
 
-    def _set_as_usual(self) -> None:
+    def _reset_settings_to_defaults(self) -> None:
         """Try resetting all settings to their defaults at once, and otherwise each setting individually."""
-        names = [field.name for field in SETTINGS.values() if field.name not in LEAST]
+        names = [field.name for field in SETTINGS.values() if field.name not in MINIMIZED_SETTINGS]
         for group in (names, *([name] for name in names)):
-            usual = {name: getattr(USUAL, name) for name in group}
+            usual = {name: getattr(DEFAULT_SETTINGS, name) for name in group}
             settings = replace(self._best.settings, **usual)
-            if self._is_enough(replace(self._best, settings=settings), "usual settings") and group is names:
+            if self._try_candidate(replace(self._best, settings=settings), "usual settings") and group is names:
                 break
 
 
-def _moved(action: Action, move: Callable[[float], float]) -> Action:
+def _map_times(action: Action, move: Callable[[float], float]) -> Action:
     """Return a copy of `action` with `move` applied to its start and end times."""
     return replace(action, at=move(action.at), until=None if action.until is None else move(action.until))
 
 
-def _less_hit(action: Action) -> Iterator[Action]:
+def _variants_without_one_host(action: Action) -> Iterator[Action]:
     """Yield every copy of `action` that has one host removed from one of its host lists."""
     for name, value in action.arguments.items():
         if isinstance(value, tuple) and len(value) > 1:
@@ -214,20 +220,22 @@ def _less_hit(action: Action) -> Iterator[Action]:
                 yield replace(action, arguments={**action.arguments, name: rest})
 
 
-def fitted(script: Script, **hosts: Any) -> Script:
+def resize_cluster(script: Script, **hosts: Any) -> Script:
     """Return a copy of `script` with a new number of `members` or `clients`, without the faults on removed hosts."""
     settings = replace(script.settings, **hosts)
-    there = {name for names in names_of(settings) for name in names}
-    there |= {str(action.arguments["member"]) for action in script.actions if FAULTS[action.fault].brings}
-    return replace(script, settings=settings, actions=tuple(_fitted(script.actions, there)))
+    remaining_hosts = {name for names in initial_host_names(settings) for name in names}
+    remaining_hosts |= {
+        str(action.arguments["member"]) for action in script.actions if FAULTS[action.fault].may_add_member
+    }
+    return replace(script, settings=settings, actions=tuple(_restrict_to_hosts(script.actions, remaining_hosts)))
 
 
-def _fitted(actions: Sequence[Action], there: Iterable[str]) -> Iterator[Action]:
+def _restrict_to_hosts(actions: Sequence[Action], remaining_hosts: Iterable[str]) -> Iterator[Action]:
     for action in actions:
-        arguments: dict[str, Value] = {
-            name: tuple(host for host in value if host in there) if isinstance(value, tuple) else value
+        arguments: dict[str, ArgumentValue] = {
+            name: tuple(host for host in value if host in remaining_hosts) if isinstance(value, tuple) else value
             for name, value in action.arguments.items()
         }
         hosts = [value for name, value in arguments.items() if name != "kind"]
-        if all(value in there if isinstance(value, str) else value != () for value in hosts):
+        if all(value in remaining_hosts if isinstance(value, str) else value != () for value in hosts):
             yield replace(action, arguments=arguments)

@@ -9,16 +9,24 @@ from functools import partial
 from random import Random
 
 from copycat.collections import DistributedCache
-from copycat.collections.cache import ENTRY_BYTES
+from copycat.collections.cache import ENTRY_OVERHEAD_BYTES
 from copycat.errors import NotYetSupportedError
 from copycat.handle import Copycat
 from copycat.testing.history import UNSTATED, History, Operation
 from copycat.testing.linearizability import IMPOSSIBLE, Impossible, Model
-from copycat_trials.workload.work import CALL_SECONDS, EXACT, Check, Work, breaches_seen, checked, linearizable
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    LINEARIZABLE_LEVELS,
+    CheckResult,
+    ResourceWorkload,
+    check_linearizable,
+    make_check_result,
+    reported_violations,
+)
 
-KEYS = 6
-LIMIT_BYTES = 3 * (ENTRY_BYTES + 20)  # enough for about half of the keys
-LEFT = "acd"
+KEY_COUNT = 6
+LIMIT_BYTES = 3 * (ENTRY_OVERHEAD_BYTES + 20)  # enough for about half of the keys
+EXPECTED_FINAL_KEYS = "acd"
 
 
 class CacheModel(Model[str | None]):
@@ -52,48 +60,50 @@ class CacheModel(Model[str | None]):
         return operation.result if operation.result in (None, state) else IMPOSSIBLE
 
 
-class CacheWork(Work):
+class CacheWorkload(ResourceWorkload):
     """A workload in which every client writes, touches and reads more keys than the cache can hold."""
 
     path = "cache"
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        cache: DistributedCache[str, str] | None = await self.create_later(
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        cache: DistributedCache[str, str] | None = await self.create_when_supported(
             client, self.path, DistributedCache[str, str]
         )
         if cache is None:
             return
-        await self.insist(partial(cache.set_limit, LIMIT_BYTES))
+        await self.retry_until_success(partial(cache.set_limit, LIMIT_BYTES))
         caller = self.recorder.caller(self.path)
         number = 0
 
-        async def act() -> None:
+        async def run_step() -> None:
             nonlocal number
             number += 1
-            key = f"k{chooser.randrange(KEYS)}"
+            key = f"k{rng.randrange(KEY_COUNT)}"
             value = f"{name}-{number}"
-            match chooser.choice(("put", "put", "add", "get", "get", "touch", "remove")):
+            match rng.choice(("put", "put", "add", "get", "get", "touch", "remove")):
                 case "put":
-                    ttl = chooser.choice((None, None, 1.0))
-                    put = partial(cache.put, key, value, ttl=ttl, timeout=CALL_SECONDS)
+                    ttl = rng.choice((None, None, 1.0))
+                    put = partial(cache.put, key, value, ttl=ttl, timeout=CALL_TIMEOUT_SECONDS)
                     await caller.record("put", put, key=key, value=value, result=lambda _: None)
                 case "get":
-                    get = partial(cache.get, key, consistency=chooser.choice(EXACT), timeout=CALL_SECONDS)
+                    get = partial(
+                        cache.get, key, consistency=rng.choice(LINEARIZABLE_LEVELS), timeout=CALL_TIMEOUT_SECONDS
+                    )
                     await caller.record("get", get, key=key)
                 case "add":
-                    add = partial(cache.put_if_absent, key, value, timeout=CALL_SECONDS)
+                    add = partial(cache.put_if_absent, key, value, timeout=CALL_TIMEOUT_SECONDS)
                     await caller.record("add", add, key=key, value=value)
                 case "touch":
-                    await cache.touch(key, timeout=CALL_SECONDS)
+                    await cache.touch(key, timeout=CALL_TIMEOUT_SECONDS)
                 case _:
-                    remove = partial(cache.remove, key, timeout=CALL_SECONDS)
+                    remove = partial(cache.remove, key, timeout=CALL_TIMEOUT_SECONDS)
                     await caller.record("remove", remove, key=key, result=lambda _: None)
 
-        await self.repeat(chooser, lambda _: self.counted(act))
+        await self.repeat(rng, lambda _: self.call_and_count(run_step))
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         """Write four entries to a cache that holds three, and check the eviction in the cache and in a mirror."""
-        if not self.is_there:
+        if not self.is_resource_created:
             return
         cache: DistributedCache[str, str] = await client.create(f"{self.path}/last", DistributedCache[str, str])
         await cache.set_limit(LIMIT_BYTES)
@@ -101,27 +111,29 @@ class CacheWork(Work):
             await cache.put(key, "")
         try:
             async with cache.mirror() as local:
-                await self._fill(cache)
+                await self._force_eviction(cache)
                 await local.reached()
                 copy = sorted(local)
         except NotYetSupportedError:
-            await self._fill(cache)
-            copy = [*LEFT]
+            await self._force_eviction(cache)
+            copy = [*EXPECTED_FINAL_KEYS]
         left = list(await cache.get_many("abcd"[at] for at in range(4)))
-        if left != [*LEFT]:
-            self.report(f"10: b was least recently used and should have been evicted, but the keys are: {left}")
-        if copy != [*LEFT]:
-            self.report(f"38: b should have been evicted, but the mirror has: {copy}")
+        if left != [*EXPECTED_FINAL_KEYS]:
+            self.report_violation(
+                f"10: b was least recently used and should have been evicted, but the keys are: {left}"
+            )
+        if copy != [*EXPECTED_FINAL_KEYS]:
+            self.report_violation(f"38: b should have been evicted, but the mirror has: {copy}")
 
-    async def _fill(self, cache: DistributedCache[str, str]) -> None:
+    async def _force_eviction(self, cache: DistributedCache[str, str]) -> None:
         await cache.put("c", "")
         await cache.touch("a")
         await cache.put("d", "")
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        entries = linearizable(history, cls.path, CacheModel(), "10")
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        entries = check_linearizable(history, cls.path, CacheModel(), "10")
         yield entries
-        yield checked(
-            f"{cls.path}: what was used longest ago makes room", entries.checked, breaches_seen(history, cls.path)
+        yield make_check_result(
+            f"{cls.path}: what was used longest ago makes room", entries.checked, reported_violations(history, cls.path)
         )

@@ -23,7 +23,7 @@ from copycat.coordination import (
     Term,
     hold_all,
 )
-from copycat.coordination.claims import Claimant, Grant
+from copycat.coordination.claims import Grant, LockRequester
 from copycat.coordination.scope import HeldScope
 from copycat.coordination.semaphore import LIMIT_MAX
 from copycat.errors import LostError
@@ -32,12 +32,20 @@ from copycat.testing.history import History
 from copycat.testing.linearizability import Model
 from copycat.testing.models import LockModel, SemaphoreModel
 from copycat.testing.recorder import Caller
-from copycat_trials.workload.work import JUDGE, Check, HoldingNotes, Site, Work, judge_holders, linearizable
+from copycat_trials.workload.work import (
+    FINAL_READER,
+    CheckResult,
+    HoldRecorder,
+    ResourceWorkload,
+    WorkloadContext,
+    check_linearizable,
+    check_mutual_exclusion,
+)
 
-CONCLUDE_SECONDS = 60.0  # longer than any session timeout
+FINAL_ACQUIRE_TIMEOUT_SECONDS = 60.0  # longer than any session timeout
 
 
-class ClaimWork(Work):
+class ExclusionWorkload(ResourceWorkload):
     """The base of workloads in which every client repeatedly acquires, uses and releases a lock-like resource.
 
     Attributes:
@@ -49,41 +57,41 @@ class ClaimWork(Work):
         is_shared: Whether several clients may hold the resource at once.
     """
 
-    kind: ClassVar[type[Claimant]]
-    rule: ClassVar[str]
-    uses: ClassVar[tuple[int, ...]]
+    resource_class: ClassVar[type[LockRequester]]
+    invariant: ClassVar[str]
+    use_counts: ClassVar[tuple[int, ...]]
     model: ClassVar[type[Model[Any]]] = LockModel
-    everything: ClassVar[Any] = None
+    largest_request: ClassVar[Any] = None
     is_shared: ClassVar[bool] = False
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self.holding = HoldingNotes(site.recorder, self.path)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self.hold_recorder = HoldRecorder(context.recorder, self.path)
 
-    def ask(self, chooser: Random) -> Any:
+    def choose_request(self, rng: Random) -> Any:
         """Choose the argument of the next acquisition, or return None if the resource takes no argument."""
-        return self.everything
+        return self.largest_request
 
-    def share(self, ask: Any) -> tuple[int, int]:
+    def permits_and_limit(self, ask: Any) -> tuple[int, int]:
         """Return the number of permits that a request takes, and the total number of permits."""
         return 1, 1
 
-    def scope(self, claimant: Any, timeout: float, ask: Any) -> HeldScope[Any]:
+    def hold_scope(self, claimant: Any, timeout: float, ask: Any) -> HeldScope[Any]:
         """Return a context manager that acquires and holds the resource."""
         raise NotImplementedError
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        handle = self.each_era(client, self.path, self.kind)
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        handle = self.era_resource_getter(client, self.path, self.resource_class)
         if await handle() is None:
             return  # a member never supported this resource type
         caller, loss = self.recorder.caller(), self.recorder.caller()
 
-        async def act() -> None:
-            await self.act(name, await handle(), chooser, caller, loss)
+        async def run_step() -> None:
+            await self.acquire_and_hold(name, await handle(), rng, caller, loss)
 
-        await self.repeat(chooser, lambda _: self.counted(act))
+        await self.repeat(rng, lambda _: self.call_and_count(run_step))
 
-    async def act(self, name: str, claimant: Any, chooser: Random, caller: Caller, loss: Caller) -> None:
+    async def acquire_and_hold(self, name: str, claimant: Any, rng: Random, caller: Caller, loss: Caller) -> None:
         """Acquire, use and release the resource once.
 
         Args:
@@ -92,14 +100,14 @@ class ClaimWork(Work):
         record = partial(caller.record, resource=claimant.path)
         try:
             async with AsyncExitStack() as scopes:
-                ask = self.ask(chooser)
-                enter = partial(scopes.enter_async_context, self.scope(claimant, chooser.uniform(1, 15), ask))
+                ask = self.choose_request(rng)
+                enter = partial(scopes.enter_async_context, self.hold_scope(claimant, rng.uniform(1, 15), ask))
                 grant: Grant = await record("lock", enter, value=ask, result=lambda grant: grant.token)
                 loss.invoke("lost", value=grant.token, resource=claimant.path)
                 was_held = False
                 try:
-                    await self.hold(name, claimant, grant, ask, chooser)
-                    if chooser.random() < 0.5:  # release explicitly, because the context manager reports no result
+                    await self.hold(name, claimant, grant, ask, rng)
+                    if rng.random() < 0.5:  # release explicitly, because the context manager reports no result
                         give_back = partial(claimant.release, grant)
                         was_held = await record("unlock", give_back, value=grant.token)
                 finally:
@@ -110,60 +118,62 @@ class ClaimWork(Work):
         except LostError:
             pass
 
-    async def hold(self, name: str, claimant: Any, grant: Grant, ask: Any, chooser: Random) -> None:
+    async def hold(self, name: str, claimant: Any, grant: Grant, ask: Any, rng: Random) -> None:
         """Verify and record a random number of times that the grant is still held. Raise if it has been lost."""
-        share, limit = self.share(ask)
-        use = partial(self.holding.use, name, grant, thing=claimant.path, share=share, limit=limit)
-        self.holding.grant(name, grant.token, thing=claimant.path)
-        for _ in range(chooser.choice(self.uses)):
+        share, limit = self.permits_and_limit(ask)
+        use = partial(self.hold_recorder.record_use, name, grant, thing=claimant.path, share=share, limit=limit)
+        self.hold_recorder.record_grant(name, grant.token, thing=claimant.path)
+        for _ in range(rng.choice(self.use_counts)):
             if not use():
                 grant.check()  # raises
-            await asyncio.sleep(chooser.uniform(0, self.site.stay))
+            await asyncio.sleep(rng.uniform(0, self.context.hold_interval))
         use()
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         """Acquire each era's resource, to check that no departed client still holds it (invariant 20)."""
-        for path in self.paths(self.path):
-            scope = self.scope(await client.create(path, self.kind), CONCLUDE_SECONDS, self.everything)
+        for path in self.era_paths(self.path):
+            scope = self.hold_scope(
+                await client.create(path, self.resource_class), FINAL_ACQUIRE_TIMEOUT_SECONDS, self.largest_request
+            )
             async with AsyncExitStack() as scopes:
                 enter, record = partial(scopes.enter_async_context, scope), self.recorder.caller(path).record
-                grant: Grant = await record("lock", enter, value=self.everything, result=lambda grant: grant.token)
-                self.holding.grant(JUDGE, grant.token, thing=path)
+                grant: Grant = await record("lock", enter, value=self.largest_request, result=lambda grant: grant.token)
+                self.hold_recorder.record_grant(FINAL_READER, grant.token, thing=path)
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        yield linearizable(history, cls.path, cls.model(), cls.rule)
-        yield judge_holders(history, cls.path, cls.rule, is_shared=cls.is_shared)
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        yield check_linearizable(history, cls.path, cls.model(), cls.invariant)
+        yield check_mutual_exclusion(history, cls.path, cls.invariant, is_shared=cls.is_shared)
 
 
-class LockWork(ClaimWork):
+class LockWorkload(ExclusionWorkload):
     """A workload in which all clients compete for one lock."""
 
     path = "lock"
-    kind = DistributedLock
-    rule = "21"
-    uses = (1, 2, 10, 40)
+    resource_class = DistributedLock
+    invariant = "21"
+    use_counts = (1, 2, 10, 40)
 
-    def scope(self, claimant: DistributedLock, timeout: float, ask: None) -> HeldScope[HeldLock]:
+    def hold_scope(self, claimant: DistributedLock, timeout: float, ask: None) -> HeldScope[HeldLock]:
         return claimant.hold(timeout=timeout)
 
 
-class ElectionWork(ClaimWork):
+class ElectionWorkload(ExclusionWorkload):
     """A workload in which every client campaigns in a leader election, through a context manager or a listener."""
 
     path = "election"
-    kind = DistributedLeaderElection
-    rule = "22"
-    uses = (1, 2, 10)
+    resource_class = DistributedLeaderElection
+    invariant = "22"
+    use_counts = (1, 2, 10)
 
-    def scope(self, claimant: DistributedLeaderElection, timeout: float, ask: None) -> HeldScope[Term]:
+    def hold_scope(self, claimant: DistributedLeaderElection, timeout: float, ask: None) -> HeldScope[Term]:
         return claimant.lead(timeout=timeout)
 
-    async def act(self, name: str, claimant: Any, chooser: Random, caller: Caller, loss: Caller) -> None:
-        if chooser.random() < 0.3:
-            await self._listen(name, claimant, chooser.uniform(0, 5))
+    async def acquire_and_hold(self, name: str, claimant: Any, rng: Random, caller: Caller, loss: Caller) -> None:
+        if rng.random() < 0.3:
+            await self._listen(name, claimant, rng.uniform(0, 5))
         else:
-            await super().act(name, claimant, chooser, caller, loss)
+            await super().acquire_and_hold(name, claimant, rng, caller, loss)
 
     async def _listen(self, name: str, election: DistributedLeaderElection, seconds: float) -> None:
         leading = 0  # the epoch in which this client leads, or 0
@@ -171,14 +181,14 @@ class ElectionWork(ClaimWork):
         def won(epoch: int) -> None:
             nonlocal leading
             if leading:
-                self.report(f"22: {name} was elected in {epoch} and has not heard of losing {leading}")
+                self.report_violation(f"22: {name} was elected in {epoch} and has not heard of losing {leading}")
             leading = epoch
-            self.holding.grant(name, epoch, thing=election.path)
+            self.hold_recorder.record_grant(name, epoch, thing=election.path)
 
         def lost(epoch: int) -> None:
             nonlocal leading
             if epoch != leading:
-                self.report(f"22: {name} lost {epoch} while it led in {leading}")
+                self.report_violation(f"22: {name} lost {epoch} while it led in {leading}")
             leading = 0
 
         listener = await election.on_election(won, on_lost=lost)
@@ -190,52 +200,52 @@ class ElectionWork(ClaimWork):
 
 # -- several holders at a time -----------------------------------------------------------------------------------------
 
-Ask = tuple[int, int]  # permits, and their limit
+PermitRequest = tuple[int, int]  # permits, and their limit
 
 
-class PermitWork(ClaimWork):
+class SemaphoreWorkload(ExclusionWorkload):
     """A workload in which every client acquires a random number of a semaphore's permits."""
 
     path = "permits"
-    kind: ClassVar[type[Claimant]] = DistributedSemaphore
-    rule = "21"
-    uses = (1, 2, 10, 40)
+    resource_class: ClassVar[type[LockRequester]] = DistributedSemaphore
+    invariant = "21"
+    use_counts = (1, 2, 10, 40)
     model = SemaphoreModel
-    everything: ClassVar[Ask] = (3, 3)
+    largest_request: ClassVar[PermitRequest] = (3, 3)
     is_shared = True
 
     async def create(self, client: Copycat, path: str, kind: Any) -> Any:
-        return await self.create_later(client, path, kind)
+        return await self.create_when_supported(client, path, kind)
 
-    async def conclude(self, client: Copycat) -> None:
-        if self.is_there:
-            await super().conclude(client)
+    async def read_final_state(self, client: Copycat) -> None:
+        if self.is_resource_created:
+            await super().read_final_state(client)
 
-    def ask(self, chooser: Random) -> Ask:
-        permits, limit = self.everything
-        return chooser.randint(1, permits), limit
+    def choose_request(self, rng: Random) -> PermitRequest:
+        permits, limit = self.largest_request
+        return rng.randint(1, permits), limit
 
-    def share(self, ask: Ask) -> Ask:
+    def permits_and_limit(self, ask: PermitRequest) -> PermitRequest:
         return ask
 
-    def scope(self, claimant: Any, timeout: float, ask: Ask) -> HeldScope[Any]:
+    def hold_scope(self, claimant: Any, timeout: float, ask: PermitRequest) -> HeldScope[Any]:
         permits, limit = ask
         scope: HeldScope[Any] = claimant.hold(permits=permits, limit=limit, timeout=timeout)
         return scope
 
 
-class ReadWriteWork(PermitWork):
+class ReadWriteWorkload(SemaphoreWorkload):
     """A workload in which every client acquires a read-write lock, usually for reading."""
 
     path = "rules"
-    kind = DistributedReadWriteLock
-    everything = (LIMIT_MAX, LIMIT_MAX)
+    resource_class = DistributedReadWriteLock
+    largest_request = (LIMIT_MAX, LIMIT_MAX)
 
-    def ask(self, chooser: Random) -> Ask:
-        return chooser.choice(((1, LIMIT_MAX), (1, LIMIT_MAX), self.everything))
+    def choose_request(self, rng: Random) -> PermitRequest:
+        return rng.choice(((1, LIMIT_MAX), (1, LIMIT_MAX), self.largest_request))
 
-    def scope(self, claimant: Any, timeout: float, ask: Ask) -> HeldScope[Any]:
-        enter = claimant.write if ask == self.everything else claimant.read
+    def hold_scope(self, claimant: Any, timeout: float, ask: PermitRequest) -> HeldScope[Any]:
+        enter = claimant.write if ask == self.largest_request else claimant.read
         scope: HeldScope[Any] = enter(timeout=timeout)
         return scope
 
@@ -245,49 +255,49 @@ class ReadWriteWork(PermitWork):
 ACCOUNTS: Final = ("ann", "bob", "cid")
 
 
-class LocksWork(Work):
+class KeyedLocksWorkload(ResourceWorkload):
     """A workload in which every client locks one or two accounts at a time, using DistributedLocks."""
 
     path = "accounts"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._holding = HoldingNotes(site.recorder, self.path)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._hold_recorder = HoldRecorder(context.recorder, self.path)
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        locks: DistributedLocks[str] | None = await self.create_later(client, self.path, DistributedLocks[str])
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        locks: DistributedLocks[str] | None = await self.create_when_supported(client, self.path, DistributedLocks[str])
         if locks is None:
             return
 
-        async def act() -> None:
-            accounts = chooser.sample(ACCOUNTS, chooser.choice((1, 2, 2)))
-            lease = chooser.choice((None, None, 1.5))
-            scopes = [locks.hold(account, timeout=chooser.uniform(1, 15), lease=lease) for account in accounts]
+        async def run_step() -> None:
+            accounts = rng.sample(ACCOUNTS, rng.choice((1, 2, 2)))
+            lease = rng.choice((None, None, 1.5))
+            scopes = [locks.hold(account, timeout=rng.uniform(1, 15), lease=lease) for account in accounts]
             try:
                 async with hold_all(*scopes) as held:
-                    await self._hold(name, dict(zip(accounts, held, strict=True)), chooser)
+                    await self._hold(name, dict(zip(accounts, held, strict=True)), rng)
             except LostError:
                 pass
 
-        await self.repeat(chooser, lambda _: self.counted(act))
+        await self.repeat(rng, lambda _: self.call_and_count(run_step))
 
-    async def _hold(self, name: str, held: dict[str, HeldLock], chooser: Random) -> None:
+    async def _hold(self, name: str, held: dict[str, HeldLock], rng: Random) -> None:
         for account, grant in held.items():
-            self._holding.grant(name, grant.token, thing=account)
-        for _ in range(chooser.choice((1, 2, 10))):
+            self._hold_recorder.record_grant(name, grant.token, thing=account)
+        for _ in range(rng.choice((1, 2, 10))):
             for account, grant in held.items():
-                if not self._holding.use(name, grant, thing=account):
+                if not self._hold_recorder.record_use(name, grant, thing=account):
                     grant.check()  # raises
-            await asyncio.sleep(chooser.uniform(0, 0.5))
+            await asyncio.sleep(rng.uniform(0, 0.5))
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         """Lock all accounts, to check that no departed client still holds one (invariant 20)."""
-        if self.is_there:
+        if self.is_resource_created:
             locks: DistributedLocks[str] = await client.create(self.path, DistributedLocks[str])
-            async with hold_all(*map(locks.hold, ACCOUNTS), timeout=CONCLUDE_SECONDS) as held:
+            async with hold_all(*map(locks.hold, ACCOUNTS), timeout=FINAL_ACQUIRE_TIMEOUT_SECONDS) as held:
                 for account, grant in zip(ACCOUNTS, held, strict=True):
-                    self._holding.grant(JUDGE, grant.token, thing=account)
+                    self._hold_recorder.record_grant(FINAL_READER, grant.token, thing=account)
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        yield judge_holders(history, cls.path, "21")
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        yield check_mutual_exclusion(history, cls.path, "21")

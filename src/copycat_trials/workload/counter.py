@@ -12,20 +12,26 @@ from copycat.collections import DistributedMap
 from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat.testing.models import CounterModel
-from copycat_trials.workload.work import CALL_SECONDS, EXACT, Check, Work, linearizable
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    LINEARIZABLE_LEVELS,
+    CheckResult,
+    ResourceWorkload,
+    check_linearizable,
+)
 
 MAP_PATH = "numbers"
 KEY = "visits"
-PATIENCE_SECONDS = 2.0  # short, because no other client may be left to change the counter
+WAIT_TIMEOUT_SECONDS = 2.0  # short, because no other client may be left to change the counter
 
 
-class CounterWork(Work):
+class CounterWorkload(ResourceWorkload):
     """A workload in which every client adds to a counter, reads it, and waits for it to reach certain values."""
 
     path = "count"
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        counter: DistributedCounter | None = await self.create_later(client, self.path, DistributedCounter)
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        counter: DistributedCounter | None = await self.create_when_supported(client, self.path, DistributedCounter)
         if counter is None:
             return
         numbers: DistributedMap[str, int] = await self.create(client, MAP_PATH, DistributedMap[str, int])
@@ -35,28 +41,30 @@ class CounterWork(Work):
         if hasattr(numbers, "add"):  # maps in earlier releases lack `add`
             steps.append("add to a key")
 
-        async def act() -> None:
-            number = chooser.randint(-2, 5)
-            timeout = CALL_SECONDS
-            match chooser.choice(steps):
+        async def run_step() -> None:
+            number = rng.randint(-2, 5)
+            timeout = CALL_TIMEOUT_SECONDS
+            match rng.choice(steps):
                 case "add to a key":
                     await other.record("add", partial(numbers.add, KEY, number, timeout=timeout), value=number)
                 case "read a key":
-                    level = chooser.choice(EXACT)
+                    level = rng.choice(LINEARIZABLE_LEVELS)
                     read = partial(numbers.get_or_default, KEY, 0, consistency=level, timeout=timeout)
                     await other.record("get", read)
                 case "get":
-                    await caller.record("get", partial(counter.get, consistency=chooser.choice(EXACT), timeout=timeout))
+                    await caller.record(
+                        "get", partial(counter.get, consistency=rng.choice(LINEARIZABLE_LEVELS), timeout=timeout)
+                    )
                 case "wait":
-                    wait = partial(counter.wait_for, lambda found: found % 3 == 0, timeout=PATIENCE_SECONDS)
+                    wait = partial(counter.wait_for, lambda found: found % 3 == 0, timeout=WAIT_TIMEOUT_SECONDS)
                     await caller.record("get", wait)
                 case verb:
                     await caller.record(verb, partial(getattr(counter, verb), number, timeout=timeout), value=number)
 
-        await self.repeat(chooser, lambda _: self.counted(act))
+        await self.repeat(rng, lambda _: self.call_and_count(run_step))
 
-    async def conclude(self, client: Copycat) -> None:
-        if not self.is_there:
+    async def read_final_state(self, client: Copycat) -> None:
+        if not self.is_resource_created:
             return
         counter: DistributedCounter = await client.create(self.path, DistributedCounter)
         await self.recorder.caller(self.path).record("get", counter.get)
@@ -64,6 +72,6 @@ class CounterWork(Work):
         await self.recorder.caller(MAP_PATH).record("get", partial(numbers.get_or_default, KEY, 0))
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
         for path in (cls.path, MAP_PATH):
-            yield linearizable(history, path, CounterModel(), "10")
+            yield check_linearizable(history, path, CounterModel(), "10")

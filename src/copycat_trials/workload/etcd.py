@@ -14,7 +14,7 @@ from typing import Any
 
 from copycat.errors import ClosedError, CopycatError
 from copycat.etcd.messages import (
-    EVERYTHING,
+    UNBOUNDED_RANGE_END,
     Compare,
     CompareTarget,
     DeleteRangeRequest,
@@ -29,85 +29,89 @@ from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat.testing.models import EtcdModel
 from copycat.testing.recorder import Caller
-from copycat.testing.simulator.cluster import EXPIRY_SHARE_MIN
+from copycat.testing.simulator.cluster import SESSION_TIMEOUT_FRACTION_MIN
 from copycat_trials.workload.work import (
-    CALL_SECONDS,
-    EXACT,
+    CALL_TIMEOUT_SECONDS,
+    LINEARIZABLE_LEVELS,
     RETRY_SECONDS,
-    Check,
-    Site,
-    Work,
-    breaches_seen,
-    checked,
-    linearizable,
-    notes,
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    check_linearizable,
+    find_notes,
+    make_check_result,
+    reported_violations,
 )
 
-CHANGE = "change"
-LEFT = "left"
-KEYS = 4
-LAST = b"the last"  # the key of the final change, which all watchers wait for
+CHANGE_NOTE = "change"
+FINAL_RECORDS_NOTE = "left"
+KEY_COUNT = 4
+FINAL_KEY = b"the last"  # the key of the final change, which all watchers wait for
 LEASE_SECONDS = 3
-KEPT = 5_000  # more than any watcher falls behind
-ALL = RangeRequest(EVERYTHING, EVERYTHING)
+RETAINED_REVISIONS = 5_000  # more than any watcher falls behind
+ALL_KEYS_REQUEST = RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END)
 
 Change = tuple[str, str | None, str | None]
 """A key, and the `repr` of its record before and after a change. None means that there was no record."""
 
 
-class EtcdWork(Work):
+class EtcdWorkload(ResourceWorkload):
     """A workload in which every client reads and writes the same few etcd keys, sometimes with a lease."""
 
     path = "etcd"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._latest: dict[str, KeyEvent] = {}
-        self._leases = 0
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._latest_by_client: dict[str, KeyEvent] = {}
+        self._lease_count = 0
         self._is_last_written = False
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        store: EtcdStore | None = await self.create_later(client, self.path, EtcdStore)
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        store: EtcdStore | None = await self.create_when_supported(client, self.path, EtcdStore)
         if store is None:
             return
-        self.ground.run_on(name, self._follow(name, store))
-        self.ground.run_on(name, self._keep(store))
+        self.environment.run_on(name, self._watch_changes(name, store))
+        self.environment.run_on(name, self._set_history_retention(store))
         caller = self.recorder.caller(self.path)
         number = 0
 
-        async def act() -> None:
+        async def run_step() -> None:
             nonlocal number
             number += 1
-            key = b"k%d" % chooser.randrange(KEYS)
+            key = b"k%d" % rng.randrange(KEY_COUNT)
             value = f"{name}-{number}"
-            match chooser.choice(("put", "put", "put", "get", "cas", "remove", "clear", "lease")):
+            match rng.choice(("put", "put", "put", "get", "cas", "remove", "clear", "lease")):
                 case "put":
                     await self._write(store, caller, key, value, 0)
                 case "get":
-                    await self._read(store, caller, chooser)
+                    await self._read(store, caller, rng)
                 case "cas":
-                    found = {kv.key: kv.mod_revision for kv in (await self._read(store, caller, chooser)).kvs}
+                    found = {kv.key: kv.mod_revision for kv in (await self._read(store, caller, rng)).kvs}
                     await self._write(store, caller, key, value, 0, found.get(key, 0))
                 case "remove" | "clear" as verb:
-                    range_end = b"" if verb == "remove" else EVERYTHING
-                    remove = partial(store.delete_range, DeleteRangeRequest(key, range_end), timeout=CALL_SECONDS)
+                    range_end = b"" if verb == "remove" else UNBOUNDED_RANGE_END
+                    remove = partial(
+                        store.delete_range, DeleteRangeRequest(key, range_end), timeout=CALL_TIMEOUT_SECONDS
+                    )
                     await caller.record(verb, remove, key=key, result=lambda it: [it.revision, it.deleted > 0])
                 case "lease":
-                    await self._hold(store, caller, key, value, chooser)
+                    await self._write_with_lease(store, caller, key, value, rng)
 
-        await self.repeat(chooser, lambda _: self.counted(act))
+        await self.repeat(rng, lambda _: self.call_and_count(run_step))
 
-    async def _keep(self, store: EtcdStore) -> None:
+    async def _set_history_retention(self, store: EtcdStore) -> None:
         """Set how many revisions the store retains, as members do when they start."""
         with suppress(CopycatError, TimeoutError):  # earlier releases do not support this
-            await store.keep(KEPT, timeout=CALL_SECONDS)
+            await store.set_history_length(RETAINED_REVISIONS, timeout=CALL_TIMEOUT_SECONDS)
 
-    async def _read(self, store: EtcdStore, caller: Caller, chooser: Random) -> RangeResponse:
-        def shown(found: RangeResponse) -> list[Any]:
+    async def _read(self, store: EtcdStore, caller: Caller, rng: Random) -> RangeResponse:
+        def to_history_value(found: RangeResponse) -> list[Any]:
             return [found.revision, sorted([kv.key, kv.value.decode(), kv.mod_revision, kv.lease] for kv in found.kvs)]
 
-        get = partial(store.range, ALL, consistency=chooser.choice(EXACT), timeout=CALL_SECONDS)
-        return await caller.record("get", get, result=shown)
+        get = partial(
+            store.range, ALL_KEYS_REQUEST, consistency=rng.choice(LINEARIZABLE_LEVELS), timeout=CALL_TIMEOUT_SECONDS
+        )
+        return await caller.record("get", get, result=to_history_value)
 
     async def _write(
         self, store: EtcdStore, caller: Caller, key: bytes, value: str, lease: int, put_at: int | None = None
@@ -121,60 +125,60 @@ class EtcdWork(Work):
         request = TxnRequest(compare, (PutRequest(key, value.encode(), lease),))
         answer = await caller.record(
             "put" if put_at is None else "cas",
-            partial(store.txn, request, timeout=CALL_SECONDS),
+            partial(store.txn, request, timeout=CALL_TIMEOUT_SECONDS),
             key=key,
             value=[value, lease] if put_at is None else [put_at, value, lease],
             result=lambda done: [done.revision, done.succeeded],
         )
         return answer.succeeded
 
-    async def _hold(self, store: EtcdStore, caller: Caller, key: bytes, value: str, chooser: Random) -> None:
+    async def _write_with_lease(self, store: EtcdStore, caller: Caller, key: bytes, value: str, rng: Random) -> None:
         """Create a key with a lease, as an etcd election does, and check that the lease does not expire early."""
-        self._leases += 1
-        lease = self._leases
+        self._lease_count += 1
+        lease = self._lease_count
         end = self.recorder.caller(self.path)
         end.invoke("lapse", value=lease)
         try:
-            promised = self._end_of_a_lease()
-            await store.grant_lease(lease, LEASE_SECONDS, timeout=CALL_SECONDS)
-            if await self._write(store, caller, key, value, lease, 0) and chooser.random() < 0.7:
-                await asyncio.sleep(LEASE_SECONDS * chooser.random())
-                again = self._end_of_a_lease()
-                if (await store.keep_lease_alive(lease, timeout=CALL_SECONDS)).ttl:
+            promised = self._earliest_lease_expiry()
+            await store.grant_lease(lease, LEASE_SECONDS, timeout=CALL_TIMEOUT_SECONDS)
+            if await self._write(store, caller, key, value, lease, 0) and rng.random() < 0.7:
+                await asyncio.sleep(LEASE_SECONDS * rng.random())
+                again = self._earliest_lease_expiry()
+                if (await store.keep_lease_alive(lease, timeout=CALL_TIMEOUT_SECONDS)).ttl:
                     promised = again
-                await asyncio.sleep(LEASE_SECONDS * chooser.random())
-                left = await store.lease_time_to_live(lease, timeout=CALL_SECONDS)
-                early = promised - self.ground.now
+                await asyncio.sleep(LEASE_SECONDS * rng.random())
+                left = await store.lease_time_to_live(lease, timeout=CALL_TIMEOUT_SECONDS)
+                early = promised - self.environment.now
                 if left.ttl < 0 < early:
-                    self.report(f"23: lease {lease} was over {early:.3f} s early")
+                    self.report_violation(f"23: lease {lease} was over {early:.3f} s early")
         finally:
             end.info("it ends by itself")
 
-    def _end_of_a_lease(self) -> float:
+    def _earliest_lease_expiry(self) -> float:
         """Return the earliest true time at which a lease that starts now may expire, allowing for clock drift."""
-        return self.ground.now + LEASE_SECONDS * EXPIRY_SHARE_MIN
+        return self.environment.now + LEASE_SECONDS * SESSION_TIMEOUT_FRACTION_MIN
 
-    async def _follow(self, name: str, store: EtcdStore) -> None:
+    async def _watch_changes(self, name: str, store: EtcdStore) -> None:
         """Record every change to the store until the final key, resuming from the last revision after errors."""
         latest: KeyEvent | None = None
         while True:
             try:
                 async for _, events in store.follow(latest.kv.mod_revision if latest is not None else 1):
                     for latest in events:
-                        self._latest[name] = latest
+                        self._latest_by_client[name] = latest
                         before = None if latest.prev_kv is None else repr(latest.prev_kv)
                         after = None if latest.is_delete else repr(latest.kv)
-                        self.note(CHANGE, [name, latest.kv.key.decode(), before, after])
-                    if latest is not None and latest.kv.key == LAST:
+                        self.record_note(CHANGE_NOTE, [name, latest.kv.key.decode(), before, after])
+                    if latest is not None and latest.kv.key == FINAL_KEY:
                         return
             except ClosedError:
                 return
             except CopycatError:
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         """Wait for all leases to expire, check that their keys were deleted, and write the final key."""
-        if not self.is_there:
+        if not self.is_resource_created:
             return
         store: EtcdStore = await client.create(self.path, EtcdStore)
         while True:
@@ -184,32 +188,35 @@ class EtcdWork(Work):
             await asyncio.sleep(RETRY_SECONDS)
         caller = self.recorder.caller(self.path)
         left = (await self._read(store, caller, Random(0))).kvs
-        self.note(LEFT, {kv.key.decode(): repr(kv) for kv in left})
+        self.record_note(FINAL_RECORDS_NOTE, {kv.key.decode(): repr(kv) for kv in left})
         for kv in left:
             if kv.lease:
-                self.report(f"20: {kv.key!r} is there, and lease {kv.lease} is over")
-        await store.put(PutRequest(LAST))
+                self.report_violation(f"20: {kv.key!r} is there, and lease {kv.lease} is over")
+        await store.put(PutRequest(FINAL_KEY))
         self._is_last_written = True
 
     def is_settled(self) -> bool:
         """Return whether every live watcher has seen the final change."""
         return not self._is_last_written or all(
-            latest.kv.key == LAST or self.ground.is_dead(name) for name, latest in self._latest.items()
+            latest.kv.key == FINAL_KEY or self.environment.is_dead(name)
+            for name, latest in self._latest_by_client.items()
         )
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        yield linearizable(history, cls.path, EtcdModel(), "10")
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        yield check_linearizable(history, cls.path, EtcdModel(), "10")
         seen: dict[str, list[Change]] = {}  # by client
-        for event in notes(history, cls.path, CHANGE):
+        for event in find_notes(history, cls.path, CHANGE_NOTE):
             name, *change = event.value
             seen.setdefault(name, []).append(tuple(change))
-        left = [dict(event.value) for event in notes(history, cls.path, LEFT)]
-        breaches = [*breaches_seen(history, cls.path), *_differences(seen, left)]
-        yield checked(f"{cls.path}: all see the same changes", sum(map(len, seen.values())), breaches, parts=len(seen))
+        left = [dict(event.value) for event in find_notes(history, cls.path, FINAL_RECORDS_NOTE)]
+        violations = [*reported_violations(history, cls.path), *_watch_violations(seen, left)]
+        yield make_check_result(
+            f"{cls.path}: all see the same changes", sum(map(len, seen.values())), violations, parts=len(seen)
+        )
 
 
-def _differences(seen: Mapping[str, Sequence[Change]], left: Iterable[Mapping[str, str]]) -> Iterator[str]:
+def _watch_violations(seen: Mapping[str, Sequence[Change]], left: Iterable[Mapping[str, str]]) -> Iterator[str]:
     whole = max(seen.values(), key=len, default=[])
     records: dict[str, str] = {}
     for key, before, after in whole:
@@ -218,7 +225,7 @@ def _differences(seen: Mapping[str, Sequence[Change]], left: Iterable[Mapping[st
             yield f"38: no client saw what became of {known} before it was {before}"
         if after is not None:
             records[key] = after
-    if records.pop(LAST.decode(), None) is not None:
+    if records.pop(FINAL_KEY.decode(), None) is not None:
         yield from (f"38: watchers saw {records}, but the store holds {each}" for each in left if records != each)
     for name, changes in seen.items():
         if [*changes] != [*whole[: len(changes)]]:

@@ -10,16 +10,22 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
 from copycat.handle import Copycat
 from copycat.testing.history import History
-from copycat_trials.workload.work import CALL_SECONDS, Check, Work, checked, notes
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    CheckResult,
+    ResourceWorkload,
+    find_notes,
+    make_check_result,
+)
 
-ENTRIES = "expiring/entries"
-TAKEN = "taken"
-LEFT = "left"
+ENTRIES_PATH = "expiring/entries"
+TAKEN_NOTE = "taken"
+REMAINING_ENTRIES_NOTE = "left"
 
-BACKLOGS = (8, 24)
+BACKLOG_SIZES = (8, 24)
 TTL_SECONDS = 0.2
 FRESH_ITEMS = 2
-TAKES = 2 * FRESH_ITEMS
+TAKES_PER_ROUND = 2 * FRESH_ITEMS
 """The number of items that a client takes in each round, which is more than the lasting items that it puts.
 
 Otherwise a take would find a leftover item before it reached an expired backlog.
@@ -28,16 +34,16 @@ Otherwise a take would find a leftover item before it reached an expired backlog
 SETTLE_SECONDS = 2.0  # lets log time pass the last expiry
 
 
-class ExpiryWork(Work):
+class ExpiryWorkload(ResourceWorkload):
     """A workload in which every client queues many short-lived items and a few lasting items, and then takes items."""
 
     path = "expiring/jobs"
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        queue: DistributedQueue[str] | None = await self.create_later(client, self.path, DistributedQueue[str])
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        queue: DistributedQueue[str] | None = await self.create_when_supported(client, self.path, DistributedQueue[str])
         if queue is None:
             return
-        entries: DistributedMap[str, int] = await self.create(client, ENTRIES, DistributedMap[str, int])
+        entries: DistributedMap[str, int] = await self.create(client, ENTRIES_PATH, DistributedMap[str, int])
         rounds = 0
 
         async def take() -> None:
@@ -45,36 +51,39 @@ class ExpiryWork(Work):
             item = await queue.get(timeout=2 * TTL_SECONDS)
             # Without contact, `get` returns before the cluster knows that the item is done, and the item may come back.
             if queue.session.is_connected and queue.session.session_id == session_id:
-                self.note(TAKEN, item)
+                self.record_note(TAKEN_NOTE, item)
 
-        async def act(_calls: int) -> None:
+        async def run_step(_calls: int) -> None:
             nonlocal rounds
             rounds += 1
-            backlog = [f"{name}-{rounds}-{number}" for number in range(chooser.choice(BACKLOGS))]
+            backlog = [f"{name}-{rounds}-{number}" for number in range(rng.choice(BACKLOG_SIZES))]
             fresh = [f"{name}-{rounds}-fresh-{number}" for number in range(FRESH_ITEMS)]
-            await self.together(
+            await self.run_concurrently(
                 [
-                    *(partial(queue.put, item, ttl=TTL_SECONDS, timeout=CALL_SECONDS) for item in backlog),
-                    *(partial(queue.put, item, timeout=CALL_SECONDS) for item in fresh),
-                    *(partial(entries.put, key, 0, ttl=TTL_SECONDS, timeout=CALL_SECONDS) for key in backlog[::4]),
+                    *(partial(queue.put, item, ttl=TTL_SECONDS, timeout=CALL_TIMEOUT_SECONDS) for item in backlog),
+                    *(partial(queue.put, item, timeout=CALL_TIMEOUT_SECONDS) for item in fresh),
+                    *(
+                        partial(entries.put, key, 0, ttl=TTL_SECONDS, timeout=CALL_TIMEOUT_SECONDS)
+                        for key in backlog[::4]
+                    ),
                 ]
             )
             await asyncio.sleep(TTL_SECONDS)
-            await self.together([take] * TAKES)
+            await self.run_concurrently([take] * TAKES_PER_ROUND)
 
-        await self.repeat(chooser, act)
+        await self.repeat(rng, run_step)
 
-    async def conclude(self, client: Copycat) -> None:
-        if self.is_there:
+    async def read_final_state(self, client: Copycat) -> None:
+        if self.is_resource_created:
             await asyncio.sleep(SETTLE_SECONDS)
-            entries: DistributedMap[str, int] = await client.create(ENTRIES, DistributedMap[str, int])
-            self.note(LEFT, await entries.size())
+            entries: DistributedMap[str, int] = await client.create(ENTRIES_PATH, DistributedMap[str, int])
+            self.record_note(REMAINING_ENTRIES_NOTE, await entries.size())
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        taken = Counter(event.value for event in notes(history, cls.path, TAKEN))
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        taken = Counter(event.value for event in find_notes(history, cls.path, TAKEN_NOTE))
         twice = (f"21: {item} was done {count} times" for item, count in taken.items() if count > 1)
-        yield checked(f"{cls.path}: each item done once", len(taken), twice)
-        sizes = [event.value for event in notes(history, cls.path, LEFT)]
+        yield make_check_result(f"{cls.path}: each item done once", len(taken), twice)
+        sizes = [event.value for event in find_notes(history, cls.path, REMAINING_ENTRIES_NOTE)]
         left = (f"24: {size} entries outlived their time to live" for size in sizes if size)
-        yield checked(f"{ENTRIES}: all expired", len(sizes), left)
+        yield make_check_result(f"{ENTRIES_PATH}: all expired", len(sizes), left)

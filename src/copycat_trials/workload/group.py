@@ -19,79 +19,81 @@ from copycat.testing.history import History
 from copycat.testing.models import GroupModel
 from copycat.testing.recorder import Caller
 from copycat_trials.workload.work import (
-    CALL_SECONDS,
+    CALL_TIMEOUT_SECONDS,
     RETRY_SECONDS,
-    Check,
-    Work,
-    breaches_seen,
-    checked,
-    linearizable,
-    notes,
+    CheckResult,
+    ResourceWorkload,
+    check_linearizable,
+    find_notes,
+    make_check_result,
+    reported_violations,
 )
 
-SEEN = "seen"
-WANTED = "the one"  # belongs to whichever client joined under it last
-CONCLUDE_SECONDS = 60.0  # longer than any session timeout
+TEAM_NOTE = "seen"
+CONTESTED_NAME = "the one"  # belongs to whichever client joined under it last
+FINAL_READ_TIMEOUT_SECONDS = 60.0  # longer than any session timeout
 
 
-class GroupWork(Work):
+class GroupWorkload(ResourceWorkload):
     """A workload in which every client repeatedly joins a group, lists its members, and leaves."""
 
     path = "team"
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         group: DistributedGroup[str] = await self.create(client, self.path, DistributedGroup[str])
         caller, leaver = self.recorder.caller(self.path), self.recorder.caller(self.path)
         number = 0
 
-        async def act() -> None:
+        async def run_step() -> None:
             nonlocal number
             number += 1
-            member = chooser.choice((name, name, WANTED))
+            member = rng.choice((name, name, CONTESTED_NAME))
             said = f"{name}-{number}"
             try:
                 async with AsyncExitStack() as scopes:
                     join = partial(scopes.enter_async_context, group.join(member, said))
                     team: Team[str] = await caller.record("join", join, value=said, result=lambda _: None)
-                    await self._stay(group, team, chooser, caller)
+                    await self._observe_members(group, team, rng, caller)
                     scope = scopes.pop_all()
                 await leaver.record("leave", partial(self._leave, scope, client), value=said)
             except MembershipLostError:
                 pass  # another client has joined under this name
 
-        await self.repeat(chooser, lambda _: self.counted(act))
+        await self.repeat(rng, lambda _: self.call_and_count(run_step))
 
-    async def _stay(self, group: DistributedGroup[str], team: Team[str], chooser: Random, caller: Caller) -> None:
-        for _ in range(chooser.choice((1, 3, 10))):
-            self.note(SEEN, [team.name, team.version, dict(team)])
-            ask = partial(group.members, timeout=CALL_SECONDS)
+    async def _observe_members(
+        self, group: DistributedGroup[str], team: Team[str], rng: Random, caller: Caller
+    ) -> None:
+        for _ in range(rng.choice((1, 3, 10))):
+            self.record_note(TEAM_NOTE, [team.name, team.version, dict(team)])
+            ask = partial(group.members, timeout=CALL_TIMEOUT_SECONDS)
             await caller.record("members", ask, result=lambda members: sorted(members.values()))
-            await asyncio.sleep(chooser.uniform(0, 1))
+            await asyncio.sleep(rng.uniform(0, 1))
         await team.wait_for(lambda team: team.name in team)
 
     async def _leave(self, scope: AsyncExitStack, client: Copycat) -> None:
         """Leave the group, and await a further command, which proves that the leave was applied before it."""
         await scope.aclose()
-        await client.delete("nothing", timeout=CALL_SECONDS)
+        await client.delete("nothing", timeout=CALL_TIMEOUT_SECONDS)
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         """Check that the group becomes empty after all clients have left or died (invariant 20)."""
         group: DistributedGroup[str] = await client.create(self.path, DistributedGroup[str])
-        end = self.ground.now + CONCLUDE_SECONDS
+        end = self.environment.now + FINAL_READ_TIMEOUT_SECONDS
         while members := await group.members():
-            if self.ground.now > end:
-                self.report(f"20: all have left, and {members} are members")
+            if self.environment.now > end:
+                self.report_violation(f"20: all have left, and {members} are members")
                 return
             await asyncio.sleep(RETRY_SECONDS)
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
         teams: dict[int, Any] = {}  # by version
-        breaches = [*breaches_seen(history, cls.path)]
-        seen = [event.value for event in notes(history, cls.path, SEEN)]
+        violations = [*reported_violations(history, cls.path)]
+        seen = [event.value for event in find_notes(history, cls.path, TEAM_NOTE)]
         for name, version, team in seen:
             known = teams.setdefault(version, team)
             if known != team:
-                breaches.append(f"38: {name} has the team {dict(team)} at {version}, and another {dict(known)}")
-        yield checked(f"{cls.path}: one team for all", len(seen), breaches, parts=len(teams))
-        yield linearizable(history, cls.path, GroupModel(), "20")
+                violations.append(f"38: {name} has the team {dict(team)} at {version}, and another {dict(known)}")
+        yield make_check_result(f"{cls.path}: one team for all", len(seen), violations, parts=len(teams))
+        yield check_linearizable(history, cls.path, GroupModel(), "20")

@@ -14,48 +14,48 @@ from copycat.coordination import DistributedLock
 from copycat.errors import CopycatError, LockLostError, NotHeldError
 from copycat.handle import Copycat
 from copycat.testing.history import FAIL, History
-from copycat_trials.workload.ledger import Ledger, entries_of, judge_entries
-from copycat_trials.workload.work import Check, Site, Work, checked
+from copycat_trials.workload.ledger import Ledger, check_entries, final_entries
+from copycat_trials.workload.work import CheckResult, ResourceWorkload, WorkloadContext, make_check_result
 
-LOCK = "guards/lock"
-HOLD_SECONDS, LATE_SECONDS = 0.6, 0.6
+LOCK_PATH = "guards/lock"
+HOLD_SECONDS, WRITE_AFTER_RELEASE_SECONDS = 0.6, 0.6
 """The longest time for which a client holds the lock, and for which it keeps writing after the release."""
-BURSTS = (1, 2, 5)
+BURST_SIZES = (1, 2, 5)
 
 
-class GuardsWork(Work):
+class GuardsWorkload(ResourceWorkload):
     """A workload in which every client acquires a lock, and keeps writing with its token after releasing it."""
 
     path = "guards/ledger"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._count = 0  # including refused entries
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._entry_count = 0  # including refused entries
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        lock: DistributedLock = await self.create(client, LOCK, DistributedLock)
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        lock: DistributedLock = await self.create(client, LOCK_PATH, DistributedLock)
         ledger: Ledger = await self.create(client, self.path, Ledger)
 
         async def append(token: int) -> None:
-            entry = f"{token} {name} {self._count}"
-            self._count += 1
+            entry = f"{token} {name} {self._entry_count}"
+            self._entry_count += 1
             record = self.recorder.caller(self.path).record
             guarded = partial(record, "append", lambda: ledger.with_guard(lock.guard(token)).append(entry), value=entry)
             try:
-                await self.counted(guarded)
+                await self.call_and_count(guarded)
             except CopycatError:
                 pass  # the outcome is already in the history
 
         async def write(token: int, seconds: float) -> None:
-            end = self.ground.now + seconds
-            while self.ground.now < end and not self.site.is_over:
-                await asyncio.gather(*(append(token) for _ in range(chooser.choice(BURSTS))))
-                await asyncio.sleep(chooser.uniform(0, 0.1))
+            end = self.environment.now + seconds
+            while self.environment.now < end and not self.context.is_stopped:
+                await asyncio.gather(*(append(token) for _ in range(rng.choice(BURST_SIZES))))
+                await asyncio.sleep(rng.uniform(0, 0.1))
 
-        async def act(_: int) -> None:
-            token = await lock.lock(timeout=chooser.uniform(1, 15))
-            await write(token, chooser.uniform(0, HOLD_SECONDS))
-            late = write(token, chooser.uniform(0, LATE_SECONDS))
+        async def run_step(_: int) -> None:
+            token = await lock.lock(timeout=rng.uniform(1, 15))
+            await write(token, rng.uniform(0, HOLD_SECONDS))
+            late = write(token, rng.uniform(0, WRITE_AFTER_RELEASE_SECONDS))
             try:
                 released = lock.unlock(token)
             except (LockLostError, NotHeldError):  # losing the lock serves as well as releasing it
@@ -63,21 +63,25 @@ class GuardsWork(Work):
             else:
                 await asyncio.gather(released, late, return_exceptions=True)
 
-        await self.repeat(chooser, act)
+        await self.repeat(rng, run_step)
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         ledger: Ledger = await client.create(self.path, Ledger)
         await self.recorder.caller(self.path).record("read", ledger.read)
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        yield judge_entries(history, cls.path, client_of=lambda entry: str(entry).split()[1])
-        entries = entries_of(history.only(cls.path)) or ()
-        yield checked(f"{cls.path}: nothing of an earlier holder", len(entries), _late(entries))
-        yield checked(f"{cls.path}: refused", sum(event.type == FAIL for event in history.only(cls.path).events), ())
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        yield check_entries(history, cls.path, client_of=lambda entry: str(entry).split()[1])
+        entries = final_entries(history.only(cls.path)) or ()
+        yield make_check_result(
+            f"{cls.path}: nothing of an earlier holder", len(entries), _stale_token_violations(entries)
+        )
+        yield make_check_result(
+            f"{cls.path}: refused", sum(event.type == FAIL for event in history.only(cls.path).events), ()
+        )
 
 
-def _late(entries: Sequence[Hashable]) -> Iterator[str]:
+def _stale_token_violations(entries: Sequence[Hashable]) -> Iterator[str]:
     highest = 0
     for entry in entries:
         token = int(str(entry).partition(" ")[0])

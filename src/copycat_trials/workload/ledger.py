@@ -16,17 +16,24 @@ from random import Random
 from copycat.errors import CopycatError
 from copycat.handle import Copycat
 from copycat.resource import Commit, ConsistencyLevel, Executor, Resource, Session, StateMachine, Timeout
-from copycat.testing.delivery import Hearing
+from copycat.testing.delivery import ListenerRecorder
 from copycat.testing.history import FAIL, INFO, INVOKE, OK, UNSTATED, Event, History
-from copycat_trials.workload.work import Check, Site, Work, breaches_seen, checked, of_kind
+from copycat_trials.workload.work import (
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    filter_by_path,
+    make_check_result,
+    reported_violations,
+)
 
 APPEND = 1
 READ = 2
 LISTEN = 3
-LOOK = 4
+SUMMARY = 4
 INDICES = 5
 ENTRY = 1
-LAST = "last"
+FINAL_ENTRY = "last"
 
 
 class LedgerMachine(StateMachine, name="copycat.testing.ledger", version=1):
@@ -46,7 +53,7 @@ class LedgerMachine(StateMachine, name="copycat.testing.ledger", version=1):
         executor.register_command(APPEND, self._append)
         executor.register_command(LISTEN, self._listen)
         executor.register_query(READ, lambda commit: list(self.entries))
-        executor.register_query(LOOK, self._look)
+        executor.register_query(SUMMARY, self._look)
         executor.register_query(INDICES, lambda commit: list(self.indices))
 
     def close(self, session: Session) -> None:
@@ -70,7 +77,7 @@ class LedgerMachine(StateMachine, name="copycat.testing.ledger", version=1):
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class LedgerSummary:
     """The number of entries and the last entry of a ledger at one log index."""
 
     index: int = 0
@@ -89,10 +96,10 @@ class Ledger(Resource, machine=LedgerMachine):
         """Return all entries."""
         return self.query(READ, what="read")
 
-    def look(self, *, consistency: ConsistencyLevel, timeout: Timeout = ...) -> Future[Look]:
+    def summary(self, *, consistency: ConsistencyLevel, timeout: Timeout = ...) -> Future[LedgerSummary]:
         """Return the ledger's length and last entry, with the log index at which they were read."""
         return self.query(
-            LOOK, consistency=consistency, timeout=timeout, decode=lambda answer: Look(*answer), what="look"
+            SUMMARY, consistency=consistency, timeout=timeout, decode=lambda answer: LedgerSummary(*answer), what="look"
         )
 
     def indices(self) -> Future[list[int]]:
@@ -103,117 +110,121 @@ class Ledger(Resource, machine=LedgerMachine):
 class LedgerListener:
     """Records the ledger events that one client receives. Each session is a separate process in the history."""
 
-    def __init__(self, work: Work, name: str, ledger: Ledger) -> None:
-        self._work = work
+    def __init__(self, work: ResourceWorkload, name: str, ledger: Ledger) -> None:
+        self._workload = work
         self._name = name
         self._ledger = ledger
-        self._latest: int | None = None  # of the last entry received in this session
-        self.hears = False
-        self.has_heard_last = False
-        ledger.on_event(ENTRY, self._heard)
-        ledger.session.on_recovery(self._end)
+        self._last_position: int | None = None  # of the last entry received in this session
+        self.is_listening = False
+        self.has_received_final_entry = False
+        ledger.on_event(ENTRY, self._on_entry)
+        ledger.session.on_recovery(self._on_new_session)
 
     async def listen(self) -> None:
         """Subscribe to new entries in the current session, unless already subscribed.
 
-        A failure is not raised, and leaves `is_listening` false.
+        A failure is not raised, and leaves `notify_ready` false.
         """
-        if self.hears:
+        if self.is_listening:
             return
-        self.hears = True
-        self._latest = None
+        self.is_listening = True
+        self._last_position = None
         self._close()
-        hearing = self._work.hearings[self._name] = Hearing(self._work.recorder, self._work.path)
+        listener_recorder = self._workload.listener_recorders[self._name] = ListenerRecorder(
+            self._workload.recorder, self._workload.path
+        )
         try:
-            await hearing.begin(lambda: self._ledger.command(LISTEN, what="listen"))
+            await listener_recorder.try_open(lambda: self._ledger.command(LISTEN, what="listen"))
         except CopycatError:
-            self.hears = False
+            self.is_listening = False
 
-    def _heard(self, _index: int, position: int, token: str) -> None:
-        self._latest = position
-        self._work.hearings[self._name].take([position, token])
-        self.has_heard_last |= token == LAST
+    def _on_entry(self, _index: int, position: int, token: str) -> None:
+        self._last_position = position
+        self._workload.listener_recorders[self._name].on_value([position, token])
+        self.has_received_final_entry |= token == FINAL_ENTRY
 
-    def _end(self, _session: int) -> None:
-        self.hears = False
+    def _on_new_session(self, _session: int) -> None:
+        self.is_listening = False
         self._close()
 
     def _close(self) -> None:
-        if self._name in self._work.hearings:
-            self._work.hearings[self._name].close()
+        if self._name in self._workload.listener_recorders:
+            self._workload.listener_recorders[self._name].close()
 
-    def expect(self, count: int, what: str) -> None:
+    def check_events_received(self, count: int, what: str) -> None:
         """Report a violation if a response reflects `count` entries whose events have not all arrived before it."""
-        latest = self._latest if self.hears and not self._ledger.session.is_lost else None
+        latest = self._last_position if self.is_listening and not self._ledger.session.is_lost else None
         if latest is not None and latest + 1 < count:
-            self._work.report(f"14: {self._name} {what} before it heard of {latest + 1}")
+            self._workload.report_violation(f"14: {self._name} {what} before it heard of {latest + 1}")
 
 
 class Appender:
     """Appends one client's unique tokens to a ledger, and records the operations."""
 
-    def __init__(self, work: Work, name: str, ledger: Ledger) -> None:
-        self._work = work
+    def __init__(self, work: ResourceWorkload, name: str, ledger: Ledger) -> None:
+        self._workload = work
         self._name = name
         self._ledger = ledger
-        self._count = 0
+        self._token_count = 0
         self.listener = LedgerListener(work, name, ledger)
 
     async def append(self) -> None:
         """Append the next token, and record the outcome instead of raising an error."""
-        token = f"{self._name}-{self._count}"
-        self._count += 1
+        token = f"{self._name}-{self._token_count}"
+        self._token_count += 1
         append = partial(self._ledger.append, token)
-        record = self._work.recorder.caller(self._work.path).record
+        record = self._workload.recorder.caller(self._workload.path).record
         try:
-            position = await self._work.counted(lambda: record("append", append, value=token))
+            position = await self._workload.call_and_count(lambda: record("append", append, value=token))
         except CopycatError:
             return
-        self.listener.expect(position + 1, f"was answered {position}")
+        self.listener.check_events_received(position + 1, f"was answered {position}")
 
 
-class LedgerWork(Work):
+class LedgerWorkload(ResourceWorkload):
     """A workload in which every client appends to a shared ledger, and listens for its new entries."""
 
     path = "ledger"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
         self._appenders: dict[str, Appender] = {}
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         appender = await self.open(name, client)
 
-        async def act(calls: int) -> None:
+        async def run_step(calls: int) -> None:
             await appender.listener.listen()
             await asyncio.gather(*(appender.append() for _ in range(calls)))
 
-        await self.repeat(chooser, act, bursts=(1, 1, 2, 5, 20))
+        await self.repeat(rng, run_step, bursts=(1, 1, 2, 5, 20))
 
     async def open(self, name: str, client: Copycat) -> Appender:
         """Open the ledger for the named client, and return the client's Appender."""
         appender = self._appenders[name] = Appender(self, name, await self.create(client, self.path, Ledger))
         return appender
 
-    async def say_last(self, client: Copycat) -> None:
+    async def send_final_messages(self, client: Copycat) -> None:
         ledger: Ledger = await client.create(self.path, Ledger)
-        await self.recorder.caller(self.path).record("append", partial(ledger.append, LAST), value=LAST)
+        await self.recorder.caller(self.path).record("append", partial(ledger.append, FINAL_ENTRY), value=FINAL_ENTRY)
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         ledger: Ledger = await client.create(self.path, Ledger)
         await self.recorder.caller(self.path).record("read", ledger.read)
 
     def is_settled(self) -> bool:
         """Return whether every live, listening client has received the final entry."""
         return all(
-            appender.listener.has_heard_last or not appender.listener.hears or self.ground.is_dead(name)
+            appender.listener.has_received_final_entry
+            or not appender.listener.is_listening
+            or self.environment.is_dead(name)
             for name, appender in self._appenders.items()
         )
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        yield judge_entries(history, cls.path)
-        yield judge_events(history, cls.path)
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        yield check_entries(history, cls.path)
+        yield check_events(history, cls.path)
 
 
 # -- the checkers ------------------------------------------------------------------------------------------------------
@@ -222,26 +233,26 @@ Append = tuple[Event, Event | None]
 """The invocation event of an append, and its completion event if there is one."""
 
 
-def client_of(token: Hashable) -> str:
+def client_of_token(token: Hashable) -> str:
     """Return the name of the client that appended `token`."""
     return str(token).rpartition("-")[0]
 
 
-def judge_entries(history: History, path: str, client_of: Callable[[Hashable], str] = client_of) -> Check:
+def check_entries(history: History, path: str, client_of: Callable[[Hashable], str] = client_of_token) -> CheckResult:
     """Check that the ledger has each acknowledged entry once, at its reported position, and no refused entry.
 
     Each client's entries must also be in call order.
     """
-    ledger = of_kind(history, path)
-    entries = entries_of(ledger)
+    ledger = filter_by_path(history, path)
+    entries = final_entries(ledger)
     appends = list(appends_of(ledger))
     name = f"{path}: exactly once, nothing lost, in order"
     if entries is None:
-        return checked(name, 0, [f"25: no client read {path} in the end"] if appends else [])
-    return checked(name, len(appends), _entries(entries, appends, client_of))
+        return make_check_result(name, 0, [f"25: no client read {path} in the end"] if appends else [])
+    return make_check_result(name, len(appends), _entry_violations(entries, appends, client_of))
 
 
-def entries_of(history: History) -> Sequence[Hashable] | None:
+def final_entries(history: History) -> Sequence[Hashable] | None:
     """Return the entries from the last full read of the ledger, or None if the history has no such read."""
     found = [event.value for event in history.events if event.f == "read" and event.type == OK]
     return found[-1] if found else None
@@ -260,7 +271,7 @@ def appends_of(history: History) -> Iterator[Append]:
     return ((each[0], each[1] if len(each) > 1 else None) for each in found)
 
 
-def _entries(
+def _entry_violations(
     entries: Sequence[Hashable], appends: Sequence[Append], client_of: Callable[[Hashable], str]
 ) -> Iterator[str]:
     for token, count in Counter(entries).items():
@@ -294,15 +305,15 @@ def _entries(
         last[client] = max(at, last.get(client, -1))
 
 
-def judge_events(history: History, path: str) -> Check:
+def check_events(history: History, path: str) -> CheckResult:
     """Check that each listener received every entry, in order, from its subscription until it was closed or failed."""
-    ledger = of_kind(history, path)
+    ledger = filter_by_path(history, path)
     heard = sum(event.f == "receive" and event.type == OK for event in ledger.events)
-    breaches = [*breaches_seen(history, path), *_hearing(entries_of(ledger) or (), ledger)]
-    return checked(f"{path}: events once, in order, no gap", heard, breaches)
+    violations = [*reported_violations(history, path), *_event_violations(final_entries(ledger) or (), ledger)]
+    return make_check_result(f"{path}: events once, in order, no gap", heard, violations)
 
 
-def _hearing(entries: Sequence[Hashable], history: History) -> Iterator[str]:
+def _event_violations(entries: Sequence[Hashable], history: History) -> Iterator[str]:
     first: dict[int | str, int] = {}  # the position at which each process started listening
     heard: dict[int | str, list[tuple[int, Hashable]]] = {}
     excused: set[int | str] = set()
@@ -329,12 +340,12 @@ def _hearing(entries: Sequence[Hashable], history: History) -> Iterator[str]:
 
 # -- bursts ------------------------------------------------------------------------------------------------------------
 
-CALLERS = 3
-CALLS = 12
-BREATH_SECONDS = 0.01  # between calls, so that the burst lasts a while
+BURST_TASKS_PER_CLIENT = 3
+BURST_CALLS_PER_TASK = 12
+BURST_PAUSE_SECONDS = 0.01  # between calls, so that the burst lasts a while
 
 
-class RushWork(LedgerWork):
+class BurstWorkload(LedgerWorkload):
     """A workload in which every client sends a rapid burst of appends whenever the `rush` event is set.
 
     A fault can set the event to make sure that commands are in flight when the fault strikes.
@@ -342,27 +353,27 @@ class RushWork(LedgerWork):
 
     path = "rush"
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         appender = None
-        while not self.site.is_over:
-            await self.ground.rush.wait()
+        while not self.context.is_stopped:
+            await self.environment.rush.wait()
             if appender is None:
                 appender = await self.open(name, client)
-            await asyncio.gather(*(self._hurry(appender) for _ in range(CALLERS)))
+            await asyncio.gather(*(self._append_burst(appender) for _ in range(BURST_TASKS_PER_CLIENT)))
 
-    async def _hurry(self, appender: Appender) -> None:
-        for _ in range(CALLS):
-            if not self.site.is_over:
+    async def _append_burst(self, appender: Appender) -> None:
+        for _ in range(BURST_CALLS_PER_TASK):
+            if not self.context.is_stopped:
                 await appender.append()
-                await asyncio.sleep(BREATH_SECONDS)
+                await asyncio.sleep(BURST_PAUSE_SECONDS)
 
-    async def say_last(self, client: Copycat) -> None:
+    async def send_final_messages(self, client: Copycat) -> None:
         """Do nothing, because this workload has no listeners."""
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         if self._appenders:
-            await super().conclude(client)
+            await super().read_final_state(client)
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        yield judge_entries(history, cls.path)
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        yield check_entries(history, cls.path)

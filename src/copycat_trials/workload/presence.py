@@ -11,59 +11,67 @@ from copycat.handle import Copycat
 from copycat.resource import PersistenceMode
 from copycat.testing.history import History
 from copycat.testing.simulator.cluster import SimulatedCluster
-from copycat_trials.workload.work import CALL_SECONDS, Check, Site, Work, breaches_seen, checked, notes
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    find_notes,
+    make_check_result,
+    reported_violations,
+)
 
-THERE = "there"
-SLEEP_SHARE, SLEEP_SECONDS_MAX = 0.1, 10.0  # sessions time out after 1 to 5 s
-PATIENCE_SECONDS = 30  # allows for sessions that are just starting or expiring
+PRESENT_NOTE = "there"
+SUSPEND_PROBABILITY, SLEEP_SECONDS_MAX = 0.1, 10.0  # sessions time out after 1 to 5 s
+SETTLE_TIMEOUT_SECONDS = 30  # allows for sessions that are just starting or expiring
 
 
-class PresenceWork(Work):
+class PresenceWorkload(ResourceWorkload):
     """A workload in which every client adds itself to a set, and is sometimes suspended until its session expires."""
 
     path = "presence"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        if not isinstance(site.ground, SimulatedCluster):
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        if not isinstance(context.environment, SimulatedCluster):
             raise ConfigurationError("processes can be put to sleep, and counted, in a simulated cluster only")
-        self.cluster = site.ground
-        self._said: list[str] = []
+        self.cluster = context.environment
+        self._registered_clients: list[str] = []
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         online: DistributedSet[str] = await self.create(client, self.path, DistributedSet[str])
         machine = DistributedSet.machine_class()
         while self.cluster.invariants.levels.get(machine.type_name, 1) < machine.latest_version:
-            if self.site.is_over:  # the feature level never rose, so entries would not be restored
+            if self.context.is_stopped:  # the feature level never rose, so entries would not be restored
                 return
-            await asyncio.sleep(self.site.pace)
-        await self.insist(partial(online.add, name, mode=PersistenceMode.EPHEMERAL))
-        self._said.append(name)
+            await asyncio.sleep(self.context.pace)
+        await self.retry_until_success(partial(online.add, name, mode=PersistenceMode.EPHEMERAL))
+        self._registered_clients.append(name)
 
-        async def act(_: int) -> None:
-            if chooser.random() < SLEEP_SHARE:
-                self.cluster.suspend(name, chooser.uniform(0, SLEEP_SECONDS_MAX))
-            await self.counted(partial(online.contains, name, timeout=CALL_SECONDS))
+        async def run_step(_: int) -> None:
+            if rng.random() < SUSPEND_PROBABILITY:
+                self.cluster.suspend(name, rng.uniform(0, SLEEP_SECONDS_MAX))
+            await self.call_and_count(partial(online.contains, name, timeout=CALL_TIMEOUT_SECONDS))
 
-        await self.repeat(chooser, act)
+        await self.repeat(rng, run_step)
 
-    async def conclude(self, client: Copycat) -> None:
-        if self.cluster.invariants.are_mixed:  # earlier releases do not restore ephemeral entries
+    async def read_final_state(self, client: Copycat) -> None:
+        if self.cluster.invariants.has_mixed_releases:  # earlier releases do not restore ephemeral entries
             return
         online: DistributedSet[str] = await client.create(self.path, DistributedSet[str])
         there = set[str]()
         alive = set[str]()
-        for _ in range(PATIENCE_SECONDS):
+        for _ in range(SETTLE_TIMEOUT_SECONDS):
             there = {name async for name in online.members()}
             away = self.cluster.stranded()
-            alive = {name for name in self._said if name not in away and not self.cluster.is_dead(name)}
+            alive = {name for name in self._registered_clients if name not in away and not self.cluster.is_dead(name)}
             if there - set(away) == alive:
-                self.note(THERE, sorted(alive))
+                self.record_note(PRESENT_NOTE, sorted(alive))
                 return
             await asyncio.sleep(1)
-        self.report(f"42: {sorted(alive)} are alive and registered, but the set has {sorted(there)}")
+        self.report_violation(f"42: {sorted(alive)} are alive and registered, but the set has {sorted(there)}")
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        found = sum(len(event.value) for event in notes(history, cls.path, THERE))
-        yield checked(f"{cls.path}: the living are there", found, breaches_seen(history, cls.path))
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        found = sum(len(event.value) for event in find_notes(history, cls.path, PRESENT_NOTE))
+        yield make_check_result(f"{cls.path}: the living are there", found, reported_violations(history, cls.path))

@@ -22,46 +22,46 @@ from copycat.testing.models import QueueModel
 from copycat.testing.recorder import Caller
 from copycat.transaction import Transaction
 from copycat_trials.workload.work import (
-    CALL_SECONDS,
-    Check,
-    HoldingNotes,
-    Site,
-    Work,
-    checked,
-    judge_holders,
-    linearizable,
-    notes,
+    CALL_TIMEOUT_SECONDS,
+    CheckResult,
+    HoldRecorder,
+    ResourceWorkload,
+    WorkloadContext,
+    check_linearizable,
+    check_mutual_exclusion,
+    find_notes,
+    make_check_result,
 )
 
-EFFECTS = "jobs/effects"
-COUNTED = "counted"
-LEFT = "left"
+EFFECTS_PATH = "jobs/effects"
+COUNTS_NOTE = "counted"
+REMAINING_ITEM_NOTE = "left"
 ATTEMPTS = 3
 # The fractions of taken items that a transaction completes, and that it tries to complete after their release.
-HANDED_ON_SHARE, LATE_SHARE = 0.4, 0.15
-CONCLUDE_SECONDS = 60.0  # longer than any session timeout
+TRANSACTION_FRACTION, LATE_TRANSACTION_FRACTION = 0.4, 0.15
+FINAL_READ_TIMEOUT_SECONDS = 60.0  # longer than any session timeout
 
 
-class QueueWork(Work):
+class QueueWorkload(ResourceWorkload):
     """A workload in which every client puts items into a shared queue, and takes and processes items."""
 
     path = "jobs"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._holding = HoldingNotes(site.recorder, self.path)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._hold_recorder = HoldRecorder(context.recorder, self.path)
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        queue: DistributedQueue[str] | None = await self.create_later(client, self.path, DistributedQueue[str])
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        queue: DistributedQueue[str] | None = await self.create_when_supported(client, self.path, DistributedQueue[str])
         if queue is None:
             return
-        effects: DistributedMap[str, int] = await self.create(client, EFFECTS, DistributedMap[str, int])
+        effects: DistributedMap[str, int] = await self.create(client, EFFECTS_PATH, DistributedMap[str, int])
         caller, loss = self.recorder.caller(self.path), self.recorder.caller(self.path)
         number = 0
 
         async def hand_on(job: HeldItem[str]) -> None:
             """Complete `job`, count it, and put its follow-up items, all in one transaction."""
-            items = [f"{job.item}{mark}" for mark in chooser.choice(("a", "ab"))]
+            items = [f"{job.item}{mark}" for mark in rng.choice(("a", "ab"))]
 
             async def run(t: Transaction) -> None:
                 seen = t.use(effects)
@@ -70,26 +70,26 @@ class QueueWork(Work):
                 for item in items:
                     t.use(queue).put(item)
 
-            start = partial(client.transaction, run, timeout=CALL_SECONDS)
+            start = partial(client.transaction, run, timeout=CALL_TIMEOUT_SECONDS)
             await caller.record("hand_on", start, value=[job.token, items])
 
-        async def act() -> None:
+        async def run_step() -> None:
             nonlocal number
-            if chooser.random() < 0.5:
-                await self._do_one(name, queue, chooser, caller, loss, hand_on)
+            if rng.random() < 0.5:
+                await self._process_one_item(name, queue, rng, caller, loss, hand_on)
                 return
             number += 1
             item = f"{name}-{number}"
-            put = partial(queue.put, item, delay=chooser.choice((0, 0, 0, 2.5)), timeout=CALL_SECONDS)
+            put = partial(queue.put, item, delay=rng.choice((0, 0, 0, 2.5)), timeout=CALL_TIMEOUT_SECONDS)
             await caller.record("put", put, value=item)
 
-        await self.repeat(chooser, lambda _: self.counted(act))
+        await self.repeat(rng, lambda _: self.call_and_count(run_step))
 
-    async def _do_one(
+    async def _process_one_item(
         self,
         name: str,
         queue: DistributedQueue[str],
-        chooser: Random,
+        rng: Random,
         caller: Caller,
         loss: Caller,
         hand_on: Callable[[HeldItem[str]], Awaitable[None]],
@@ -99,23 +99,23 @@ class QueueWork(Work):
         Args:
             loss: Records a "lost" operation, which stays open for as long as the item could be requeued automatically.
         """
-        lease = chooser.choice((None, None, 1.0))
-        patience = chooser.uniform(0.5, 5)
+        lease = rng.choice((None, None, 1.0))
+        timeout = rng.uniform(0.5, 5)
         try:
             async with AsyncExitStack() as scopes:
-                scope = queue.take(timeout=patience, attempts=ATTEMPTS, lease=lease)
+                scope = queue.take(timeout=timeout, attempts=ATTEMPTS, lease=lease)
                 enter = partial(scopes.enter_async_context, scope)
                 job: HeldItem[str] = await caller.record("take", enter, result=lambda job: [job.token, job.item])
                 loss.invoke("lost", value=job.token)
-                was_held, is_late = False, chooser.random() < LATE_SHARE
+                was_held, is_late = False, rng.random() < LATE_TRANSACTION_FRACTION
                 try:
-                    await self._hold(name, job, chooser.choice((0, 0.1, 2.0)))
-                    if not is_late and chooser.random() < HANDED_ON_SHARE:
+                    await self._hold(name, job, rng.choice((0, 0.1, 2.0)))
+                    if not is_late and rng.random() < TRANSACTION_FRACTION:
                         await hand_on(job)
                         was_held = True
                     else:
-                        has_failed = is_late or chooser.random() < 0.1
-                        was_held = await self._finish(queue, job, caller, chooser, has_failed=has_failed)
+                        has_failed = is_late or rng.random() < 0.1
+                        was_held = await self._finish(queue, job, caller, rng, has_failed=has_failed)
                 finally:
                     if was_held:
                         loss.fail("it was given back, or done")
@@ -127,69 +127,71 @@ class QueueWork(Work):
             pass
 
     async def _hold(self, name: str, job: HeldItem[str], seconds: float) -> None:
-        use = partial(self._holding.use, name, job, thing=job.item)
-        self._holding.grant(name, job.token, thing=job.item)
+        use = partial(self._hold_recorder.record_use, name, job, thing=job.item)
+        self._hold_recorder.record_grant(name, job.token, thing=job.item)
         use()
         await asyncio.sleep(seconds)
         if not use():
             job.check()  # raises
 
     async def _finish(
-        self, queue: DistributedQueue[str], job: HeldItem[str], caller: Caller, chooser: Random, *, has_failed: bool
+        self, queue: DistributedQueue[str], job: HeldItem[str], caller: Caller, rng: Random, *, has_failed: bool
     ) -> bool:
         finish: Callable[..., Awaitable[bool]] = getattr(queue, "finish")  # noqa: B009  # as every release calls it
         if has_failed:
-            delay = chooser.choice((0, 0, 1.5))
-            counts = chooser.random() < 0.5
+            delay = rng.choice((0, 0, 1.5))
+            counts = rng.random() < 0.5
             back: Callable[[], Awaitable[bool]] = partial(finish, job, has_failed=True)
             if hasattr(queue, "put_back"):  # clients of 0.2.0 lack it
                 back = partial(queue.put_back, job, delay=delay, counts=counts)
             return await caller.record("back", back, value=job.token)
         return await caller.record("done", partial(finish, job, has_failed=False), value=job.token)
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         """Record the counts, and drain the queue and its dead-lettered items.
 
         Departed clients must hold no items, so every uncompleted item is either available or dead-lettered.
         """
-        if not self.is_there:
+        if not self.is_resource_created:
             return
         queue: DistributedQueue[str] = await client.create(self.path, DistributedQueue[str])
-        effects: DistributedMap[str, int] = await client.create(EFFECTS, DistributedMap[str, int])
-        self.note(COUNTED, {item: count async for item, count in effects.items()})
-        missing = missing_items(self.recorder.history.only(self.path))
+        effects: DistributedMap[str, int] = await client.create(EFFECTS_PATH, DistributedMap[str, int])
+        self.record_note(COUNTS_NOTE, {item: count async for item, count in effects.items()})
+        missing = items_expected_in_queue(self.recorder.history.only(self.path))
         async for dead in queue.dead():
-            self.note(LEFT, dead.item)
+            self.record_note(REMAINING_ITEM_NOTE, dead.item)
             missing.discard(dead.item)
         while True:
             try:
-                item = await queue.get(timeout=CONCLUDE_SECONDS if missing else 0)
+                item = await queue.get(timeout=FINAL_READ_TIMEOUT_SECONDS if missing else 0)
             except LockTimeoutError:
                 return
-            self.note(LEFT, item)
+            self.record_note(REMAINING_ITEM_NOTE, item)
             missing.discard(item)
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        yield linearizable(history, cls.path, QueueModel(), "21")
-        yield judge_holders(history, cls.path, "21")
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        yield check_linearizable(history, cls.path, QueueModel(), "21")
+        yield check_mutual_exclusion(history, cls.path, "21")
         jobs = history.only(cls.path)
-        left = {event.value for event in notes(history, cls.path, LEFT)}
-        for event in notes(history, cls.path, COUNTED):
-            breaches = [
+        left = {event.value for event in find_notes(history, cls.path, REMAINING_ITEM_NOTE)}
+        for event in find_notes(history, cls.path, COUNTS_NOTE):
+            violations = [
                 f"25: {item} was put, and is neither done nor in the queue"
-                for item in sorted(missing_items(jobs) - left)
+                for item in sorted(items_expected_in_queue(jobs) - left)
             ]
             effects = dict(event.value)
-            breaches += (f"40: {item} was done by {count} transactions" for item, count in effects.items() if count > 1)
-            breaches += (
-                f"25: the transaction that handed on {item} was acknowledged, and left nothing"
-                for item in sorted(_items_of(jobs, "hand_on", is_certain=True) - effects.keys())
+            violations += (
+                f"40: {item} was done by {count} transactions" for item, count in effects.items() if count > 1
             )
-            yield checked(f"{cls.path}: each item done once", len(effects), breaches)
+            violations += (
+                f"25: the transaction that handed on {item} was acknowledged, and left nothing"
+                for item in sorted(_items_removed_by(jobs, "hand_on", is_certain=True) - effects.keys())
+            )
+            yield make_check_result(f"{cls.path}: each item done once", len(effects), violations)
 
 
-def _items_of(history: History, *names: str, is_certain: bool) -> set[str]:
+def _items_removed_by(history: History, *names: str, is_certain: bool) -> set[str]:
     """Return the items that the named operations removed, either certainly or, unless `is_certain`, possibly."""
     operations = history.operations()
     items = {each.result[0]: each.result[1] for each in operations if each.f == "take" and each.result is not UNSTATED}
@@ -200,9 +202,9 @@ def _items_of(history: History, *names: str, is_certain: bool) -> set[str]:
     }
 
 
-def missing_items(history: History) -> set[str]:
+def items_expected_in_queue(history: History) -> set[str]:
     """Return the items that were certainly put and certainly not completed."""
     certain = [each for each in history.operations() if each.ended is not None]
     put = {each.argument for each in certain if each.f == "put"}
     put |= {item for each in certain if each.f == "hand_on" for item in each.argument[1]}
-    return put - _items_of(history, "done", "hand_on", is_certain=False)
+    return put - _items_removed_by(history, "done", "hand_on", is_certain=False)

@@ -8,42 +8,50 @@ from copycat.collections import DistributedMap
 from copycat.errors import CopycatError, OverloadedError
 from copycat.handle import Copycat
 from copycat.testing.history import History
-from copycat_trials.workload.work import CALL_SECONDS, RETRY_SECONDS, Check, Site, Work, checked, notes
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    RETRY_SECONDS,
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    find_notes,
+    make_check_result,
+)
 
 ENTRIES_MAX = 5
 KEYS = [f"key {number}" for number in range(4 * ENTRIES_MAX)]
-BEYOND = f"quota of {ENTRIES_MAX} entries"
-SIZE = "size"
+QUOTA_EXCEEDED_TEXT = f"quota of {ENTRIES_MAX} entries"
+SIZE_NOTE = "size"
 PUT_REFUSED = "put refused"
 REMOVAL_REFUSED = "removal refused"
 
-TRIES = 3
+ATTEMPTS_MAX = 3
 """The number of refusals after which a write counts as wrongly refused.
 
 A single attempt can be refused together with other calls, if they were resent as one batch after a lost connection.
 """
 
-PUT_SHARE = 0.7
+PUT_PROBABILITY = 0.7
 """The probability that a client writes some keys, instead of removing a key and reading the map's size."""
 
 
-class QuotasWork(Work):
+class QuotasWorkload(ResourceWorkload):
     """A workload in which every client tries to write more keys to a map than its entry quota allows."""
 
     path = "limited"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
         self._is_limited = False
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         limited: DistributedMap[str, int] = await self.create(client, self.path, DistributedMap[str, int])
-        while not self.site.is_over:
+        while not self.context.is_stopped:
             try:
                 await client.access.set_quota(path=self.path, entries=ENTRIES_MAX)
                 break
             except CopycatError:  # may never succeed, if late members keep the feature level down
-                await self.rest(RETRY_SECONDS)
+                await self.sleep_unless_stopped(RETRY_SECONDS)
         else:
             return
         self._is_limited = True
@@ -51,62 +59,65 @@ class QuotasWork(Work):
         async def put() -> None:
             try:
                 # Not counted, because most are refused.
-                await limited.put(chooser.choice(KEYS), 1, timeout=CALL_SECONDS)
+                await limited.put(rng.choice(KEYS), 1, timeout=CALL_TIMEOUT_SECONDS)
             except OverloadedError as error:
-                if BEYOND in str(error):
-                    self.note(PUT_REFUSED, name)
+                if QUOTA_EXCEEDED_TEXT in str(error):
+                    self.record_note(PUT_REFUSED, name)
 
-        async def act(calls: int) -> None:
-            if chooser.random() < PUT_SHARE:
-                await self.together([put] * calls)
+        async def run_step(calls: int) -> None:
+            if rng.random() < PUT_PROBABILITY:
+                await self.run_concurrently([put] * calls)
                 return
-            for _ in range(TRIES):
+            for _ in range(ATTEMPTS_MAX):
                 try:
-                    await limited.remove(chooser.choice(KEYS), timeout=CALL_SECONDS)
+                    await limited.remove(rng.choice(KEYS), timeout=CALL_TIMEOUT_SECONDS)
                     break
                 except OverloadedError as error:
-                    if BEYOND not in str(error):
+                    if QUOTA_EXCEEDED_TEXT not in str(error):
                         break
             else:
-                self.note(REMOVAL_REFUSED, name)
-            self.note(SIZE, await limited.size(timeout=CALL_SECONDS))
+                self.record_note(REMOVAL_REFUSED, name)
+            self.record_note(SIZE_NOTE, await limited.size(timeout=CALL_TIMEOUT_SECONDS))
 
-        await self.repeat(chooser, act, bursts=(1, 1, 8))
+        await self.repeat(rng, run_step, bursts=(1, 1, 8))
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         if self._is_limited:
             limited: DistributedMap[str, int] = await client.create(self.path, DistributedMap[str, int])
-            self.note(SIZE, await limited.size())
+            self.record_note(SIZE_NOTE, await limited.size())
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
         sizes, refused, kept = (
-            [event.value for event in notes(history, cls.path, f)] for f in (SIZE, PUT_REFUSED, REMOVAL_REFUSED)
+            [event.value for event in find_notes(history, cls.path, f)]
+            for f in (SIZE_NOTE, PUT_REFUSED, REMOVAL_REFUSED)
         )
         beyond = (f"43: there were {size} entries where {ENTRIES_MAX} may be" for size in sizes if size > ENTRIES_MAX)
-        yield checked(f"{cls.path}: no more than the quota", len(sizes), beyond)
-        yield checked(f"{cls.path}: refused", len(refused), (f"43: {name} was refused a removal" for name in kept))
+        yield make_check_result(f"{cls.path}: no more than the quota", len(sizes), beyond)
+        yield make_check_result(
+            f"{cls.path}: refused", len(refused), (f"43: {name} was refused a removal" for name in kept)
+        )
 
 
 BYTES_MAX = 6000
 BALLAST_BYTES = 1000
 VALUE_BYTES = 400
-SLOTS = 3
+OVERWRITTEN_MAP_COUNT = 3
 """The number of maps in the byte quota workload. Each has one entry, which all clients overwrite."""
 
-USED_BYTES_MAX = BALLAST_BYTES + SLOTS * VALUE_BYTES + 500  # including the snapshot's overhead
+USED_BYTES_MAX = BALLAST_BYTES + OVERWRITTEN_MAP_COUNT * VALUE_BYTES + 500  # including the snapshot's overhead
 
-ASK_SHARE = 0.15
+USAGE_QUERY_PROBABILITY = 0.15
 """The probability that a client queries the quota usage.
 
 It is low, because a query makes the leader count the usage before its estimate reaches the quota.
 """
 
 OVERWRITE_REFUSED = "overwrite refused"
-USED = "used"
+USED_BYTES_NOTE = "used"
 
 
-class ByteQuotasWork(Work):
+class ByteQuotasWorkload(ResourceWorkload):
     """A workload in which clients overwrite a few entries, well within a byte quota, and query the usage.
 
     The leader's estimate soon exceeds the quota, so it recounts repeatedly. No client may notice that.
@@ -114,47 +125,47 @@ class ByteQuotasWork(Work):
 
     path = "metered"
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         ballast, *slots = [
             await self.create(client, f"{self.path}/{number}", DistributedMap[int, bytes])
-            for number in range(SLOTS + 1)
+            for number in range(OVERWRITTEN_MAP_COUNT + 1)
         ]
-        await self.insist(partial(ballast.put, 0, bytes(BALLAST_BYTES), timeout=CALL_SECONDS))
-        while not self.site.is_over:
+        await self.retry_until_success(partial(ballast.put, 0, bytes(BALLAST_BYTES), timeout=CALL_TIMEOUT_SECONDS))
+        while not self.context.is_stopped:
             try:
                 await client.access.set_quota(path=self.path, size_bytes=BYTES_MAX)
                 break
             except CopycatError:  # may never succeed, if late members keep the feature level down
-                await self.rest(RETRY_SECONDS)
+                await self.sleep_unless_stopped(RETRY_SECONDS)
 
         async def overwrite() -> None:
-            for _ in range(TRIES):
+            for _ in range(ATTEMPTS_MAX):
                 try:
-                    await chooser.choice(slots).put(0, bytes(VALUE_BYTES), timeout=CALL_SECONDS)
+                    await rng.choice(slots).put(0, bytes(VALUE_BYTES), timeout=CALL_TIMEOUT_SECONDS)
                     return
                 except OverloadedError as error:
                     if f"path {self.path}" not in str(error):
                         raise
-            self.note(OVERWRITE_REFUSED, name)
+            self.record_note(OVERWRITE_REFUSED, name)
 
-        async def act(calls: int) -> None:
-            await self.together([overwrite] * calls)
-            for usage in await client.access.quotas() if chooser.random() < ASK_SHARE else ():
+        async def run_step(calls: int) -> None:
+            await self.run_concurrently([overwrite] * calls)
+            for usage in await client.access.quotas() if rng.random() < USAGE_QUERY_PROBABILITY else ():
                 if usage.path == self.path:
-                    self.note(USED, usage.used.size_bytes)
+                    self.record_note(USED_BYTES_NOTE, usage.used.size_bytes)
 
-        await self.repeat(chooser, act, bursts=(1, 4, 6), share=3)
+        await self.repeat(rng, run_step, bursts=(1, 4, 6), share=3)
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        used = [event.value for event in notes(history, cls.path, USED)]
-        breaches = [
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        used = [event.value for event in find_notes(history, cls.path, USED_BYTES_NOTE)]
+        violations = [
             f"43: {event.value} was refused a write that fits the quota"
-            for event in notes(history, cls.path, OVERWRITE_REFUSED)
+            for event in find_notes(history, cls.path, OVERWRITE_REFUSED)
         ]
-        breaches += (
+        violations += (
             f"43: the leader reported {size} bytes, which the path never held"
             for size in used
             if not BALLAST_BYTES <= size <= USED_BYTES_MAX
         )
-        yield checked(f"{cls.path}: only complete counts are seen", len(used), breaches)
+        yield make_check_result(f"{cls.path}: only complete counts are seen", len(used), violations)

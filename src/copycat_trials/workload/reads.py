@@ -24,20 +24,27 @@ from copycat.handle import Copycat
 from copycat.raft.core.config import RaftConfig
 from copycat.resource import ConsistencyLevel
 from copycat.testing.history import INVOKE, OK, Event, History
-from copycat_trials.workload.ledger import Ledger, LedgerListener, Look, client_of, entries_of
-from copycat_trials.workload.work import CALL_SECONDS, Check, Work, breaches_seen, checked, notes
+from copycat_trials.workload.ledger import Ledger, LedgerListener, LedgerSummary, client_of_token, final_entries
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    CheckResult,
+    ResourceWorkload,
+    find_notes,
+    make_check_result,
+    reported_violations,
+)
 
-LEVELS = {
+INVARIANT_BY_CONSISTENCY = {
     ConsistencyLevel.LINEARIZABLE: "11",
     ConsistencyLevel.LINEARIZABLE_LEASE: "12",
     ConsistencyLevel.SERIALIZABLE: "13",
 }
-BURSTS = (1, 2, 4)
-LOOKS = 0.6
-LOOK_SECONDS = 5.0
-UNKNOWN = -1  # for an append that was not acknowledged
-INDICES: Final = "indices"
-STALENESS: Final = "staleness_seconds"
+BURST_SIZES = (1, 2, 4)
+READ_FRACTION = 0.6
+READ_TIMEOUT_SECONDS = 5.0
+UNKNOWN_POSITION = -1  # for an append that was not acknowledged
+INDICES_NOTE: Final = "indices"
+STALENESS_FACT: Final = "staleness_seconds"
 """The history metadata key for the allowed staleness of SERIALIZABLE reads.
 
 If a history lacks this key, the staleness follows from the default timeouts.
@@ -55,12 +62,12 @@ def staleness_seconds(config: RaftConfig) -> float:
     return (config.election_timeout_ms + config.freshness_ms) / 1000
 
 
-class ReadsWork(Work):
+class ReadsWorkload(ResourceWorkload):
     """A workload in which every client sends bursts of appends and, independently, bursts of reads."""
 
     path = "reads"
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         ledger: Ledger = await self.create(client, self.path, Ledger)
         listener = LedgerListener(self, name, ledger)
         number = 0
@@ -70,55 +77,57 @@ class ReadsWork(Work):
             token = f"{name}-{number}"
             number += 1
             record = self.recorder.caller(self.path).record
-            await record("append", partial(ledger.append, token, timeout=CALL_SECONDS), value=token)
+            await record("append", partial(ledger.append, token, timeout=CALL_TIMEOUT_SECONDS), value=token)
 
         async def look() -> None:
-            found = await look_at(self, name, ledger, chooser.choice(list(LEVELS)))
-            listener.expect(found.count, f"saw {found.count} entries at {found.index}")
+            found = await record_read(self, name, ledger, rng.choice(list(INVARIANT_BY_CONSISTENCY)))
+            listener.check_events_received(found.count, f"saw {found.count} entries at {found.index}")
 
-        async def act(call: Callable[[], Awaitable[object]], calls: int) -> None:
+        async def run_step(call: Callable[[], Awaitable[object]], calls: int) -> None:
             await listener.listen()
-            await self.together([partial(self.counted, call)] * calls)
+            await self.run_concurrently([partial(self.call_and_count, call)] * calls)
 
         await asyncio.gather(
-            self.repeat(chooser, partial(act, append), bursts=BURSTS, share=1 - LOOKS),
-            self.repeat(chooser, partial(act, look), bursts=BURSTS, share=LOOKS),
+            self.repeat(rng, partial(run_step, append), bursts=BURST_SIZES, share=1 - READ_FRACTION),
+            self.repeat(rng, partial(run_step, look), bursts=BURST_SIZES, share=READ_FRACTION),
         )
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         ledger: Ledger = await client.create(self.path, Ledger)
-        self.note(INDICES, await ledger.indices())
+        self.record_note(INDICES_NOTE, await ledger.indices())
         await self.recorder.caller(self.path).record("read", ledger.read)
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        knowledge = Knowledge(history.only(cls.path))
-        staleness = history.facts.get(STALENESS, staleness_seconds(RaftConfig()))
-        indices = [index for event in notes(history, cls.path, INDICES) for index in event.value]
-        entries = entries_of(history.only(cls.path))
-        breaches = [*breaches_seen(history, cls.path), *knowledge.breaches(staleness)]
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        knowledge = ReadAnalysis(history.only(cls.path))
+        staleness = history.facts.get(STALENESS_FACT, staleness_seconds(RaftConfig()))
+        indices = [index for event in find_notes(history, cls.path, INDICES_NOTE) for index in event.value]
+        entries = final_entries(history.only(cls.path))
+        violations = [*reported_violations(history, cls.path), *knowledge.find_stale_reads(staleness)]
         if entries is not None:
-            breaches += knowledge.differences(indices, [str(entry) for entry in entries])
-        yield checked(
-            f"{cls.path}: the state at one index, new enough", len(knowledge.answers) + len(knowledge.alone), breaches
+            violations += knowledge.find_incorrect_reads(indices, [str(entry) for entry in entries])
+        yield make_check_result(
+            f"{cls.path}: the state at one index, new enough",
+            len(knowledge.reads) + len(knowledge.stale_reads),
+            violations,
         )
 
 
-async def look_at(work: Work, name: str, ledger: Ledger, level: ConsistencyLevel) -> Look:
+async def record_read(work: ResourceWorkload, name: str, ledger: Ledger, level: ConsistencyLevel) -> LedgerSummary:
     """Read the ledger's summary at the consistency `level`, and record the read for the client `name`."""
     return await work.recorder.caller(work.path).record(
         "look",
-        partial(ledger.look, consistency=level, timeout=LOOK_SECONDS),
+        partial(ledger.summary, consistency=level, timeout=READ_TIMEOUT_SECONDS),
         value=[name, level.name],
         result=lambda found: [found.index, found.count, found.last],
     )
 
 
-async def look_alone(work: Work, ledger: Ledger, age: Callable[[], float | None]) -> Look:
+async def record_stale_read(work: ResourceWorkload, ledger: Ledger, age: Callable[[], float | None]) -> LedgerSummary:
     """Read the ledger's summary from a single member, and record it with the staleness that the member reports."""
     return await work.recorder.caller(work.path).record(
         "look alone",
-        partial(ledger.look, consistency=ConsistencyLevel.SERIALIZABLE),
+        partial(ledger.summary, consistency=ConsistencyLevel.SERIALIZABLE),
         result=lambda found: [found.index, found.count, found.last, age()],
     )
 
@@ -127,7 +136,7 @@ async def look_alone(work: Work, ledger: Ledger, age: Callable[[], float | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
+class ReadResult:
     """A completed read of the ledger, with the lower bounds that its result must satisfy.
 
     Attributes:
@@ -137,132 +146,145 @@ class Answer:
         invoked_at: The time of the invocation, in nanoseconds.
     """
 
-    name: str
+    client: str
     level: ConsistencyLevel
-    look: Look
-    told: Look
-    shown: Look
-    before: int
-    asked: int
+    summary: LedgerSummary
+    seen_by_any_client: LedgerSummary
+    seen_by_this_client: LedgerSummary
+    earlier_appends: int
+    invoked_at: int
 
     def __str__(self) -> str:
-        return f"{self.name} saw {self.look.count} entries at {self.look.index} by {self.level.name}"
+        return f"{self.client} saw {self.summary.count} entries at {self.summary.index} by {self.level.name}"
 
 
-class Knowledge:
+class ReadAnalysis:
     """Reconstructs from a history which ledger state the clients had observed at each read, to check the reads."""
 
     def __init__(self, history: History) -> None:
-        self.answers: list[Answer] = []
-        self._told = Look()
-        self._since = [(0, self._told)]  # (time in ns, state) for each increase of the newest observed state
-        self._shown: dict[str, Look] = defaultdict(Look)  # by client
-        self._appended: dict[str, list[int]] = defaultdict(list)  # by client, in call order
-        self._places: dict[int | str, tuple[str, int]] = {}  # by process: the client, and the number of its append
+        self.reads: list[ReadResult] = []
+        self._newest_seen = LedgerSummary()
+        self._newest_seen_history = [
+            (0, self._newest_seen)
+        ]  # (time in ns, state) for each increase of the newest observed state
+        self._newest_seen_by_client: dict[str, LedgerSummary] = defaultdict(LedgerSummary)  # by client
+        self._append_positions: dict[str, list[int]] = defaultdict(list)  # by client, in call order
+        self._open_appends: dict[
+            int | str, tuple[str, int]
+        ] = {}  # by process: the client, and the number of its append
         # By process: the invocation, the newest state seen by then, and the client's number of earlier appends.
-        self._asked: dict[int | str, tuple[Event, Look, int]] = {}
-        self.alone: list[tuple[Answer, float | None]] = []  # with the staleness that the member reported
+        self._open_reads: dict[int | str, tuple[Event, LedgerSummary, int]] = {}
+        self.stale_reads: list[tuple[ReadResult, float | None]] = []  # with the staleness that the member reported
         for event in history.events:
             if event.f == "append":
-                self._take_append(event)
+                self._add_append_event(event)
             elif event.f == "look":
-                self._take_look(event)
+                self._add_read_event(event)
             elif event.f == "look alone":
-                self._take_look_alone(event)
+                self._add_stale_read_event(event)
 
-    def _take_append(self, event: Event) -> None:
+    def _add_append_event(self, event: Event) -> None:
         if event.type == INVOKE:
-            client = client_of(event.value)
-            self._places[event.process] = client, len(self._appended[client])
-            self._appended[client].append(UNKNOWN)
+            client = client_of_token(event.value)
+            self._open_appends[event.process] = client, len(self._append_positions[client])
+            self._append_positions[client].append(UNKNOWN_POSITION)
         elif event.type == OK and isinstance(event.value, int):
-            client, number = self._places[event.process]
-            self._appended[client][number] = event.value
-            self._learn(client, Look(count=event.value + 1), event.time)
+            client, number = self._open_appends[event.process]
+            self._append_positions[client][number] = event.value
+            self._record_observation(client, LedgerSummary(count=event.value + 1), event.time)
 
-    def _take_look(self, event: Event) -> None:
+    def _add_read_event(self, event: Event) -> None:
         if event.type == INVOKE:
-            self._asked[event.process] = event, self._told, len(self._appended[event.value[0]])
+            self._open_reads[event.process] = event, self._newest_seen, len(self._append_positions[event.value[0]])
         elif event.type == OK:
-            question, told, before = self._asked[event.process]
+            question, told, before = self._open_reads[event.process]
             name, level = question.value
-            answer = Answer(
-                name=name,
+            answer = ReadResult(
+                client=name,
                 level=ConsistencyLevel[level],
-                look=Look(*event.value),
-                told=told,
-                shown=self._shown[name],
-                before=before,
-                asked=question.time,
+                summary=LedgerSummary(*event.value),
+                seen_by_any_client=told,
+                seen_by_this_client=self._newest_seen_by_client[name],
+                earlier_appends=before,
+                invoked_at=question.time,
             )
-            self.answers.append(answer)
-            self._learn(name, answer.look, event.time)
+            self.reads.append(answer)
+            self._record_observation(name, answer.summary, event.time)
 
-    def _take_look_alone(self, event: Event) -> None:
+    def _add_stale_read_event(self, event: Event) -> None:
         if event.type == INVOKE:
-            self._asked[event.process] = event, self._told, 0
+            self._open_reads[event.process] = event, self._newest_seen, 0
         elif event.type == OK:
-            question, told, _ = self._asked[event.process]
+            question, told, _ = self._open_reads[event.process]
             *look, age = event.value
-            answer = Answer(
-                name="one member",
+            answer = ReadResult(
+                client="one member",
                 level=ConsistencyLevel.SERIALIZABLE,
-                look=Look(*look),
-                told=told,
-                shown=Look(),
-                before=0,
-                asked=question.time,
+                summary=LedgerSummary(*look),
+                seen_by_any_client=told,
+                seen_by_this_client=LedgerSummary(),
+                earlier_appends=0,
+                invoked_at=question.time,
             )
-            self.alone.append((answer, age))
+            self.stale_reads.append((answer, age))
 
-    def _learn(self, client: str, look: Look, time: int) -> None:
-        self._shown[client], told = _latest(self._shown[client], look), _latest(self._told, look)
-        if told != self._told:
-            self._told = told
-            self._since.append((time, told))
+    def _record_observation(self, client: str, look: LedgerSummary, time: int) -> None:
+        self._newest_seen_by_client[client], told = (
+            _newest_of(self._newest_seen_by_client[client], look),
+            _newest_of(self._newest_seen, look),
+        )
+        if told != self._newest_seen:
+            self._newest_seen = told
+            self._newest_seen_history.append((time, told))
 
-    def age(self, answer: Answer) -> float:
+    def staleness_of(self, answer: ReadResult) -> float:
         """Return for how many seconds a newer state had been observed when the read was invoked."""
-        at = bisect_right(self._since, False, key=lambda known: _is_older(answer.look, known[1]))
-        return max(0, answer.asked - self._since[at][0]) / 1e9 if at < len(self._since) else 0.0
+        at = bisect_right(self._newest_seen_history, False, key=lambda known: _is_older(answer.summary, known[1]))
+        return (
+            max(0, answer.invoked_at - self._newest_seen_history[at][0]) / 1e9
+            if at < len(self._newest_seen_history)
+            else 0.0
+        )
 
-    def breaches(self, staleness: float) -> Iterator[str]:
+    def find_stale_reads(self, staleness: float) -> Iterator[str]:
         """Yield a violation for each read that is too stale for its level, or older than its client has seen."""
-        for answer in self.answers:
-            told = answer.told
-            shown = answer.shown
+        for answer in self.reads:
+            told = answer.seen_by_any_client
+            shown = answer.seen_by_this_client
             if answer.level is ConsistencyLevel.SERIALIZABLE:
-                if (age := self.age(answer)) > staleness:
+                if (age := self.staleness_of(answer)) > staleness:
                     yield f"13: {answer}, when more had been known for {age:.3f} s"
-            elif _is_older(answer.look, told):
-                yield f"{LEVELS[answer.level]}: {answer}, when {told.count} at {told.index} were known"
-            if _is_older(answer.look, shown):
+            elif _is_older(answer.summary, told):
+                yield (
+                    f"{INVARIANT_BY_CONSISTENCY[answer.level]}: {answer}, when {told.count} at {told.index} were known"
+                )
+            if _is_older(answer.summary, shown):
                 yield f"13: {answer}, after {shown.count} at {shown.index}"
-        for answer, known_age in self.alone:
-            if known_age is not None and (age := self.age(answer)) > known_age + staleness:
+        for answer, known_age in self.stale_reads:
+            if known_age is not None and (age := self.staleness_of(answer)) > known_age + staleness:
                 yield f"46: {answer}, and said that {known_age:.3f} s were missing, not {age:.3f} s"
 
-    def differences(self, indices: list[int], entries: list[str]) -> Iterator[str]:
+    def find_incorrect_reads(self, indices: list[int], entries: list[str]) -> Iterator[str]:
         """Yield a violation for each read that differs from the log at its index, or misses its client's own appends.
 
         Args:
             indices: The log index at which each of `entries` was appended.
         """
         # For each client and each n: the minimum length of the ledger after the client's first n appends.
-        own = {name: [0, *accumulate((at + 1 for at in mine), max)] for name, mine in self._appended.items()}
-        for answer in [*self.answers, *(alone for alone, _ in self.alone)]:
-            look = answer.look
+        own = {name: [0, *accumulate((at + 1 for at in mine), max)] for name, mine in self._append_positions.items()}
+        for answer in [*self.reads, *(alone for alone, _ in self.stale_reads)]:
+            look = answer.summary
             count = bisect_right(indices, look.index)
             if look.count != count or look.last != (entries[count - 1] if count else ""):
                 yield f"13: {answer}, the last {look.last!r}; but the log has {count} up to there"
-            if answer.before and look.count < own[answer.name][answer.before]:
-                yield f"13: {answer}, and had appended number {own[answer.name][answer.before]} before"
+            if answer.earlier_appends and look.count < own[answer.client][answer.earlier_appends]:
+                yield f"13: {answer}, and had appended number {own[answer.client][answer.earlier_appends]} before"
 
 
-def _is_older(look: Look, other: Look) -> bool:
+def _is_older(look: LedgerSummary, other: LedgerSummary) -> bool:
     return look.index < other.index or look.count < other.count
 
 
-def _latest(look: Look, other: Look) -> Look:
+def _newest_of(look: LedgerSummary, other: LedgerSummary) -> LedgerSummary:
     """Return a summary with the larger index and the larger count of two summaries."""
-    return Look(max(look.index, other.index), max(look.count, other.count))
+    return LedgerSummary(max(look.index, other.index), max(look.count, other.count))

@@ -13,48 +13,56 @@ from copycat.access import Right
 from copycat.errors import ConfigurationError, CopycatError, PermissionDeniedError
 from copycat.handle import Copycat
 from copycat.io.transport.transport import Principal, Role
-from copycat.raft.protocol.rights import Act, Mode
+from copycat.raft.protocol.rights import AdminCommand, Mode
 from copycat.testing.history import History
 from copycat.testing.simulator.cluster import SimulatedCluster
 from copycat_trials.workload.ledger import Ledger
-from copycat_trials.workload.work import RETRY_SECONDS, Check, ClientGround, Site, Work, checked, notes
+from copycat_trials.workload.work import (
+    RETRY_SECONDS,
+    CheckResult,
+    ClientEnvironment,
+    ResourceWorkload,
+    WorkloadContext,
+    find_notes,
+    make_check_result,
+)
 
 PATH = "guarded"
-ACT = "act"
-ENTRY = "entry"
-REFUSED = "refused"
-OPEN_PATH = "answered"
+ADMIN_COMMAND_NOTE = "act"
+ENTRY_NOTE = "entry"
+REFUSED_NOTE = "refused"
+LIVENESS_CHECK_PATH = "answered"
 """The path to which every client, including guests, writes in the simulation's final liveness check."""
 
-HURRY_MAX, HURRY_SECONDS = 40, 0.002
+RACING_APPENDS_MAX, RACING_APPEND_INTERVAL_SECONDS = 40, 0.002
 """The maximum number and the spacing of the appends that race with a grant or revocation."""
 
-CHANGE_SHARE = 0.3
+RIGHT_CHANGE_PROBABILITY = 0.3
 """The probability that a client grants or revokes its guest's write right during a burst of appends."""
 
 
-class RightsWork(Work):
+class RightsWorkload(ResourceWorkload):
     """A workload in which guest users append to a ledger while their write right is granted and revoked."""
 
     path = PATH
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
         self._has_guests = False
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         guest = f"{name}-guest"
         everything = Right.READ | Right.WRITE | Right.CREATE
         for begin in (
             lambda: client.create(PATH, Ledger),
             lambda: client.access.grant(guest, PATH, Right.READ),
-            lambda: client.access.grant(guest, OPEN_PATH, everything),
+            lambda: client.access.grant(guest, LIVENESS_CHECK_PATH, everything),
             lambda: client.access.set_mode(Mode.ON),
         ):
-            while not await self._is_done(begin):  # may never succeed, if late members keep the feature level down
-                if self.site.is_over:
+            while not await self._try_call(begin):  # may never succeed, if late members keep the feature level down
+                if self.context.is_stopped:
                     return
-        ledger = await self.create(await open_guest(self.ground, name, guest), PATH, Ledger)
+        ledger = await self.create(await open_guest(self.environment, name, guest), PATH, Ledger)
         number = 0
         self._has_guests = True
 
@@ -65,60 +73,62 @@ class RightsWork(Work):
             try:
                 await ledger.append(token)  # not counted, because most are refused
             except PermissionDeniedError:
-                self.note(REFUSED, name)
+                self.record_note(REFUSED_NOTE, name)
 
-        async def act(calls: int) -> None:
-            appending = [self.ground.run_on(name, append()) for _ in range(calls)]
-            if chooser.random() < CHANGE_SHARE:
-                change = chooser.choice((client.access.grant, client.access.revoke))
-                changing = self.ground.run_on(name, change(guest, PATH, Right.WRITE))
+        async def run_step(calls: int) -> None:
+            appending = [self.environment.run_on(name, append()) for _ in range(calls)]
+            if rng.random() < RIGHT_CHANGE_PROBABILITY:
+                change = rng.choice((client.access.grant, client.access.revoke))
+                changing = self.environment.run_on(name, change(guest, PATH, Right.WRITE))
                 # So that an append directly follows the change in the log.
-                while not changing.done() and len(appending) < HURRY_MAX:
-                    appending.append(self.ground.run_on(name, append()))
-                    await asyncio.sleep(HURRY_SECONDS)
+                while not changing.done() and len(appending) < RACING_APPENDS_MAX:
+                    appending.append(self.environment.run_on(name, append()))
+                    await asyncio.sleep(RACING_APPEND_INTERVAL_SECONDS)
                 appending.append(changing)
             await asyncio.gather(*appending, return_exceptions=True)
 
-        await self.repeat(chooser, act, bursts=(1, 1, 4))
+        await self.repeat(rng, run_step, bursts=(1, 1, 4))
 
-    async def _is_done(self, call: Callable[[], Awaitable[object]]) -> bool:
+    async def _try_call(self, call: Callable[[], Awaitable[object]]) -> bool:
         try:
             await call()
         except CopycatError:
-            await self.rest(RETRY_SECONDS)
+            await self.sleep_unless_stopped(RETRY_SECONDS)
             return False
         return True
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         if not self._has_guests:
             return
         ledger: Ledger = await client.create(PATH, Ledger)
         for entry, index in zip(await ledger.read(), await ledger.indices(), strict=True):
-            self.note(ENTRY, [entry, index])
+            self.record_note(ENTRY_NOTE, [entry, index])
         for act in (await client.access.log()).acts:
-            self.note(ACT, [act.index, act.act, [*act.arguments]])
+            self.record_note(ADMIN_COMMAND_NOTE, [act.index, act.act, [*act.arguments]])
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        acts, entries = ([event.value for event in notes(history, cls.path, f)] for f in (ACT, ENTRY))
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        acts, entries = (
+            [event.value for event in find_notes(history, cls.path, f)] for f in (ADMIN_COMMAND_NOTE, ENTRY_NOTE)
+        )
         guests = [(entry, index, str(entry).rpartition("-")[0]) for entry, index in entries]
-        breaches = (
+        violations = (
             f"37: {entry} was appended at {index}, and {guest} had no right to write there"
             for entry, index, guest in guests
             if not may_write(acts, guest, index)
         )
-        yield checked(f"{cls.path}: nothing without the right", len(entries), breaches)
-        yield checked(f"{cls.path}: refused", sum(1 for _ in notes(history, cls.path, REFUSED)), ())
+        yield make_check_result(f"{cls.path}: nothing without the right", len(entries), violations)
+        yield make_check_result(f"{cls.path}: refused", sum(1 for _ in find_notes(history, cls.path, REFUSED_NOTE)), ())
 
 
-async def open_guest(ground: ClientGround, name: str, guest: str) -> Copycat:
+async def open_guest(environment: ClientEnvironment, name: str, guest: str) -> Copycat:
     """Open a client with the certificate of the user `guest`, in the process of the client `name`."""
-    if not isinstance(ground, SimulatedCluster):
+    if not isinstance(environment, SimulatedCluster):
         raise ConfigurationError("guests need certificates, which only a simulated cluster makes up")
-    transport = ground.network.transport(ground.hosts[name], Principal(Role.USER, guest, "2"))
+    transport = environment.network.transport(environment.hosts[name], Principal(Role.USER, guest, "2"))
     while True:
         try:
-            return await ground.client(guest, beside=name, transport=transport)
+            return await environment.client(guest, beside=name, transport=transport)
         except CopycatError:
             continue
 
@@ -134,8 +144,8 @@ def may_write(acts: Sequence[tuple[int, str, Sequence[Any]]], guest: str, index:
     for at, act, arguments in acts:
         if at >= index:
             break
-        if act == Act.MODE:
+        if act == AdminCommand.MODE:
             is_on = [*arguments] == [Mode.ON]
-        elif act in (Act.GRANT, Act.REVOKE) and [*arguments[:2]] == [guest, PATH]:
-            rights = rights | arguments[2] if act == Act.GRANT else rights & ~arguments[2]
+        elif act in (AdminCommand.GRANT, AdminCommand.REVOKE) and [*arguments[:2]] == [guest, PATH]:
+            rights = rights | arguments[2] if act == AdminCommand.GRANT else rights & ~arguments[2]
     return not is_on or bool(rights & Right.WRITE)

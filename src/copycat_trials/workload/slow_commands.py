@@ -13,13 +13,19 @@ from copycat.handle import Copycat
 from copycat.resource import Commit, Executor, Resource, StateMachine, Timeout
 from copycat.testing.history import OK, History
 from copycat.testing.simulator.loop import Host
-from copycat_trials.workload.work import CALL_SECONDS, Check, Site, Work, checked
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    make_check_result,
+)
 
 WORK = 1
 COUNT = 2
-MILLISECONDS = (200, 1500)
-SHARE = 0.1  # relative to other workloads, because each call blocks all members
-BREATH_SECONDS = 2.0  # a member that stalls again too soon may conclude that it is isolated
+COMMAND_DURATION_MS = (200, 1500)
+RELATIVE_CALL_RATE = 0.1  # relative to other workloads, because each call blocks all members
+COOLDOWN_SECONDS = 2.0  # a member that stalls again too soon may conclude that it is isolated
 
 
 class SlowMachine(StateMachine, name="copycat.testing.slow", version=1):
@@ -50,39 +56,43 @@ class SlowCommands(Resource, machine=SlowMachine):
         return self.query(COUNT, what="count")
 
 
-class SlowCommandsWork(Work):
+class SlowCommandsWorkload(ResourceWorkload):
     """A workload in which clients occasionally send a command that takes a long time to apply."""
 
     path = "slow-commands"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._free_at = 0.0
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._next_call_at = 0.0
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         slow: SlowCommands = await self.create(client, self.path, SlowCommands)
         record = self.recorder.caller(self.path).record
 
-        async def act(_: int) -> None:
-            milliseconds = chooser.randint(*MILLISECONDS)
-            if self.ground.now < self._free_at:
+        async def run_step(_: int) -> None:
+            milliseconds = rng.randint(*COMMAND_DURATION_MS)
+            if self.environment.now < self._next_call_at:
                 return
-            self._free_at = self.ground.now + CALL_SECONDS  # shortened below if the call completes
-            await self.counted(lambda: record("work", partial(slow.work, milliseconds, timeout=CALL_SECONDS)))
-            self._free_at = self.ground.now + BREATH_SECONDS
+            self._next_call_at = self.environment.now + CALL_TIMEOUT_SECONDS  # shortened below if the call completes
+            await self.call_and_count(
+                lambda: record("work", partial(slow.work, milliseconds, timeout=CALL_TIMEOUT_SECONDS))
+            )
+            self._next_call_at = self.environment.now + COOLDOWN_SECONDS
 
-        await self.repeat(chooser, act, share=SHARE)
+        await self.repeat(rng, run_step, share=RELATIVE_CALL_RATE)
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         slow: SlowCommands = await client.create(self.path, SlowCommands)
         await self.recorder.caller(self.path).record("count", slow.count)
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
         called = [each for each in history.only(cls.path).operations() if each.f == "work"]
         done = sum(each.ended is not None for each in called)
         for event in history.only(cls.path).events:
             if event.f == "count" and event.type == OK:
-                breach = f"15: of {len(called)} commands that take time {done} were acknowledged; {event.value} counted"
+                violation = (
+                    f"15: of {len(called)} commands that take time {done} were acknowledged; {event.value} counted"
+                )
                 is_right = done <= event.value <= len(called)
-                yield checked(f"{cls.path}: each counted once", len(called), [] if is_right else [breach])
+                yield make_check_result(f"{cls.path}: each counted once", len(called), [] if is_right else [violation])

@@ -7,65 +7,74 @@ from typing import Any
 
 from copycat.coordination import DistributedTopic
 from copycat.handle import Copycat
-from copycat.testing.delivery import Hearing, check_delivery
+from copycat.testing.delivery import ListenerRecorder, check_delivery
 from copycat.testing.history import OK, History
 from copycat.util.listeners import Listener
-from copycat_trials.workload.work import CALL_SECONDS, JUDGE, Check, Site, Work, checked
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    FINAL_READER,
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    make_check_result,
+)
 
 BURST_MAX = 3
-LAST = "the last"  # sent again if a client had no session the first time
-LAST_SECONDS = 20.0
+FINAL_MESSAGE = "the last"  # sent again if a client had no session the first time
+FINAL_MESSAGE_RETRY_SECONDS = 20.0
 
 
-class TopicWork(Work):
+class TopicWorkload(ResourceWorkload):
     """A workload in which every client publishes bursts of messages to a topic, and listens throughout the run."""
 
     path = "topic"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._have_heard_all: set[str] = set()
-        self._publish_last: Callable[[], Coroutine[Any, Any, None]] | None = None  # set by `send_final_messages`
-        self._last_at = 0.0
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._finished_clients: set[str] = set()
+        self._publish_final_message: Callable[[], Coroutine[Any, Any, None]] | None = (
+            None  # set by `send_final_messages`
+        )
+        self._final_message_sent_at = 0.0
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         topic: DistributedTopic[str] = await self.create(client, self.path, DistributedTopic[str])
         callers = [self.recorder.caller(self.path) for _ in range(BURST_MAX)]
         number = 0
 
-        async def act(count: int) -> None:
+        async def run_step(count: int) -> None:
             nonlocal number
             calls = []
             for caller in callers[:count]:
                 number += 1
                 message = f"{name}-{number}"
-                publish = partial(topic.publish, message, timeout=CALL_SECONDS)
+                publish = partial(topic.publish, message, timeout=CALL_TIMEOUT_SECONDS)
                 record = partial(caller.record, "publish", publish, value=message)
-                calls.append(partial(self.counted, record))
-            await self.together(calls)
+                calls.append(partial(self.call_and_count, record))
+            await self.run_concurrently(calls)
 
         await self._listen(name, topic)
-        await self.repeat(chooser, act, bursts=(1, 1, 2, BURST_MAX))
+        await self.repeat(rng, run_step, bursts=(1, 1, 2, BURST_MAX))
 
     async def _listen(self, name: str, topic: DistributedTopic[str]) -> None:
         """Listen to the topic, and start again after each gap. Each session is a separate process in the history."""
-        hearing = self.hearings[name] = Hearing(self.recorder, self.path)
+        listener_recorder = self.listener_recorders[name] = ListenerRecorder(self.recorder, self.path)
 
-        def hear(message: str) -> None:
-            hearing.take(message)
-            if message.startswith(LAST):
-                self._have_heard_all.add(name)
+        def on_message(message: str) -> None:
+            listener_recorder.on_value(message)
+            if message.startswith(FINAL_MESSAGE):
+                self._finished_clients.add(name)
 
-        def again() -> None:
-            hearing.close()
+        def listen_again() -> None:
+            listener_recorder.close()
             listener.close()
-            self.ground.run_on(name, self._listen(name, topic))
+            self.environment.run_on(name, self._listen(name, topic))
 
-        listener: Listener[str] = await hearing.open(
-            partial(topic.on_message, hear, on_gap=again), result=lambda _: None
+        listener: Listener[str] = await listener_recorder.open(
+            partial(topic.on_message, on_message, on_gap=listen_again), result=lambda _: None
         )
 
-    async def say_last(self, client: Copycat) -> None:
+    async def send_final_messages(self, client: Copycat) -> None:
         topic: DistributedTopic[str] = await client.create(self.path, DistributedTopic[str])
         caller = self.recorder.caller(self.path)
         number = 0
@@ -73,28 +82,31 @@ class TopicWork(Work):
         async def publish_last() -> None:
             nonlocal number
             number += 1
-            self._last_at = self.ground.now
-            last = f"{LAST}, {number}"
+            self._final_message_sent_at = self.environment.now
+            last = f"{FINAL_MESSAGE}, {number}"
             await caller.record("publish", partial(topic.publish, last), value=last)
 
         await publish_last()
-        self._publish_last = publish_last
+        self._publish_final_message = publish_last
 
     def is_settled(self) -> bool:
         """Return whether every live client has received a final message. If not, periodically publish another."""
-        if all(name in self._have_heard_all or self.ground.is_dead(name) for name in self.hearings):
+        if all(name in self._finished_clients or self.environment.is_dead(name) for name in self.listener_recorders):
             return True
-        if self._publish_last is not None and self.ground.now >= self._last_at + LAST_SECONDS:
-            self._last_at = self.ground.now
-            self.ground.run_on(JUDGE, self._publish_last())
+        if (
+            self._publish_final_message is not None
+            and self.environment.now >= self._final_message_sent_at + FINAL_MESSAGE_RETRY_SECONDS
+        ):
+            self._final_message_sent_at = self.environment.now
+            self.environment.run_on(FINAL_READER, self._publish_final_message())
         return False
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
         """Check invariant 16 for messages: each is delivered exactly once, in the same order to all listeners."""
         topic = history.only(cls.path)
         received = [event for event in topic.events if event.f == "receive" and event.type == OK]
-        yield checked(
+        yield make_check_result(
             f"{cls.path}: messages once, in one order, none missing",
             len(received),
             (f"16: {violation}" for violation in check_delivery(topic)),

@@ -14,38 +14,50 @@ from copycat.errors import CopycatError
 from copycat.handle import Copycat
 from copycat.testing.history import FAIL, OK, History
 from copycat.transaction import Transaction
-from copycat_trials.workload.work import CALL_SECONDS, JUDGE, Check, Site, Work, checked, notes
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    FINAL_READER,
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    find_notes,
+    make_check_result,
+)
 
-LEFT = "transactions/left"
-RIGHT = "transactions/right"
-NAMES = "transactions/names"
-SUM = "sum"
-THERE = "there"
-ACCOUNTS = 3
-LOOK_SHARE = 0.3
-BURSTS = (1, 1, 3)
+LEFT_MAP_PATH = "transactions/left"
+RIGHT_MAP_PATH = "transactions/right"
+TRANSFER_IDS_PATH = "transactions/names"
+SUM_NOTE = "sum"
+APPLIED_TRANSFERS_NOTE = "there"
+ACCOUNTS_PER_MAP = 3
+READ_ONLY_FRACTION = 0.3
+BURST_SIZES = (1, 1, 3)
 
 Account = DistributedMap[int, int]
 
 
-class TransactionsWork(Work):
+class TransactionsWorkload(ResourceWorkload):
     """A workload in which every client transfers amounts between accounts, and reads the total balance."""
 
     path = "transactions"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._count = 0
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._transfer_count = 0
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        left: Account = await self.create(client, LEFT, DistributedMap[int, int])
-        right: Account = await self.create(client, RIGHT, DistributedMap[int, int])
-        names: DistributedSet[str] = await self.create(client, NAMES, DistributedSet[str])
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        left: Account = await self.create(client, LEFT_MAP_PATH, DistributedMap[int, int])
+        right: Account = await self.create(client, RIGHT_MAP_PATH, DistributedMap[int, int])
+        names: DistributedSet[str] = await self.create(client, TRANSFER_IDS_PATH, DistributedSet[str])
 
         async def move() -> None:
-            number = f"{name}-{self._count}"
-            self._count += 1
-            source, sink, amount = chooser.randrange(ACCOUNTS), chooser.randrange(ACCOUNTS), chooser.randrange(1, 100)
+            number = f"{name}-{self._transfer_count}"
+            self._transfer_count += 1
+            source, sink, amount = (
+                rng.randrange(ACCOUNTS_PER_MAP),
+                rng.randrange(ACCOUNTS_PER_MAP),
+                rng.randrange(1, 100),
+            )
 
             async def run(t: Transaction) -> None:
                 here = t.use(left)
@@ -55,49 +67,51 @@ class TransactionsWork(Work):
                 t.use(names).add(number)
 
             record = self.recorder.caller(self.path).record
-            start = partial(client.transaction, run, timeout=CALL_SECONDS)
+            start = partial(client.transaction, run, timeout=CALL_TIMEOUT_SECONDS)
             try:
-                await self.counted(lambda: record("move", start, key=number))
+                await self.call_and_count(lambda: record("move", start, key=number))
             except CopycatError:
                 pass  # the outcome is already in the history
 
-        async def act(calls: int) -> None:
-            if chooser.random() < LOOK_SHARE:
-                await self.counted(lambda: self._look(name, client, left, right))
+        async def run_step(calls: int) -> None:
+            if rng.random() < READ_ONLY_FRACTION:
+                await self.call_and_count(lambda: self._record_total(name, client, left, right))
             else:
                 await asyncio.gather(*(move() for _ in range(calls)))
 
-        await self.repeat(chooser, act, bursts=BURSTS)
+        await self.repeat(rng, run_step, bursts=BURST_SIZES)
 
-    async def _look(self, name: str, client: Copycat, left: Account, right: Account) -> None:
+    async def _record_total(self, name: str, client: Copycat, left: Account, right: Account) -> None:
         async def add_up(t: Transaction) -> int:
             maps = t.use(left), t.use(right)
-            return sum([await each.get(account) or 0 for account in range(ACCOUNTS) for each in maps])
+            return sum([await each.get(account) or 0 for account in range(ACCOUNTS_PER_MAP) for each in maps])
 
-        found = await client.transaction(add_up, timeout=CALL_SECONDS)
-        self.note(SUM, [name, found])
+        found = await client.transaction(add_up, timeout=CALL_TIMEOUT_SECONDS)
+        self.record_note(SUM_NOTE, [name, found])
 
-    async def conclude(self, client: Copycat) -> None:
-        left: Account = await client.create(LEFT, DistributedMap[int, int])
-        right: Account = await client.create(RIGHT, DistributedMap[int, int])
-        names: DistributedSet[str] = await client.create(NAMES, DistributedSet[str])
-        self.note(THERE, [name async for name in names.members()])
+    async def read_final_state(self, client: Copycat) -> None:
+        left: Account = await client.create(LEFT_MAP_PATH, DistributedMap[int, int])
+        right: Account = await client.create(RIGHT_MAP_PATH, DistributedMap[int, int])
+        names: DistributedSet[str] = await client.create(TRANSFER_IDS_PATH, DistributedSet[str])
+        self.record_note(APPLIED_TRANSFERS_NOTE, [name async for name in names.members()])
         amounts = [amount for each in (left, right) async for amount in each.values()]
-        self.note(SUM, [JUDGE, sum(amounts)])
+        self.record_note(SUM_NOTE, [FINAL_READER, sum(amounts)])
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        sums = [event.value for event in notes(history, cls.path, SUM)]
-        breaches = (f"40: {name} found accounts that are worth {found} together" for name, found in sums if found)
-        yield checked(f"{cls.path}: no amount made or lost", len(sums), breaches)
-        for event in notes(history, cls.path, THERE):
-            yield checked(
-                f"{cls.path}: as acknowledged", len(event.value), _outcomes(history.only(cls.path), event.value)
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        sums = [event.value for event in find_notes(history, cls.path, SUM_NOTE)]
+        violations = (f"40: {name} found accounts that are worth {found} together" for name, found in sums if found)
+        yield make_check_result(f"{cls.path}: no amount made or lost", len(sums), violations)
+        for event in find_notes(history, cls.path, APPLIED_TRANSFERS_NOTE):
+            yield make_check_result(
+                f"{cls.path}: as acknowledged",
+                len(event.value),
+                _outcome_violations(history.only(cls.path), event.value),
             )
 
 
-def _outcomes(history: History, there: Sequence[str]) -> Iterator[str]:
-    names = frozenset(there)
+def _outcome_violations(history: History, applied_ids: Sequence[str]) -> Iterator[str]:
+    names = frozenset(applied_ids)
     for event in history.events:
         if event.type == OK and event.key not in names:
             yield f"25: transaction {event.key} was acknowledged and has not happened"

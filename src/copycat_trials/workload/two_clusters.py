@@ -15,30 +15,37 @@ from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat.testing.local import Replicas, connect
 from copycat.transaction import Transaction
-from copycat_trials.workload.work import Check, Site, Work, breaches_seen, checked, notes
+from copycat_trials.workload.work import (
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    find_notes,
+    make_check_result,
+    reported_violations,
+)
 
 KEY = "by mistake"
-MISTAKE = "mistake"
-PATIENCE_SECONDS = 1.0  # ample for a call that sends nothing
-REFUSALS = (ConfigurationError, UsageError)
+MISTAKE_NOTE = "mistake"
+REFUSAL_TIMEOUT_SECONDS = 1.0  # ample for a call that sends nothing
+LOCAL_ERROR_TYPES = (ConfigurationError, UsageError)
 """The errors that the client raises locally. Any other error means that the call reached a cluster."""
 
-Texts = DistributedMap[str, str]
+TextMap = DistributedMap[str, str]
 
 
-class TwoClustersWork(Work):
+class TwoClustersWorkload(ResourceWorkload):
     """A workload in which clients use handles and guards of the wrong cluster, and transactions that have ended."""
 
     path = "two-clusters"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._elsewhere = Replicas(DistributedMap, DistributedLock)
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._other_cluster = Replicas(DistributedMap, DistributedLock)
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        mine: Texts = await self.create(client, self.path, Texts)
-        other = await connect(self._elsewhere)
-        theirs = await other.create(self.path, Texts)
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        mine: TextMap = await self.create(client, self.path, TextMap)
+        other = await connect(self._other_cluster)
+        theirs = await other.create(self.path, TextMap)
         lock = await other.create(f"lock of {name}", DistributedLock)
 
         async def guard() -> None:
@@ -49,46 +56,46 @@ class TwoClustersWork(Work):
             "a handle of another cluster": lambda: _write(client, theirs, name),
             "a handle in another cluster": lambda: _write(other, mine, name),
             "a guard of another cluster": guard,
-            "a transaction that has ended": lambda: _write_late(other, theirs, name),
+            "a transaction that has ended": lambda: _write_after_commit(other, theirs, name),
         }
 
-        async def act(_: int) -> None:
-            what = chooser.choice(list(mistakes))
-            self.note(MISTAKE, what)
+        async def run_step(_: int) -> None:
+            what = rng.choice(list(mistakes))
+            self.record_note(MISTAKE_NOTE, what)
             try:
-                async with asyncio.timeout(PATIENCE_SECONDS):
+                async with asyncio.timeout(REFUSAL_TIMEOUT_SECONDS):
                     await mistakes[what]()
             except CopycatError as error:
-                if type(error) not in REFUSALS:
-                    self.report(f"41: {name} used {what}, and was not refused locally: {error!r}")
+                if type(error) not in LOCAL_ERROR_TYPES:
+                    self.report_violation(f"41: {name} used {what}, and was not refused locally: {error!r}")
             except TimeoutError:
-                self.report(f"41: {name} used {what}, and was not refused at once")
+                self.report_violation(f"41: {name} used {what}, and was not refused at once")
             else:
-                self.report(f"41: {name} used {what}, and it was not refused")
+                self.report_violation(f"41: {name} used {what}, and it was not refused")
 
-        await self.repeat(chooser, act)
+        await self.repeat(rng, run_step)
 
-    async def conclude(self, client: Copycat) -> None:
-        mine: Texts = await client.create(self.path, Texts)
-        theirs = await (await connect(self._elsewhere)).create(self.path, Texts)
+    async def read_final_state(self, client: Copycat) -> None:
+        mine: TextMap = await client.create(self.path, TextMap)
+        theirs = await (await connect(self._other_cluster)).create(self.path, TextMap)
         for texts in (mine, theirs):
             if found := await texts.get(KEY):
-                self.report(f"41: a misdirected write of {found} was applied")
+                self.report_violation(f"41: a misdirected write of {found} was applied")
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        mistakes = sum(1 for _ in notes(history, cls.path, MISTAKE))
-        yield checked(f"{cls.path}: refused", mistakes, breaches_seen(history, cls.path))
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        mistakes = sum(1 for _ in find_notes(history, cls.path, MISTAKE_NOTE))
+        yield make_check_result(f"{cls.path}: refused", mistakes, reported_violations(history, cls.path))
 
 
-async def _write(cc: Copycat, texts: Texts, value: str) -> None:
+async def _write(cc: Copycat, texts: TextMap, value: str) -> None:
     async def write(t: Transaction) -> None:
         t.use(texts).put(KEY, value)
 
     await cc.transaction(write)
 
 
-async def _write_late(cc: Copycat, texts: Texts, value: str) -> None:
+async def _write_after_commit(cc: Copycat, texts: TextMap, value: str) -> None:
     async def begin(t: Transaction) -> Transaction:
         return t
 

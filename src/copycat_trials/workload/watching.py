@@ -19,132 +19,134 @@ from copycat.handle import Copycat
 from copycat.resource import PersistenceMode
 from copycat.testing.history import History
 from copycat_trials.workload.work import (
-    CALL_SECONDS,
-    JUDGE,
+    CALL_TIMEOUT_SECONDS,
+    FINAL_READER,
     RETRY_SECONDS,
-    Check,
-    Site,
-    Work,
-    breaches_seen,
-    checked,
-    notes,
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    find_notes,
+    make_check_result,
+    reported_violations,
 )
 
-CHANGE = "change"
-COPY = "copy"
-KEYS = 5
-BURSTS = (1, 1, 2, 4)
-LAST = "the last"  # the key of the final change, which all watchers wait for
-DAWDLING_SHARE, DAWDLING_SECONDS_MAX = 0.05, 8.0  # after each change, a watcher may fall behind
-BEGINNING_SHARE = 0.05  # after each change, a watcher may restart its watch
+CHANGE_NOTE = "change"
+MIRROR_NOTE = "copy"
+KEY_COUNT = 5
+BURST_SIZES = (1, 1, 2, 4)
+FINAL_KEY = "the last"  # the key of the final change, which all watchers wait for
+LAG_PROBABILITY, LAG_SECONDS_MAX = 0.05, 8.0  # after each change, a watcher may fall behind
+REWATCH_PROBABILITY = 0.05  # after each change, a watcher may restart its watch
 
 Change = tuple[str, str | None, str | None]
 """A change to a map, as (key, old value, new value)."""
-Step = tuple[int, Sequence[Change]]
+VersionChanges = tuple[int, Sequence[Change]]
 """A version of the map, and the changes that produced it."""
 
 
-class WatchWork(Work):
+class WatchWorkload(ResourceWorkload):
     """A workload in which every client writes the same few keys of a map, and watches and mirrors the map."""
 
     path = "watched"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._latest: dict[str, Step] = {}
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._latest_by_client: dict[str, VersionChanges] = {}
         self._is_last_written = False
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         flags: DistributedMap[str, str] = await self.create(client, self.path, DistributedMap[str, str])
-        self.ground.run_on(name, self._watch(name, flags, chooser))
-        self.ground.run_on(name, self._copy(name, flags))
+        self.environment.run_on(name, self._watch(name, flags, rng))
+        self.environment.run_on(name, self._run_mirror(name, flags))
         number = 0
 
         async def call() -> None:
             nonlocal number
             number += 1
-            key = f"k{chooser.randrange(KEYS)}"
+            key = f"k{rng.randrange(KEY_COUNT)}"
             value = f"{name}-{number}"
-            action = chooser.choice(("put", "put", "put", "remove", "clear", "ttl", "ephemeral"))
+            action = rng.choice(("put", "put", "put", "remove", "clear", "ttl", "ephemeral"))
             if action == "remove":
-                await flags.remove(key, timeout=CALL_SECONDS)
+                await flags.remove(key, timeout=CALL_TIMEOUT_SECONDS)
             elif action == "clear":
-                await flags.clear(timeout=CALL_SECONDS)
+                await flags.clear(timeout=CALL_TIMEOUT_SECONDS)
             else:
                 mode = PersistenceMode.EPHEMERAL if action == "ephemeral" else PersistenceMode.PERSISTENT
-                ttl = chooser.uniform(0.1, 2.0) if action == "ttl" else None
-                await flags.put(key, value, ttl=ttl, mode=mode, timeout=CALL_SECONDS)
+                ttl = rng.uniform(0.1, 2.0) if action == "ttl" else None
+                await flags.put(key, value, ttl=ttl, mode=mode, timeout=CALL_TIMEOUT_SECONDS)
 
-        async def act(calls: int) -> None:
-            await self.together([partial(self.counted, call)] * calls)
+        async def run_step(calls: int) -> None:
+            await self.run_concurrently([partial(self.call_and_count, call)] * calls)
 
-        await self.repeat(chooser, act, bursts=BURSTS)
+        await self.repeat(rng, run_step, bursts=BURST_SIZES)
 
-    async def _watch(self, name: str, flags: DistributedMap[str, str], chooser: Random) -> None:
+    async def _watch(self, name: str, flags: DistributedMap[str, str], rng: Random) -> None:
         """Record the map's changes, occasionally lagging or resuming from the last version like a restarted program."""
-        latest: Step | None = None
+        latest: VersionChanges | None = None
         while latest is None or not _is_last(latest):
             try:
                 async for changes in flags.watch(after=latest[0] if latest is not None else None):
                     latest = changes[0].version, [(each.key, each.old, each.new) for each in changes]
-                    self._latest[name] = latest
-                    self.note(CHANGE, [name, *latest])
-                    if chooser.random() < DAWDLING_SHARE:
-                        await self.rest(chooser.uniform(0, DAWDLING_SECONDS_MAX))
-                    if chooser.random() < BEGINNING_SHARE or _is_last(latest):
+                    self._latest_by_client[name] = latest
+                    self.record_note(CHANGE_NOTE, [name, *latest])
+                    if rng.random() < LAG_PROBABILITY:
+                        await self.sleep_unless_stopped(rng.uniform(0, LAG_SECONDS_MAX))
+                    if rng.random() < REWATCH_PROBABILITY or _is_last(latest):
                         break
             except WatchGapError as error:
-                self.report(f"38: too little has happened for a gap, and {name} got one: {error}")
+                self.report_violation(f"38: too little has happened for a gap, and {name} got one: {error}")
                 return
             except ClosedError:
                 return
             except CopycatError:  # earlier releases do not support watches
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _copy(self, name: str, flags: DistributedMap[str, str]) -> None:
+    async def _run_mirror(self, name: str, flags: DistributedMap[str, str]) -> None:
         while True:
             try:
-                async with flags.mirror(on_change=lambda _: self._note_copy(name, local)) as local:
-                    self._note_copy(name, local)
-                    await local.wait_for(lambda flags: LAST in flags)
+                async with flags.mirror(on_change=lambda _: self._record_mirror(name, local)) as local:
+                    self._record_mirror(name, local)
+                    await local.wait_for(lambda flags: FINAL_KEY in flags)
                     return
             except ClosedError:
                 return
             except CopycatError:
                 await asyncio.sleep(RETRY_SECONDS)
 
-    def _note_copy(self, name: str, local: MapMirror[str, str]) -> None:
-        self.note(COPY, [name, local.version, dict(local)])
+    def _record_mirror(self, name: str, local: MapMirror[str, str]) -> None:
+        self.record_note(MIRROR_NOTE, [name, local.version, dict(local)])
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         flags: DistributedMap[str, str] = await client.create(self.path, DistributedMap[str, str])
         try:
             async with flags.mirror() as local:
-                self._note_copy(JUDGE, local)
+                self._record_mirror(FINAL_READER, local)
         except NotYetSupportedError:
             return
-        await flags.put(LAST, "")
+        await flags.put(FINAL_KEY, "")
         self._is_last_written = True
 
     def is_settled(self) -> bool:
         """Return whether every live client that has seen any change has also seen the final change."""
         return not self._is_last_written or all(
-            _is_last(latest) or self.ground.is_dead(name) for name, latest in self._latest.items()
+            _is_last(latest) or self.environment.is_dead(name) for name, latest in self._latest_by_client.items()
         )
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        seen: dict[str, list[Step]] = {}  # by client
-        for event in notes(history, cls.path, CHANGE):
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        seen: dict[str, list[VersionChanges]] = {}  # by client
+        for event in find_notes(history, cls.path, CHANGE_NOTE):
             name, version, changes = event.value
             seen.setdefault(name, []).append((version, changes))
-        copies = [event.value for event in notes(history, cls.path, COPY)]
-        breaches = [*breaches_seen(history, cls.path), *_gaps(seen)]
-        yield checked(f"{cls.path}: no change missed", sum(map(len, seen.values())), breaches, parts=len(seen))
-        yield checked(f"{cls.path}: copies as it was", len(copies), _differences(seen, copies))
+        copies = [event.value for event in find_notes(history, cls.path, MIRROR_NOTE)]
+        violations = [*reported_violations(history, cls.path), *_gap_violations(seen)]
+        yield make_check_result(
+            f"{cls.path}: no change missed", sum(map(len, seen.values())), violations, parts=len(seen)
+        )
+        yield make_check_result(f"{cls.path}: copies as it was", len(copies), _consistency_violations(seen, copies))
 
 
-def _gaps(seen: Mapping[str, Sequence[Step]]) -> Iterator[str]:
+def _gap_violations(seen: Mapping[str, Sequence[VersionChanges]]) -> Iterator[str]:
     """Yield a violation for each watcher that missed a change which another watcher saw."""
     whole = dict(step for steps in seen.values() for step in steps)
     versions = sorted(whole)
@@ -154,7 +156,9 @@ def _gaps(seen: Mapping[str, Sequence[Step]]) -> Iterator[str]:
             yield f"38: there were changes at {there}, and {name} saw those at {[each for each, _ in steps]}"
 
 
-def _differences(seen: Mapping[str, Sequence[Step]], copies: Iterable[tuple[str, int, Any]]) -> Iterator[str]:
+def _consistency_violations(
+    seen: Mapping[str, Sequence[VersionChanges]], copies: Iterable[tuple[str, int, Any]]
+) -> Iterator[str]:
     """Yield a violation for each change that does not continue the previous change, and for each incorrect mirror."""
     whole = dict(step for steps in seen.values() for step in steps)
     versions = sorted(whole)
@@ -178,8 +182,8 @@ def _differences(seen: Mapping[str, Sequence[Step]], copies: Iterable[tuple[str,
                 yield f"38: the copy of {name} at {version} is {copy}, and the map was {expected}"
 
 
-def _is_last(step: Step) -> bool:
-    return step[1][0][0] == LAST
+def _is_last(step: VersionChanges) -> bool:
+    return step[1][0][0] == FINAL_KEY
 
 
 def _value_at(changes: Sequence[tuple[int, str | None, str | None]], version: int) -> str | None:

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 from copycat.errors import CopycatError, NotYetSupportedError, Outcome
 from copycat.handle import Copycat
 from copycat.resource import ConsistencyLevel
-from copycat.testing.delivery import Hearing
+from copycat.testing.delivery import ListenerRecorder
 from copycat.testing.history import INVOKE, NEMESIS, OK, Event, History
 from copycat.testing.linearizability import Conclusion, Model, check
 from copycat.testing.recorder import Recorder
@@ -25,7 +25,7 @@ from copycat.testing.recorder import Recorder
 R = TypeVar("R")
 
 
-class Chances(Protocol):
+class RandomSource(Protocol):
     """A set of named, independent random number generators."""
 
     @property
@@ -36,7 +36,7 @@ class Chances(Protocol):
         """Return the generator with this name, which is the same object on every call."""
 
 
-class ClientGround(Protocol):
+class ClientEnvironment(Protocol):
     """The interface through which a workload opens clients, starts tasks and reads the time.
 
     It is implemented by a simulated cluster, by a simulated host whose processes share a directory, and by a real
@@ -44,7 +44,7 @@ class ClientGround(Protocol):
     """
 
     @property
-    def streams(self) -> Chances:
+    def streams(self) -> RandomSource:
         """The random number generators of the run."""
 
     @property
@@ -69,17 +69,17 @@ class ClientGround(Protocol):
         """Return whether the named client's process has been killed."""
 
 
-CALL_SECONDS = 20.0
-STAY_SECONDS = 0.5
-JUDGE = "judge"  # the name of the client that reads the final state
-EXACT = (ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE)
+CALL_TIMEOUT_SECONDS = 20.0
+HOLD_INTERVAL_SECONDS = 0.5
+FINAL_READER = "judge"  # the name of the client that reads the final state
+LINEARIZABLE_LEVELS = (ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE)
 """The consistency levels whose reads are linearizable, given that clock drift here stays within the lease's bound."""
 RETRY_SECONDS = 0.5
-REST_SECONDS = 5.0  # a sleeping client notices within this time that the run has stopped
+STOP_POLL_SECONDS = 5.0  # a sleeping client notices within this time that the run has stopped
 
 
 @dataclass(slots=True)
-class Counts:
+class OperationCounts:
     """The number of operations, by the outcome that their clients saw."""
 
     invoked: int = 0
@@ -88,7 +88,7 @@ class Counts:
     unknown: int = 0
 
 
-class Site:
+class WorkloadContext:
     """The state that all workloads of a process share: the environment, the recorder and the pacing.
 
     Args:
@@ -99,29 +99,35 @@ class Site:
     """
 
     def __init__(
-        self, ground: ClientGround, recorder: Recorder, *, pace: float, stay: float = STAY_SECONDS, era: float = 0.0
+        self,
+        environment: ClientEnvironment,
+        recorder: Recorder,
+        *,
+        pace: float,
+        hold_interval: float = HOLD_INTERVAL_SECONDS,
+        era: float = 0.0,
     ) -> None:
-        self.ground = ground
+        self.environment = environment
         self.recorder = recorder
-        self.counts = Counts()
+        self.counts = OperationCounts()
         self.pace = pace
-        self.stay = stay
-        self.is_over = False  # once set, clients start no new operations
-        self._era = era
+        self.hold_interval = hold_interval
+        self.is_stopped = False  # once set, clients start no new operations
+        self._era_seconds = era
 
     @property
     def era(self) -> int:
         """The number of the current era, a period in which clients use the same keys and resources."""
-        return int(self.ground.now / self._era) if self._era else 0
+        return int(self.environment.now / self._era_seconds) if self._era_seconds else 0
 
 
-NOTES: Final = "/notes"
+NOTES_SUFFIX: Final = "/notes"
 """The suffix of the resource path under which clients record observations, which models therefore never see."""
 
-BREACH: Final = "breach"  # a violation that a client detected itself
+VIOLATION_NOTE: Final = "breach"  # a violation that a client detected itself
 
 
-class Work:
+class ResourceWorkload:
     """The base class of a workload on one resource. Subclasses implement `run_client` and `check_history`.
 
     One instance serves all clients of a process, and records their operations.
@@ -132,22 +138,22 @@ class Work:
 
     path: ClassVar[str]
 
-    def __init__(self, site: Site) -> None:
-        self.site = site
-        self.ground = site.ground
-        self.recorder = site.recorder
-        self.is_there = False  # set by `create_when_supported`
-        self.hearings: dict[str, Hearing] = {}  # by client, for its newest session
-        self._notes = site.recorder.caller(f"{self.path}{NOTES}")
+    def __init__(self, context: WorkloadContext) -> None:
+        self.context = context
+        self.environment = context.environment
+        self.recorder = context.recorder
+        self.is_resource_created = False  # set by `create_when_supported`
+        self.listener_recorders: dict[str, ListenerRecorder] = {}  # by client, for its newest session
+        self._note_caller = context.recorder.caller(f"{self.path}{NOTES_SUFFIX}")
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         """Perform the named client's operations until the run is stopped."""
         raise NotImplementedError
 
-    async def say_last(self, client: Copycat) -> None:
+    async def send_final_messages(self, client: Copycat) -> None:
         """Send the final message that listeners wait for. This is called after all clients have stopped."""
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         """Read and record the resource's final state through a new client."""
 
     def is_settled(self) -> bool:
@@ -155,39 +161,39 @@ class Work:
         return True
 
     @classmethod
-    def judge(cls, history: History) -> Iterator["Check"]:
+    def check_history(cls, history: History) -> Iterator["CheckResult"]:
         """Yield the results of this workload's checks, based only on `history`."""
         raise NotImplementedError
 
     # -- helpers for subclasses ----------------------------------------------------------------------------------------
 
-    def note(self, f: str, value: Any, *, key: Any = None) -> None:
+    def record_note(self, f: str, value: Any, *, key: Any = None) -> None:
         """Record a client's observation in the history, under the name `f`. Checkers read it with `find_notes`."""
-        self._notes.invoke(f, key=key)
-        self._notes.ok(value)
+        self._note_caller.invoke(f, key=key)
+        self._note_caller.ok(value)
 
-    def report(self, breach: str) -> None:
+    def report_violation(self, violation: str) -> None:
         """Record a violation that a client detected itself. The message starts with the invariant's number."""
-        self.note(BREACH, breach)
+        self.record_note(VIOLATION_NOTE, violation)
 
-    def bury(self) -> None:
+    def close_dead_listeners(self) -> None:
         """Record in the history that the listeners of dead clients are closed."""
-        for name, hearing in self.hearings.items():
-            if self.ground.is_dead(name):
-                hearing.close()
+        for name, listener_recorder in self.listener_recorders.items():
+            if self.environment.is_dead(name):
+                listener_recorder.close()
 
-    def paths(self, path: str) -> list[str]:
+    def era_paths(self, path: str) -> list[str]:
         """Return the paths of a resource that is recreated in each era, for all eras so far."""
-        return [f"{path}-{era}" if era else path for era in range(self.site.era + 1)]
+        return [f"{path}-{era}" if era else path for era in range(self.context.era + 1)]
 
-    def each_era(self, client: Copycat, path: str, kind: Any) -> Callable[[], Awaitable[Any]]:
+    def era_resource_getter(self, client: Copycat, path: str, kind: Any) -> Callable[[], Awaitable[Any]]:
         """Return an async function that returns the current era's resource, creating it if necessary."""
         current = ""
         found = None
 
         async def handle() -> Any:
             nonlocal current, found
-            newest = self.paths(path)[-1]
+            newest = self.era_paths(path)[-1]
             if current != newest:
                 current, found = newest, await self.create(client, newest, kind)
             return found
@@ -196,24 +202,24 @@ class Work:
 
     async def create(self, client: Copycat, path: str, kind: Any) -> Any:
         """Create a resource, retrying until that succeeds."""
-        return await self.insist(lambda: client.create(path, kind))
+        return await self.retry_until_success(lambda: client.create(path, kind))
 
-    async def create_later(self, client: Copycat, path: str, kind: Any) -> Any:
+    async def create_when_supported(self, client: Copycat, path: str, kind: Any) -> Any:
         """Create a resource of a type that the first release lacks, retrying until all members support it.
 
         Return None if the run stops first.
         """
-        while not self.site.is_over:
+        while not self.context.is_stopped:
             try:
                 found = await client.create(path, kind)
             except CopycatError:
                 await asyncio.sleep(RETRY_SECONDS)
             else:
-                self.is_there = True
+                self.is_resource_created = True
                 return found
         return None
 
-    async def insist(self, call: Callable[[], Awaitable[R]]) -> R:
+    async def retry_until_success(self, call: Callable[[], Awaitable[R]]) -> R:
         """Retry `call` on CopycatError until it succeeds, and return its result."""
         while True:
             try:
@@ -223,7 +229,7 @@ class Work:
 
     async def repeat(
         self,
-        chooser: Random,
+        rng: Random,
         act: Callable[[int], Awaitable[object]],
         *,
         bursts: Sequence[int] = (1,),
@@ -237,30 +243,30 @@ class Work:
                 mean call rate depends only on the pace.
             share: The factor by which this loop's call rate differs from the pace, for workloads with several loops.
         """
-        while not self.site.is_over:
-            calls = chooser.choice(bursts)
+        while not self.context.is_stopped:
+            calls = rng.choice(bursts)
             try:
                 await act(calls)
             except CopycatError:
                 pass  # the outcome is already in the history
-            await self.rest(chooser.expovariate(share / (self.site.pace * calls)))
+            await self.sleep_unless_stopped(rng.expovariate(share / (self.context.pace * calls)))
 
-    async def rest(self, seconds: float) -> None:
+    async def sleep_unless_stopped(self, seconds: float) -> None:
         """Sleep for `seconds`, or until the run is stopped."""
-        while seconds > 0 and not self.site.is_over:
-            await asyncio.sleep(min(seconds, REST_SECONDS))
-            seconds -= REST_SECONDS
+        while seconds > 0 and not self.context.is_stopped:
+            await asyncio.sleep(min(seconds, STOP_POLL_SECONDS))
+            seconds -= STOP_POLL_SECONDS
 
-    async def together(self, calls: Iterable[Callable[[], Awaitable[object]]]) -> None:
+    async def run_concurrently(self, calls: Iterable[Callable[[], Awaitable[object]]]) -> None:
         """Start all `calls` in the same event-loop iteration, wait for them all, and raise the first call's error."""
         outcomes = await asyncio.gather(*(call() for call in calls), return_exceptions=True)
         for outcome in outcomes:
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    async def counted(self, call: Callable[[], Awaitable[R]]) -> R:
+    async def call_and_count(self, call: Callable[[], Awaitable[R]]) -> R:
         """Await `call`, and add its outcome to the operation counts."""
-        counts = self.site.counts
+        counts = self.context.counts
         counts.invoked += 1
         try:
             result = await call()
@@ -281,7 +287,7 @@ class Work:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Check:
+class CheckResult:
     """The result of checking one guarantee against a history.
 
     Attributes:
@@ -298,78 +304,78 @@ class Check:
     undecided: int = 0
 
     @property
-    def is_kept(self) -> bool:
+    def has_passed(self) -> bool:
         """Whether the check examined at least one item, and found no violation."""
         return not self.breaches and self.checked > 0
 
     def as_dict(self) -> dict[str, Any]:
         """Return the result as JSON-compatible values."""
-        return {"ok": self.is_kept, **asdict(self)}
+        return {"ok": self.has_passed, **asdict(self)}
 
 
-SHOWN_MAX: Final = 10  # per check
+VIOLATIONS_SHOWN_MAX: Final = 10  # per check
 
 
-def checked(name: str, count: int, breaches: Iterable[str], *, parts: int = 1) -> Check:
+def make_check_result(name: str, count: int, violations: Iterable[str], *, parts: int = 1) -> CheckResult:
     """Create the result of a check that examined `count` items, keeping only the first few `violations`."""
-    return Check(name=name, checked=count, parts=parts, breaches=tuple(islice(breaches, SHOWN_MAX)))
+    return CheckResult(name=name, checked=count, parts=parts, breaches=tuple(islice(violations, VIOLATIONS_SHOWN_MAX)))
 
 
-_OF_AN_ERA: Final = re.compile(r"-\d+(?=/|$)")
+_ERA_SUFFIX: Final = re.compile(r"-\d+(?=/|$)")
 
 
 @lru_cache(maxsize=1024)  # called for every event
-def kind_of(resource: str) -> str:
+def strip_era(resource: str) -> str:
     """Remove the era suffix from a resource path, so that `value-3` becomes `value`."""
-    return _OF_AN_ERA.sub("", resource)
+    return _ERA_SUFFIX.sub("", resource)
 
 
-def of_kind(history: History, path: str) -> History:
+def filter_by_path(history: History, path: str) -> History:
     """Return the part of `history` that concerns the resource at `path`, in any era."""
-    return replace(history, events=tuple(each for each in history.events if kind_of(each.resource) == path))
+    return replace(history, events=tuple(each for each in history.events if strip_era(each.resource) == path))
 
 
-STEPS_MAX = 5_000_000  # per part of a history, which takes a few seconds
+SEARCH_STEPS_MAX = 5_000_000  # per part of a history, which takes a few seconds
 
 
-def linearizable(history: History, path: str, model: Model[Any], rule: str) -> Check:
+def check_linearizable(history: History, path: str, model: Model[Any], invariant: str) -> CheckResult:
     """Check that the operations on the resource at `path` are linearizable.
 
     Args:
         invariant: The invariant number with which violation messages start.
     """
-    verdict = check(of_kind(history, path), model, steps_max=STEPS_MAX)
+    verdict = check(filter_by_path(history, path), model, steps_max=SEARCH_STEPS_MAX)
     is_kept = verdict.conclusion is Conclusion.LINEARIZABLE
-    found = () if is_kept else (f"{rule}: {part}" for part in verdict.explanation.split("\n\n"))
+    found = () if is_kept else (f"{invariant}: {part}" for part in verdict.explanation.split("\n\n"))
     return replace(
-        checked(f"{path}: linearizable", verdict.operations, found, parts=verdict.parts),
+        make_check_result(f"{path}: linearizable", verdict.operations, found, parts=verdict.parts),
         undecided=len(verdict.undecided),
     )
 
 
-def notes(history: History, path: str, f: str) -> Iterator[Event]:
+def find_notes(history: History, path: str, f: str) -> Iterator[Event]:
     """Return the observations named `f` that clients recorded about the resource at `path`."""
-    place = f"{path}{NOTES}"
-    return (each for each in history.events if each.f == f and each.type == OK and kind_of(each.resource) == place)
+    place = f"{path}{NOTES_SUFFIX}"
+    return (each for each in history.events if each.f == f and each.type == OK and strip_era(each.resource) == place)
 
 
-def breaches_seen(history: History, path: str) -> Iterator[str]:
+def reported_violations(history: History, path: str) -> Iterator[str]:
     """Return the violations that clients detected themselves on the resource at `path`."""
-    return (each.value for each in notes(history, path, BREACH))
+    return (each.value for each in find_notes(history, path, VIOLATION_NOTE))
 
 
-def is_of_clients(event: Event) -> bool:
+def is_client_operation(event: Event) -> bool:
     """Return whether `event` belongs to a client operation, as opposed to a fault or a recorded observation."""
-    return event.process != NEMESIS and not event.resource.endswith(NOTES)
+    return event.process != NEMESIS and not event.resource.endswith(NOTES_SUFFIX)
 
 
 # -- mutual exclusion --------------------------------------------------------------------------------------------------
 
-GRANT = "grant"
-USE = "use"
+GRANT_NOTE = "grant"
+USE_NOTE = "use"
 
 
-class Held(Protocol):
+class FencedGrant(Protocol):
     """A grant of a lock or similar resource, which has a fencing token and knows whether it was lost."""
 
     @property
@@ -381,7 +387,7 @@ class Held(Protocol):
         """Whether the grant has ended, so that another client may hold the resource."""
 
 
-class HoldingNotes:
+class HoldRecorder:
     """Records in the history which clients hold a lock, a permit or a queue item.
 
     A client records a grant when it learns of it, and a use whenever it has verified that it still holds the grant.
@@ -392,18 +398,20 @@ class HoldingNotes:
     """
 
     def __init__(self, recorder: Recorder, path: str) -> None:
-        self._caller = recorder.caller(f"{path}{NOTES}")
-        self.latest: tuple[int, str] = (0, "")  # the highest token, and its current or former holder
+        self._caller = recorder.caller(f"{path}{NOTES_SUFFIX}")
+        self.latest_holder: tuple[int, str] = (0, "")  # the highest token, and its current or former holder
 
-    def grant(self, who: str, token: int, *, thing: Hashable = None) -> None:
+    def record_grant(self, who: str, token: int, *, thing: Hashable = None) -> None:
         """Record that the client `who` has received a grant with this fencing token."""
-        self._caller.invoke(GRANT, key=thing)
+        self._caller.invoke(GRANT_NOTE, key=thing)
         self._caller.ok([who, token])
-        self.latest = max(self.latest, (token, who))
+        self.latest_holder = max(self.latest_holder, (token, who))
 
-    def use(self, who: str, held: Held, *, thing: Hashable = None, share: int = 1, limit: int = 1) -> bool:
+    def record_use(
+        self, who: str, held: FencedGrant, *, thing: Hashable = None, share: int = 1, limit: int = 1
+    ) -> bool:
         """Record and return whether the client `who` still holds its grant, which is for `share` of `limit` permits."""
-        self._caller.invoke(USE, key=thing, value=[who, held.token, share, limit])
+        self._caller.invoke(USE_NOTE, key=thing, value=[who, held.token, share, limit])
         if held.lost:
             self._caller.fail("it was lost")
             return False
@@ -412,19 +420,19 @@ class HoldingNotes:
 
 
 @dataclass(slots=True)
-class _Thing:
+class _HoldHistory:
     """The grants and uses of one lock, semaphore or queue item that the checker has seen so far."""
 
     owners: dict[int, str] = field(default_factory=dict)  # by token
-    latest: dict[str, int] = field(default_factory=dict)
-    highest: int = 0
+    latest_token_by_client: dict[str, int] = field(default_factory=dict)
+    highest_token: int = 0
     # By token: the history positions of the first and the last use.
     spans: dict[int, list[int]] = field(default_factory=dict)
     # By token: the holder, its permits, and the limit.
     shares: dict[int, tuple[str, int, int]] = field(default_factory=dict)
 
 
-def judge_holders(history: History, path: str, rule: str, *, is_shared: bool = False) -> Check:
+def check_mutual_exclusion(history: History, path: str, invariant: str, *, is_shared: bool = False) -> CheckResult:
     """Check that no client uses a grant after a later grant was issued, or that no permit limit is exceeded.
 
     Source: reliability §1 (21, 22).
@@ -432,46 +440,52 @@ def judge_holders(history: History, path: str, rule: str, *, is_shared: bool = F
     Args:
         is_shared: Whether several clients may hold permits at once, as with a semaphore.
     """
-    things: dict[Hashable, _Thing] = defaultdict(_Thing)
-    breaches = [*breaches_seen(history, path)]
+    things: dict[Hashable, _HoldHistory] = defaultdict(_HoldHistory)
+    violations = [*reported_violations(history, path)]
     uses = 0
     # By process: its open use, the position of that use, and the highest token at that point.
     sure: dict[int | str, tuple[Event, int, int]] = {}
     for moment, event in enumerate(history.events):
-        if event.f not in (GRANT, USE) or event.resource != f"{path}{NOTES}":
+        if event.f not in (GRANT_NOTE, USE_NOTE) or event.resource != f"{path}{NOTES_SUFFIX}":
             continue
         thing = things[event.key]
-        if event.f == GRANT and event.type == OK:
-            breaches += (f"{rule}: {_name(path, event.key)}: {breach}" for breach in _grant(thing, *event.value))
-        elif event.f == USE and event.type == INVOKE:
-            sure[event.process] = event, moment, thing.highest
-        elif event.f == USE and event.type == OK:
+        if event.f == GRANT_NOTE and event.type == OK:
+            violations += (
+                f"{invariant}: {_display_name(path, event.key)}: {violation}"
+                for violation in _check_grant(thing, *event.value)
+            )
+        elif event.f == USE_NOTE and event.type == INVOKE:
+            sure[event.process] = event, moment, thing.highest_token
+        elif event.f == USE_NOTE and event.type == OK:
             uses += 1
             begun, since, highest = sure[event.process]
             who, token, share, limit = begun.value
             if token < highest and not is_shared:
-                breaches.append(
-                    f"{rule}: {_name(path, event.key)}: {who} holds by token {token} while another has {highest}"
+                violations.append(
+                    f"{invariant}: {_display_name(path, event.key)}: {who} holds by token {token} while another has "
+                    f"{highest}"
                 )
             thing.spans.setdefault(token, [since, since])[1] = since
             thing.shares[token] = who, share, limit
     if is_shared:
         for key, thing in things.items():
-            breaches += (f"{rule}: {_name(path, key)}: {breach}" for breach in _shares(thing))
+            violations += (
+                f"{invariant}: {_display_name(path, key)}: {violation}" for violation in _permit_limit_violations(thing)
+            )
     name = f"{path}: no more held than there is" if is_shared else f"{path}: one holder"
-    return checked(name, uses, breaches, parts=len(things))
+    return make_check_result(name, uses, violations, parts=len(things))
 
 
-def _grant(thing: _Thing, who: str, token: int) -> Iterator[str]:
+def _check_grant(thing: _HoldHistory, who: str, token: int) -> Iterator[str]:
     if token in thing.owners:
         yield f"{who} was granted token {token}, as {thing.owners[token]} was before"
-    elif token < thing.latest.get(who, 0):
-        yield f"{who} was granted token {token} after {thing.latest[who]}"
-    thing.owners[token], thing.latest[who] = who, token
-    thing.highest = max(thing.highest, token)
+    elif token < thing.latest_token_by_client.get(who, 0):
+        yield f"{who} was granted token {token} after {thing.latest_token_by_client[who]}"
+    thing.owners[token], thing.latest_token_by_client[who] = who, token
+    thing.highest_token = max(thing.highest_token, token)
 
 
-def _shares(thing: _Thing) -> Iterator[str]:
+def _permit_limit_violations(thing: _HoldHistory) -> Iterator[str]:
     """Yield a violation whenever a hold starts and brings the number of held permits above the limit."""
     held: dict[int, int] = {}  # by token: the position of the last use
     for token, (begins, ends) in sorted(thing.spans.items(), key=lambda each: each[1]):
@@ -482,5 +496,5 @@ def _shares(thing: _Thing) -> Iterator[str]:
             yield f"{who} holds by token {token} while {shares} of {limit} are held"
 
 
-def _name(path: str, thing: Hashable) -> str:
+def _display_name(path: str, thing: Hashable) -> str:
     return path if thing is None else str(thing)

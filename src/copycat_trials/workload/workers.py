@@ -19,84 +19,98 @@ from copycat.errors import CopycatError, LockTimeoutError, NotYetSupportedError,
 from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat.transaction import Transaction
-from copycat_trials.workload.work import CALL_SECONDS, RETRY_SECONDS, Check, Site, Work, breaches_seen, checked, notes
+from copycat_trials.workload.work import (
+    CALL_TIMEOUT_SECONDS,
+    RETRY_SECONDS,
+    CheckResult,
+    ResourceWorkload,
+    WorkloadContext,
+    find_notes,
+    make_check_result,
+    reported_violations,
+)
 
-URGENT = "workers/urgent"
-USUAL = "workers/usual"
-COUNTS = "workers/counts"
-KEEP_SECONDS: Final = 3600.0  # longer than a simulation lasts
-CONCLUDE_SECONDS: Final = 60.0  # longer than any session timeout
+URGENT_QUEUE_PATH = "workers/urgent"
+NORMAL_QUEUE_PATH = "workers/usual"
+COUNTS_PATH = "workers/counts"
+ID_RETENTION_SECONDS: Final = 3600.0  # longer than a simulation lasts
+FINAL_READ_TIMEOUT_SECONDS: Final = 60.0  # longer than any session timeout
 RETRY: Final = Retry(attempts=3, pause=0.1, pause_max=1, blameless=(ConnectionError, CopycatError))
-OUTAGE_EVERY, OUTAGE_SECONDS = 10.0, 3.0  # of a simulated external service that the workers call
-BAD: Final = "bad"  # processing these items always fails
-PUT = "put"
-COUNTED = "counted"
-LEFT = "left"
-HEARD = "heard"
+OUTAGE_INTERVAL_SECONDS, OUTAGE_SECONDS = 10.0, 3.0  # of a simulated external service that the workers call
+POISON_ITEM_PREFIX: Final = "bad"  # processing these items always fails
+PUT_NOTE = "put"
+COUNTS_NOTE = "counted"
+REMAINING_ITEM_NOTE = "left"
+DEAD_LETTER_NOTE = "heard"
 
 
-class WorkersWork(Work):
+class WorkersWorkload(ResourceWorkload):
     """A workload in which every client puts items into two queues, and runs a worker that processes them."""
 
     path = "workers"
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._put: set[str] = set()
+    def __init__(self, context: WorkloadContext) -> None:
+        super().__init__(context)
+        self._acknowledged_items: set[str] = set()
 
-    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        queues = [await self.create_later(client, path, DistributedQueue[str]) for path in (URGENT, USUAL)]
+    async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
+        queues = [
+            await self.create_when_supported(client, path, DistributedQueue[str])
+            for path in (URGENT_QUEUE_PATH, NORMAL_QUEUE_PATH)
+        ]
         if None in queues:
             return
-        counts: DistributedMap[str, int] = await self.create(client, COUNTS, DistributedMap[str, int])
+        counts: DistributedMap[str, int] = await self.create(client, COUNTS_PATH, DistributedMap[str, int])
         number = 0
 
-        async def act() -> None:
+        async def run_step() -> None:
             nonlocal number
             number += 1
-            item = f"{BAD if chooser.random() < 0.1 else 'good'}-{name}-{number}"
-            queue = chooser.choice(queues)
-            delay = chooser.choice((0, 0, 1.5))
-            await self._put_once(partial(queue.put, item, delay=delay), item, is_unsure=chooser.random() < 0.3)
+            item = f"{POISON_ITEM_PREFIX if rng.random() < 0.1 else 'good'}-{name}-{number}"
+            queue = rng.choice(queues)
+            delay = rng.choice((0, 0, 1.5))
+            await self._put_once(partial(queue.put, item, delay=delay), item, is_unsure=rng.random() < 0.3)
 
         async def count(t: Transaction, jobs: list[HeldItem[str]]) -> None:
             seen = t.use(counts)
             for job in jobs:
                 seen.put(job.item, (await seen.get(job.item) or 0) + 1)
-                t.use(queues[job.path == USUAL]).done(job)
+                t.use(queues[job.path == NORMAL_QUEUE_PATH]).done(job)
 
-        async def do(job: HeldItem[str]) -> None:
-            await asyncio.sleep(chooser.choice((0, 0.1, 1.0)))
-            if job.item.startswith(BAD):
+        async def process_item(job: HeldItem[str]) -> None:
+            await asyncio.sleep(rng.choice((0, 0.1, 1.0)))
+            if job.item.startswith(POISON_ITEM_PREFIX):
                 raise ValueError(job.item)
-            if self.ground.now % OUTAGE_EVERY < OUTAGE_SECONDS:
+            if self.environment.now % OUTAGE_INTERVAL_SECONDS < OUTAGE_SECONDS:
                 raise ConnectionError("the mail server is down")
-            await client.transaction(partial(count, jobs=[job]), timeout=CALL_SECONDS)
+            await client.transaction(partial(count, jobs=[job]), timeout=CALL_TIMEOUT_SECONDS)
 
-        async def do_batches() -> None:
-            while not self.site.is_over:
+        async def process_batches() -> None:
+            while not self.context.is_stopped:
                 await asyncio.sleep(2)  # let several items accumulate
-                queue = chooser.choice(queues)
+                queue = rng.choice(queues)
                 with suppress(CopycatError):
                     async with queue.take_many(4, timeout=0, retry=RETRY) as jobs:
-                        for job in [job for job in jobs if job.item.startswith(BAD)]:
+                        for job in [job for job in jobs if job.item.startswith(POISON_ITEM_PREFIX)]:
                             await queue.put_back(job, delay=0.1, counts=True)
-                        good = [job for job in jobs if not job.item.startswith(BAD)]
-                        await client.transaction(partial(count, jobs=good), timeout=CALL_SECONDS)
-                        if chooser.random() < 0.3:
+                        good = [job for job in jobs if not job.item.startswith(POISON_ITEM_PREFIX)]
+                        await client.transaction(partial(count, jobs=good), timeout=CALL_TIMEOUT_SECONDS)
+                        if rng.random() < 0.3:
                             raise CopycatError("after the transaction, which has had them done")
 
         def work() -> Coroutine[Any, Any, None]:
             return (
-                do_batches() if chooser.random() < 0.4 else queues[0].run(do, then=queues[1:], at_once=2, retry=RETRY)
+                process_batches()
+                if rng.random() < 0.4
+                else queues[0].run(process_item, then=queues[1:], at_once=2, retry=RETRY)
             )
 
         for queue in queues:
             with suppress(CopycatError):
-                await queue.on_dead(lambda dead: self.note(HEARD, dead.item), on_gap=lambda: None)
+                await queue.on_dead(lambda dead: self.record_note(DEAD_LETTER_NOTE, dead.item), on_gap=lambda: None)
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._employ(work, chooser))
-            await self.repeat(chooser, lambda _: act())
+            tasks.create_task(self._run_restarting_worker(work, rng))
+            await self.repeat(rng, lambda _: run_step())
 
     async def _put_once(self, put: partial[asyncio.Future[bool]], item: str, *, is_unsure: bool) -> None:
         """Put an item with a deduplication id, retrying while the outcome is unknown.
@@ -105,9 +119,11 @@ class WorkersWork(Work):
             is_unsure: Whether to repeat the put even after it succeeded, to check the deduplication.
         """
         is_there = False
-        while not self.site.is_over:
+        while not self.context.is_stopped:
             try:
-                was_put = await self.counted(lambda: put(id=item, keep_id=KEEP_SECONDS, timeout=CALL_SECONDS))
+                was_put = await self.call_and_count(
+                    lambda: put(id=item, keep_id=ID_RETENTION_SECONDS, timeout=CALL_TIMEOUT_SECONDS)
+                )
             except NotYetSupportedError:
                 raise
             except CopycatError as error:
@@ -115,68 +131,70 @@ class WorkersWork(Work):
                     raise
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            self._put.add(item)
-            self.note(PUT, item)
+            self._acknowledged_items.add(item)
+            self.record_note(PUT_NOTE, item)
             if is_there and was_put:
-                self.report(f"15: {item} was put twice, with one id")
+                self.report_violation(f"15: {item} was put twice, with one id")
             if is_there or not is_unsure:
                 return
             is_there = True
 
-    async def _employ(self, run: Callable[[], Coroutine[Any, Any, None]], chooser: Random) -> None:
+    async def _run_restarting_worker(self, run: Callable[[], Coroutine[Any, Any, None]], rng: Random) -> None:
         """Run a worker, and cancel and restart it at random intervals until the run is stopped."""
-        while not self.site.is_over:
+        while not self.context.is_stopped:
             async with asyncio.TaskGroup() as tasks:
                 working = tasks.create_task(run())
-                await self.rest(chooser.uniform(1, 10))
+                await self.sleep_unless_stopped(rng.uniform(1, 10))
                 working.cancel()
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         """Record the counts, and drain the queues and their dead-lettered items.
 
         Departed clients must hold no items, so every unprocessed item is either available or dead-lettered.
         """
-        if not self.is_there:
+        if not self.is_resource_created:
             return
-        queues = [await client.create(path, DistributedQueue[str]) for path in (URGENT, USUAL)]
-        counts: DistributedMap[str, int] = await client.create(COUNTS, DistributedMap[str, int])
+        queues = [await client.create(path, DistributedQueue[str]) for path in (URGENT_QUEUE_PATH, NORMAL_QUEUE_PATH)]
+        counts: DistributedMap[str, int] = await client.create(COUNTS_PATH, DistributedMap[str, int])
         done = {item: count async for item, count in counts.items()}
-        self.note(COUNTED, done)
-        missing = self._put - done.keys()
+        self.record_note(COUNTS_NOTE, done)
+        missing = self._acknowledged_items - done.keys()
         for queue in queues:
             async for dead in queue.dead():
-                self.note(LEFT, dead.item)
+                self.record_note(REMAINING_ITEM_NOTE, dead.item)
                 missing.discard(dead.item)
-                if dead.why and not dead.item.startswith(BAD):
-                    self.report(f"25: {dead.item} was dead-lettered for a blameless error: {dead.why}")
-        until = self.ground.now + CONCLUDE_SECONDS
+                if dead.why and not dead.item.startswith(POISON_ITEM_PREFIX):
+                    self.report_violation(f"25: {dead.item} was dead-lettered for a blameless error: {dead.why}")
+        until = self.environment.now + FINAL_READ_TIMEOUT_SECONDS
         while True:
-            found = [item for queue in queues if (item := await self._take(queue)) is not None]
+            found = [item for queue in queues if (item := await self._take_if_available(queue)) is not None]
             for item in found:
-                self.note(LEFT, item)
+                self.record_note(REMAINING_ITEM_NOTE, item)
                 missing.discard(item)
-            if not found and (not missing or self.ground.now > until):
+            if not found and (not missing or self.environment.now > until):
                 return
             await asyncio.sleep(0 if found else 1)
 
-    async def _take(self, queue: DistributedQueue[str]) -> str | None:
+    async def _take_if_available(self, queue: DistributedQueue[str]) -> str | None:
         try:
             return await queue.get(timeout=0)
         except LockTimeoutError:
             return None
 
     @classmethod
-    def judge(cls, history: History) -> Iterator[Check]:
-        put, left = ({event.value for event in notes(history, cls.path, f)} for f in (PUT, LEFT))
-        breaches = [*breaches_seen(history, cls.path)]
-        for event in notes(history, cls.path, COUNTED):
+    def check_history(cls, history: History) -> Iterator[CheckResult]:
+        put, left = (
+            {event.value for event in find_notes(history, cls.path, f)} for f in (PUT_NOTE, REMAINING_ITEM_NOTE)
+        )
+        violations = [*reported_violations(history, cls.path)]
+        for event in find_notes(history, cls.path, COUNTS_NOTE):
             counts: dict[str, int] = dict(event.value)
             missing = sorted(put - counts.keys() - left)
-            breaches += (f"25: {item} was put, and is neither done nor in a queue" for item in missing)
-            heard = {each.value for each in notes(history, cls.path, HEARD)}
-            breaches += (f"25: {item} was said to be set aside, and is not there" for item in sorted(heard - left))
+            violations += (f"25: {item} was put, and is neither done nor in a queue" for item in missing)
+            heard = {each.value for each in find_notes(history, cls.path, DEAD_LETTER_NOTE)}
+            violations += (f"25: {item} was said to be set aside, and is not there" for item in sorted(heard - left))
             for item, count in counts.items():
                 if count > 1 or item in left:
                     where = "is in the queue" if item in left else "is gone"
-                    breaches.append(f"15: {item} was put once, was done {count} times, and {where}")
-        yield checked(f"{cls.path}: each item done once", len(put), breaches)
+                    violations.append(f"15: {item} was put once, was done {count} times, and {where}")
+        yield make_check_result(f"{cls.path}: each item done once", len(put), violations)

@@ -12,76 +12,82 @@ from typing import Any
 from copycat.handle import Copycat
 from copycat.resource import Commit
 from copycat.testing.history import History
-from copycat_trials.workload.bulk import BulkWork
-from copycat_trials.workload.cache import CacheWork
-from copycat_trials.workload.claims import ElectionWork, LocksWork, LockWork, PermitWork, ReadWriteWork
-from copycat_trials.workload.counter import CounterWork
-from copycat_trials.workload.etcd import EtcdWork
-from copycat_trials.workload.expiry import ExpiryWork
-from copycat_trials.workload.group import GroupWork
-from copycat_trials.workload.guards import GuardsWork
-from copycat_trials.workload.ledger import LedgerMachine, LedgerWork, RushWork
-from copycat_trials.workload.map import MapWork
-from copycat_trials.workload.presence import PresenceWork
-from copycat_trials.workload.queue import QueueWork
-from copycat_trials.workload.quotas import ByteQuotasWork, QuotasWork
-from copycat_trials.workload.readers import ReadersWork
-from copycat_trials.workload.reads import ReadsWork
-from copycat_trials.workload.rights import RightsWork
-from copycat_trials.workload.slow_commands import SlowCommandsWork, SlowMachine
-from copycat_trials.workload.topic import TopicWork
-from copycat_trials.workload.transactions import TransactionsWork
-from copycat_trials.workload.two_clusters import TwoClustersWork
-from copycat_trials.workload.value import ValueWork
-from copycat_trials.workload.watching import WatchWork
-from copycat_trials.workload.work import Check, Counts, Site, Work
-from copycat_trials.workload.workers import WorkersWork
+from copycat_trials.workload.bulk import BulkWorkload
+from copycat_trials.workload.cache import CacheWorkload
+from copycat_trials.workload.claims import (
+    ElectionWorkload,
+    KeyedLocksWorkload,
+    LockWorkload,
+    ReadWriteWorkload,
+    SemaphoreWorkload,
+)
+from copycat_trials.workload.counter import CounterWorkload
+from copycat_trials.workload.etcd import EtcdWorkload
+from copycat_trials.workload.expiry import ExpiryWorkload
+from copycat_trials.workload.group import GroupWorkload
+from copycat_trials.workload.guards import GuardsWorkload
+from copycat_trials.workload.ledger import BurstWorkload, LedgerMachine, LedgerWorkload
+from copycat_trials.workload.map import MapWorkload
+from copycat_trials.workload.presence import PresenceWorkload
+from copycat_trials.workload.queue import QueueWorkload
+from copycat_trials.workload.quotas import ByteQuotasWorkload, QuotasWorkload
+from copycat_trials.workload.readers import ReadersWorkload
+from copycat_trials.workload.reads import ReadsWorkload
+from copycat_trials.workload.rights import RightsWorkload
+from copycat_trials.workload.slow_commands import SlowCommandsWorkload, SlowMachine
+from copycat_trials.workload.topic import TopicWorkload
+from copycat_trials.workload.transactions import TransactionsWorkload
+from copycat_trials.workload.two_clusters import TwoClustersWorkload
+from copycat_trials.workload.value import ValueWorkload
+from copycat_trials.workload.watching import WatchWorkload
+from copycat_trials.workload.work import CheckResult, OperationCounts, ResourceWorkload, WorkloadContext
+from copycat_trials.workload.workers import WorkersWorkload
 
-USUAL_WORKS: dict[str, type[Work]] = {
-    "ledger": LedgerWork,
-    "map": MapWork,
-    "lock": LockWork,
-    "topic": TopicWork,
-    "value": ValueWork,
-    "reads": ReadsWork,
-    "election": ElectionWork,
+STANDARD_WORKLOADS: dict[str, type[ResourceWorkload]] = {
+    "ledger": LedgerWorkload,
+    "map": MapWorkload,
+    "lock": LockWorkload,
+    "topic": TopicWorkload,
+    "value": ValueWorkload,
+    "reads": ReadsWorkload,
+    "election": ElectionWorkload,
 }
 
-WORKS: dict[str, type[Work]] = {
-    **USUAL_WORKS,
-    "bulk": BulkWork,
-    "slow-commands": SlowCommandsWork,
-    "rights": RightsWork,
-    "watch": WatchWork,
-    "guards": GuardsWork,
-    "transactions": TransactionsWork,
-    "counter": CounterWork,
-    "permits": PermitWork,
-    "read-write": ReadWriteWork,
-    "queue": QueueWork,
-    "workers": WorkersWork,
-    "locks": LocksWork,
-    "etcd": EtcdWork,
-    "group": GroupWork,
-    "cache": CacheWork,
-    "two-clusters": TwoClustersWork,
-    "presence": PresenceWork,
-    "quotas": QuotasWork,
-    "readers": ReadersWork,
-    "byte-quotas": ByteQuotasWork,
-    "expiry": ExpiryWork,
+WORKLOADS: dict[str, type[ResourceWorkload]] = {
+    **STANDARD_WORKLOADS,
+    "bulk": BulkWorkload,
+    "slow-commands": SlowCommandsWorkload,
+    "rights": RightsWorkload,
+    "watch": WatchWorkload,
+    "guards": GuardsWorkload,
+    "transactions": TransactionsWorkload,
+    "counter": CounterWorkload,
+    "permits": SemaphoreWorkload,
+    "read-write": ReadWriteWorkload,
+    "queue": QueueWorkload,
+    "workers": WorkersWorkload,
+    "locks": KeyedLocksWorkload,
+    "etcd": EtcdWorkload,
+    "group": GroupWorkload,
+    "cache": CacheWorkload,
+    "two-clusters": TwoClustersWorkload,
+    "presence": PresenceWorkload,
+    "quotas": QuotasWorkload,
+    "readers": ReadersWorkload,
+    "byte-quotas": ByteQuotasWorkload,
+    "expiry": ExpiryWorkload,
 }
 """The standard workloads, plus those that run only on request because they load or modify the cluster."""
 
-RUSH = "rush"
-KINDS: dict[str, type[Work]] = {**WORKS, RUSH: RushWork}
+BURST_WORKLOAD = "rush"
+ALL_WORKLOADS: dict[str, type[ResourceWorkload]] = {**WORKLOADS, BURST_WORKLOAD: BurstWorkload}
 """WORKLOADS plus the burst workload, which runs in every simulation and is triggered by the `rush` event."""
 
 MACHINES = (LedgerMachine, SlowMachine)
 """The state machines that servers must allow for these workloads, in addition to the built-in types."""
 
 
-class NextLedgerMachine(LedgerMachine, name="copycat.testing.ledger", version=2, upgrades=1):
+class LedgerMachineV2(LedgerMachine, name="copycat.testing.ledger", version=2, upgrades=1):
     """Version 2 of the ledger, which also records the index of its upgrade and the entries appended since."""
 
     since: int  # the log index of the upgrade
@@ -97,89 +103,89 @@ class NextLedgerMachine(LedgerMachine, name="copycat.testing.ledger", version=2,
         return super()._append(commit, token)
 
 
-NEXT_MACHINES = (NextLedgerMachine, SlowMachine)
+UPGRADED_MACHINES = (LedgerMachineV2, SlowMachine)
 """The state machines of the newer release in simulations of a rolling upgrade. The older release has MACHINES."""
 
 
-def judge(history: History, kinds: Iterable[str]) -> list[Check]:
+def run_checkers(history: History, kinds: Iterable[str]) -> list[CheckResult]:
     """Run the checkers of the named workloads on `history`. The names are keys of ALL_WORKLOADS."""
-    return [check for kind in kinds for check in KINDS[kind].judge(history)]
+    return [check for kind in kinds for check in ALL_WORKLOADS[kind].check_history(history)]
 
 
-class Workload:
+class WorkloadRunner:
     """Runs a set of workloads on every client until `stop` is called, and then checks the recorded history.
 
     Args:
         kinds: The names of the workloads, as keys of ALL_WORKLOADS.
     """
 
-    def __init__(self, site: Site, kinds: Iterable[str]) -> None:
-        self.site = site
-        self.ground = site.ground
-        self.works = {kind: KINDS[kind](site) for kind in kinds}
-        self.figures: Counter[str] = Counter()  # the number of items that each check examined
-        self._unfinished: dict[asyncio.Task[None], str] = {}
+    def __init__(self, context: WorkloadContext, kinds: Iterable[str]) -> None:
+        self.context = context
+        self.environment = context.environment
+        self.workloads = {kind: ALL_WORKLOADS[kind](context) for kind in kinds}
+        self.checked_counts: Counter[str] = Counter()  # the number of items that each check examined
+        self._running_tasks: dict[asyncio.Task[None], str] = {}
 
-    async def begin(self, name: str, **options: Any) -> None:
+    async def start_client(self, name: str, **options: Any) -> None:
         """Open a new client, and start a task for each workload on it."""
-        client = await self.ground.client(name, **options)
-        for kind, work in self.works.items():
-            chooser = self.ground.streams[f"workload {name} {kind}"]
-            task = self.ground.run_on(name, work.use(name, client, chooser))
-            self._unfinished[task] = name
-            task.add_done_callback(self._ended)
+        client = await self.environment.client(name, **options)
+        for kind, work in self.workloads.items():
+            rng = self.environment.streams[f"workload {name} {kind}"]
+            task = self.environment.run_on(name, work.run_client(name, client, rng))
+            self._running_tasks[task] = name
+            task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: "asyncio.Task[None]") -> None:
-        self._unfinished.pop(task, None)
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        self._running_tasks.pop(task, None)
         if not task.cancelled() and task.exception() is not None:
-            self.ground.problems.append(f"the workload failed: {task.exception()!r}")
+            self.environment.problems.append(f"the workload failed: {task.exception()!r}")
 
     @property
-    def counts(self) -> Counts:
+    def counts(self) -> OperationCounts:
         """The number of operations so far, by the outcome that their clients saw."""
-        return self.site.counts
+        return self.context.counts
 
     @property
-    def living(self) -> list[str]:
+    def active_clients(self) -> list[str]:
         """The names of the live clients that still have a running workload task."""
-        return sorted({name for name in self._unfinished.values() if not self.ground.is_dead(name)})
+        return sorted({name for name in self._running_tasks.values() if not self.environment.is_dead(name)})
 
     def stop(self) -> None:
         """Make all clients stop starting new operations."""
-        self.site.is_over = True
-        self.ground.rush.set()
+        self.context.is_stopped = True
+        self.environment.rush.set()
 
-    async def say_last(self, client: Copycat) -> None:
+    async def send_final_messages(self, client: Copycat) -> None:
         """Send each workload's final message, which its listeners wait for.
 
         Raises:
             CopycatError: If a message cannot be sent.
         """
-        for work in self.works.values():
-            await work.say_last(client)
+        for work in self.workloads.values():
+            await work.send_final_messages(client)
 
-    async def conclude(self, client: Copycat) -> None:
+    async def read_final_state(self, client: Copycat) -> None:
         """Read and record the final state of each workload's resources through a new client.
 
         Raises:
             CopycatError: If a read fails.
         """
-        for work in self.works.values():
-            await work.conclude(client)
+        for work in self.workloads.values():
+            await work.read_final_state(client)
 
     def is_settled(self) -> bool:
         """Return whether the listeners of all workloads have received all their events."""
-        return all(work.is_settled() for work in self.works.values())
+        return all(work.is_settled() for work in self.workloads.values())
 
-    def checks(self) -> list[Check]:
+    def run_checks(self) -> list[CheckResult]:
         """Run all checkers on the recorded history. Call `read_final_state` first."""
-        for work in self.works.values():
-            work.bury()
-        found = judge(self.site.recorder.history, self.works)
-        self.figures = Counter({each.name: each.checked for each in found})
-        self.figures["unknown verdicts"] = sum(each.undecided for each in found)
+        for work in self.workloads.values():
+            work.close_dead_listeners()
+        found = run_checkers(self.context.recorder.history, self.workloads)
+        self.checked_counts = Counter({each.name: each.checked for each in found})
+        self.checked_counts["unknown verdicts"] = sum(each.undecided for each in found)
         return found
 
-    def verdicts(self) -> list[str]:
+    def find_violations(self) -> list[str]:
         """Run all checkers, and return the message of each violation."""
-        return [breach for check in self.checks() for breach in check.breaches]
+        return [violation for check in self.run_checks() for violation in check.breaches]

@@ -82,7 +82,7 @@ def flush(log: BaseLog) -> tuple[int, int]:
     job = log.take_flush()
     assert job is not None
     job.run()
-    return log.flushed(job)
+    return log.complete_flush(job)
 
 
 def all_blocks(log: BaseLog) -> list[Block]:
@@ -116,7 +116,7 @@ def header_at(base: LogBase, *, cluster_id: bytes = CLUSTER) -> SnapshotHeader:
 def snapshot_bytes(header: SnapshotHeader, chunks: Sequence[bytes] = CHUNKS) -> bytes:
     """The file of a snapshot."""
     encoder = SnapshotEncoder(header)
-    return b"".join([encoder.chunk(chunk) for chunk in chunks]) + encoder.end()
+    return b"".join([encoder.encode_chunks(chunk) for chunk in chunks]) + encoder.encode_end_mark()
 
 
 def open_snapshots(disk: FaultyDisk, *, cluster_id: bytes = CLUSTER) -> Snapshots:
@@ -125,7 +125,7 @@ def open_snapshots(disk: FaultyDisk, *, cluster_id: bytes = CLUSTER) -> Snapshot
 
 def take(snapshots: Snapshots, header: SnapshotHeader, chunks: Sequence[bytes] = CHUNKS) -> SnapshotFile:
     """Write a whole snapshot."""
-    writer = snapshots.begin(header)
+    writer = snapshots.start_writing(header)
     for chunk in chunks:
         writer.write(chunk)
     return writer.finish()

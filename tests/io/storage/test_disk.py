@@ -13,7 +13,7 @@ import pytest
 
 from copycat.errors import DirectoryInUseError
 from copycat.io.storage.disk import OsDisk, OsFile
-from copycat.io.storage.storage import ReadOnlyDisk, holder_of
+from copycat.io.storage.storage import ReadOnlyDisk, find_lock_holder
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def file(tmp_path: Path) -> Iterator[OsFile]:
     opened.close()
 
 
-def test_a_file_is_written_and_read_at_offsets_and_read_short_only_at_its_end(file: OsFile) -> None:
+def test_file_reads_and_writes_at_offsets_with_short_reads_only_at_eof(file: OsFile) -> None:
     file.write_at(3, b"abcdef")
     assert file.size() == 9
     assert file.read(0, 100) == b"\0\0\0abcdef"
@@ -39,7 +39,9 @@ def test_a_file_is_written_and_read_at_offsets_and_read_short_only_at_its_end(fi
     assert file.read(0, 5) == b"xyzab"
 
 
-def test_what_the_system_writes_or_reads_in_pieces_arrives_whole(file: OsFile, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partial_pread_and_pwrite_calls_are_continued_until_complete(
+    file: OsFile, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write, read = os.pwrite, os.pread
     monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: write(fd, bytes(data)[:4], offset))
     monkeypatch.setattr(os, "pread", lambda fd, size, offset: read(fd, min(size, 3), offset))
@@ -51,7 +53,7 @@ def test_what_the_system_writes_or_reads_in_pieces_arrives_whole(file: OsFile, m
     assert file.read(9, 7) == data[4:11]
 
 
-def test_a_sync_reaches_the_disk_itself(file: OsFile, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_calls_fdatasync_on_linux(file: OsFile, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[int] = []
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(os, "fdatasync", synced.append, raising=False)
@@ -59,9 +61,7 @@ def test_a_sync_reaches_the_disk_itself(file: OsFile, monkeypatch: pytest.Monkey
     assert synced == [file._descriptor]
 
 
-def test_on_macos_a_sync_goes_through_the_drives_cache(
-    file: OsFile, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sync_uses_f_fullfsync_on_macos(file: OsFile, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[tuple[int, int]] = []
     monkeypatch.setattr(sys, "platform", "darwin")
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
@@ -73,7 +73,7 @@ def test_on_macos_a_sync_goes_through_the_drives_cache(
 
 
 @pytest.mark.parametrize("number", [errno.ENOTSUP, errno.ENOTTY, errno.EINVAL, errno.EIO, errno.ENOSPC])
-def test_on_macos_a_file_system_without_that_is_synced_as_far_as_it_can_and_a_failure_is_one(
+def test_macos_sync_falls_back_to_fsync_only_if_fullfsync_is_unsupported(
     file: OsFile, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     def refuse(_descriptor: int, _command: int) -> None:
@@ -93,7 +93,7 @@ def test_on_macos_a_file_system_without_that_is_synced_as_far_as_it_can_and_a_fa
         assert synced == [file._descriptor]
 
 
-def test_closing_twice_closes_nobody_elses_file(file: OsFile, tmp_path: Path) -> None:
+def test_second_close_does_not_close_a_reused_file_descriptor(file: OsFile, tmp_path: Path) -> None:
     descriptor = file._descriptor
     file.close()
     other = os.open(tmp_path / "other", os.O_RDWR | os.O_CREAT)
@@ -106,7 +106,7 @@ def test_closing_twice_closes_nobody_elses_file(file: OsFile, tmp_path: Path) ->
     assert caught.value.errno == errno.EBADF
 
 
-def test_the_first_descriptor_of_all_is_closed_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_descriptor_zero_is_closed_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
     closed: list[int] = []
     monkeypatch.setattr(os, "close", closed.append)
     opened = OsFile(0)
@@ -115,7 +115,7 @@ def test_the_first_descriptor_of_all_is_closed_too(monkeypatch: pytest.MonkeyPat
     assert closed == [0]
 
 
-def test_a_missing_file_is_made_only_on_request_and_for_the_owner_alone(disk: OsDisk, tmp_path: Path) -> None:
+def test_missing_file_is_created_only_on_request_and_with_mode_0600(disk: OsDisk, tmp_path: Path) -> None:
     path = tmp_path / "new"
     with pytest.raises(FileNotFoundError):
         disk.open(str(path))
@@ -129,14 +129,14 @@ def test_a_missing_file_is_made_only_on_request_and_for_the_owner_alone(disk: Os
     again.close()
 
 
-def test_files_are_not_inherited_by_programs_started_from_here(disk: OsDisk, tmp_path: Path) -> None:
+def test_file_descriptors_are_not_inherited_by_child_processes(disk: OsDisk, tmp_path: Path) -> None:
     opened = disk.open(str(tmp_path / "file"), create=True)
     assert isinstance(opened, OsFile)
     assert not os.get_inheritable(opened._descriptor)
     opened.close()
 
 
-def test_directories_are_made_with_their_parents_for_the_owner_alone(
+def test_make_directory_creates_parents_with_mode_0700(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[str] = []
@@ -147,7 +147,7 @@ def test_directories_are_made_with_their_parents_for_the_owner_alone(
     assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "a", tmp_path / "a" / "b")} == {0o700}
 
 
-def test_a_file_in_the_place_of_a_directory_is_named(disk: OsDisk, tmp_path: Path) -> None:
+def test_make_directory_on_an_existing_file_raises_not_a_directory_error(disk: OsDisk, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("not a directory")
     with pytest.raises(NotADirectoryError) as caught:
@@ -155,7 +155,7 @@ def test_a_file_in_the_place_of_a_directory_is_named(disk: OsDisk, tmp_path: Pat
     assert (caught.value.errno, caught.value.filename) == (errno.ENOTDIR, str(path))
 
 
-def test_names_are_listed_in_order_renamed_and_removed(disk: OsDisk, tmp_path: Path) -> None:
+def test_disk_lists_names_sorted_and_supports_rename_and_remove(disk: OsDisk, tmp_path: Path) -> None:
     for name in ("b", "c", "a"):
         (tmp_path / name).write_text(name)
     assert disk.list(str(tmp_path)) == ["a", "b", "c"]
@@ -168,7 +168,7 @@ def test_names_are_listed_in_order_renamed_and_removed(disk: OsDisk, tmp_path: P
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EACCES, errno.ESTALE, errno.ELOOP, errno.ENOENT, errno.ENOTDIR])
-def test_only_what_is_not_there_counts_as_absent(
+def test_exists_returns_false_only_for_enoent_and_enotdir(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     def fail(path: str, **_: object) -> None:
@@ -181,13 +181,13 @@ def test_only_what_is_not_there_counts_as_absent(
         if number in (errno.ENOENT, errno.ENOTDIR):
             assert not disk.exists(str(there))
         else:
-            for look in (disk.exists, disk.make_directory, ReadOnlyDisk().make_directory, holder_of):
+            for look in (disk.exists, disk.make_directory, ReadOnlyDisk().make_directory, find_lock_holder):
                 with pytest.raises(OSError) as caught:
                     look(str(there))
                 assert caught.value.errno == number
 
 
-def test_names_become_durable_through_the_directory_whose_handle_is_given_back(
+def test_sync_directory_fsyncs_and_closes_the_directory_descriptor(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[tuple[int, bool]] = []
@@ -201,7 +201,7 @@ def test_names_become_durable_through_the_directory_whose_handle_is_given_back(
         os.fstat(descriptor)
 
 
-def test_the_room_left_is_that_of_the_file_system_for_this_user(
+def test_free_space_excludes_blocks_reserved_for_root(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert disk.free_space(str(tmp_path)) > 0
@@ -214,7 +214,7 @@ def test_the_room_left_is_that_of_the_file_system_for_this_user(
     assert disk.free_space(str(tmp_path)) == 3 * 4096  # not what is kept back for root, nor the size of transfers
 
 
-def test_a_lock_names_its_holder_and_is_free_again_once_closed(disk: OsDisk, tmp_path: Path) -> None:
+def test_lock_file_records_the_holder_and_is_released_on_close(disk: OsDisk, tmp_path: Path) -> None:
     path = tmp_path / "lock"
     path.write_text("left by a process long gone, whose name was longer than any that comes now" * 10)
     held = disk.lock(str(path))
@@ -229,7 +229,7 @@ def test_a_lock_names_its_holder_and_is_free_again_once_closed(disk: OsDisk, tmp
     disk.lock(str(path)).close()
 
 
-def test_a_holder_that_has_not_written_its_name_yet_is_unknown(disk: OsDisk, tmp_path: Path) -> None:
+def test_empty_lock_file_reports_the_holder_as_unknown_process(disk: OsDisk, tmp_path: Path) -> None:
     path = tmp_path / "lock"
     held = disk.lock(str(path))
     path.write_text("")
@@ -238,7 +238,7 @@ def test_a_holder_that_has_not_written_its_name_yet_is_unknown(disk: OsDisk, tmp
     held.close()
 
 
-def test_a_lock_is_free_again_after_its_holder_could_not_write_its_name(
+def test_lock_is_released_if_writing_the_holder_name_fails(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> int:
@@ -252,7 +252,7 @@ def test_a_lock_is_free_again_after_its_holder_could_not_write_its_name(
     disk.lock(path).close()
 
 
-def test_a_lock_that_the_file_system_cannot_give_is_another_error(
+def test_unsupported_flock_raises_os_error_instead_of_directory_in_use_error(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(descriptor: int, operation: int) -> None:
@@ -264,7 +264,7 @@ def test_a_lock_that_the_file_system_cannot_give_is_another_error(
 
 
 @pytest.mark.parametrize("fails", ["ftruncate", "pwrite"])
-def test_a_disk_too_full_to_name_the_holder_leaves_nothing_locked(
+def test_lock_attempt_on_a_full_disk_leaves_the_file_unlocked(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: str
 ) -> None:
     def refuse(*_: object) -> None:
@@ -278,7 +278,7 @@ def test_a_disk_too_full_to_name_the_holder_leaves_nothing_locked(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the start of a process is read from /proc")
-def test_the_start_named_in_a_lock_is_that_of_the_process_not_of_the_lock(disk: OsDisk, tmp_path: Path) -> None:
+def test_lock_file_records_the_process_start_time(disk: OsDisk, tmp_path: Path) -> None:
     held = disk.lock(str(tmp_path / "lock"))
     text = (tmp_path / "lock").read_text().strip().rpartition("started ")[2]
     started = time.mktime(time.strptime(text, "%Y-%m-%d %H:%M:%S"))

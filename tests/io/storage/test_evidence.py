@@ -24,26 +24,26 @@ def opened(disk: FaultyDisk) -> Snapshots:
     return Snapshots.open(disk, DIRECTORY)
 
 
-def test_it_reads_like_a_snapshot_and_is_none() -> None:
+def test_evidence_file_is_readable_as_a_snapshot_but_ignored_by_recovery() -> None:
     disk = FaultyDisk()
     snapshots = opened(disk)
-    snapshots.put_aside(HEADER, CHUNKS)
+    snapshots.save_diverged_state(HEADER, CHUNKS)
     disk.crash(Random(1), kept=0.0)
     again = opened(disk)
     assert again.files == ()
-    assert again.newest() is None
-    file = open_snapshot(disk, again.evidence_path(HEADER))
+    assert again.find_newest_valid() is None
+    file = open_snapshot(disk, again.diverged_state_path(HEADER))
     file.verify()
     assert (file.header, list(file.chunks())) == (HEADER, CHUNKS)
 
 
 @pytest.mark.parametrize("stop", range(8))
-def test_a_crash_leaves_all_of_it_or_nothing_after_the_next_start(stop: int) -> None:
+def test_crash_leaves_the_evidence_file_complete_or_absent_after_restart(stop: int) -> None:
     disk = FaultyDisk()
     snapshots = opened(disk)
     disk.stop_after = stop
     try:
-        snapshots.put_aside(HEADER, CHUNKS)
+        snapshots.save_diverged_state(HEADER, CHUNKS)
     except PowerFailure:
         pass
     disk.crash(Random(stop))
@@ -52,7 +52,7 @@ def test_a_crash_leaves_all_of_it_or_nothing_after_the_next_start(stop: int) -> 
         open_snapshot(disk, f"{DIRECTORY}/{name}").verify()
 
 
-def test_what_cannot_be_encoded_or_written_leaves_nothing() -> None:
+def test_failed_write_of_an_evidence_file_leaves_no_file() -> None:
     def broken() -> Iterator[bytes]:
         yield b"one"
         raise ValueError("no")
@@ -60,8 +60,8 @@ def test_what_cannot_be_encoded_or_written_leaves_nothing() -> None:
     disk = FaultyDisk()
     snapshots = opened(disk)
     with pytest.raises(ValueError, match="no"):
-        snapshots.put_aside(HEADER, broken())
+        snapshots.save_diverged_state(HEADER, broken())
     disk.free_bytes = 1000
     with pytest.raises(OSError, match="no room"):
-        snapshots.put_aside(HEADER, CHUNKS)
+        snapshots.save_diverged_state(HEADER, CHUNKS)
     assert disk.list(DIRECTORY) == []

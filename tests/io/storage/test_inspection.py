@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from copycat.errors import CorruptionError, InvariantError
-from copycat.io.storage.base import ORIGIN, LogBase
+from copycat.io.storage.base import EMPTY_LOG_BASE, LogBase
 from copycat.io.storage.disk import OsDisk
-from copycat.io.storage.inspection import Inspection, blocks_of, inspect_directory, inspect_file
+from copycat.io.storage.inspection import Inspection, inspect_directory, inspect_file, read_valid_blocks
 from copycat.io.storage.log import Log
 from copycat.io.storage.metadata import Metadata, MetadataStore
 from copycat.io.storage.snapshots import Snapshots
-from copycat.io.storage.storage import ReadOnlyDisk, holder_of
+from copycat.io.storage.storage import ReadOnlyDisk, find_lock_holder
 from copycat.testing.simulator.disk import FaultyDisk
 from tests.io.storage.helpers import (
     CHUNKS,
@@ -49,7 +49,7 @@ def filled(disk: FaultyDisk, chooser: random.Random) -> None:
                 discard = log.take_discard()
                 if discard is not None:
                     discard.run()
-                    log.discarded(discard)
+                    log.complete_discard(discard)
     if log.needs_flush:
         flush(log)
 
@@ -72,8 +72,8 @@ def spoil(disk: FaultyDisk, chooser: random.Random) -> str:
 
 def opened(disk: FaultyDisk) -> tuple[int, int, int | None]:
     """Base, last index and fault of a log that is opened as a member opens it. Raises CorruptionError."""
-    newest = open_snapshots(disk).newest()
-    base = newest.header.base if newest is not None else ORIGIN
+    newest = open_snapshots(disk).find_newest_valid()
+    base = newest.header.base if newest is not None else EMPTY_LOG_BASE
     log = open_log(disk, segment=SMALL, cluster_id=CLUSTER, base=base)
     return log.base.index, log.last_index, log.faulty_from
 
@@ -81,7 +81,7 @@ def opened(disk: FaultyDisk) -> tuple[int, int, int | None]:
 @pytest.mark.long
 @pytest.mark.parametrize("is_spoilt", [False, True])
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_the_verdict_is_that_of_an_opening(seed: int, is_spoilt: bool) -> None:
+def test_inspection_reports_the_same_log_state_as_opening_the_log(seed: int, is_spoilt: bool) -> None:
     chooser = random.Random(seed)
     disk = make_disk()
     filled(disk, chooser)
@@ -92,7 +92,7 @@ def test_the_verdict_is_that_of_an_opening(seed: int, is_spoilt: bool) -> None:
 
     found = inspect_directory(disk, DIRECTORY)
 
-    blocks = list(blocks_of(disk, found, found.first_index))
+    blocks = list(read_valid_blocks(disk, found, found.first_index))
     indices = [index for block in blocks for index in range(block.first_index, block.last_index + 1)]
     assert before == {name: disk.contents(f"{DIRECTORY}/{name}") for name in disk.list(DIRECTORY)}
     try:
@@ -107,14 +107,14 @@ def test_the_verdict_is_that_of_an_opening(seed: int, is_spoilt: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_damage_names_the_record_that_was_hit(seed: int) -> None:
+def test_inspection_reports_path_and_offset_of_the_corrupt_record(seed: int) -> None:
     chooser = random.Random(seed)
     disk = make_disk()
     store_metadata(disk, members=1)
     log = open_log(disk, cluster_id=CLUSTER)
     starts = []
     for _ in range(6):
-        starts.append(log._segments[-1].end)
+        starts.append(log._segments[-1].end_offset)
         append(log, chooser.randbytes(500))
         flush(log)
     path = log._segments[-1].path
@@ -126,20 +126,20 @@ def test_a_damage_names_the_record_that_was_hit(seed: int) -> None:
 
     (damage,) = found.damages
     assert (damage.path, damage.offset) == (path, starts[hit])
-    assert (found.last_index, found.faulty_from, found.lost_to) == (hit, hit + 1, 5)
+    assert (found.last_index, found.faulty_from, found.lost_through_index) == (hit, hit + 1, 5)
     assert "repair" in damage.advice
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_only_the_file_that_was_hit_is_called_damaged(seed: int) -> None:
+def test_inspection_reports_only_the_corrupted_segment_as_damaged(seed: int) -> None:
     """Also where the log had begun anew, behind a snapshot that came from the leader or at a truncation."""
     chooser = random.Random(seed)
     disk = make_disk()
     filled(disk, chooser)
     disk.end_process()
     snapshots = open_snapshots(disk)
-    newest = snapshots.newest()
-    covered = newest.header.base if newest is not None else ORIGIN
+    newest = snapshots.find_newest_valid()
+    covered = newest.header.base if newest is not None else EMPTY_LOG_BASE
     log = open_log(disk, segment=SMALL, cluster_id=CLUSTER, base=covered)
     if chooser.random() < 0.5:
         base = LogBase(log.last_index + chooser.randrange(1, 50), log.last_term + 1, 77, log.last_time + 9)
@@ -162,12 +162,12 @@ def test_only_the_file_that_was_hit_is_called_damaged(seed: int) -> None:
     assert [report.path for report in found.segments if report.state == "damaged"] == [hit], f"seed {seed}"
 
 
-def test_torn_bytes_are_a_note_and_no_damage() -> None:
+def test_torn_write_is_reported_as_a_note_and_not_as_damage() -> None:
     disk = make_disk()
     log = open_log(disk, cluster_id=CLUSTER)
     append(log, b"one")
     flush(log)
-    end, path = log._segments[-1].end, log._segments[-1].path
+    end, path = log._segments[-1].end_offset, log._segments[-1].path
     disk.end_process()
     disk.overwrite(path, end, b"half a record")
 
@@ -178,7 +178,7 @@ def test_torn_bytes_are_a_note_and_no_damage() -> None:
     assert f"{path} at byte {end}: 13 bytes" in found.notes[0]
 
 
-def test_each_copy_of_the_metadata_is_looked_at() -> None:
+def test_inspection_checks_both_metadata_copies() -> None:
     disk = make_disk()
     store_metadata(disk, members=3)
     disk.flip_bit(f"{DIRECTORY}/metadata-b", 30)
@@ -207,7 +207,7 @@ def snapshots_on(disk: FaultyDisk) -> Snapshots:
     return snapshots
 
 
-def test_a_snapshot_that_has_rotted_costs_nothing_while_another_is_sound() -> None:
+def test_corrupt_snapshot_loses_no_data_if_an_older_snapshot_is_valid() -> None:
     disk = make_disk()
     newest = snapshots_on(disk).files[-1]
     disk.flip_bit(newest.path, newest.size - 40)
@@ -220,7 +220,7 @@ def test_a_snapshot_that_has_rotted_costs_nothing_while_another_is_sound() -> No
     assert (found.last_index, found.faulty_from) == (3, None)
 
 
-def test_a_file_of_its_own_is_verified_to_its_end() -> None:
+def test_inspect_file_verifies_a_snapshot_through_its_final_digest() -> None:
     disk = make_disk()
     newest = snapshots_on(disk).files[-1]
 
@@ -234,7 +234,7 @@ def test_a_file_of_its_own_is_verified_to_its_end() -> None:
     assert "cannot be restored" in spoilt.damages[0].advice
 
 
-def test_segments_that_newer_ones_hide_are_shown_as_such() -> None:
+def test_superseded_segments_are_reported_as_hidden() -> None:
     disk = make_disk()
     log = open_log(disk, cluster_id=CLUSTER)
     for number in range(4):
@@ -281,7 +281,7 @@ def look(disk: FaultyDisk, *, in_use_by: str | None) -> Inspection:
     return inspect_directory(disk, DIRECTORY, in_use_by=in_use_by)
 
 
-def test_a_directory_in_use_is_looked_at_again() -> None:
+def test_inspection_retries_when_files_vanish_from_a_directory_in_use() -> None:
     disk = Changing(2)
     log = open_log(disk, cluster_id=CLUSTER)
     append(log)
@@ -301,7 +301,7 @@ def test_a_directory_in_use_is_looked_at_again() -> None:
 # -- the disk of a reader ----------------------------------------------------------------------------------------------
 
 
-def test_a_disk_that_is_only_read_refuses_to_write(tmp_path: Path) -> None:
+def test_read_only_disk_rejects_all_modifications(tmp_path: Path) -> None:
     path = str(tmp_path / "file")
     Path(path).write_bytes(b"abc")
     disk = ReadOnlyDisk()
@@ -326,16 +326,16 @@ def test_a_disk_that_is_only_read_refuses_to_write(tmp_path: Path) -> None:
     assert Path(path).read_bytes() == b"abc"
 
 
-def test_the_holder_of_a_lock_is_told_while_it_holds_it(tmp_path: Path) -> None:
+def test_holder_of_returns_the_pid_only_while_the_lock_is_held(tmp_path: Path) -> None:
     path = str(tmp_path / "lock")
-    assert holder_of(path) is None
+    assert find_lock_holder(path) is None
     lock = OsDisk().lock(path)
-    assert (holder_of(path) or "").startswith("pid ")
+    assert (find_lock_holder(path) or "").startswith("pid ")
     lock.close()
-    assert holder_of(path) is None
+    assert find_lock_holder(path) is None
 
 
-def test_a_log_of_the_system_s_files_is_not_changed(tmp_path: Path) -> None:
+def test_inspection_does_not_modify_files_on_a_real_disk(tmp_path: Path) -> None:
     directory = str(tmp_path)
     log = Log.open(OsDisk(), directory, max_segment_size=1 << 20)
     append(log)

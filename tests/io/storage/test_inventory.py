@@ -8,9 +8,9 @@ import pytest
 
 from copycat.errors import ForeignDirectoryError
 from copycat.io.storage import Log
-from copycat.io.storage.log import GATHERED_BYTES_MAX
+from copycat.io.storage.log import MERGE_BYTES_MAX
 from copycat.io.storage.record import HEADER_BYTES, encode_record, record_bytes
-from copycat.io.storage.recovery import take_inventory
+from copycat.io.storage.recovery import list_segments
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES, SegmentHeader, decode_segment_header, segment_file_name
 from copycat.testing.simulator.disk import FaultyDisk
 from tests.io.storage.helpers import (
@@ -64,64 +64,64 @@ def rolled(disk: FaultyDisk, count: int = 4) -> Log:
 # -- which segments are in force -------------------------------------------------------------------------------------
 
 
-def test_a_segment_hides_all_older_ones_from_its_first_index_on() -> None:
+def test_newer_segment_supersedes_older_segments_from_its_first_index() -> None:
     disk = make_disk()
     paths = [put_segment(disk, *place) for place in ((1, 1), (1, 5), (1, 9), (2, 6), (2, 8), (3, 8))]
-    found = take_inventory(disk, DIRECTORY, "copycat", b"")
-    assert [(each.generation, each.first_index) for each in found.view] == [(1, 1), (1, 5), (2, 6), (3, 8)]
-    assert [each.path for each in found.view] == [paths[0], paths[1], paths[3], paths[5]]
-    assert found.hidden == [paths[2], paths[4]]
+    found = list_segments(disk, DIRECTORY, "copycat", b"")
+    assert [(each.generation, each.first_index) for each in found.active_segments] == [(1, 1), (1, 5), (2, 6), (3, 8)]
+    assert [each.path for each in found.active_segments] == [paths[0], paths[1], paths[3], paths[5]]
+    assert found.superseded_paths == [paths[2], paths[4]]
     assert found.generation == 3
 
 
 def test_an_empty_directory_has_no_segments() -> None:
-    found = take_inventory(make_disk(), DIRECTORY, "copycat", b"")
-    assert (found.view, found.hidden, found.generation) == ([], [], 0)
+    found = list_segments(make_disk(), DIRECTORY, "copycat", b"")
+    assert (found.active_segments, found.superseded_paths, found.generation) == ([], [], 0)
 
 
-def test_only_what_was_born_halfway_of_this_log_is_removed() -> None:
+def test_inventory_removes_only_temporary_segment_files_of_its_own_log() -> None:
     disk = make_disk()
     half = put(disk, segment_file_name("copycat", 1, 1) + ".tmp", b"half")
     others = [
         put(disk, name, b"mine")
         for name in ("notes.tmp", segment_file_name("other", 1, 1) + ".tmp", "metadata-a.tmp", "copycat.log")
     ]
-    take_inventory(disk, DIRECTORY, "copycat", b"")
+    list_segments(disk, DIRECTORY, "copycat", b"")
     assert not disk.exists(half)
     assert all(disk.exists(path) for path in others)
 
 
-def test_whatever_the_cache_shows_is_made_durable_before_it_is_believed() -> None:
+def test_inventory_syncs_segment_files_before_trusting_them() -> None:
     disk = make_disk()
     path = f"{DIRECTORY}/{segment_file_name('copycat', 1, 1)}"
     header = SegmentHeader(generation=1, first_index=1, previous_term=0, chain=0, synced_index=0)
     disk.open(path, create=True).write_at(0, header.encode())
-    take_inventory(disk, DIRECTORY, "copycat", b"")
+    list_segments(disk, DIRECTORY, "copycat", b"")
     disk.crash(random.Random(0), kept=0.0)
     assert disk.contents(path) == header.encode()
 
 
-def test_a_header_under_the_name_of_another_segment_is_not_believed() -> None:
+def test_segment_header_that_mismatches_its_file_name_is_ignored() -> None:
     for wrong in ((2, 1), (1, 2)):
         disk = make_disk()
         header = SegmentHeader(generation=wrong[0], first_index=wrong[1], previous_term=0, chain=0, synced_index=0)
         put(disk, segment_file_name("copycat", 1, 1), header.encode())
-        (found,) = take_inventory(disk, DIRECTORY, "copycat", b"").view
+        (found,) = list_segments(disk, DIRECTORY, "copycat", b"").active_segments
         assert (found.header, found.generation, found.first_index) == (None, 1, 1)
 
 
-def test_the_log_of_another_cluster_is_foreign_and_one_of_no_cluster_yet_is_not() -> None:
+def test_log_with_a_different_cluster_id_is_refused_unless_either_id_is_empty() -> None:
     for ours, theirs, foreign in ((b"a" * 16, b"b" * 16, True), (b"a" * 16, b"", False), (b"", b"b" * 16, False)):
         disk = make_disk()
         path = put_segment(disk, 1, 1, cluster_id=theirs)
         if foreign:
             with pytest.raises(ForeignDirectoryError, match=rf"{path} belongs to cluster {theirs.hex()}"):
-                take_inventory(disk, DIRECTORY, "copycat", ours)
+                list_segments(disk, DIRECTORY, "copycat", ours)
         else:
-            assert take_inventory(disk, DIRECTORY, "copycat", ours).view[0].header is not None
+            assert list_segments(disk, DIRECTORY, "copycat", ours).active_segments[0].header is not None
 
 
-def test_an_opening_leaves_only_the_newest_handles_open() -> None:
+def test_opening_a_log_leaves_only_the_newest_segment_open() -> None:
     disk = WatchedDisk()
     rolled(disk).close()
     disk.opened.clear()
@@ -134,7 +134,7 @@ def test_an_opening_leaves_only_the_newest_handles_open() -> None:
 # -- a sound log -----------------------------------------------------------------------------------------------------
 
 
-def test_a_sound_log_moves_on_to_a_new_generation_that_proves_all_of_it() -> None:
+def test_reopening_a_valid_log_starts_a_new_generation_marked_fully_synced() -> None:
     disk = make_disk()
     log = open_log(disk, cluster_id=CLUSTER)
     blocks = [append(log, b"one", count=2, term=3), append(log, b"two")]
@@ -155,10 +155,10 @@ def test_a_sound_log_moves_on_to_a_new_generation_that_proves_all_of_it() -> Non
     assert disk.list(DIRECTORY) == [segment_file_name("copycat", 2, 1)]
 
 
-def test_of_a_segment_with_much_in_it_only_what_is_not_proven_durable_is_copied() -> None:
+def test_reopening_a_large_segment_copies_only_records_not_known_to_be_durable() -> None:
     disk = make_disk()
     log = open_log(disk, segment=4 << 20)
-    much = bytes(GATHERED_BYTES_MAX)
+    much = bytes(MERGE_BYTES_MAX)
     for body in (b"one", much, b"three"):
         append(log, body)
         flush(log)
@@ -172,7 +172,7 @@ def test_of_a_segment_with_much_in_it_only_what_is_not_proven_durable_is_copied(
     assert (header.previous_term, header.synced_index) == (1, 3)
 
 
-def test_torn_bytes_are_saved_beside_the_log_and_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_torn_bytes_are_saved_to_a_separate_file_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     disk = make_disk()
     log = open_log(disk)
     append(log, b"kept")
@@ -194,7 +194,7 @@ def test_torn_bytes_are_saved_beside_the_log_and_reported(caplog: pytest.LogCapt
     assert (record.__dict__["size_bytes"], record.__dict__["last_index"]) == (len(torn), 1)
 
 
-def test_zeros_written_ahead_are_not_torn() -> None:
+def test_preallocated_zeros_are_not_treated_as_a_torn_write() -> None:
     disk = make_disk()
     log = open_log(disk)
     append(log)
@@ -204,7 +204,7 @@ def test_zeros_written_ahead_are_not_torn() -> None:
     assert open_log(disk).torn_path is None
 
 
-def test_only_as_much_as_the_cache_may_hold_is_kept_in_memory_by_an_opening() -> None:
+def test_opening_a_log_respects_the_cache_size_limit() -> None:
     disk = make_disk()
     log = open_log(disk, segment=1 << 20)
     for n in range(50):
@@ -220,7 +220,7 @@ def test_only_as_much_as_the_cache_may_hold_is_kept_in_memory_by_an_opening() ->
 
 
 @pytest.mark.parametrize("lost", range(4))
-def test_a_segment_that_is_gone_ends_the_log_before_it_and_the_fault_says_where(lost: int) -> None:
+def test_missing_segment_marks_the_log_faulty_from_its_first_index(lost: int) -> None:
     disk = make_disk()
     log = rolled(disk, 5)
     blocks = all_blocks(log)
@@ -231,7 +231,7 @@ def test_a_segment_that_is_gone_ends_the_log_before_it_and_the_fault_says_where(
     assert all_blocks(again) == blocks[:lost]
 
 
-def test_a_fault_is_reported_with_where_it_begins(caplog: pytest.LogCaptureFixture) -> None:
+def test_corruption_is_logged_as_an_error_with_the_first_faulty_index(caplog: pytest.LogCaptureFixture) -> None:
     disk = make_disk()
     rolled(disk).close()
     disk.flip_bit(segments(disk)[1], SEGMENT_HEADER_BYTES + 5)
@@ -243,7 +243,9 @@ def test_a_fault_is_reported_with_where_it_begins(caplog: pytest.LogCaptureFixtu
 
 @pytest.mark.parametrize("position", [1, 3])  # sealed, and the last
 @pytest.mark.parametrize(("field", "value"), [("chain", 1), ("previous_term", 9), ("previous_term", 0)])
-def test_a_segment_that_does_not_continue_the_one_before_is_a_fault(field: str, value: int, position: int) -> None:
+def test_segment_that_does_not_continue_its_predecessor_marks_the_log_faulty(
+    field: str, value: int, position: int
+) -> None:
     disk = make_disk()
     rolled(disk).close()
     path = segments(disk)[position]
@@ -253,7 +255,7 @@ def test_a_segment_that_does_not_continue_the_one_before_is_a_fault(field: str, 
     assert (again.last_index, again.faulty_from) == (position, position + 1)
 
 
-def test_the_last_segment_damaged_in_its_header_is_a_fault() -> None:
+def test_corrupt_header_in_the_last_segment_marks_the_log_faulty() -> None:
     disk = make_disk()
     rolled(disk).close()
     disk.flip_bit(newest_segment(disk), 20)
@@ -261,7 +263,7 @@ def test_the_last_segment_damaged_in_its_header_is_a_fault() -> None:
     assert (again.last_index, again.faulty_from) == (3, 4)
 
 
-def test_a_block_that_reaches_into_the_next_segment_is_a_fault() -> None:
+def test_block_overlapping_the_next_segment_marks_the_log_faulty() -> None:
     disk = make_disk()
     log = open_log(disk)
     append(log, b"long", count=5)
@@ -273,7 +275,7 @@ def test_a_block_that_reaches_into_the_next_segment_is_a_fault() -> None:
     assert (again.last_index, again.faulty_from) == (0, 1)
 
 
-def test_an_earlier_fault_outlives_a_later_one_and_a_later_one_does_not_hide_an_earlier() -> None:
+def test_earlier_faulty_index_is_kept_when_later_corruption_is_found() -> None:
     disk = make_disk()
     log = rolled(disk)
     blocks = all_blocks(log)
@@ -292,7 +294,7 @@ def test_an_earlier_fault_outlives_a_later_one_and_a_later_one_does_not_hide_an_
     assert (again.last_index, again.faulty_from) == (2, 2)
 
 
-def test_a_new_fault_before_the_one_being_repaired_counts() -> None:
+def test_earlier_corruption_found_during_repair_lowers_the_faulty_index() -> None:
     disk = make_disk()
     log = rolled(disk)
     blocks = all_blocks(log)
@@ -308,7 +310,7 @@ def test_a_new_fault_before_the_one_being_repaired_counts() -> None:
     assert (again.last_index, again.faulty_from) == (0, 1)
 
 
-def test_what_a_repair_supersedes_is_set_aside_and_not_removed() -> None:
+def test_repair_renames_superseded_segments_instead_of_deleting_them() -> None:
     disk = WatchedDisk()
     log = rolled(disk)
     blocks = all_blocks(log)
@@ -330,7 +332,7 @@ def test_what_a_repair_supersedes_is_set_aside_and_not_removed() -> None:
     ]
 
 
-def test_clearing_a_fault_is_durable_with_the_next_flush_and_nothing_to_a_sound_log() -> None:
+def test_clear_fault_is_persisted_by_the_next_flush_and_ignored_on_a_healthy_log() -> None:
     disk = make_disk()
     log = rolled(disk)
     blocks = all_blocks(log)
@@ -369,13 +371,13 @@ def torn_log(*synced: int) -> FaultyDisk:
     return disk
 
 
-def test_a_record_beyond_a_hole_proves_what_it_says_was_durable() -> None:
+def test_gap_is_corruption_if_a_later_record_shows_it_had_been_synced() -> None:
     assert not open_log(torn_log(0, 0, 0)).is_faulty
     assert open_log(torn_log(0, 0, 2)).faulty_from == 1
     assert open_log(torn_log(0, 1, 0)).faulty_from == 1
 
 
-def test_a_record_behind_bytes_that_look_like_the_beginning_of_one_is_still_seen() -> None:
+def test_recovery_finds_a_valid_record_after_false_magic_bytes() -> None:
     disk = torn_log(0, 0, 2)
     path = newest_segment(disk)
     second = SEGMENT_HEADER_BYTES + record_bytes(60)
@@ -384,7 +386,7 @@ def test_a_record_behind_bytes_that_look_like_the_beginning_of_one_is_still_seen
     assert open_log(disk).faulty_from == 1
 
 
-def test_a_record_left_of_an_index_already_read_proves_nothing() -> None:
+def test_duplicate_of_an_earlier_record_does_not_mark_the_log_faulty() -> None:
     disk = make_disk()
     log = open_log(disk)
     for body in (b"one", b"two", b"three"):
@@ -399,7 +401,7 @@ def test_a_record_left_of_an_index_already_read_proves_nothing() -> None:
     assert (again.last_index, again.is_faulty) == (2, False)
 
 
-def test_a_segment_whose_header_claims_more_than_it_holds_is_a_fault() -> None:
+def test_segment_shorter_than_its_synced_index_marks_the_log_faulty() -> None:
     disk = make_disk()
     log = open_log(disk)
     append(log, b"one")

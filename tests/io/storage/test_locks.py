@@ -14,7 +14,7 @@ from copycat.errors import ConfigurationError, DirectoryGoneError, DirectoryInUs
 from copycat.io.storage import Storage
 from copycat.io.storage import locks as mounts
 from copycat.io.storage.disk import OsDisk
-from copycat.io.storage.locks import DATA_FILE, LOOKS_OF_A_NEWCOMER
+from copycat.io.storage.locks import CHECKS_TO_CONFIRM_LOCK, FIRST_METADATA_FILE
 from copycat.util import open_files as owners
 
 ANN = (12345, 12346)  # nobody's numbers here
@@ -25,8 +25,8 @@ def storage(tmp_path: Path) -> Iterator[Storage]:
     """Of a directory that is locked, and has data."""
     storage = Storage(tmp_path / "data")
     storage.lock()
-    (tmp_path / "data" / DATA_FILE).write_text("data")
-    storage.check_place()
+    (tmp_path / "data" / FIRST_METADATA_FILE).write_text("data")
+    storage.check_directory_lock()
     yield storage
     storage.close()
 
@@ -38,7 +38,7 @@ def write(storage: Storage, name: str, data: bytes) -> None:
     file.close()
 
 
-def test_files_stay_in_the_directory_that_was_opened_wherever_it_is_moved(storage: Storage, tmp_path: Path) -> None:
+def test_file_operations_follow_the_opened_directory_after_it_is_moved(storage: Storage, tmp_path: Path) -> None:
     (tmp_path / "data").rename(tmp_path / "moved")
     (tmp_path / "data").mkdir()
     write(storage, "log", b"x")
@@ -46,12 +46,12 @@ def test_files_stay_in_the_directory_that_was_opened_wherever_it_is_moved(storag
     storage.disk.make_directory(f"{storage.directory}/clients")
     write(storage, "clients/one", b"y")
     assert storage.disk.list(f"{storage.directory}/clients") == ["one"]
-    assert sorted(os.listdir(tmp_path / "moved")) == ["clients", "lock", "log-2", DATA_FILE]
+    assert sorted(os.listdir(tmp_path / "moved")) == ["clients", "lock", "log-2", FIRST_METADATA_FILE]
     assert os.listdir(tmp_path / "data") == []
 
 
 @pytest.mark.parametrize("what", ["moved", "deleted", "exchanged", "emptied", "restored", "restored in place"])
-def test_who_has_locked_a_directory_hears_that_others_no_longer_find_it(
+def test_moved_or_deleted_data_directory_raises_directory_gone_error(
     storage: Storage, tmp_path: Path, what: str
 ) -> None:
     data = tmp_path / "data"
@@ -61,29 +61,29 @@ def test_who_has_locked_a_directory_hears_that_others_no_longer_find_it(
         for file in data.iterdir():
             file.unlink()
     elif what == "restored in place":  # as `tar x` does
-        (data / DATA_FILE).unlink()
-        (data / DATA_FILE).write_text("data")
+        (data / FIRST_METADATA_FILE).unlink()
+        (data / FIRST_METADATA_FILE).write_text("data")
     else:
         shutil.rmtree(data)
         if what != "deleted":
             data.mkdir()
         if what == "restored":
-            (data / DATA_FILE).write_text("data")
+            (data / FIRST_METADATA_FILE).write_text("data")
     with pytest.raises(
         DirectoryGoneError, match=rf"{data}, or the data in it, was deleted, moved or exchanged.*put it"
     ):
-        storage.check_place()
+        storage.check_directory_lock()
 
 
-def test_a_directory_that_is_put_back_is_the_same_again(storage: Storage, tmp_path: Path) -> None:
+def test_data_directory_is_accepted_again_after_it_is_moved_back(storage: Storage, tmp_path: Path) -> None:
     (tmp_path / "data").rename(tmp_path / "moved")
     with pytest.raises(DirectoryGoneError):
-        storage.check_place()
+        storage.check_directory_lock()
     (tmp_path / "moved").rename(tmp_path / "data")
-    storage.check_place()
+    storage.check_directory_lock()
 
 
-def test_the_lock_stays_though_somebody_removes_or_replaces_its_file(storage: Storage, tmp_path: Path) -> None:
+def test_directory_stays_locked_when_the_lock_file_is_removed_or_replaced(storage: Storage, tmp_path: Path) -> None:
     lock = tmp_path / "data" / "lock"
     text = lock.read_text()
     for replacement in (None, "pid 1 (another), started long ago\n"):
@@ -92,51 +92,53 @@ def test_the_lock_stays_though_somebody_removes_or_replaces_its_file(storage: St
             lock.write_text(replacement)
         with pytest.raises(DirectoryInUseError):
             Storage(tmp_path / "data").lock()
-        storage.check_place()
+        storage.check_directory_lock()
         assert lock.read_text() == text
         with pytest.raises(DirectoryInUseError):  # as earlier releases lock it
             OsDisk().lock(str(lock))
 
 
-def test_who_locks_only_the_file_and_came_between_keeps_it(storage: Storage, tmp_path: Path) -> None:
+def test_storage_yields_to_a_process_that_locked_the_recreated_lock_file(storage: Storage, tmp_path: Path) -> None:
     (tmp_path / "data" / "lock").unlink()
     earlier = OsDisk().lock(f"{tmp_path}/data/lock")
     with pytest.raises(DirectoryInUseError, match=f"in use by pid {os.getpid()}"):
-        storage.check_place()
+        storage.check_directory_lock()
     earlier.close()
 
 
-def test_of_two_whose_locks_do_not_reach_each_other_the_later_gives_up(
+def test_later_process_gives_up_the_directory_when_flock_is_ineffective(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fcntl, "flock", lambda *_: None)  # as on a mount that keeps locks to itself
     first, second = Storage(tmp_path), Storage(tmp_path)
     first.lock()
-    for _ in range(LOOKS_OF_A_NEWCOMER):
-        first.check_place()
+    for _ in range(CHECKS_TO_CONFIRM_LOCK):
+        first.check_directory_lock()
     second.lock()
-    second.check_place()
-    first.check_place()
+    second.check_directory_lock()
+    first.check_directory_lock()
     with pytest.raises(DirectoryInUseError, match=r"though this process could lock it, too: .* keeps locks to itself"):
-        second.check_place()
-    first.check_place()
+        second.check_directory_lock()
+    first.check_directory_lock()
     second.close()
     second.lock()  # who is not heard
-    first.check_place()
+    first.check_directory_lock()
     first.close()
     second.close()
 
 
-def test_who_objects_in_vain_gives_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_storage_gives_up_when_another_process_keeps_overwriting_the_lock_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     storage = Storage(tmp_path)
     storage.lock()
-    for _ in range(LOOKS_OF_A_NEWCOMER):
-        storage.check_place()
+    for _ in range(CHECKS_TO_CONFIRM_LOCK):
+        storage.check_directory_lock()
     (tmp_path / "lock").write_text("pid 7 (far), started today\n")
-    storage.check_place()
+    storage.check_directory_lock()
     (tmp_path / "lock").write_text("pid 7 (far), started today\n")
     with pytest.raises(DirectoryInUseError, match="in use by pid 7"):
-        storage.check_place()
+        storage.check_directory_lock()
     storage.close()
 
 
@@ -144,7 +146,7 @@ def test_who_objects_in_vain_gives_up(tmp_path: Path, monkeypatch: pytest.Monkey
     ("path", "kind"),
     [("/srv/a", None), ("/srv/far", "nfs4"), ("/srv/far/below", "nfs4"), ("/srv/with space", "fuse.x")],
 )
-def test_file_systems_that_may_keep_locks_to_themselves_are_known_by_name(
+def test_file_systems_with_unreliable_locks_are_detected_from_mountinfo(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, kind: str | None
 ) -> None:
     table = tmp_path / "mountinfo"
@@ -153,13 +155,11 @@ def test_file_systems_that_may_keep_locks_to_themselves_are_known_by_name(
         "40 28 0:50 / /srv/far rw shared:1 - nfs4 host:/far rw,local_lock=flock\n"
         "41 28 0:51 / /srv/with\\040space rw - fuse.x x rw\n"
     )
-    monkeypatch.setattr(mounts, "MOUNTS", table)
-    assert mounts.doubtful_file_system(path) == kind
+    monkeypatch.setattr(mounts, "MOUNTINFO_PATH", table)
+    assert mounts.detect_unreliable_file_system(path) == kind
 
 
-def test_a_relative_path_counts_from_where_the_program_was_then(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_relative_path_is_resolved_when_storage_is_constructed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     gone = tmp_path / "gone"
     gone.mkdir()
     monkeypatch.chdir(tmp_path)
@@ -173,7 +173,7 @@ def test_a_relative_path_counts_from_where_the_program_was_then(
         Storage("data")
 
 
-def test_no_link_in_the_directory_is_followed(storage: Storage, tmp_path: Path) -> None:
+def test_symlinks_in_the_data_directory_are_not_followed(storage: Storage, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("secret")
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "data" / "log").symlink_to(tmp_path / "secret")
@@ -186,7 +186,7 @@ def test_no_link_in_the_directory_is_followed(storage: Storage, tmp_path: Path) 
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root visits the directories of others")
-def test_what_root_makes_in_somebodys_directory_is_theirs(tmp_path: Path) -> None:
+def test_files_created_by_root_get_the_owner_of_the_parent_directory(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
     (data / "own").write_text("root's, from before")
@@ -198,7 +198,7 @@ def test_what_root_makes_in_somebodys_directory_is_theirs(tmp_path: Path) -> Non
     write(storage, "clients/one", b"x")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"{data}/below/socket")
-        owners.give_socket(f"{data}/below/socket")
+        owners.set_socket_owner(f"{data}/below/socket")
     storage.close()
     made = [data / "below", *(data / "below").rglob("*")]
     assert len(made) == 6
@@ -208,13 +208,13 @@ def test_what_root_makes_in_somebodys_directory_is_theirs(tmp_path: Path) -> Non
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root visits the directories of others")
-def test_root_gives_nothing_away_that_a_link_leads_to(tmp_path: Path) -> None:
+def test_root_does_not_chown_or_overwrite_symlink_targets(tmp_path: Path) -> None:
     data, secret = tmp_path / "data", tmp_path / "secret"
     data.mkdir()
     secret.write_text("secret")
     os.chown(data, *ANN)
     (data / "socket").symlink_to(secret)
-    owners.give_socket(f"{data}/socket")
+    owners.set_socket_owner(f"{data}/socket")
     (data / "lock").symlink_to(secret)
     with pytest.raises(OSError):
         OsDisk().lock_directory(str(data))

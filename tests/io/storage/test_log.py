@@ -22,7 +22,7 @@ def make_logs() -> list[BaseLog]:
 
 
 @pytest.mark.parametrize("log", make_logs())
-def test_blocks_are_readable_at_once_and_durable_later(log: BaseLog) -> None:
+def test_appended_block_is_readable_immediately_and_durable_after_flush(log: BaseLog) -> None:
     block = append(log, b"x" * 100, count=3)
     assert all_blocks(log) == [block]
     assert (log.last_index, log.durable_index) == (3, 0)
@@ -32,21 +32,21 @@ def test_blocks_are_readable_at_once_and_durable_later(log: BaseLog) -> None:
 
 
 @pytest.mark.parametrize("log", make_logs())
-def test_only_one_flush_is_outstanding_and_appends_gather_behind_it(log: BaseLog) -> None:
+def test_appends_during_a_flush_are_batched_into_the_next_flush(log: BaseLog) -> None:
     append(log)
     job = log.take_flush()
     assert job is not None
-    assert log.flushing
+    assert log.is_flushing
     append(log)
     append(log)
     assert log.take_flush() is None
     job.run()
-    assert log.flushed(job) == (1, 1)
+    assert log.complete_flush(job) == (1, 1)
     assert flush(log) == (3, 1)
 
 
 @pytest.mark.parametrize("log", make_logs())
-def test_a_block_that_does_not_follow_is_refused(log: BaseLog) -> None:
+def test_append_rejects_a_block_that_does_not_continue_the_log(log: BaseLog) -> None:
     append(log, term=2)
     for change in ({"first_index": 3}, {"chain_before": 99}, {"term": 1}, {"chain": 5}):
         block = next_block(log)
@@ -58,7 +58,7 @@ def test_a_block_that_does_not_follow_is_refused(log: BaseLog) -> None:
 
 
 @pytest.mark.parametrize("log", make_logs())
-def test_terms_and_chains_are_known_where_blocks_end(log: BaseLog) -> None:
+def test_term_is_available_at_every_index_and_chain_hash_only_at_block_ends(log: BaseLog) -> None:
     first = append(log, b"one", count=2, term=3)
     second = append(log, b"two", count=2, term=5)
     assert [log.term_at(index) for index in range(5)] == [0, 3, 3, 5, 5]
@@ -70,7 +70,7 @@ def test_terms_and_chains_are_known_where_blocks_end(log: BaseLog) -> None:
 
 
 @pytest.mark.parametrize("log", make_logs())
-def test_reading_returns_whole_blocks_within_the_limits_and_at_least_one(log: BaseLog) -> None:
+def test_read_returns_at_least_one_whole_block_and_respects_limits(log: BaseLog) -> None:
     blocks = [append(log, bytes([n]) * 1000, count=2) for n in range(5)]
     assert log.read(1, 10, 1) == blocks[:1]
     assert log.read(4, 6, 1 << 20) == blocks[1:3]
@@ -83,10 +83,10 @@ def test_reading_returns_whole_blocks_within_the_limits_and_at_least_one(log: Ba
 
 
 @pytest.mark.parametrize("log", make_logs())
-def test_truncation_refuses_committed_blocks_and_the_inside_of_a_block(log: BaseLog) -> None:
+def test_truncation_is_refused_for_committed_blocks_and_in_mid_block(log: BaseLog) -> None:
     for _ in range(3):
         append(log, count=2)
-    log.protect(2)
+    log.mark_committed(2)
     with pytest.raises(InvariantError):
         log.truncate_after(0)
     with pytest.raises(LogError):
@@ -97,7 +97,7 @@ def test_truncation_refuses_committed_blocks_and_the_inside_of_a_block(log: Base
 
 
 @pytest.mark.parametrize("log", make_logs())
-def test_a_flush_proves_nothing_of_what_was_truncated_and_rewritten_meanwhile(log: BaseLog) -> None:
+def test_in_flight_flush_does_not_mark_rewritten_blocks_as_durable(log: BaseLog) -> None:
     for _ in range(6):
         append(log)
     job = log.take_flush()
@@ -106,7 +106,7 @@ def test_a_flush_proves_nothing_of_what_was_truncated_and_rewritten_meanwhile(lo
     for _ in range(6):
         append(log, b"new", term=7)
     job.run()
-    assert log.flushed(job) == (2, 1)
+    assert log.complete_flush(job) == (2, 1)
     assert flush(log) == (8, 7)
 
 
@@ -123,7 +123,7 @@ def test_old_blocks_are_read_from_disk_across_segments_and_generations() -> None
     assert log.durable_index == log.last_index
     assert log._cache.size_bytes <= 5_000
     assert all_blocks(log) == blocks
-    assert [info[0] for info in log.blocks_info()] == [block.first_index for block in blocks]
+    assert [info[0] for info in log.iter_block_info()] == [block.first_index for block in blocks]
     for block in blocks:
         assert log.read(block.last_index, block.last_index, 1) == [block]
         assert log.chain_at(block.last_index) == block.chain
@@ -133,7 +133,7 @@ def test_old_blocks_are_read_from_disk_across_segments_and_generations() -> None
     assert all_blocks(log) == blocks[:4]
 
 
-def test_a_large_block_gets_a_segment_of_its_own() -> None:
+def test_log_stores_and_reads_a_block_larger_than_the_segment_size() -> None:
     disk = make_disk()
     log = open_log(disk, segment=20_000, cache=1000)
     blocks = [append(log, bytes([n]) * size) for n, size in enumerate((10, 90_000, 10))]
@@ -143,18 +143,18 @@ def test_a_large_block_gets_a_segment_of_its_own() -> None:
     assert all_blocks(open_log(disk)) == blocks
 
 
-def test_what_comes_after_a_snapshot_is_kept_apart_so_that_all_before_it_can_go() -> None:
+def test_rolling_the_segment_allows_all_earlier_blocks_to_be_discarded() -> None:
     log = open_log(make_disk())
     for _ in range(3):
         append(log)
-    log.roll()
+    log.roll_segment()
     later = [append(log), append(log)]
     flush(log)
     log.discard_before(4)
     assert all_blocks(log) == later
 
 
-def test_prewriting_never_touches_records_and_is_not_mistaken_for_them() -> None:
+def test_preallocated_zeros_neither_overwrite_records_nor_count_as_records() -> None:
     disk = make_disk()
     log = open_log(disk, segment=8 << 20)
     blocks = [append(log, b"a" * 5000)]
@@ -162,7 +162,7 @@ def test_prewriting_never_touches_records_and_is_not_mistaken_for_them() -> None
     assert prewrite is not None
     assert log.take_prewrite() is None
     prewrite.run()
-    log.prewritten(prewrite)
+    log.complete_prewrite(prewrite)
     assert log.take_prewrite() is None
     flush(log)
     blocks.append(append(log, b"b" * 5000))
@@ -196,7 +196,7 @@ def test_a_failed_flush_raises_and_is_never_retried(fault: str) -> None:
     assert open_log(disk).last_index in (1, 2)
 
 
-def test_reopening_again_and_again_leaves_no_files_behind() -> None:
+def test_repeated_reopening_does_not_accumulate_files() -> None:
     disk = make_disk()
     log = open_log(disk)
     append(log)
@@ -208,7 +208,7 @@ def test_reopening_again_and_again_leaves_no_files_behind() -> None:
     assert len(disk.list(DIRECTORY)) <= 2
 
 
-def test_prewriting_beside_flushes_on_two_threads_loses_nothing(tmp_path: Path) -> None:
+def test_preallocation_concurrent_with_flushes_loses_no_blocks(tmp_path: Path) -> None:
     log = Log.open(OsDisk(), str(tmp_path), max_segment_size=3 << 20, cache_size=1 << 20)
     blocks = []
     workers = ThreadPoolExecutor(2)
@@ -217,7 +217,7 @@ def test_prewriting_beside_flushes_on_two_threads_loses_nothing(tmp_path: Path) 
         blocks.append(append(log, random.Random(n).randbytes(70_000)))
         if prewriting is not None and prewriting[1].done():
             prewriting[1].result()
-            log.prewritten(prewriting[0])
+            log.complete_prewrite(prewriting[0])
             prewriting = None
         if prewriting is None:
             prewrite = log.take_prewrite()
@@ -225,7 +225,7 @@ def test_prewriting_beside_flushes_on_two_threads_loses_nothing(tmp_path: Path) 
         job = log.take_flush()
         assert job is not None
         workers.submit(job.run).result()
-        log.flushed(job)
+        log.complete_flush(job)
     workers.shutdown()
     assert all_blocks(log) == blocks
     log.close()

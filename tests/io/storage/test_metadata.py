@@ -10,14 +10,21 @@ import msgspec
 import pytest
 
 from copycat.errors import CorruptionError, ForeignDirectoryError, InvariantError, LogError
-from copycat.io.storage.metadata import FILE_NAMES, PAYLOAD_BYTES_MAX, Levels, Metadata, MetadataStore, read_copies
+from copycat.io.storage.metadata import (
+    FILE_NAMES,
+    PAYLOAD_BYTES_MAX,
+    Levels,
+    Metadata,
+    MetadataStore,
+    read_metadata_copies,
+)
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
 from tests.io.storage.helpers import DIRECTORY, WatchedDisk, make_disk
 
 IDENTITY = Metadata(term=3, vote="b", member_id="a", incarnation=b"i" * 16, members=["a=h:1", "b=h:2"])
 
 
-def test_metadata_round_trips_and_counts_its_saves() -> None:
+def test_metadata_round_trips_and_each_save_increments_its_sequence() -> None:
     disk = make_disk()
     store = MetadataStore(disk, DIRECTORY)
     assert store.load() is None
@@ -30,7 +37,7 @@ def test_metadata_round_trips_and_counts_its_saves() -> None:
 
 
 @pytest.mark.parametrize("bad", ["metadata-a", "metadata-b"])
-def test_one_bad_copy_of_the_metadata_is_survived_even_if_mending_it_is_torn(bad: str) -> None:
+def test_metadata_survives_one_corrupt_copy_even_if_the_repair_is_torn(bad: str) -> None:
     disk = make_disk()
     store = MetadataStore(disk, DIRECTORY)
     store.load()
@@ -53,7 +60,7 @@ def test_one_bad_copy_of_the_metadata_is_survived_even_if_mending_it_is_torn(bad
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.ENOSPC])
 @pytest.mark.parametrize("operation", ["open", "write"])
-def test_after_trouble_that_passes_metadata_is_saved_again_wherever_that_came(operation: str, number: int) -> None:
+def test_metadata_can_be_saved_again_after_a_transient_error_on_either_copy(operation: str, number: int) -> None:
     for which in (0, 1):
         disk = make_disk()
         store = MetadataStore(disk, DIRECTORY)
@@ -74,12 +81,12 @@ def test_after_trouble_that_passes_metadata_is_saved_again_wherever_that_came(op
         store.save(msgspec.structs.replace(IDENTITY, term=5, vote="a"))
         disk.crash(random.Random(which), kept=0.0)
         for name in FILE_NAMES:
-            found = read_copies(disk, DIRECTORY)[f"{DIRECTORY}/{name}"]
+            found = read_metadata_copies(disk, DIRECTORY)[f"{DIRECTORY}/{name}"]
             assert found is not None
             assert (found.term, found.vote) == (5, "a")
 
 
-def test_two_bad_copies_of_the_metadata_are_refused() -> None:
+def test_load_raises_corruption_error_if_both_metadata_copies_are_corrupt() -> None:
     disk = make_disk()
     store = MetadataStore(disk, DIRECTORY)
     store.load()
@@ -90,7 +97,7 @@ def test_two_bad_copies_of_the_metadata_are_refused() -> None:
         MetadataStore(disk, DIRECTORY).load()
 
 
-def test_a_vote_read_from_the_cache_after_a_failed_sync_is_made_durable() -> None:
+def test_vote_loaded_from_page_cache_after_a_failed_sync_is_made_durable() -> None:
     disk = make_disk()
     store = MetadataStore(disk, DIRECTORY)
     store.load()
@@ -106,7 +113,7 @@ def test_a_vote_read_from_the_cache_after_a_failed_sync_is_made_durable() -> Non
     assert MetadataStore(disk, DIRECTORY).load() == restarted
 
 
-def test_metadata_of_a_later_format_is_foreign() -> None:
+def test_newer_metadata_format_raises_foreign_directory_error() -> None:
     disk = make_disk()
     head = struct.pack("<8sII", b"COPYCATM", 99, 0)
     disk.open(f"{DIRECTORY}/metadata-a", create=True).write_at(0, head + struct.pack("<I", zlib.crc32(head)))
@@ -114,7 +121,7 @@ def test_metadata_of_a_later_format_is_foreign() -> None:
         MetadataStore(disk, DIRECTORY).load()
 
 
-def test_metadata_with_levels_has_a_format_that_earlier_releases_refuse() -> None:
+def test_metadata_with_feature_levels_uses_format_version_2() -> None:
     disk = make_disk()
     store = MetadataStore(disk, DIRECTORY)
     store.load()
@@ -129,7 +136,7 @@ def test_metadata_with_levels_has_a_format_that_earlier_releases_refuse() -> Non
     assert found.levels == Levels({"copycat": 2})
 
 
-def test_a_crash_at_any_moment_of_a_save_leaves_the_old_or_the_new_vote() -> None:
+def test_crash_during_save_leaves_either_the_old_or_the_new_vote() -> None:
     for seed in range(120):
         disk = make_disk()
         store = MetadataStore(disk, DIRECTORY)
@@ -171,7 +178,7 @@ def payload(metadata: Metadata) -> bytes:
     return msgspec.msgpack.encode({name: value for name, value in fields.items() if value is not msgspec.UNSET})
 
 
-def test_the_layout_is_that_of_the_reference() -> None:
+def test_metadata_file_layout_matches_the_documented_format() -> None:
     disk = make_disk()
     saved = store_on(disk).save(IDENTITY)
     contents = [disk.contents(f"{DIRECTORY}/{name}") for name in FILE_NAMES]
@@ -179,18 +186,18 @@ def test_the_layout_is_that_of_the_reference() -> None:
     assert disk.list(DIRECTORY) == ["metadata-a", "metadata-b"]
 
 
-def test_nothing_is_saved_before_what_is_there_has_been_loaded() -> None:
+def test_save_before_load_raises_invariant_error() -> None:
     with pytest.raises(InvariantError, match="loaded before it is saved"):
         MetadataStore(make_disk(), DIRECTORY).save(IDENTITY)
 
 
 @pytest.mark.parametrize("size", [0, 15, 17])
-def test_an_incarnation_has_16_bytes(size: int) -> None:
+def test_save_rejects_an_incarnation_that_is_not_16_bytes(size: int) -> None:
     with pytest.raises(InvariantError, match="an incarnation has 16 bytes"):
         store_on(make_disk()).save(msgspec.structs.replace(IDENTITY, incarnation=bytes(size)))
 
 
-def test_metadata_beyond_a_mebibyte_is_never_written() -> None:
+def test_save_rejects_metadata_larger_than_1_mib() -> None:
     assert PAYLOAD_BYTES_MAX == 1 << 20
     disk = make_disk()
     overhead = len(payload(msgspec.structs.replace(IDENTITY, vote="v" * 100_000, sequence=1))) - 100_000
@@ -218,7 +225,7 @@ def test_metadata_beyond_a_mebibyte_is_never_written() -> None:
         sealed(msgspec.msgpack.encode(IDENTITY), length=1 << 16),
     ],
 )
-def test_what_is_not_a_whole_sound_record_is_bad(data: bytes) -> None:
+def test_malformed_metadata_copy_is_treated_as_corrupt(data: bytes) -> None:
     disk = make_disk()
     put(disk, data)
     with pytest.raises(CorruptionError, match="no copy of the metadata is sound"):
@@ -227,7 +234,7 @@ def test_what_is_not_a_whole_sound_record_is_bad(data: bytes) -> None:
     assert MetadataStore(disk, DIRECTORY).load() == IDENTITY
 
 
-def test_the_newer_of_two_sound_copies_counts_whichever_it_is() -> None:
+def test_load_picks_the_valid_copy_with_the_higher_sequence() -> None:
     for newer, older in (FILE_NAMES, FILE_NAMES[::-1]):
         disk = make_disk()
         put(disk, sealed(msgspec.msgpack.encode(msgspec.structs.replace(IDENTITY, vote="new", sequence=8))), newer)
@@ -240,7 +247,7 @@ def test_the_newer_of_two_sound_copies_counts_whichever_it_is() -> None:
 
 
 @pytest.mark.parametrize("older", FILE_NAMES)
-def test_the_older_copy_is_written_first(older: str) -> None:
+def test_older_metadata_copy_is_overwritten_first(older: str) -> None:
     disk = make_disk()
     for name in FILE_NAMES:
         put(
@@ -256,7 +263,7 @@ def test_the_older_copy_is_written_first(older: str) -> None:
     assert changed == [older]
 
 
-def test_a_first_save_is_under_its_name_only_once_it_is_whole() -> None:
+def test_first_save_writes_a_temporary_file_before_renaming_it() -> None:
     disk = make_disk()
     store = store_on(disk)
     disk.stop_after = 3  # opened, written, synced; not yet renamed
@@ -267,7 +274,7 @@ def test_a_first_save_is_under_its_name_only_once_it_is_whole() -> None:
     assert store_on(disk).save(IDENTITY).sequence == 1
 
 
-def test_no_file_is_left_open() -> None:
+def test_metadata_store_closes_all_files_even_after_a_sync_error() -> None:
     disk = WatchedDisk()
     store_on(disk).save(IDENTITY)
     store_on(disk)

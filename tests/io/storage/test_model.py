@@ -50,7 +50,7 @@ class LogOnFaultyDisk(RuleBasedStateMachine):
         job = self.log.take_flush()
         if job is not None:
             job.run()
-            self.log.flushed(job)
+            self.log.complete_flush(job)
             self.history = [self.model]
             self.acknowledged = len(self.model)
 
@@ -59,7 +59,7 @@ class LogOnFaultyDisk(RuleBasedStateMachine):
         job = self.log.take_prewrite()
         if job is not None:
             job.run()
-            self.log.prewritten(job)
+            self.log.complete_prewrite(job)
 
     @rule(seed=st.integers(0, 2**32))
     def crash(self, seed: int) -> None:

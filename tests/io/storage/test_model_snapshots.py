@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from copycat.io.storage import Block, Log
-from copycat.io.storage.base import ORIGIN, LogBase
+from copycat.io.storage.base import EMPTY_LOG_BASE, LogBase
 from copycat.io.storage.snapshots import Snapshots
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
 from tests.io.storage.helpers import (
@@ -30,7 +30,7 @@ CHUNKS = [b"state" * 1000]
 class Content:
     """What a log has held, had it never been discarded: blocks behind a base."""
 
-    base: LogBase = ORIGIN
+    base: LogBase = EMPTY_LOG_BASE
     blocks: tuple[Block, ...] = ()
 
     def behind(self, base: LogBase) -> list[Block] | None:
@@ -62,7 +62,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         self.term = 1
 
     def open(self) -> Log:
-        newest = self.snapshots.newest()
+        newest = self.snapshots.find_newest_valid()
         base = newest.header.base if newest is not None else None
         return open_log(self.disk, segment=14_000, cache=4_000, base=base)
 
@@ -92,7 +92,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         job = self.log.take_flush()
         if job is not None:
             job.run()
-            self.log.flushed(job)
+            self.log.complete_flush(job)
             self.history = [self.model]
             self.acknowledged = self.model.last_index
 
@@ -106,7 +106,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
             self.install(jump, False)
         if job is not None:
             job.run()
-            durable, term = self.log.flushed(job)
+            durable, term = self.log.complete_flush(job)
             assert (durable, term) == (self.log.durable_index, self.log.term_at(durable))
             self.acknowledged = max(self.acknowledged, durable)
 
@@ -118,7 +118,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         blocks = [block for block in self.model.blocks if block.last_index > self.floor]
         if blocks:
             base = base_after(data.draw(st.sampled_from(blocks)))
-            self.log.protect(base.index)
+            self.log.mark_committed(base.index)
             take(self.snapshots, header_at(base), CHUNKS)
 
     @rule(jump=st.integers(0, 5), lower=st.booleans())
@@ -138,7 +138,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
     def rot(self, place: float) -> None:
         """The newest snapshot rots; if the log reaches back to the one before, nothing is lost."""
         if len(self.snapshots.indices) == 2 and self.log.base.index <= self.snapshots.indices[0]:
-            newest = self.snapshots.newest()
+            newest = self.snapshots.find_newest_valid()
             assert newest is not None
             self.disk.flip_bit(newest.path, int(place * newest.size))
             self.disk.end_process()
@@ -201,7 +201,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         if job is not None:
             assert self.log.take_discard() is None
             job.run()
-            self.log.discarded(job)
+            self.log.complete_discard(job)
 
     def foreign_base(self, jump: int, lower: bool) -> LogBase:
         """A committed place above all snapshots that our log does not have. Its term may be lower than ours there."""

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from copycat.io.storage.base import Flush
-from copycat.io.storage.disk import ADVICE, is_full, passes
+from copycat.io.storage.disk import TRANSIENT_ERROR_ADVICE, is_disk_full_error, is_transient_error
 from copycat.io.storage.log import Log
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES
 from copycat.testing.simulator.disk import FaultyDisk
@@ -28,18 +28,18 @@ def fail(disk: FaultyDisk, log: Log, room: int) -> bool:
     try:
         job.run()
     except OSError as error:
-        if not is_full(error):
+        if not is_disk_full_error(error):
             raise
-        log.put_off(job)
+        log.requeue_failed_flush(job)
         return True
     finally:
         disk.free_bytes = None
-    log.flushed(job)
+    log.complete_flush(job)
     return False
 
 
 @pytest.mark.parametrize("blocks", [1, 3, 12], ids=["one block", "some", "several segments"])
-def test_wherever_the_room_ends_the_log_goes_on_behind_what_is_durable(blocks: int) -> None:
+def test_log_recovers_when_disk_space_runs_out_at_any_point_in_a_flush(blocks: int) -> None:
     room, lacked = 0, True
     while lacked:
         disk = make_disk()
@@ -69,7 +69,7 @@ def refuse_after(left: list[int], number: int, operation: str) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.EACCES, errno.ENOENT, errno.ENOMEM])
-def test_whatever_the_host_refuses_and_when_the_log_goes_on_behind_what_is_durable(number: int) -> None:
+def test_log_recovers_from_a_transient_os_error_at_any_step_of_a_flush(number: int) -> None:
     """Each operation of a flush over several segments is refused in turn, but for writes and syncs of files."""
     refused = 0
     while True:
@@ -89,7 +89,7 @@ def test_whatever_the_host_refuses_and_when_the_log_goes_on_behind_what_is_durab
         else:
             break
         disk.delay = None
-        log.put_off(job)
+        log.requeue_failed_flush(job)
         assert log.durable_index == 3
         held.append(append(log, b"later"))
         assert flush(log) == (13, 1)
@@ -102,8 +102,8 @@ def test_whatever_the_host_refuses_and_when_the_log_goes_on_behind_what_is_durab
 
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
-@pytest.mark.parametrize("number", sorted(ADVICE))
-def test_a_write_or_sync_that_failed_is_the_disks_failure_whatever_number_it_gives(number: int, operation: str) -> None:
+@pytest.mark.parametrize("number", sorted(TRANSIENT_ERROR_ADVICE))
+def test_only_disk_full_is_transient_among_write_and_sync_errors(number: int, operation: str) -> None:
     disk = make_disk()
     log = open_log(disk)
     append(log)
@@ -117,10 +117,10 @@ def test_a_write_or_sync_that_failed_is_the_disks_failure_whatever_number_it_giv
     disk.delay = refuse
     with pytest.raises(OSError) as caught:
         job.run()
-    assert passes(caught.value) == (operation == "write" and is_full(caught.value))
+    assert is_transient_error(caught.value) == (operation == "write" and is_disk_full_error(caught.value))
 
 
-def test_a_crash_before_there_is_room_again_leaves_all_that_was_acknowledged() -> None:
+def test_crash_while_the_disk_is_full_preserves_all_durable_blocks() -> None:
     for seed in range(60):
         chooser = random.Random(seed)
         disk = make_disk()
@@ -140,7 +140,7 @@ def test_a_crash_before_there_is_room_again_leaves_all_that_was_acknowledged() -
         assert all_blocks(again)[:durable] == held[:durable]
 
 
-def test_a_log_that_stands_on_a_snapshot_does_so_also_when_there_was_no_room_to_say_so() -> None:
+def test_log_reset_is_persisted_after_its_first_flush_hits_a_full_disk() -> None:
     disk = make_disk()
     log = open_log(disk)
     blocks = [append(log) for _ in range(5)]
@@ -155,7 +155,7 @@ def test_a_log_that_stands_on_a_snapshot_does_so_also_when_there_was_no_room_to_
     assert (again.first_index, all_blocks(again)) == (10, [later])
 
 
-def test_zeros_written_ahead_use_what_room_there_is_whoever_sets_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_preallocation_tolerates_enospc_and_edquot(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in (errno.ENOSPC, errno.EDQUOT):
         disk = make_disk()
         log = open_log(disk)
@@ -170,12 +170,12 @@ def test_zeros_written_ahead_use_what_room_there_is_whoever_sets_the_limit(monke
         with monkeypatch.context() as patch:
             patch.setattr(disk, "write", refuse)
             job.run()
-        log.prewritten(job)
+        log.complete_prewrite(job)
         append(log)
         assert flush(log) == (2, 1)
 
 
-def test_any_other_error_of_a_disk_ends_all_flushes() -> None:
+def test_flush_is_never_retried_after_an_io_error() -> None:
     disk = make_disk()
     log = open_log(disk)
     append(log)

@@ -8,7 +8,7 @@ import pytest
 
 from copycat.errors import CorruptionError, InvariantError
 from copycat.io.storage import Storage, StorageLevel
-from copycat.io.storage.base import ORIGIN, LogBase
+from copycat.io.storage.base import EMPTY_LOG_BASE, LogBase
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES
 from copycat.testing.simulator.disk import FaultyDisk
 from tests.io.storage.helpers import (
@@ -24,18 +24,18 @@ from tests.io.storage.helpers import (
 from tests.io.storage.test_standing import FAR, firsts, remove_files, reopened, rolled, segments
 
 
-def test_a_log_that_has_the_snapshots_last_block_is_kept_whole() -> None:
+def test_log_containing_the_last_block_of_the_snapshot_is_kept_intact() -> None:
     for place in range(8):
         disk = make_disk()
         _, blocks = rolled(disk)
         log = reopened(disk, base_after(blocks[place]))
-        assert (log.base, all_blocks(log), log.is_faulty) == (ORIGIN, blocks, False)
+        assert (log.base, all_blocks(log), log.is_faulty) == (EMPTY_LOG_BASE, blocks, False)
         with pytest.raises(InvariantError, match="never truncated"):
             log.truncate_after(2 * place)
         log.truncate_after(2 * place + 2)
 
 
-def test_a_log_that_ends_before_the_snapshot_begins_anew_on_it() -> None:
+def test_log_ending_before_the_snapshot_is_reset_to_the_snapshot() -> None:
     disk = make_disk()
     rolled(disk)
     log = reopened(disk, FAR)
@@ -50,7 +50,7 @@ def test_a_log_that_ends_before_the_snapshot_begins_anew_on_it() -> None:
 
 
 @pytest.mark.parametrize("term", [4, 6, 9])
-def test_a_log_of_another_history_begins_anew_on_the_snapshot(term: int) -> None:
+def test_log_with_a_conflicting_term_is_reset_to_the_snapshot(term: int) -> None:
     """Its entry there may be of a lower term or, from a leader that nobody followed, of a higher one."""
     disk = make_disk()
     _, blocks = rolled(disk)
@@ -60,14 +60,14 @@ def test_a_log_of_another_history_begins_anew_on_the_snapshot(term: int) -> None
     assert (log.base, all_blocks(log), log.is_faulty) == (base, [], False)
 
 
-def test_a_snapshot_that_ends_within_a_block_of_another_term_is_of_another_history() -> None:
+def test_log_is_reset_if_snapshot_ends_inside_a_block_of_another_term() -> None:
     disk = make_disk()
     rolled(disk)
     base = LogBase(9, 2, 99, 1)
     assert reopened(disk, base).base == base
 
 
-def test_log_and_snapshot_that_contradict_each_other_are_refused_naming_both() -> None:
+def test_contradicting_log_and_snapshot_raise_corruption_error_naming_both() -> None:
     disk = make_disk()
     _, blocks = rolled(disk)
     names = disk.list(DIRECTORY)
@@ -81,7 +81,7 @@ def test_log_and_snapshot_that_contradict_each_other_are_refused_naming_both() -
         assert disk.list(DIRECTORY) == names
 
 
-def test_a_log_that_begins_where_the_snapshot_ends_must_agree_with_it() -> None:
+def test_log_starting_right_after_the_snapshot_must_match_its_term_and_chain_hash() -> None:
     disk = make_disk()
     log, blocks = rolled(disk)
     log.discard_before(9)
@@ -93,7 +93,7 @@ def test_a_log_that_begins_where_the_snapshot_ends_must_agree_with_it() -> None:
     assert all_blocks(reopened(disk, base)) == blocks[4:]
 
 
-def test_a_discarded_log_is_kept_from_where_it_begins() -> None:
+def test_compacted_log_keeps_its_first_index_when_reopened() -> None:
     for place in (3, 4, 7):
         disk = make_disk()
         log, blocks = rolled(disk)
@@ -104,9 +104,7 @@ def test_a_discarded_log_is_kept_from_where_it_begins() -> None:
 
 
 @pytest.mark.parametrize("place", [None, 0, 2])
-def test_a_log_that_begins_behind_the_snapshot_is_faulty_from_there_on(
-    place: int | None, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_gap_between_snapshot_and_log_marks_the_log_faulty(place: int | None, caplog: pytest.LogCaptureFixture) -> None:
     disk = make_disk()
     log, blocks = rolled(disk)
     log.discard_before(9)
@@ -115,7 +113,7 @@ def test_a_log_that_begins_behind_the_snapshot_is_faulty_from_there_on(
     base = None if place is None else base_after(blocks[place])
     with caplog.at_level(logging.ERROR):
         again = reopened(disk, base)
-    stands_on = base or ORIGIN
+    stands_on = base or EMPTY_LOG_BASE
     assert (again.base, again.last_index, again.faulty_from) == (stands_on, stands_on.index, stands_on.index + 1)
     assert f"it begins at 9, and the newest sound snapshot ends at {stands_on.index}" in caplog.text
     assert "is refilled by its leader" in caplog.text
@@ -128,7 +126,7 @@ def test_a_log_that_begins_behind_the_snapshot_is_faulty_from_there_on(
     assert (all_blocks(last), last.faulty_from) == (blocks[stands_on.index // 2 :], stands_on.index + 1)
 
 
-def test_a_snapshot_without_any_log_is_faulty() -> None:
+def test_missing_log_files_mark_the_log_faulty_if_a_snapshot_exists() -> None:
     """A log has a file before there is a snapshot, so that file was lost, and what it acknowledged."""
     disk = make_disk()
     log = reopened(disk, FAR)
@@ -136,7 +134,7 @@ def test_a_snapshot_without_any_log_is_faulty() -> None:
     assert not reopened(make_disk()).is_faulty
 
 
-def test_damage_below_the_snapshot_costs_nothing_where_a_sound_segment_begins_before_its_end() -> None:
+def test_corrupt_segment_covered_by_the_snapshot_does_not_mark_the_log_faulty() -> None:
     for damage in ("record", "header", "missing"):
         for bad in range(4):
             disk = make_disk()
@@ -158,7 +156,7 @@ def test_damage_below_the_snapshot_costs_nothing_where_a_sound_segment_begins_be
             assert (all_blocks(again), again.is_faulty) == (blocks[begins:], False)
 
 
-def test_damage_below_the_snapshot_in_the_segment_that_goes_beyond_it_is_a_fault_from_its_end_on() -> None:
+def test_corrupt_segment_spanning_the_snapshot_index_makes_the_log_faulty_after_it() -> None:
     """What lay above may have been acknowledged, and nothing tells how much there was."""
     disk = make_disk()
     log = open_log(disk)
@@ -179,15 +177,15 @@ def test_damage_below_the_snapshot_in_the_segment_that_goes_beyond_it_is_a_fault
     assert (last.base, all_blocks(last), last.is_faulty) == (base, blocks[4:], False)
 
 
-def test_damage_above_the_snapshot_is_a_fault_as_ever() -> None:
+def test_corruption_after_the_snapshot_index_marks_the_log_faulty() -> None:
     disk = make_disk()
     _, blocks = rolled(disk)
     disk.flip_bit(segments(disk)[6], SEGMENT_HEADER_BYTES + 100)
     log = reopened(disk, base_after(blocks[2]))
-    assert (log.base, log.faulty_from, all_blocks(log)) == (ORIGIN, 13, blocks[:6])
+    assert (log.base, log.faulty_from, all_blocks(log)) == (EMPTY_LOG_BASE, 13, blocks[:6])
 
 
-def test_a_damaged_header_of_the_only_segment_behind_a_snapshot_is_a_fault_from_its_end_on() -> None:
+def test_corrupt_header_of_the_only_segment_after_a_snapshot_marks_the_log_faulty() -> None:
     disk = make_disk()
     log, _ = rolled(disk, 2)
     log.reset(FAR)
@@ -198,7 +196,7 @@ def test_a_damaged_header_of_the_only_segment_behind_a_snapshot_is_a_fault_from_
     assert (again.base, again.faulty_from, all_blocks(again)) == (FAR, 101, [])
 
 
-def test_a_torn_end_below_the_snapshot_is_saved_and_no_fault() -> None:
+def test_torn_tail_covered_by_the_snapshot_is_saved_and_log_is_not_faulty() -> None:
     disk = make_disk()
     log = open_log(disk)
     kept = append(log, b"kept")
@@ -213,7 +211,7 @@ def test_a_torn_end_below_the_snapshot_is_saved_and_no_fault() -> None:
     assert kept not in all_blocks(again)
 
 
-def test_a_fault_under_repair_is_carried_over_a_reset_at_opening() -> None:
+def test_log_under_repair_stays_faulty_when_opening_resets_it_to_a_snapshot() -> None:
     disk = make_disk()
     _, blocks = rolled(disk)
     disk.flip_bit(segments(disk)[4], SEGMENT_HEADER_BYTES + 100)
@@ -226,7 +224,7 @@ def test_a_fault_under_repair_is_carried_over_a_reset_at_opening() -> None:
     assert reopened(disk, FAR).faulty_from == 101
 
 
-def test_a_storage_opens_a_log_with_a_base() -> None:
+def test_storage_open_log_accepts_a_snapshot_base() -> None:
     disk = FaultyDisk()
     storage = Storage(DIRECTORY, disk=disk)
     log = storage.open_log()

@@ -4,13 +4,13 @@ import pytest
 
 from copycat.errors import InvariantError, LogError
 from copycat.io.storage import Log
-from copycat.io.storage.base import SPARSE_BYTES, Flush
+from copycat.io.storage.base import SPARSE_INDEX_INTERVAL_BYTES, Flush
 from copycat.io.storage.log import Prewrite
 from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.record import record_bytes
 from copycat.io.storage.segment import (
-    PREWRITE_HIGH_BYTES,
-    PREWRITE_LEAST_BYTES,
+    PREWRITE_BYTES_MAX,
+    PREWRITE_BYTES_MIN,
     SEGMENT_HEADER_BYTES,
     SegmentHeader,
     decode_segment_header,
@@ -39,20 +39,20 @@ def header_of(disk: FaultyDisk, path: str) -> SegmentHeader:
     return decode_segment_header(disk.contents(path)[:SEGMENT_HEADER_BYTES], path)
 
 
-def test_the_defaults_are_those_of_the_reference() -> None:
+def test_log_defaults_match_the_documented_values() -> None:
     log = Log.open(make_disk(), DIRECTORY)
     assert (log.name, log.cluster_id, log.max_segment_size) == ("copycat", b"", 32 << 20)
     assert log._cache.limit_bytes == 16 << 20
     assert (SEGMENT_BYTES, CACHE_BYTES) == (32 << 20, 16 << 20)
     assert (log.first_index, log.last_index, log.last_term, log.last_time, log.last_chain) == (1, 0, 0, 0, 0)
     assert (log.durable_index, log.faulty_from, log.torn_path, log.pending_bytes) == (0, None, None, 0)
-    assert (log.is_faulty, log.flushing, log.needs_flush) == (False, False, False)
+    assert (log.is_faulty, log.is_flushing, log.needs_flush) == (False, False, False)
 
 
 # -- rolling over ----------------------------------------------------------------------------------------------------
 
 
-def test_a_record_that_just_fits_stays_and_one_byte_more_begins_a_segment() -> None:
+def test_new_segment_starts_only_when_a_record_exceeds_the_segment_size() -> None:
     size = record_bytes(1000)
     for room, expected in ((3 * size, [(1, 1)]), (3 * size - 1, [(1, 1), (1, 3)])):
         disk = make_disk()
@@ -63,7 +63,7 @@ def test_a_record_that_just_fits_stays_and_one_byte_more_begins_a_segment() -> N
         assert names(disk) == expected
 
 
-def test_a_new_segment_knows_what_lies_before_it_and_that_it_is_durable() -> None:
+def test_new_segment_header_records_previous_term_chain_hash_and_synced_index() -> None:
     disk = make_disk()
     log = open_log(disk, segment=9_000, cluster_id=b"c" * 16)
     append(log, bytes(4000), term=2, count=3)
@@ -83,7 +83,7 @@ def test_a_new_segment_knows_what_lies_before_it_and_that_it_is_durable() -> Non
     )
 
 
-def test_a_segment_is_synced_before_the_next_is_born() -> None:
+def test_segment_is_synced_before_the_next_segment_is_created() -> None:
     disk = make_disk()
     log = open_log(disk, segment=9_000)
     blocks = [append(log, bytes([n]) * 4000) for n in range(4)]
@@ -94,11 +94,11 @@ def test_a_segment_is_synced_before_the_next_is_born() -> None:
     job.run()
     segment = ["open", "write", "sync", "rename", "sync_directory"]
     assert done == ["write", "sync", *segment, "write", "sync", *segment, "write", "sync", *segment, "write", "sync"]
-    log.flushed(job)
+    log.complete_flush(job)
     assert all_blocks(log) == blocks
 
 
-def test_a_truncation_begins_the_next_generation_and_removes_what_it_hides_newest_first() -> None:
+def test_truncation_starts_a_new_generation_and_removes_old_segments_newest_first() -> None:
     disk = WatchedDisk()
     log = open_log(disk, segment=9_000)
     for n in range(4):
@@ -138,7 +138,7 @@ def test_blocks_truncated_before_they_were_flushed_never_reach_the_disk() -> Non
     assert all_blocks(open_log(disk)) == [kept]
 
 
-def test_a_truncated_log_goes_on_with_term_time_and_chain_of_what_is_left() -> None:
+def test_truncation_restores_term_time_and_chain_hash_of_the_last_remaining_block() -> None:
     for log in (open_log(make_disk()), MemoryLog()):
         first = append(log, b"one", term=3, count=2)
         append(log, b"two", term=4)
@@ -155,7 +155,7 @@ def test_a_truncated_log_goes_on_with_term_time_and_chain_of_what_is_left() -> N
         assert log.take_flush() is not None or isinstance(log, MemoryLog)
 
 
-def test_a_tail_may_be_replaced_by_blocks_of_an_earlier_term_than_its_own() -> None:
+def test_truncated_tail_can_be_replaced_by_blocks_of_a_lower_term() -> None:
     for log in (open_log(make_disk()), MemoryLog()):
         append(log, b"one", term=3)
         append(log, b"of a leader nobody followed", term=9)
@@ -164,14 +164,14 @@ def test_a_tail_may_be_replaced_by_blocks_of_an_earlier_term_than_its_own() -> N
         assert [log.term_at(index) for index in (1, 2)] == [3, 5]
 
 
-def test_a_place_is_noted_for_each_stretch_of_a_segment_so_that_little_is_walked_to_a_block() -> None:
-    log = open_log(make_disk(), segment=SEGMENT_HEADER_BYTES + 5 * SPARSE_BYTES)
+def test_sparse_index_records_offsets_at_regular_intervals_in_each_segment() -> None:
+    log = open_log(make_disk(), segment=SEGMENT_HEADER_BYTES + 5 * SPARSE_INDEX_INTERVAL_BYTES)
     for _ in range(80):
-        append(log, bytes(SPARSE_BYTES // 8))
-    places = [*zip(log._index._firsts, log._index._numbers, strict=True)]
-    size = record_bytes(SPARSE_BYTES // 8)
+        append(log, bytes(SPARSE_INDEX_INTERVAL_BYTES // 8))
+    places = [*zip(log._offset_index._first_indices, log._offset_index._numbers, strict=True)]
+    size = record_bytes(SPARSE_INDEX_INTERVAL_BYTES // 8)
     a_segment = (log.max_segment_size - SEGMENT_HEADER_BYTES) // size
-    apart = 1 + SPARSE_BYTES // size  # the first block that is so far from the last one noted
+    apart = 1 + SPARSE_INDEX_INTERVAL_BYTES // size  # the first block that is so far from the last one noted
     expected = [at for at in range(80) if at % a_segment and at % a_segment % apart == 0]
     assert places == [(1 + at, SEGMENT_HEADER_BYTES + at % a_segment * size) for at in expected]
 
@@ -179,7 +179,7 @@ def test_a_place_is_noted_for_each_stretch_of_a_segment_so_that_little_is_walked
 # -- flushing --------------------------------------------------------------------------------------------------------
 
 
-def test_a_flush_knows_up_to_where_it_goes() -> None:
+def test_flush_job_covers_all_pending_blocks() -> None:
     for log in (open_log(make_disk()), MemoryLog()):
         append(log, b"12345")
         append(log, b"123456789", count=2)
@@ -188,36 +188,36 @@ def test_a_flush_knows_up_to_where_it_goes() -> None:
         job = log.take_flush()
         assert job is not None
         assert job.last_index == 3
-        assert (log.pending_bytes, log.flushing, log.needs_flush) == (0, True, False)
+        assert (log.pending_bytes, log.is_flushing, log.needs_flush) == (0, True, False)
         job.run()
-        log.flushed(job)
-        assert not log.flushing
+        log.complete_flush(job)
+        assert not log.is_flushing
 
 
-def test_only_the_outstanding_flush_may_end() -> None:
+def test_flushed_accepts_only_the_outstanding_flush_job() -> None:
     log = MemoryLog()
     append(log)
     job = log.take_flush()
     assert job is not None
     with pytest.raises(InvariantError, match="the one outstanding"):
-        log.flushed(Flush(1))
-    log.flushed(job)
+        log.complete_flush(Flush(1))
+    log.complete_flush(job)
     with pytest.raises(InvariantError, match="the one outstanding"):
-        log.flushed(job)
+        log.complete_flush(job)
 
 
-def test_what_was_protected_stays_protected() -> None:
+def test_protected_index_never_decreases() -> None:
     log = MemoryLog()
     for _ in range(4):
         append(log)
-    log.protect(3)
-    log.protect(1)
+    log.mark_committed(3)
+    log.mark_committed(1)
     log.truncate_after(3)
     with pytest.raises(InvariantError, match="never truncated"):
         log.truncate_after(2)
 
 
-def test_each_record_says_what_was_durable_when_it_was_appended() -> None:
+def test_record_stores_the_durable_index_at_the_time_of_its_append() -> None:
     disk = make_disk()
     log = open_log(disk)
     append(log, b"one")
@@ -229,7 +229,7 @@ def test_each_record_says_what_was_durable_when_it_was_appended() -> None:
     assert int.from_bytes(data[second + 44 : second + 52], "little") == 1
 
 
-def test_a_log_is_not_closed_under_a_flush() -> None:
+def test_closing_the_log_during_a_flush_raises_invariant_error() -> None:
     log = open_log(make_disk())
     append(log)
     job = log.take_flush()
@@ -255,7 +255,7 @@ def test_a_closed_log_leaves_no_file_open() -> None:
     assert disk.all_closed()
 
 
-def test_the_file_of_a_segment_truncated_away_is_closed_with_the_log_though_nothing_was_flushed_since() -> None:
+def test_close_also_closes_segments_removed_by_an_unflushed_truncation() -> None:
     disk = WatchedDisk()
     log = open_log(disk)
     append(log)
@@ -274,20 +274,20 @@ def prewrite(log: Log) -> bool:
     if job is not None:
         assert log.take_prewrite() is None
         job.run()
-        log.prewritten(job)
+        log.complete_prewrite(job)
     return job is not None
 
 
 def zeros_ahead(disk: FaultyDisk, log: Log) -> int:
-    return len(disk.contents(newest_segment(disk))) - log._segments[-1].end
+    return len(disk.contents(newest_segment(disk))) - log._segments[-1].end_offset
 
 
-def test_zeros_go_further_ahead_the_more_is_written_and_come_again_when_a_quarter_is_left() -> None:
+def test_preallocation_doubles_and_is_renewed_when_a_quarter_remains() -> None:
     disk = make_disk()
     log = open_log(disk, segment=64 << 20)
     assert prewrite(log)
     seen = [zeros_ahead(disk, log)]
-    assert seen == [PREWRITE_LEAST_BYTES]
+    assert seen == [PREWRITE_BYTES_MIN]
     while len(seen) < 7:
         append(log, bytes(32 << 10))
         flush(log)
@@ -296,23 +296,23 @@ def test_zeros_go_further_ahead_the_more_is_written_and_come_again_when_a_quarte
             seen.append(zeros_ahead(disk, log))
             assert room < seen[-1] // 4
         else:
-            assert room >= min(2 * seen[-1], PREWRITE_HIGH_BYTES) // 4
-    assert seen == [min(PREWRITE_LEAST_BYTES << times, PREWRITE_HIGH_BYTES) for times in range(7)]
+            assert room >= min(2 * seen[-1], PREWRITE_BYTES_MAX) // 4
+    assert seen == [min(PREWRITE_BYTES_MIN << times, PREWRITE_BYTES_MAX) for times in range(7)]
 
 
-def test_zeros_are_wanted_beyond_a_large_block_too() -> None:
+def test_preallocation_continues_after_a_large_block() -> None:
     disk = make_disk()
     log = open_log(disk, segment=16 << 20)
     append(log, bytes(5 << 20))
     flush(log)
     assert prewrite(log)
-    assert zeros_ahead(disk, log) == PREWRITE_LEAST_BYTES
+    assert zeros_ahead(disk, log) == PREWRITE_BYTES_MIN
 
 
-def test_no_zeros_are_written_beyond_a_segment() -> None:
+def test_preallocation_stops_at_the_maximum_segment_size() -> None:
     disk = make_disk()
     log = open_log(disk, segment=1 << 20)
-    while log._segments[-1].end < (1 << 20) - 20_000:
+    while log._segments[-1].end_offset < (1 << 20) - 20_000:
         prewrite(log)
         append(log, bytes(10_000))
         flush(log)
@@ -320,7 +320,7 @@ def test_no_zeros_are_written_beyond_a_segment() -> None:
     assert not prewrite(log)
 
 
-def test_a_segment_not_yet_born_gets_no_zeros() -> None:
+def test_segment_is_not_preallocated_before_its_file_exists() -> None:
     log = open_log(make_disk())
     append(log)
     flush(log)
@@ -328,7 +328,7 @@ def test_a_segment_not_yet_born_gets_no_zeros() -> None:
     assert log.take_prewrite() is None
 
 
-def test_only_the_outstanding_prewrite_may_end() -> None:
+def test_prewritten_accepts_only_the_outstanding_prewrite_job() -> None:
     log = open_log(make_disk(), segment=8 << 20)
     with pytest.raises(InvariantError, match="the one outstanding"):
-        log.prewritten(Prewrite(log._segments[-1], 0))
+        log.complete_prewrite(Prewrite(log._segments[-1], 0))

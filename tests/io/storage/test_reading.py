@@ -50,7 +50,7 @@ def log(request: pytest.FixtureRequest) -> BaseLog:
         (11, 20, 9999, []),
     ],
 )
-def test_reading_stops_before_what_goes_beyond_the_limits(
+def test_read_stops_at_the_index_and_byte_limits(
     log: BaseLog, first: int, last: int, limit: int, expected: list[int]
 ) -> None:
     assert [block.first_index for block in log.read(first, last, limit)] == expected
@@ -59,12 +59,12 @@ def test_reading_stops_before_what_goes_beyond_the_limits(
     assert reached == (expected[-1] + 1 if expected else first - 1)
 
 
-def test_reading_starts_within_the_log(log: BaseLog) -> None:
+def test_read_before_the_first_index_raises_invariant_error(log: BaseLog) -> None:
     with pytest.raises(InvariantError, match="reading starts within the log"):
         log.read(0, 5, 100)
 
 
-def test_terms_and_chains_outside_the_log_are_refused(log: BaseLog) -> None:
+def test_term_at_and_chain_at_reject_indices_outside_the_log(log: BaseLog) -> None:
     assert (log.term_at(0), log.term_at(10), log.chain_at(0), log.chain_at(10)) == (0, 1, 0, log.last_chain)
     for index in (-1, 11):
         with pytest.raises(LogError, match=f"index {index} is outside the log, which ends at 10"):
@@ -75,15 +75,15 @@ def test_terms_and_chains_outside_the_log_are_refused(log: BaseLog) -> None:
         log.chain_at(3)
 
 
-def test_every_block_is_told_without_its_body(log: BaseLog) -> None:
+def test_blocks_info_lists_the_metadata_of_every_block(log: BaseLog) -> None:
     blocks = all_blocks(log)
-    assert list(log.blocks_info()) == [
+    assert list(log.iter_block_info()) == [
         (b.first_index, b.count, b.term, b.kind, b.size, b.chain, b.time) for b in blocks
     ]
-    assert list(MemoryLog().blocks_info()) == []
+    assert list(MemoryLog().iter_block_info()) == []
 
 
-def test_a_long_segment_is_read_from_the_middle_without_reading_it_from_its_start() -> None:
+def test_read_from_the_middle_of_a_segment_does_not_scan_from_its_start() -> None:
     disk = make_disk()
     log = open_log(disk, segment=1 << 20, cache=1)
     blocks = [append(log, random.Random(n).randbytes(n * 37 % 9000)) for n in range(200)]
@@ -98,13 +98,13 @@ def test_a_long_segment_is_read_from_the_middle_without_reading_it_from_its_star
     assert all_blocks(log) == blocks
 
 
-def test_large_blocks_are_told_without_reading_their_bodies() -> None:
+def test_blocks_info_does_not_read_large_block_bodies() -> None:
     disk = make_disk()
     log = open_log(disk, cache=1)
     blocks = [append(log, random.Random(n).randbytes(100_000 + n)) for n in range(20)]
     flush(log)
     with counted_reading(disk) as sizes:
-        assert [info[5] for info in log.blocks_info()] == [block.chain for block in blocks]
+        assert [info[5] for info in log.iter_block_info()] == [block.chain for block in blocks]
     assert sum(sizes) < sum(block.size for block in blocks) / 4
 
 

@@ -44,7 +44,7 @@ def reheaded(record: bytes, place: tuple[int, str], value: int) -> bytes:
 
 
 @pytest.mark.parametrize("size", range(10))
-def test_a_record_is_padded_to_eight_bytes_with_zeros_and_comes_back_whole(size: int) -> None:
+def test_record_is_zero_padded_to_eight_bytes_and_round_trips(size: int) -> None:
     block = block_of(b"\xff" * size)
     record = encode_record(block, 4)
     end = HEADER_BYTES + size + 4
@@ -54,7 +54,7 @@ def test_a_record_is_padded_to_eight_bytes_with_zeros_and_comes_back_whole(size:
     assert decode_record(memoryview(b"12345" + record), 5, LIMIT) == block
 
 
-def test_a_header_names_the_block_and_its_chain_only_once_the_body_is_verified() -> None:
+def test_decoded_header_gets_its_chain_hash_only_after_the_body_is_verified() -> None:
     block = block_of(b"x" * 30)
     record = encode_record(block, 6)
     header = decode_header(record, 0, LIMIT)
@@ -65,7 +65,7 @@ def test_a_header_names_the_block_and_its_chain_only_once_the_body_is_verified()
     assert verify_record(record, 0, LIMIT).chain == block.chain
 
 
-def test_a_block_has_the_size_of_its_body_and_ends_with_its_last_index() -> None:
+def test_block_reports_its_body_size_and_last_index() -> None:
     assert (block_of(b"12345").size, block_of(count=1).last_index, block_of(count=4).last_index) == (5, 7, 10)
 
 
@@ -78,25 +78,27 @@ def test_a_block_has_the_size_of_its_body_and_ends_with_its_last_index() -> None
         (7, 1, -1, "durable before it is written"),
     ],
 )
-def test_an_impossible_block_is_never_written(first_index: int, count: int, synced: int, message: str) -> None:
+def test_encode_record_rejects_blocks_with_invalid_indices(
+    first_index: int, count: int, synced: int, message: str
+) -> None:
     with pytest.raises(InvariantError, match=message):
         encode_record(block_of(first_index=first_index, count=count), synced)
 
 
-def test_a_block_may_begin_the_log_and_everything_before_it_be_durable() -> None:
+def test_record_accepts_boundary_values_of_first_index_and_synced_index() -> None:
     block = block_of(first_index=1, count=1)
     assert decode_record(encode_record(block, 0), 0, LIMIT) == block
     assert decode_header(encode_record(block_of(first_index=7), 6), 0, LIMIT).synced_index == 6
 
 
-def test_a_body_beyond_the_limit_is_never_written() -> None:
+def test_encode_record_rejects_a_body_over_64_mib() -> None:
     assert BODY_BYTES_MAX == 64 * 1024 * 1024
     with pytest.raises(InvariantError, match="a block body is bounded"):
         encode_record(block_of(bytes(BODY_BYTES_MAX + 1)), 0)
     assert len(encode_record(block_of(bytes(BODY_BYTES_MAX)), 0)) == record_bytes(BODY_BYTES_MAX)
 
 
-def test_a_body_up_to_the_readers_limit_is_read() -> None:
+def test_decode_header_enforces_the_body_size_limit() -> None:
     record = encode_record(block_of(b"x" * 20), 0)
     assert decode_header(record, 0, 20).body_bytes == 20
     with pytest.raises(RecordError, match="exceeds the limit of 19"):
@@ -104,12 +106,12 @@ def test_a_body_up_to_the_readers_limit_is_read() -> None:
 
 
 @pytest.mark.parametrize(("place", "value"), [(FIRST_INDEX, 0), (COUNT, 0), (SYNCED_INDEX, 7), (SYNCED_INDEX, 8)])
-def test_impossible_indices_are_no_record_although_the_checksum_is_right(place: tuple[int, str], value: int) -> None:
+def test_invalid_indices_are_rejected_even_with_a_valid_checksum(place: tuple[int, str], value: int) -> None:
     with pytest.raises(RecordError, match="impossible indices"):
         decode_header(reheaded(encode_record(block_of(), 3), place, value), 0, LIMIT)
 
 
-def test_a_sound_record_of_a_later_version_says_so() -> None:
+def test_newer_record_format_raises_record_version_error() -> None:
     record = reheaded(encode_record(block_of(), 3), VERSION, 2)
     with pytest.raises(RecordVersionError, match="format version 2"):
         decode_header(record, 0, LIMIT)
@@ -130,20 +132,20 @@ def test_a_sound_record_of_a_later_version_says_so() -> None:
         (lambda record: record[:-1] + b"\x01", "the padding of block 7 is not zero"),
     ],
 )
-def test_what_is_wrong_with_a_record_is_told(change: Callable[[bytes], bytes], message: str) -> None:
+def test_record_error_describes_the_kind_of_corruption(change: Callable[[bytes], bytes], message: str) -> None:
     record = encode_record(block_of(b"12345"), 3)
     with pytest.raises(RecordError, match=f"record at byte 0: .*{message}"):
         verify_record(change(record), 0, LIMIT)
 
 
-def test_the_first_byte_of_the_padding_counts_too() -> None:
+def test_nonzero_first_padding_byte_is_rejected() -> None:
     record = bytearray(encode_record(block_of(b"12345"), 3))
     record[HEADER_BYTES + 5 + 4] = 1
     with pytest.raises(RecordError, match="padding"):
         verify_record(bytes(record), 0, LIMIT)
 
 
-def test_a_header_may_end_the_bytes() -> None:
+def test_header_can_be_decoded_without_the_record_body() -> None:
     assert decode_header(encode_record(block_of(), 3)[:HEADER_BYTES], 0, LIMIT).first_index == 7
 
 
@@ -161,19 +163,19 @@ def run_of(*changes: tuple[str, int]) -> bytes:
     return encode_record(first, 0) + encode_record(second, 0)
 
 
-def test_a_run_of_blocks_that_follow_is_read_whole() -> None:
+def test_decode_records_returns_consecutive_blocks() -> None:
     assert [block.body for block in decode_records(run_of(), LIMIT)] == [b"one", b"two"]
     assert [block.term for block in decode_records(run_of(("term", 4)), LIMIT)] == [3, 4]
     assert decode_records(b"", LIMIT) == []
 
 
 @pytest.mark.parametrize("change", [("first_index", 2), ("first_index", 4), ("chain_before", 1), ("term", 2)])
-def test_a_run_whose_blocks_do_not_follow_is_refused(change: tuple[str, int]) -> None:
+def test_decode_records_rejects_non_consecutive_blocks(change: tuple[str, int]) -> None:
     with pytest.raises(ProtocolError, match="does not follow its predecessor"):
         decode_records(run_of(change), LIMIT)
 
 
-def test_any_changed_byte_of_a_run_from_a_peer_is_refused() -> None:
+def test_decode_records_rejects_any_corrupted_byte_or_truncation() -> None:
     log = MemoryLog()
     blocks = [append(log, b"one"), append(log, b"twotwo")]
     run, _ = log.read_records(1, 2, 1 << 20)

@@ -21,7 +21,7 @@ from tests.io.storage.helpers import (
 )
 
 
-def test_a_batch_torn_at_any_byte_keeps_everything_before_it() -> None:
+def test_write_torn_at_any_byte_preserves_all_earlier_blocks() -> None:
     """Goal: no place to cut loses an earlier block or invents one. Method: zero the file from every byte on."""
     disk = make_disk()
     log = open_log(disk)
@@ -51,7 +51,7 @@ def test_a_batch_torn_at_any_byte_keeps_everything_before_it() -> None:
         assert all_blocks(open_log(torn)) == [*blocks, appended]
 
 
-def test_a_hole_between_pages_drops_later_records_of_the_batch() -> None:
+def test_lost_page_in_a_batch_drops_the_later_records_of_that_batch() -> None:
     disk = make_disk()
     log = open_log(disk)
     kept = append(log)
@@ -66,7 +66,7 @@ def test_a_hole_between_pages_drops_later_records_of_the_batch() -> None:
     assert not recovered.is_faulty
 
 
-def test_a_truncated_block_never_comes_back_behind_a_shorter_new_one() -> None:
+def test_truncated_blocks_do_not_reappear_after_a_crash() -> None:
     for seed in range(200):
         disk = make_disk()
         log = open_log(disk, segment=9_000)
@@ -83,7 +83,7 @@ def test_a_truncated_block_never_comes_back_behind_a_shorter_new_one() -> None:
         assert not log.is_faulty
 
 
-def test_a_crash_at_any_operation_of_a_truncation_leaves_the_old_or_the_new() -> None:
+def test_crash_during_truncation_leaves_the_old_or_the_new_log() -> None:
     for stop in range(40):
         disk = make_disk()
         log = open_log(disk)
@@ -104,7 +104,7 @@ def test_a_crash_at_any_operation_of_a_truncation_leaves_the_old_or_the_new() ->
 
 
 @pytest.mark.parametrize("position", [0, 2, 8, 30, 49, 60])
-def test_a_flipped_bit_below_the_watermark_is_a_fault_and_nothing_is_cut(position: int) -> None:
+def test_bit_flip_in_synced_records_marks_the_log_faulty_without_truncating(position: int) -> None:
     disk = make_disk()
     log = open_log(disk)
     blocks = []
@@ -133,7 +133,7 @@ def test_a_flipped_bit_below_the_watermark_is_a_fault_and_nothing_is_cut(positio
     assert not open_log(disk).is_faulty
 
 
-def test_a_flipped_bit_above_the_watermark_is_a_torn_end() -> None:
+def test_bit_flip_in_the_last_batch_is_treated_as_a_torn_write() -> None:
     disk = make_disk()
     log = open_log(disk)
     kept = append(log, b"kept")
@@ -147,7 +147,7 @@ def test_a_flipped_bit_above_the_watermark_is_a_torn_end() -> None:
     assert not recovered.is_faulty
 
 
-def test_a_missing_or_damaged_segment_is_a_fault() -> None:
+def test_missing_or_corrupt_segment_marks_the_log_faulty() -> None:
     for damage in ("missing", "header", "record"):
         disk = make_disk()
         log = open_log(disk, segment=9_000)
@@ -167,7 +167,7 @@ def test_a_missing_or_damaged_segment_is_a_fault() -> None:
         assert any(name.endswith(".faulty") for name in disk.list(DIRECTORY))
 
 
-def test_an_unknown_format_and_another_cluster_are_foreign() -> None:
+def test_log_of_another_cluster_raises_foreign_directory_error() -> None:
     disk = make_disk()
     log = open_log(disk, cluster_id=b"a" * 16)
     append(log)
@@ -178,7 +178,7 @@ def test_an_unknown_format_and_another_cluster_are_foreign() -> None:
     open_log(disk).close()
 
 
-def test_a_segment_of_a_later_format_is_foreign() -> None:
+def test_newer_segment_format_raises_foreign_directory_error() -> None:
     disk = make_disk()
     log = open_log(disk)
     header = bytearray(log._segments[-1].header.encode())
@@ -190,7 +190,7 @@ def test_a_segment_of_a_later_format_is_foreign() -> None:
         open_log(disk)
 
 
-def test_a_value_that_looks_like_records_proves_nothing() -> None:
+def test_records_embedded_in_a_block_body_are_ignored_by_recovery() -> None:
     inner = make_disk()
     forged = open_log(inner)
     for _ in range(3):
@@ -207,7 +207,7 @@ def test_a_value_that_looks_like_records_proves_nothing() -> None:
     assert recovered.last_index == 0
 
 
-def test_blocks_read_from_the_cache_after_a_failed_sync_are_copied_and_made_durable() -> None:
+def test_blocks_recovered_from_page_cache_after_a_failed_sync_are_made_durable() -> None:
     """Goal: a restarted process may count on what it recovered. Source: reliability, "fsync error"."""
     disk = make_disk()
     log = open_log(disk)
@@ -226,7 +226,7 @@ def test_blocks_read_from_the_cache_after_a_failed_sync_are_copied_and_made_dura
     assert len(restarted) == 2
 
 
-def test_a_sound_record_of_another_history_does_not_continue_the_log() -> None:
+def test_recovery_stops_at_a_valid_record_with_a_mismatched_chain_hash() -> None:
     disks = [make_disk(), make_disk()]
     for disk, body in zip(disks, (b"one", b"two"), strict=True):
         log = open_log(disk)

@@ -11,8 +11,8 @@ from copycat.errors import CorruptionError, ForeignDirectoryError, InvariantErro
 from copycat.io.storage.segment import (
     FORMAT_VERSION,
     MAGIC,
-    PREWRITE_HIGH_BYTES,
-    PREWRITE_LEAST_BYTES,
+    PREWRITE_BYTES_MAX,
+    PREWRITE_BYTES_MIN,
     PREWRITE_STEP_BYTES,
     SEGMENT_HEADER_BYTES,
     Segment,
@@ -33,7 +33,7 @@ HEADER = SegmentHeader(
     faulty_from=6,
     cluster_id=b"c" * 16,
     previous_time=9,
-    voids_older=True,
+    supersedes_all=True,
 )
 
 
@@ -50,7 +50,7 @@ def created(disk: FaultyDisk, records: bytes = b"") -> Segment:
 # -- headers and names -----------------------------------------------------------------------------------------------
 
 
-def test_a_header_has_the_layout_of_the_reference_and_fills_a_page() -> None:
+def test_segment_header_matches_the_documented_layout_and_fills_a_page() -> None:
     head = struct.pack("<8sIIQQQQQ16sQI", b"COPYCATL", 1, 77, 3, 8, 5, 7, 6, b"c" * 16, 9, 1)
     data = HEADER.encode()
     assert (MAGIC, FORMAT_VERSION, SEGMENT_HEADER_BYTES) == (b"COPYCATL", 1, 4096)
@@ -58,7 +58,7 @@ def test_a_header_has_the_layout_of_the_reference_and_fills_a_page() -> None:
     assert decode_segment_header(data, "path") == HEADER
 
 
-def test_a_header_before_the_cluster_is_formed_and_of_a_sound_log_says_so() -> None:
+def test_segment_header_defaults_to_no_cluster_id_and_no_fault() -> None:
     header = SegmentHeader(generation=1, first_index=1, previous_term=0, chain=0, synced_index=0)
     found = decode_segment_header(header.encode(), "path")
     assert found == header
@@ -66,7 +66,7 @@ def test_a_header_before_the_cluster_is_formed_and_of_a_sound_log_says_so() -> N
 
 
 @pytest.mark.parametrize("size", [1, 15, 17])
-def test_a_cluster_id_has_16_bytes_or_none(size: int) -> None:
+def test_cluster_id_must_be_empty_or_16_bytes(size: int) -> None:
     header = SegmentHeader(
         generation=1, first_index=1, previous_term=0, chain=0, synced_index=0, cluster_id=bytes(size)
     )
@@ -74,7 +74,7 @@ def test_a_cluster_id_has_16_bytes_or_none(size: int) -> None:
         header.encode()
 
 
-def test_a_header_that_is_short_or_changed_anywhere_is_damaged() -> None:
+def test_truncated_or_modified_segment_header_raises_corruption_error() -> None:
     data = HEADER.encode()
     with pytest.raises(CorruptionError, match="path: the segment header is cut short"):
         decode_segment_header(data[:-1], "path")
@@ -86,21 +86,21 @@ def test_a_header_that_is_short_or_changed_anywhere_is_damaged() -> None:
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_a_sound_header_of_another_version_is_foreign(version: int) -> None:
+def test_unknown_segment_version_raises_foreign_directory_error(version: int) -> None:
     head = struct.pack("<8sIIQQQQQ16sQI", MAGIC, version, 77, 3, 8, 5, 7, 6, b"c" * 16, 9, 1)
     data = (head + struct.pack("<I", zlib.crc32(head))).ljust(4096, b"\0")
     with pytest.raises(ForeignDirectoryError, match=f"path: format version {version}"):
         decode_segment_header(data, "path")
 
 
-def test_a_sound_header_of_another_kind_of_file_is_damaged() -> None:
+def test_segment_header_with_wrong_magic_raises_corruption_error() -> None:
     head = struct.pack("<8sIIQQQQQ16sQI", b"COPYCATM", 1, 77, 3, 8, 5, 7, 6, b"c" * 16, 9, 1)
     data = (head + struct.pack("<I", zlib.crc32(head))).ljust(4096, b"\0")
     with pytest.raises(CorruptionError, match="damaged"):
         decode_segment_header(data, "path")
 
 
-def test_a_file_name_tells_generation_and_first_index() -> None:
+def test_segment_file_name_encodes_generation_and_first_index() -> None:
     name = segment_file_name("my.log", 3, 8)
     assert name == "my.log-00000003-00000000000000000008.log"
     assert parse_segment_file_name("my.log", name) == (3, 8)
@@ -118,14 +118,14 @@ def test_a_file_name_tells_generation_and_first_index() -> None:
         "other-00000003-00000000000000000008.log",
     ],
 )
-def test_other_file_names_are_none_of_the_logs(name: str) -> None:
+def test_unrelated_file_names_do_not_parse_as_segments(name: str) -> None:
     assert parse_segment_file_name("my.log", name) is None
 
 
 # -- birth -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_segment_is_under_its_name_only_once_all_of_it_is_durable() -> None:
+def test_segment_file_creation_is_atomic_across_crashes() -> None:
     for stop in range(5):
         disk = make_disk()
         segment = segment_on(disk)
@@ -142,7 +142,7 @@ def test_a_segment_is_under_its_name_only_once_all_of_it_is_durable() -> None:
     assert disk.list(DIRECTORY) == [segment_file_name("log", 3, 8)]
 
 
-def test_a_segment_that_could_not_be_born_is_closed_and_cannot_be_used() -> None:
+def test_segment_is_closed_and_unusable_after_create_fails() -> None:
     disk = WatchedDisk()
     segment = segment_on(disk)
     disk.fail_syncs = True
@@ -159,7 +159,7 @@ def test_a_segment_that_could_not_be_born_is_closed_and_cannot_be_used() -> None
 # -- writing and zeros -----------------------------------------------------------------------------------------------
 
 
-def test_records_are_written_where_they_are_planned_and_durable_once_synced() -> None:
+def test_segment_writes_are_durable_only_after_sync() -> None:
     disk = make_disk()
     segment = created(disk)
     segment.write(SEGMENT_HEADER_BYTES, b"abc")
@@ -169,29 +169,29 @@ def test_records_are_written_where_they_are_planned_and_durable_once_synced() ->
     assert disk.contents(segment.path)[SEGMENT_HEADER_BYTES:] == b"abc"
 
 
-def test_the_room_ahead_is_counted_from_the_planned_end() -> None:
+def test_preallocated_space_is_measured_from_the_end_of_planned_records() -> None:
     disk = make_disk()
     segment = segment_on(disk)
-    assert segment.room_ahead() is None
+    assert segment.preallocated_bytes_left() is None
     segment.create(b"12345")
-    assert segment.room_ahead() == 5
-    segment.end += 5
-    assert segment.room_ahead() == 0
-    segment.write(segment.end, b"678")
-    segment.end += 3
-    assert segment.room_ahead() == 0
-    segment.prewrite(segment.end + 1000)
-    assert segment.room_ahead() == 1000
-    segment.write(segment.end, bytes(100))
-    assert segment.room_ahead() == 1000
-    segment.end += 100
-    assert segment.room_ahead() == 900
+    assert segment.preallocated_bytes_left() == 5
+    segment.end_offset += 5
+    assert segment.preallocated_bytes_left() == 0
+    segment.write(segment.end_offset, b"678")
+    segment.end_offset += 3
+    assert segment.preallocated_bytes_left() == 0
+    segment.prewrite(segment.end_offset + 1000)
+    assert segment.preallocated_bytes_left() == 1000
+    segment.write(segment.end_offset, bytes(100))
+    assert segment.preallocated_bytes_left() == 1000
+    segment.end_offset += 100
+    assert segment.preallocated_bytes_left() == 900
     segment.close()
-    assert segment.room_ahead() is None
+    assert segment.preallocated_bytes_left() is None
 
 
-def test_zeros_are_real_writes_in_steps_each_synced_before_the_next() -> None:
-    assert (PREWRITE_LEAST_BYTES, PREWRITE_STEP_BYTES, PREWRITE_HIGH_BYTES) == (256 << 10, 1 << 20, 4 << 20)
+def test_preallocation_writes_zeros_in_steps_and_syncs_each_step() -> None:
+    assert (PREWRITE_BYTES_MIN, PREWRITE_STEP_BYTES, PREWRITE_BYTES_MAX) == (256 << 10, 1 << 20, 4 << 20)
     disk = make_disk()
     segment = created(disk)
     done: list[str] = []
@@ -203,7 +203,7 @@ def test_zeros_are_real_writes_in_steps_each_synced_before_the_next() -> None:
     assert disk.contents(segment.path)[SEGMENT_HEADER_BYTES:] == bytes(2 * PREWRITE_STEP_BYTES + 5)
 
 
-def test_zeros_go_behind_what_was_written_meanwhile() -> None:
+def test_preallocation_does_not_overwrite_written_data() -> None:
     disk = make_disk()
     segment = created(disk)
     segment.write(SEGMENT_HEADER_BYTES, b"abc")
@@ -213,12 +213,12 @@ def test_zeros_go_behind_what_was_written_meanwhile() -> None:
     assert disk.contents(segment.path)[SEGMENT_HEADER_BYTES:] == b"abc\0\0\0"
 
 
-def test_a_full_disk_ends_a_prewrite_quietly_and_a_broken_one_does_not() -> None:
+def test_preallocation_ignores_a_full_disk_but_raises_on_io_error() -> None:
     disk = make_disk()
     segment = created(disk)
     disk.free_bytes = 100
     segment.prewrite(SEGMENT_HEADER_BYTES + 1000)
-    assert segment.room_ahead() == 0
+    assert segment.preallocated_bytes_left() == 0
     disk.free_bytes = None
     disk.fail_syncs = True
     with pytest.raises(OSError) as caught:
@@ -229,7 +229,7 @@ def test_a_full_disk_ends_a_prewrite_quietly_and_a_broken_one_does_not() -> None
     segment.sync()
 
 
-def test_a_prewrite_has_a_handle_of_its_own_and_closes_it() -> None:
+def test_preallocation_opens_and_closes_its_own_file_handle() -> None:
     disk = WatchedDisk()
     segment = created(disk)
     disk.opened.clear()
@@ -241,7 +241,7 @@ def test_a_prewrite_has_a_handle_of_its_own_and_closes_it() -> None:
     assert disk.all_closed()
 
 
-def test_a_segment_not_yet_born_or_closed_is_not_prewritten() -> None:
+def test_preallocation_skips_uncreated_or_closed_segments() -> None:
     disk = make_disk()
     segment = segment_on(disk)
     before = disk.operations
@@ -255,7 +255,7 @@ def test_a_segment_not_yet_born_or_closed_is_not_prewritten() -> None:
     assert disk.operations == before
 
 
-def test_a_segment_closed_in_the_middle_of_a_prewrite_ends_it() -> None:
+def test_closing_a_segment_stops_preallocation_in_progress() -> None:
     disk = make_disk()
     segment = created(disk)
     done: list[str] = []

@@ -13,7 +13,7 @@ from copycat.errors import CorruptionError, ForeignDirectoryError, InvariantErro
 from copycat.io.storage.base import LogBase
 from copycat.io.storage.snapshot_file import (
     CHUNK_BYTES_MAX,
-    END_BYTES,
+    END_MARK_BYTES,
     FILE_BYTES_MIN,
     PAYLOAD_BYTES_MAX,
     SnapshotEncoder,
@@ -50,7 +50,7 @@ def read(data: bytes) -> list[bytes]:
 # -- layout ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_file_has_the_layout_of_the_reference() -> None:
+def test_snapshot_file_layout_matches_the_documented_format() -> None:
     payload = msgspec.msgpack.encode(
         {
             "index": 41,
@@ -69,10 +69,10 @@ def test_a_file_has_the_layout_of_the_reference() -> None:
     data += struct.pack("<IQQ", 0, len(CHUNKS), len(data) + 36)
     data += hashlib.blake2b(data, digest_size=16).digest()
     assert snapshot_bytes(HEADER) == data
-    assert (END_BYTES, FILE_BYTES_MIN, CHUNK_BYTES_MAX, PAYLOAD_BYTES_MAX) == (36, 56, 1 << 20, 1 << 20)
+    assert (END_MARK_BYTES, FILE_BYTES_MIN, CHUNK_BYTES_MAX, PAYLOAD_BYTES_MAX) == (36, 56, 1 << 20, 1 << 20)
 
 
-def test_what_was_written_is_read() -> None:
+def test_snapshot_file_round_trips_header_and_chunks() -> None:
     for chunks in (CHUNKS, [], [b"x"], [bytes(CHUNK_BYTES_MAX)]):
         data = snapshot_bytes(HEADER, chunks)
         file = opened(data)
@@ -82,7 +82,7 @@ def test_what_was_written_is_read() -> None:
     assert HEADER.base == LogBase(41, 3, HEADER.chain, HEADER.time)
 
 
-def test_a_file_is_sent_as_it_is_by_offset() -> None:
+def test_read_returns_raw_file_bytes_at_an_offset() -> None:
     data = snapshot_bytes(HEADER)
     file = opened(data)
     assert b"".join(file.read(offset, 100) for offset in range(0, len(data), 100)) == data
@@ -95,7 +95,7 @@ def test_a_file_is_sent_as_it_is_by_offset() -> None:
         file.read(-1, 5)
 
 
-def test_a_file_that_was_removed_says_where_to_go_on() -> None:
+def test_reading_a_removed_snapshot_raises_an_error_pointing_to_the_newest() -> None:
     disk = make_disk()
     put_file(disk, PATH, snapshot_bytes(HEADER))
     file = open_snapshot(disk, PATH)
@@ -105,7 +105,7 @@ def test_a_file_that_was_removed_says_where_to_go_on() -> None:
             read_it()
 
 
-def test_a_file_that_is_being_sent_can_be_read_to_its_end_although_it_was_removed() -> None:
+def test_open_reader_can_finish_after_the_snapshot_file_is_removed() -> None:
     disk = WatchedDisk()
     data = snapshot_bytes(HEADER)
     put_file(disk, PATH, data)
@@ -117,16 +117,16 @@ def test_a_file_that_is_being_sent_can_be_read_to_its_end_although_it_was_remove
     assert disk.all_closed()
 
 
-def test_the_encoder_counts_what_it_made_and_refuses_what_no_reader_takes() -> None:
+def test_encoder_tracks_its_size_and_rejects_empty_or_oversized_chunks() -> None:
     encoder = SnapshotEncoder(HEADER)
-    made = encoder.chunk(b"one") + encoder.chunk(b"two")
+    made = encoder.encode_chunks(b"one") + encoder.encode_chunks(b"two")
     assert encoder.size == len(made)
-    made += encoder.end()
+    made += encoder.encode_end_mark()
     assert encoder.size == len(made)
     assert made == snapshot_bytes(HEADER, [b"one", b"two"])
     for chunk in (b"", bytes(CHUNK_BYTES_MAX + 1)):
         with pytest.raises(InvariantError, match="a chunk of a snapshot is bounded"):
-            SnapshotEncoder(HEADER).chunk(chunk)
+            SnapshotEncoder(HEADER).encode_chunks(chunk)
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_the_encoder_counts_what_it_made_and_refuses_what_no_reader_takes() -> N
         {"configuration_index": 42},
     ],
 )
-def test_a_header_out_of_its_ranges_is_neither_written_nor_read(change: dict[str, object]) -> None:
+def test_out_of_range_header_fields_are_rejected_on_write_and_read(change: dict[str, object]) -> None:
     header = msgspec.structs.replace(HEADER, **change)
     with pytest.raises(InvariantError, match="a snapshot's header is in its ranges"):
         header.encode()
@@ -160,12 +160,12 @@ def sealed(payload: bytes, *, magic: bytes = b"COPYCATS", version: int = 1) -> b
     return head + struct.pack("<I", zlib.crc32(head))
 
 
-def test_a_configuration_has_its_limit() -> None:
+def test_header_with_an_oversized_configuration_is_rejected() -> None:
     with pytest.raises(InvariantError, match="a snapshot's header is small"):
         msgspec.structs.replace(HEADER, configuration=bytes(PAYLOAD_BYTES_MAX)).encode()
 
 
-def test_file_names_tell_index_and_term() -> None:
+def test_snapshot_file_name_encodes_index_and_term() -> None:
     name = snapshot_file_name("my.log", 41, 3)
     assert name == "my.log-00000000000000000041-3.snapshot"
     assert parse_snapshot_file_name("my.log", name) == (41, 3)
@@ -178,7 +178,7 @@ def test_file_names_tell_index_and_term() -> None:
 # -- damage ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_bit_flipped_anywhere_is_damage_with_a_place() -> None:
+def test_any_bit_flip_raises_an_error_naming_the_file_and_offset() -> None:
     data = snapshot_bytes(HEADER, [b"one", b"a second chunk"])
     for position in range(len(data)):
         changed = bytearray(data)
@@ -189,7 +189,7 @@ def test_a_bit_flipped_anywhere_is_damage_with_a_place() -> None:
             read(bytes(changed))
 
 
-def test_a_file_cut_anywhere_or_continued_is_damage() -> None:
+def test_truncated_or_extended_snapshot_raises_corruption_error() -> None:
     data = snapshot_bytes(HEADER, [b"one", b"a second chunk"])
     for end in range(len(data)):
         with pytest.raises(CorruptionError, match=f"{PATH} at byte"):
@@ -201,17 +201,17 @@ def test_a_file_cut_anywhere_or_continued_is_damage() -> None:
 @pytest.mark.parametrize(
     "change", [lambda chunks: chunks[::-1], lambda chunks: chunks[1:], lambda chunks: [*chunks, chunks[-1]]]
 )
-def test_sound_chunks_in_another_order_missing_or_repeated_are_damage(
+def test_reordered_missing_or_repeated_chunks_raise_corruption_error(
     change: Callable[[list[bytes]], list[bytes]],
 ) -> None:
     frames = [struct.pack("<II", len(chunk), zlib.crc32(chunk)) + chunk for chunk in (b"one", b"two", b"six")]
     data = snapshot_bytes(HEADER, [b"one", b"two", b"six"])
-    head, mark = len(HEADER.encode()), data[-END_BYTES:]
+    head, mark = len(HEADER.encode()), data[-END_MARK_BYTES:]
     with pytest.raises(CorruptionError, match=r"the end mark records|the digest of the whole snapshot differs"):
         read(data[:head] + b"".join(change(frames)) + mark)
 
 
-def test_an_announced_length_asks_for_no_memory() -> None:
+def test_impossible_declared_length_is_rejected_before_allocation() -> None:
     head = HEADER.encode()
     for length in (CHUNK_BYTES_MAX + 1, 2**32 - 1, 5):
         with pytest.raises(CorruptionError, match=f"invalid chunk size of {length} bytes"):
@@ -221,7 +221,7 @@ def test_an_announced_length_asks_for_no_memory() -> None:
             opened(struct.pack("<8sII", b"COPYCATS", 1, length) + bytes(100))
 
 
-def test_a_header_that_says_nothing_known_is_damage_and_a_later_format_foreign() -> None:
+def test_invalid_header_and_newer_format_version_raise_different_errors() -> None:
     with pytest.raises(CorruptionError, match="this is not a snapshot"):
         opened(sealed(b"", magic=b"COPYCATL"))
     with pytest.raises(CorruptionError, match="the header cannot be read"):
@@ -230,7 +230,7 @@ def test_a_header_that_says_nothing_known_is_damage_and_a_later_format_foreign()
         opened(sealed(b"", version=2))
 
 
-def test_a_place_that_the_disk_cannot_read_is_damage_and_other_errors_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eio_becomes_corruption_error_and_other_os_errors_propagate(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = make_disk()
     put_file(disk, PATH, snapshot_bytes(HEADER))
     file = open_snapshot(disk, PATH)
@@ -245,7 +245,7 @@ def test_a_place_that_the_disk_cannot_read_is_damage_and_other_errors_are_told(m
 
 
 @pytest.mark.long
-def test_a_file_that_shrinks_while_it_is_read_is_damage() -> None:
+def test_file_shrinking_during_a_read_raises_corruption_error() -> None:
     """Only under another's hands, but then too."""
 
     class Shrinking(FaultyDisk):

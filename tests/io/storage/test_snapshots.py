@@ -14,7 +14,7 @@ from copycat.io.storage import Storage, StorageLevel
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.memory import MemoryDisk
 from copycat.io.storage.snapshot_file import FILE_BYTES_MIN, SnapshotFile, snapshot_file_name
-from copycat.io.storage.snapshots import SYNC_BYTES, Snapshots
+from copycat.io.storage.snapshots import SYNC_INTERVAL_BYTES, Snapshots
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
 from tests.io.storage.helpers import (
     CHUNKS,
@@ -55,23 +55,28 @@ def make(snapshots: Snapshots, how: str) -> SnapshotFile:
 # -- taking ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_is_found_again_after_losing_power() -> None:
+def test_snapshot_survives_power_loss() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
-    assert (snapshots.newest(), snapshots.bases, snapshots.indices, snapshots.discardable_index) == (None, (), (), 0)
+    assert (snapshots.find_newest_valid(), snapshots.bases, snapshots.indices, snapshots.discardable_index) == (
+        None,
+        (),
+        (),
+        0,
+    )
     header = snapshot_header(7, term=2)
     file = take(snapshots, header)
     assert (file.path, file.header, list(file.chunks())) == (path_of(7, 2), header, CHUNKS)
     disk.crash(random.Random(0), kept=0.0)
     again = open_snapshots(disk)
-    found = again.newest()
+    found = again.find_newest_valid()
     assert found is not None
     assert (found.path, found.header, found.size, list(found.chunks())) == (file.path, header, file.size, CHUNKS)
     assert (again.bases, again.indices) == ((header.base,), (7,))
     assert [each.path for each in again.files] == [file.path]
 
 
-def test_two_are_kept_and_the_older_says_how_far_the_log_may_go() -> None:
+def test_two_snapshots_are_kept_and_the_older_limits_log_compaction() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
     seen = []
@@ -88,7 +93,7 @@ def test_two_are_kept_and_the_older_says_how_far_the_log_may_go() -> None:
     assert open_snapshots(disk).indices == (9, 20)
 
 
-def test_older_ones_are_removed_only_when_the_new_one_is_durable_and_oldest_first() -> None:
+def test_old_snapshots_are_removed_only_after_the_new_snapshot_is_durable() -> None:
     disk = WatchedDisk()
     for index in (1, 2, 3, 4):
         put_file(disk, path_of(index), snapshot_bytes(snapshot_header(index)))
@@ -103,36 +108,36 @@ def test_older_ones_are_removed_only_when_the_new_one_is_durable_and_oldest_firs
     assert disk.all_closed()
 
 
-def test_the_newest_found_lets_go_of_what_a_crash_has_left() -> None:
+def test_newest_removes_surplus_snapshots_left_by_a_crash() -> None:
     disk = make_disk()
     for index in (1, 2, 3):
         put_file(disk, path_of(index), snapshot_bytes(snapshot_header(index)))
     snapshots = open_snapshots(disk)
-    found = snapshots.newest()
+    found = snapshots.find_newest_valid()
     assert found is not None
     assert (found.header.index, snapshots.indices, names(disk)) == (3, (2, 3), ["2-1", "3-1"])
 
 
-def test_what_was_left_unfinished_is_removed_and_nothing_else() -> None:
+def test_open_removes_only_its_own_unfinished_snapshot_files() -> None:
     disk = make_disk()
     names_left = [f"{snapshot_file_name('copycat', 5, 1)}{suffix}" for suffix in (".tmp", ".received")]
     others = ["metadata-a.tmp", snapshot_file_name("other", 5, 1) + ".tmp", "copycat-5.snapshot", "x.received"]
     others.append(snapshot_file_name("copycat", 5, 1) + ".bad")
     for name in names_left + others:
         put_file(disk, f"{DIRECTORY}/{name}", b"whatever")
-    assert open_snapshots(disk).newest() is None
+    assert open_snapshots(disk).find_newest_valid() is None
     assert disk.list(DIRECTORY) == sorted(others)
 
 
-def test_a_writer_that_was_given_up_leaves_nothing() -> None:
+def test_aborted_snapshot_writer_leaves_no_files() -> None:
     disk = WatchedDisk()
     snapshots = open_snapshots(disk)
-    snapshots.begin(snapshot_header(5)).abort()  # before it had a file
-    writer = snapshots.begin(snapshot_header(5))
+    snapshots.start_writing(snapshot_header(5)).abort()  # before it had a file
+    writer = snapshots.start_writing(snapshot_header(5))
     writer.write(b"one")
     assert names(disk) == ["5-1.snapshot.tmp"]
     with pytest.raises(InvariantError, match="one snapshot is written at a time"):
-        snapshots.begin(snapshot_header(6))
+        snapshots.start_writing(snapshot_header(6))
     writer.abort()
     writer.abort()
     assert (names(disk), disk.all_closed()) == ([], True)
@@ -142,16 +147,16 @@ def test_a_writer_that_was_given_up_leaves_nothing() -> None:
     take(snapshots, snapshot_header(6)).verify()
 
 
-def test_what_lies_in_the_place_of_a_new_file_is_not_written_over_but_replaced() -> None:
+def test_stale_temporary_file_is_replaced_when_writing_a_snapshot() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
     put_file(disk, path_of(5) + ".tmp", bytes(100_000))
     take(snapshots, snapshot_header(5)).verify()
 
 
-def test_a_finished_writer_takes_no_more() -> None:
+def test_finished_writer_rejects_further_writes() -> None:
     disk = make_disk()
-    writer = open_snapshots(disk).begin(snapshot_header(5))
+    writer = open_snapshots(disk).start_writing(snapshot_header(5))
     writer.finish()
     writer.abort()
     assert names(disk) == ["5-1"]
@@ -159,18 +164,18 @@ def test_a_finished_writer_takes_no_more() -> None:
         writer.write(b"more")
 
 
-def test_nothing_older_than_the_newest_is_begun() -> None:
+def test_snapshot_older_than_the_newest_cannot_be_written_or_received() -> None:
     snapshots = open_snapshots(make_disk())
     take(snapshots, snapshot_header(9))
-    for begin in (lambda: snapshots.begin(snapshot_header(8)), lambda: snapshots.receive(8, 1, 1000)):
+    for begin in (lambda: snapshots.start_writing(snapshot_header(8)), lambda: snapshots.receive(8, 1, 1000)):
         with pytest.raises(LogError, match="is newer than a snapshot at index 8"):
             begin()
 
 
-def test_one_overtaken_by_two_newer_ones_is_given_up() -> None:
+def test_writer_fails_if_two_newer_snapshots_complete_first() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
-    writer = snapshots.begin(snapshot_header(5))
+    writer = snapshots.start_writing(snapshot_header(5))
     writer.write(b"slow")
     receive(snapshots, 6)
     receive(snapshots, 7)
@@ -179,17 +184,17 @@ def test_one_overtaken_by_two_newer_ones_is_given_up() -> None:
     assert names(disk) == ["6-1", "7-1"]
 
 
-def test_one_overtaken_by_a_newer_one_is_kept_as_the_older() -> None:
+def test_snapshot_is_kept_if_only_one_newer_snapshot_completes_first() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
     take(snapshots, snapshot_header(3))
-    writer = snapshots.begin(snapshot_header(5))
+    writer = snapshots.start_writing(snapshot_header(5))
     receive(snapshots, 7)
     assert writer.finish().header.index == 5
     assert (snapshots.indices, names(disk)) == ((5, 7), ["5-1", "7-1"])
 
 
-def test_one_at_the_same_index_takes_the_place_of_the_other() -> None:
+def test_snapshot_at_the_same_index_replaces_the_existing_file() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
     take(snapshots, snapshot_header(3))
@@ -197,20 +202,20 @@ def test_one_at_the_same_index_takes_the_place_of_the_other() -> None:
     disk.flip_bit(path_of(5), 100)
     receive(snapshots, 5)
     assert (snapshots.indices, names(disk)) == ((3, 5), ["3-1", "5-1"])
-    found = snapshots.newest()
+    found = snapshots.find_newest_valid()
     assert found is not None
     assert list(found.chunks()) == CHUNKS
     with pytest.raises(InvariantError, match="has one term"):
         take(snapshots, snapshot_header(5, term=2))
 
 
-def test_much_is_synced_bit_by_bit() -> None:
+def test_large_snapshot_is_synced_every_8_mib() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
     done: list[str] = []
     disk.delay = done.append
     take(snapshots, snapshot_header(5), [bytes(1 << 20)] * 17)
-    assert SYNC_BYTES == 8 << 20
+    assert SYNC_INTERVAL_BYTES == 8 << 20
     assert done.count("sync") == 3
 
 
@@ -218,7 +223,7 @@ def test_much_is_synced_bit_by_bit() -> None:
 
 
 @pytest.mark.parametrize("how", ["written", "received"])
-def test_a_crash_at_any_operation_leaves_the_old_snapshots_or_the_new_one_too(how: str) -> None:
+def test_crash_while_writing_a_snapshot_always_leaves_valid_snapshots(how: str) -> None:
     """Goal: never neither, never half. Method: stop at each operation, keep any of what was not synced."""
     finished = False
     stop = 0
@@ -237,7 +242,7 @@ def test_a_crash_at_any_operation_leaves_the_old_snapshots_or_the_new_one_too(ho
                 pass
             disk.crash(random.Random(seed))
             again = open_snapshots(disk)
-            newest = again.newest()
+            newest = again.find_newest_valid()
             assert newest is not None
             assert list(newest.chunks()) == CHUNKS
             assert again.indices == ((5, 9) if newest.header.index == 9 else (3, 5))
@@ -249,7 +254,7 @@ def test_a_crash_at_any_operation_leaves_the_old_snapshots_or_the_new_one_too(ho
 
 @pytest.mark.parametrize("how", ["written", "received"])
 @pytest.mark.parametrize("fault", ["full", "sync"])
-def test_a_disk_that_refuses_leaves_the_old_snapshots_untouched(how: str, fault: str) -> None:
+def test_disk_error_while_writing_leaves_existing_snapshots_untouched(how: str, fault: str) -> None:
     disk = WatchedDisk()
     snapshots = open_snapshots(disk)
     for index in (3, 5):
@@ -269,7 +274,7 @@ def test_a_disk_that_refuses_leaves_the_old_snapshots_untouched(how: str, fault:
     assert snapshots.indices == (5, 9)
 
 
-def test_the_older_one_is_used_when_the_newest_has_rotted_anywhere(caplog: pytest.LogCaptureFixture) -> None:
+def test_older_snapshot_is_used_when_the_newest_is_corrupt(caplog: pytest.LogCaptureFixture) -> None:
     size = len(snapshot_bytes(snapshot_header(5)))
     for place in range(0, size, 97):
         disk = make_disk()
@@ -280,7 +285,7 @@ def test_the_older_one_is_used_when_the_newest_has_rotted_anywhere(caplog: pytes
         caplog.clear()
         again = open_snapshots(disk)
         with caplog.at_level(logging.WARNING):
-            found = again.newest()
+            found = again.find_newest_valid()
         assert found is not None
         assert (found.header.index, list(found.chunks()), again.indices) == (3, CHUNKS, (3,))
         assert again.discardable_index == 0
@@ -289,10 +294,10 @@ def test_the_older_one_is_used_when_the_newest_has_rotted_anywhere(caplog: pytes
         assert f"{path_of(5)}.bad" in record.getMessage()
         disk.crash(random.Random(0), kept=0.0)
         assert names(disk) == ["3-1", "5-1.snapshot.bad"]
-        assert open_snapshots(disk).newest() is not None
+        assert open_snapshots(disk).find_newest_valid() is not None
 
 
-def test_an_older_one_with_a_damaged_header_is_set_aside_too() -> None:
+def test_older_snapshot_with_a_corrupt_header_is_quarantined() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
     for index in (3, 5):
@@ -300,22 +305,22 @@ def test_an_older_one_with_a_damaged_header_is_set_aside_too() -> None:
     disk.flip_bit(path_of(3), 20)
     again = open_snapshots(disk)
     assert again.indices == (5,)
-    found = again.newest()
+    found = again.find_newest_valid()
     assert found is not None
     assert (found.header.index, names(disk)) == (5, ["3-1.snapshot.bad", "5-1"])
 
 
-def test_a_damaged_one_that_is_written_anew_is_sound() -> None:
+def test_corrupt_snapshot_can_be_replaced_by_rewriting_it() -> None:
     disk = make_disk()
     take(open_snapshots(disk), snapshot_header(3))
     disk.flip_bit(path_of(3), 20)
     again = open_snapshots(disk)
     take(again, snapshot_header(3))
     assert (again.indices, names(disk)) == ((3,), ["3-1"])
-    assert again.newest() is not None
+    assert again.find_newest_valid() is not None
 
 
-def test_none_sound_though_some_exist_is_refused_every_time_and_nothing_is_renamed() -> None:
+def test_newest_raises_and_renames_nothing_when_all_snapshots_are_corrupt() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
     for index in (3, 5):
@@ -325,20 +330,20 @@ def test_none_sound_though_some_exist_is_refused_every_time_and_nothing_is_renam
     for _ in range(2):
         again = open_snapshots(disk)
         with pytest.raises(CorruptionError, match=r"no snapshot is sound: .*given one by its leader.*backup") as caught:
-            again.newest()
+            again.find_newest_valid()
         assert path_of(3) in str(caught.value)
         assert path_of(5) in str(caught.value)
         assert names(disk) == ["3-1", "5-1"]
 
 
-def test_a_header_under_the_name_of_another_snapshot_is_damage() -> None:
+def test_header_that_mismatches_the_file_name_raises_corruption_error() -> None:
     disk = make_disk()
     put_file(disk, path_of(6), snapshot_bytes(snapshot_header(5)))
     with pytest.raises(CorruptionError, match="the header is that of index 5"):
-        open_snapshots(disk).newest()
+        open_snapshots(disk).find_newest_valid()
 
 
-def test_a_snapshot_of_another_cluster_is_foreign_and_one_of_no_cluster_yet_is_not() -> None:
+def test_snapshot_with_a_different_cluster_id_is_refused_unless_either_id_is_empty() -> None:
     for ours, theirs, foreign in ((b"a" * 16, b"b" * 16, True), (b"a" * 16, b"", False), (b"", b"b" * 16, False)):
         disk = make_disk()
         put_file(disk, path_of(5), snapshot_bytes(snapshot_header(5, cluster_id=theirs)))
@@ -349,7 +354,7 @@ def test_a_snapshot_of_another_cluster_is_foreign_and_one_of_no_cluster_yet_is_n
             assert open_snapshots(disk, cluster_id=ours).indices == (5,)
 
 
-def test_a_name_that_only_the_cache_knows_is_made_durable_before_it_is_believed() -> None:
+def test_open_syncs_the_directory_before_trusting_snapshot_file_names() -> None:
     disk = make_disk()
     put_file(disk, path_of(5) + ".tmp", snapshot_bytes(snapshot_header(5)))
     disk.rename(path_of(5) + ".tmp", path_of(5))
@@ -361,7 +366,7 @@ def test_a_name_that_only_the_cache_knows_is_made_durable_before_it_is_believed(
 # -- receiving ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_is_received_as_it_was_sent() -> None:
+def test_received_snapshot_is_byte_identical_to_the_sent_file() -> None:
     theirs = take(open_snapshots(make_disk()), snapshot_header(9, term=4))
     disk = make_disk()
     snapshots = open_snapshots(disk)
@@ -380,7 +385,7 @@ def test_a_snapshot_is_received_as_it_was_sent() -> None:
         reception.write(theirs.size, b"more")
 
 
-def test_bytes_from_another_place_are_refused_and_change_nothing() -> None:
+def test_chunk_at_the_wrong_offset_is_rejected_without_aborting_the_transfer() -> None:
     data = snapshot_bytes(snapshot_header(9))
     snapshots = open_snapshots(make_disk())
     reception = snapshots.receive(9, 1, len(data))
@@ -392,7 +397,7 @@ def test_bytes_from_another_place_are_refused_and_change_nothing() -> None:
     reception.finish().verify()
 
 
-def test_more_or_less_than_announced_is_refused() -> None:
+def test_transfer_larger_or_smaller_than_the_announced_size_is_rejected() -> None:
     data = snapshot_bytes(snapshot_header(9))
     disk = make_disk()
     snapshots = open_snapshots(disk)
@@ -423,7 +428,7 @@ def test_more_or_less_than_announced_is_refused() -> None:
     ],
     ids=["damaged", "zeros", "another index", "another term", "another cluster", "another version"],
 )
-def test_what_is_not_sound_or_not_what_was_announced_is_refused(change: Callable[[bytes], bytes]) -> None:
+def test_corrupt_or_mismatched_received_snapshot_is_rejected(change: Callable[[bytes], bytes]) -> None:
     disk = WatchedDisk()
     snapshots = open_snapshots(disk)
     take(snapshots, snapshot_header(3))
@@ -432,7 +437,7 @@ def test_what_is_not_sound_or_not_what_was_announced_is_refused(change: Callable
     assert (snapshots.indices, names(disk), disk.all_closed()) == ((3,), ["3-1"], True)
 
 
-def test_another_reception_ends_the_earlier_one() -> None:
+def test_new_snapshot_transfer_aborts_the_previous_transfer() -> None:
     disk = WatchedDisk()
     snapshots = open_snapshots(disk)
     first = snapshots.receive(9, 1, 1000)
@@ -448,10 +453,10 @@ def test_another_reception_ends_the_earlier_one() -> None:
     assert (names(disk), disk.all_closed()) == (["9-1"], True)
 
 
-def test_one_is_written_while_another_at_the_same_index_is_received() -> None:
+def test_snapshot_can_be_written_and_received_at_the_same_index_concurrently() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
-    writer = snapshots.begin(snapshot_header(9))
+    writer = snapshots.start_writing(snapshot_header(9))
     data = snapshot_bytes(snapshot_header(9))
     reception = snapshots.receive(9, 1, len(data))
     for chunk in CHUNKS:
@@ -466,17 +471,17 @@ def test_one_is_written_while_another_at_the_same_index_is_received() -> None:
 # -- memory and the operating system -----------------------------------------------------------------------------------
 
 
-def test_in_memory_snapshots_live_as_long_as_the_process() -> None:
+def test_memory_storage_keeps_the_two_newest_snapshots() -> None:
     snapshots = Storage(level=StorageLevel.MEMORY).open_snapshots()
     for index in (3, 5):
         take(snapshots, snapshot_header(index))
     receive(snapshots, 9)
-    found = snapshots.newest()
+    found = snapshots.find_newest_valid()
     assert found is not None
     assert (snapshots.indices, found.header.index, list(found.chunks())) == ((5, 9), 9, CHUNKS)
 
 
-def test_a_disk_in_memory_behaves_as_others() -> None:
+def test_memory_disk_supports_the_standard_disk_operations() -> None:
     disk = MemoryDisk()
     disk.make_directory("d")
     with pytest.raises(FileNotFoundError):
@@ -498,7 +503,7 @@ def test_a_disk_in_memory_behaves_as_others() -> None:
     assert disk.list("d") == []
 
 
-def test_snapshots_are_opened_with_the_settings_of_their_storage() -> None:
+def test_open_snapshots_uses_the_storage_directory_name_and_cluster_id() -> None:
     disk = FaultyDisk()
     storage = Storage(DIRECTORY, disk=disk)
     snapshots = storage.open_snapshots("other", cluster_id=b"c" * 16)
@@ -508,9 +513,9 @@ def test_snapshots_are_opened_with_the_settings_of_their_storage() -> None:
     assert Storage(DIRECTORY, disk=disk).open_snapshots().indices == ()
 
 
-def test_on_a_real_disk_one_is_written_on_a_thread_while_another_is_received(tmp_path: Path) -> None:
+def test_snapshots_can_be_written_and_received_concurrently_on_a_real_disk(tmp_path: Path) -> None:
     snapshots = Snapshots.open(OsDisk(), str(tmp_path))
-    writer = snapshots.begin(snapshot_header(8))
+    writer = snapshots.start_writing(snapshot_header(8))
     chunks = [random.Random(number).randbytes(70_000) for number in range(150)]
 
     def write() -> None:
@@ -524,7 +529,7 @@ def test_on_a_real_disk_one_is_written_on_a_thread_while_another_is_received(tmp
     thread.join()
     assert snapshots.indices == (8, 9)
     again = Snapshots.open(OsDisk(), str(tmp_path))
-    found = again.newest()
+    found = again.find_newest_valid()
     assert found is not None
     assert (again.indices, found.header.index) == ((8, 9), 9)
     older = next(path for path in tmp_path.iterdir() if "08-1" in path.name)
@@ -532,7 +537,7 @@ def test_on_a_real_disk_one_is_written_on_a_thread_while_another_is_received(tmp
 
 
 @pytest.mark.parametrize("complains", [True, False], ids=["which the reader notices first", "which only the end shows"])
-def test_a_snapshot_that_rotted_while_it_was_read_is_passed_over_whatever_was_made_of_it(complains: bool) -> None:
+def test_corruption_found_while_loading_falls_back_to_the_older_snapshot(complains: bool) -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
     older, newer = take(snapshots, snapshot_header(5)), take(snapshots, snapshot_header(9))
@@ -546,14 +551,14 @@ def test_a_snapshot_that_rotted_while_it_was_read_is_passed_over_whatever_was_ma
             if complains and len(made) == 1:
                 raise ValueError("this cannot be")
 
-    found = open_snapshots(disk).newest(read)
+    found = open_snapshots(disk).find_newest_valid(read)
     assert found is not None
     assert found.path == older.path
     assert made[-1] == CHUNKS
     assert len(made) == 2
 
 
-def test_what_the_reader_of_a_sound_snapshot_raises_is_no_fault_of_the_file() -> None:
+def test_error_in_the_read_callback_does_not_mark_a_valid_snapshot_corrupt() -> None:
     disk = make_disk()
     take(open_snapshots(disk), snapshot_header(9))
 
@@ -561,5 +566,5 @@ def test_what_the_reader_of_a_sound_snapshot_raises_is_no_fault_of_the_file() ->
         raise ValueError("another version is needed")
 
     with pytest.raises(ValueError, match="another version"):
-        open_snapshots(disk).newest(refuse)
-    assert open_snapshots(disk).newest() is not None
+        open_snapshots(disk).find_newest_valid(refuse)
+    assert open_snapshots(disk).find_newest_valid() is not None

@@ -8,7 +8,7 @@ import pytest
 
 from copycat.errors import InvariantError, LogError
 from copycat.io.storage import Block, Log
-from copycat.io.storage.base import ORIGIN, BaseLog, LogBase
+from copycat.io.storage.base import EMPTY_LOG_BASE, BaseLog, LogBase
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.log import SegmentRemoval
 from copycat.io.storage.memory import MemoryLog
@@ -53,7 +53,7 @@ def remove_files(log: Log) -> None:
     job = log.take_discard()
     assert job is not None
     job.run()
-    log.discarded(job)
+    log.complete_discard(job)
 
 
 def rolled_logs() -> list[BaseLog]:
@@ -69,27 +69,27 @@ def rolled_logs() -> list[BaseLog]:
 # -- discarding --------------------------------------------------------------------------------------------------------
 
 
-def test_at_birth_a_log_stands_on_nothing() -> None:
+def test_new_log_is_empty_and_has_no_snapshot_base() -> None:
     for log in (open_log(make_disk()), MemoryLog()):
-        assert (log.base, log.first_index, log.last_index) == (ORIGIN, 1, 0)
-        assert LogBase(0, 0, 0, 0) == ORIGIN
+        assert (log.base, log.first_index, log.last_index) == (EMPTY_LOG_BASE, 1, 0)
+        assert LogBase(0, 0, 0, 0) == EMPTY_LOG_BASE
 
 
 @pytest.mark.parametrize("log", rolled_logs())
-def test_whole_blocks_below_an_index_are_forgotten_and_the_rest_is_as_it_was(log: BaseLog) -> None:
+def test_discard_before_drops_only_whole_blocks_below_the_index(log: BaseLog) -> None:
     blocks = all_blocks(log)
     for index, kept in ((1, 0), (2, 0), (3, 1), (4, 1), (9, 4), (2, 4)):
         log.discard_before(index)
         assert log.first_index == blocks[kept].first_index
-        assert log.base == (base_after(blocks[kept - 1]) if kept else ORIGIN)
+        assert log.base == (base_after(blocks[kept - 1]) if kept else EMPTY_LOG_BASE)
         assert all_blocks(log) == blocks[kept:]
-        assert [info[0] for info in log.blocks_info()] == [block.first_index for block in blocks[kept:]]
+        assert [info[0] for info in log.iter_block_info()] == [block.first_index for block in blocks[kept:]]
     assert (log.term_at(8), log.chain_at(8), log.term_at(9)) == (4, blocks[3].chain, 5)
     assert (log.last_index, log.durable_index, log.last_chain) == (16, 16, blocks[-1].chain)
 
 
 @pytest.mark.parametrize("log", rolled_logs())
-def test_what_was_discarded_is_said_to_be_compacted(log: BaseLog) -> None:
+def test_accessing_a_discarded_index_raises_a_compacted_error(log: BaseLog) -> None:
     log.discard_before(9)
     for use in (
         lambda: log.read(8, 16, 1),
@@ -109,7 +109,7 @@ def test_what_was_discarded_is_said_to_be_compacted(log: BaseLog) -> None:
 
 
 @pytest.mark.parametrize("log", rolled_logs())
-def test_the_end_of_a_log_always_stays(log: BaseLog) -> None:
+def test_discard_always_keeps_the_last_block(log: BaseLog) -> None:
     blocks = all_blocks(log)
     log.discard_before(10_000)
     assert (log.first_index, all_blocks(log)) == (15, blocks[-1:])
@@ -118,7 +118,7 @@ def test_the_end_of_a_log_always_stays(log: BaseLog) -> None:
 
 
 @pytest.mark.parametrize("log", rolled_logs())
-def test_a_discarded_log_can_be_cut_down_to_its_base(log: BaseLog) -> None:
+def test_compacted_log_can_be_truncated_to_its_base(log: BaseLog) -> None:
     blocks = all_blocks(log)
     log.discard_before(11)
     log.truncate_after(10)
@@ -131,7 +131,7 @@ def test_a_discarded_log_can_be_cut_down_to_its_base(log: BaseLog) -> None:
     assert all_blocks(log) == [block]
 
 
-def test_what_is_not_durable_is_never_discarded() -> None:
+def test_unflushed_blocks_are_never_discarded() -> None:
     disk = make_disk()
     log, blocks = rolled(disk, 3)
     blocks += [append(log, bytes(6000), count=2) for _ in range(3)]
@@ -142,7 +142,7 @@ def test_what_is_not_durable_is_never_discarded() -> None:
     job.run()
     log.discard_before(12)
     assert log.first_index == 7, "nobody has said that 7 is durable"
-    log.flushed(job)
+    log.complete_flush(job)
     log.discard_before(12)
     assert (log.first_index, all_blocks(log)) == (11, blocks[5:])
     memory = MemoryLog()
@@ -153,7 +153,7 @@ def test_what_is_not_durable_is_never_discarded() -> None:
     assert memory.first_index == 1
 
 
-def test_files_are_removed_by_a_job_oldest_first_each_for_certain() -> None:
+def test_discard_job_removes_segment_files_oldest_first() -> None:
     disk = WatchedDisk()
     log, blocks = rolled(disk)
     before = firsts(disk)
@@ -168,19 +168,19 @@ def test_files_are_removed_by_a_job_oldest_first_each_for_certain() -> None:
     disk.delay = done.append
     job.run()
     assert done == ["remove", "sync_directory"] * 3
-    log.discarded(job)
+    log.complete_discard(job)
     remove_files(log)
     assert [int(path[-6:-4]) for path in disk.removed] == [1, 3, 5, 7]
     assert firsts(disk) == [9, 11, 13, 15]
     with pytest.raises(InvariantError, match="the one outstanding"):
-        log.discarded(SegmentRemoval(disk, DIRECTORY, []))
+        log.complete_discard(SegmentRemoval(disk, DIRECTORY, []))
     log.close()
     assert disk.all_closed()
     again = reopened(disk, base_after(blocks[3]))
     assert (all_blocks(again), again.base, again.is_faulty) == (blocks[4:], base_after(blocks[3]), False)
 
 
-def test_memory_shrinks_with_what_is_discarded() -> None:
+def test_discard_frees_cache_and_index_memory() -> None:
     log = open_log(make_disk(), segment=100_000)
     for n in range(200):
         append(log, bytes(5000), term=n + 1)
@@ -190,13 +190,13 @@ def test_memory_shrinks_with_what_is_discarded() -> None:
     kept = 200 - log.base.index
     assert 50 <= kept < 80
     assert log._cache.size_bytes <= size * kept // 200
-    assert len(log._terms._firsts) == len(log._cache) == kept
-    assert len(log._index._firsts) < 10
+    assert len(log._terms._first_indices) == len(log._cache) == kept
+    assert len(log._offset_index._first_indices) < 10
     assert len(log._segments) == 4
     assert [block.first_index for block in all_blocks(log)] == list(range(log.first_index, 201))
 
 
-def test_a_crash_at_any_operation_of_a_discard_leaves_a_log_without_a_gap() -> None:
+def test_crash_during_discard_leaves_no_gap_in_the_log() -> None:
     for stop in range(12):
         for seed in range(6):
             disk = make_disk()
@@ -232,12 +232,12 @@ def test_a_faulty_log_discards_nothing() -> None:
 
 
 @pytest.mark.parametrize("log", rolled_logs())
-def test_a_reset_voids_everything_and_the_base_is_durable_at_once(log: BaseLog) -> None:
+def test_reset_drops_all_blocks_and_advances_durable_index_to_the_new_base(log: BaseLog) -> None:
     log.reset(FAR)
     assert (log.base, log.first_index, log.last_index, log.durable_index) == (FAR, 101, 100, 100)
     assert (log.last_term, log.last_chain, log.last_time, log.pending_bytes) == (7, 4711, 9_000, 0)
     assert (log.term_at(100), log.chain_at(100), all_blocks(log)) == (7, 4711, [])
-    assert list(log.blocks_info()) == []
+    assert list(log.iter_block_info()) == []
     with pytest.raises(LogError, match="term 6, the log has reached 7"):
         log.append(next_block(log, term=6))
     blocks = [append(log, b"one", count=3), append(log, b"two", term=9)]
@@ -248,7 +248,7 @@ def test_a_reset_voids_everything_and_the_base_is_durable_at_once(log: BaseLog) 
     assert (log.last_index, log.durable_index, log.last_term, log.last_time) == (100, 100, 7, 9_000)
 
 
-def test_a_reset_needs_no_block_to_be_flushed() -> None:
+def test_reset_can_be_flushed_without_appending_a_block() -> None:
     disk = make_disk()
     log, _ = rolled(disk)
     log.reset(FAR)
@@ -256,23 +256,23 @@ def test_a_reset_needs_no_block_to_be_flushed() -> None:
     assert flush(log) == (100, 7)
     assert (log.needs_flush, log.take_prewrite() is not None) == (False, True)
     header = decode_segment_header(disk.contents(newest_segment(disk))[:SEGMENT_HEADER_BYTES], "")
-    assert (header.base, header.voids_older, header.synced_index) == (FAR, True, 100)
+    assert (header.base, header.supersedes_all, header.synced_index) == (FAR, True, 100)
     assert firsts(disk) == [101]
 
 
-def test_what_is_committed_is_never_reset() -> None:
+def test_reset_below_the_committed_index_raises_invariant_error() -> None:
     for log in rolled_logs():
-        log.protect(12)
+        log.mark_committed(12)
         with pytest.raises(InvariantError, match="never reset to below what is committed"):
             log.reset(LogBase(11, 7, 1, 1))
         log.reset(LogBase(12, 7, 1, 1))
         with pytest.raises(InvariantError, match="never reset to below what is committed"):
             log.reset(LogBase(11, 7, 1, 1))
     with pytest.raises(InvariantError, match="to the end of a snapshot"):
-        MemoryLog().reset(ORIGIN)
+        MemoryLog().reset(EMPTY_LOG_BASE)
 
 
-def test_a_flush_proves_nothing_of_what_was_reset_meanwhile() -> None:
+def test_in_flight_flush_does_not_mark_blocks_after_a_reset_as_durable() -> None:
     for log in (open_log(make_disk()), MemoryLog()):
         for _ in range(200):
             append(log)
@@ -282,12 +282,12 @@ def test_a_flush_proves_nothing_of_what_was_reset_meanwhile() -> None:
         blocks = [append(log, b"new", term=8) for _ in range(150)]
         assert log.take_flush() is None
         job.run()
-        assert log.flushed(job) == (100, 7)
+        assert log.complete_flush(job) == (100, 7)
         assert flush(log) == (250, 8)
         assert all_blocks(log) == blocks
 
 
-def test_a_reset_while_segments_are_about_to_be_born_leaves_one_file() -> None:
+def test_reset_during_pending_segment_creation_leaves_a_single_file() -> None:
     disk = WatchedDisk()
     log, _ = rolled(disk, 2)
     for n in range(3):
@@ -299,7 +299,7 @@ def test_a_reset_while_segments_are_about_to_be_born_leaves_one_file() -> None:
     log.truncate_after(6)
     log.reset(FAR)
     job.run()
-    log.flushed(job)
+    log.complete_flush(job)
     block = append(log, b"new")
     flush(log)
     assert firsts(disk) == [101]
@@ -308,7 +308,7 @@ def test_a_reset_while_segments_are_about_to_be_born_leaves_one_file() -> None:
     assert all_blocks(reopened(disk, FAR)) == [block]
 
 
-def test_discards_that_wait_are_not_forgotten_by_a_reset() -> None:
+def test_pending_segment_removals_survive_a_reset() -> None:
     for opened_again in (False, True):
         disk = make_disk()
         log, _ = rolled(disk)
@@ -323,7 +323,7 @@ def test_discards_that_wait_are_not_forgotten_by_a_reset() -> None:
         assert firsts(disk) == [101]
 
 
-def test_a_crash_at_any_operation_of_a_reset_leaves_the_old_log_or_the_new() -> None:
+def test_crash_during_reset_leaves_the_old_or_the_new_log() -> None:
     """Opening it with the snapshot comes to the same either way; with no snapshot the old one is as it was."""
     stop, done = 0, False
     while not done:
@@ -352,7 +352,7 @@ def test_a_crash_at_any_operation_of_a_reset_leaves_the_old_log_or_the_new() -> 
 
 
 @pytest.mark.parametrize("base", [FAR, LogBase(10, 3, 99, 1)], ids=["beyond the old log", "within the old log"])
-def test_old_segments_that_a_crash_left_behind_a_reset_never_come_back(base: LogBase) -> None:
+def test_segments_superseded_by_a_reset_stay_ignored_after_a_crash(base: LogBase) -> None:
     """Not even when the segment that voids them has itself been replaced. Method: any of the removals is lost."""
     for seed in range(40):
         disk = make_disk()
@@ -372,7 +372,7 @@ def test_old_segments_that_a_crash_left_behind_a_reset_never_come_back(base: Log
         assert reopened(disk).faulty_from == 1, "without the snapshot it is a log whose beginning is missing"
 
 
-def test_blocks_behind_a_reset_are_found_where_they_are_and_not_where_old_ones_were() -> None:
+def test_blocks_appended_after_a_reset_are_read_from_the_correct_offsets() -> None:
     log = open_log(make_disk(), cache=1)
     for n in range(100):
         append(log, bytes([n]) * 9000)
@@ -385,7 +385,7 @@ def test_blocks_behind_a_reset_are_found_where_they_are_and_not_where_old_ones_w
         assert log.read(block.first_index, block.last_index, 1) == [block]
 
 
-def test_a_reset_does_not_end_a_fault_but_raises_it_to_the_base() -> None:
+def test_reset_keeps_the_log_faulty_and_moves_the_faulty_index_past_the_base() -> None:
     """The member may have acknowledged more than the snapshot holds."""
     disk = make_disk()
     rolled(disk)
@@ -406,7 +406,7 @@ def test_a_reset_does_not_end_a_fault_but_raises_it_to_the_base() -> None:
     assert not reopened(disk, FAR).is_faulty
 
 
-def test_discarding_beside_flushes_on_two_threads_loses_nothing(tmp_path: Path) -> None:
+def test_discard_concurrent_with_flushes_loses_no_blocks(tmp_path: Path) -> None:
     log = Log.open(OsDisk(), str(tmp_path), max_segment_size=1 << 20, cache_size=1 << 20)
     blocks = []
     discarding: tuple[SegmentRemoval, Future[None]] | None = None
@@ -419,12 +419,12 @@ def test_discarding_beside_flushes_on_two_threads_loses_nothing(tmp_path: Path) 
             log.discard_before(n - 30)
             if discarding is not None and discarding[1].done():
                 discarding[1].result()
-                log.discarded(discarding[0])
+                log.complete_discard(discarding[0])
                 discarding = None
             if discarding is None and (discard := log.take_discard()) is not None:
                 discarding = discard, workers.submit(discard.run)
             flushed.result()
-            log.flushed(flushing)
+            log.complete_flush(flushing)
     assert log.base.index > 60
     assert all_blocks(log) == blocks[log.base.index :]
     base = log.base

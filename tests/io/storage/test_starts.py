@@ -10,8 +10,8 @@ import pytest
 
 from copycat.io.storage import Block, Log
 from copycat.io.storage import log as log_module
-from copycat.io.storage.log import GATHERED_BYTES_MAX
-from copycat.io.storage.segment import PREWRITE_LEAST_BYTES, SEGMENT_HEADER_BYTES, segment_file_name
+from copycat.io.storage.log import MERGE_BYTES_MAX
+from copycat.io.storage.segment import PREWRITE_BYTES_MIN, SEGMENT_HEADER_BYTES, segment_file_name
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
 from tests.io.storage.helpers import DIRECTORY, all_blocks, append, base_after, flush, make_disk, open_log
 
@@ -25,7 +25,7 @@ def run(disk: FaultyDisk, *bodies: bytes, closes: bool = True) -> list[Block]:
         prewrite = log.take_prewrite()
         if prewrite is not None:
             prewrite.run()
-            log.prewritten(prewrite)
+            log.complete_prewrite(prewrite)
     if closes:
         log.close()
     return all_blocks(log)
@@ -38,14 +38,14 @@ def sizes(disk: FaultyDisk) -> list[int]:
 def leave_a_segment_each(monkeypatch: pytest.MonkeyPatch, disk: FaultyDisk, starts: int) -> list[Block]:
     """A directory as releases left it whose openings gathered nothing."""
     with monkeypatch.context() as patch:
-        patch.setattr(log_module, "GATHERED_BYTES_MAX", -1)
+        patch.setattr(log_module, "MERGE_BYTES_MAX", -1)
         held = [run(disk, b"%d" % number) for number in range(starts)][-1]
     assert len(sizes(disk)) >= starts - 1
     return held
 
 
 @pytest.mark.parametrize("closes", [True, False], ids=["closed", "killed"])
-def test_a_hundred_starts_take_no_more_room_than_what_they_wrote(closes: bool) -> None:
+def test_hundred_restarts_leave_a_single_small_segment(closes: bool) -> None:
     disk = make_disk()
     for number in range(100):
         held = run(disk, b"%d" % number, closes=closes)
@@ -55,10 +55,10 @@ def test_a_hundred_starts_take_no_more_room_than_what_they_wrote(closes: bool) -
             disk.crash(random.Random(number))  # which may bring back what was removed, until the next start
     open_log(disk).close()
     assert len(sizes(disk)) == 1
-    assert sum(sizes(disk)) < SEGMENT_HEADER_BYTES + PREWRITE_LEAST_BYTES + 100 * 100
+    assert sum(sizes(disk)) < SEGMENT_HEADER_BYTES + PREWRITE_BYTES_MIN + 100 * 100
 
 
-def test_what_many_starts_have_left_already_goes_with_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_opening_merges_small_segments_left_by_earlier_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = make_disk()
     held = leave_a_segment_each(monkeypatch, disk, 50)
     again = open_log(disk)
@@ -66,7 +66,7 @@ def test_what_many_starts_have_left_already_goes_with_the_next(monkeypatch: pyte
     assert disk.list(DIRECTORY) == [segment_file_name("copycat", 51, 1)]
 
 
-def test_segments_are_gathered_into_none_that_is_larger_than_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merged_segment_does_not_exceed_the_maximum_segment_size(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = make_disk()
     held = leave_a_segment_each(monkeypatch, disk, 50)
     size = SEGMENT_HEADER_BYTES + 1000
@@ -78,22 +78,22 @@ def test_segments_are_gathered_into_none_that_is_larger_than_allowed(monkeypatch
         assert SEGMENT_HEADER_BYTES + 800 < len(disk.contents(f"{DIRECTORY}/{newest}")) <= size
 
 
-def test_starts_that_write_much_copy_little_and_waste_no_more_than_they_write() -> None:
+def test_restarts_with_large_writes_have_bounded_copying_and_disk_overhead() -> None:
     disk, body = make_disk(), bytes(300_000)
     written = 0
     for number in range(1, 30):
         held = run(disk, body)
         assert len(held) == number
         written += len(body)
-        assert sum(sizes(disk)) < 2 * written + PREWRITE_LEAST_BYTES + number * SEGMENT_HEADER_BYTES
+        assert sum(sizes(disk)) < 2 * written + PREWRITE_BYTES_MIN + number * SEGMENT_HEADER_BYTES
         before = set(disk.list(DIRECTORY))
         open_log(disk).close()
         new = set(disk.list(DIRECTORY)) - before
         copied = sum(len(disk.contents(f"{DIRECTORY}/{name}")) for name in new)
-        assert copied <= SEGMENT_HEADER_BYTES + GATHERED_BYTES_MAX
+        assert copied <= SEGMENT_HEADER_BYTES + MERGE_BYTES_MAX
 
 
-def test_a_crash_anywhere_while_segments_are_gathered_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_while_merging_segments_loses_no_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(80):
         disk = make_disk()
         held = leave_a_segment_each(monkeypatch, disk, 5)
@@ -107,19 +107,19 @@ def test_a_crash_anywhere_while_segments_are_gathered_loses_nothing(monkeypatch:
         assert len(sizes(disk)) == 1
 
 
-@pytest.mark.parametrize("free", [2 * SEGMENT_HEADER_BYTES, 2 * GATHERED_BYTES_MAX - 1, 2 * GATHERED_BYTES_MAX])
-def test_a_start_takes_no_room_for_a_copy_where_little_is_left(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
+@pytest.mark.parametrize("free", [2 * SEGMENT_HEADER_BYTES, 2 * MERGE_BYTES_MAX - 1, 2 * MERGE_BYTES_MAX])
+def test_segments_are_not_merged_when_free_space_is_low(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
     disk = make_disk()
     leave_a_segment_each(monkeypatch, disk, 3)
     held = run(disk, bytes(500_000), b"which proves that durable")
     disk.free_bytes = free
     assert all_blocks(open_log(disk)) == held
     taken = free - disk.free_bytes
-    assert taken > 500_000 if free >= 2 * GATHERED_BYTES_MAX else taken <= SEGMENT_HEADER_BYTES + 100
+    assert taken > 500_000 if free >= 2 * MERGE_BYTES_MAX else taken <= SEGMENT_HEADER_BYTES + 100
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT], ids=errno.errorcode.get)
-def test_a_disk_without_room_for_the_copy_keeps_the_segments_as_they_are(
+def test_segments_stay_unmerged_if_the_disk_fills_during_the_merge(
     monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     disk = make_disk()
@@ -139,7 +139,7 @@ def test_a_disk_without_room_for_the_copy_keeps_the_segments_as_they_are(
     assert flush(again) == (6, 1)
 
 
-def test_a_log_on_a_snapshot_stays_on_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merging_segments_preserves_the_snapshot_base(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = make_disk()
     held = leave_a_segment_each(monkeypatch, disk, 6)
     log = open_log(disk, segment=SEGMENT_HEADER_BYTES + 200)
@@ -149,7 +149,7 @@ def test_a_log_on_a_snapshot_stays_on_it(monkeypatch: pytest.MonkeyPatch) -> Non
     discard = log.take_discard()
     assert discard is not None
     discard.run()
-    log.discarded(discard)
+    log.complete_discard(discard)
     log.close()
     base = log.base
     assert base.index > 0

@@ -30,7 +30,7 @@ def test_a_log_on_a_real_disk_survives_reopening(tmp_path: Path) -> None:
     flush(log)
     if prewrite is not None:
         prewrite.run()
-        log.prewritten(prewrite)
+        log.complete_prewrite(prewrite)
     log.close()
     again = storage.open_log()
     assert all_blocks(again) == blocks
@@ -40,7 +40,7 @@ def test_a_log_on_a_real_disk_survives_reopening(tmp_path: Path) -> None:
     assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "deep" / "data").iterdir()} == {0o600}
 
 
-def test_two_processes_on_one_directory_are_told_who_holds_it(tmp_path: Path) -> None:
+def test_locking_a_directory_in_use_reports_the_pid_of_the_holder(tmp_path: Path) -> None:
     program = (
         "import sys; from copycat.io.storage import Storage\n"
         "storage = Storage(sys.argv[1]); storage.lock(); print('locked', flush=True); sys.stdin.read()"
@@ -64,14 +64,16 @@ def test_two_processes_on_one_directory_are_told_who_holds_it(tmp_path: Path) ->
     storage.close()
 
 
-def test_a_file_in_the_place_of_the_directory_is_named(tmp_path: Path) -> None:
+def test_lock_raises_storage_error_if_the_directory_path_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("not a directory")
     for path in (tmp_path / "data", tmp_path / "data" / "below"):
         with pytest.raises(StorageError, match="a file is in the place of the directory"):
             Storage(path).lock()
 
 
-def test_an_unwritable_directory_is_named_with_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unwritable_directory_error_suggests_changing_its_owner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(self: OsDisk, path: str) -> None:
         raise PermissionError(13, "Permission denied", path)
 
@@ -80,7 +82,7 @@ def test_an_unwritable_directory_is_named_with_what_to_do(tmp_path: Path, monkey
         Storage(tmp_path).open_log()
 
 
-def test_settings_out_of_range_are_refused_by_name() -> None:
+def test_invalid_setting_raises_configuration_error_naming_the_setting() -> None:
     for name, value in (("max_segment_size", 10), ("max_entry_size", 0), ("cache_size", -1), ("cache_size", "64")):
         with pytest.raises(ConfigurationError, match=name):
             Storage(**{name: value})  # type: ignore[arg-type]  # the very thing under test
@@ -90,14 +92,14 @@ def test_settings_out_of_range_are_refused_by_name() -> None:
         Storage().directory = "x"
 
 
-def test_memory_level_needs_no_directory() -> None:
+def test_memory_storage_needs_no_directory() -> None:
     storage = Storage("/nonexistent/never", level=StorageLevel.MEMORY)
     storage.lock().close()
     assert isinstance(storage.open_log(), MemoryLog)
     assert storage.open_metadata().load() is None
 
 
-def test_the_defaults_are_those_of_the_reference() -> None:
+def test_storage_defaults_match_the_documented_values() -> None:
     storage = Storage()
     assert (storage.directory, storage.level) == (os.getcwd(), StorageLevel.DISK)
     assert (storage.max_segment_size, storage.max_entry_size, storage.cache_size) == (32 << 20, 1 << 20, 16 << 20)
@@ -115,7 +117,7 @@ def test_the_defaults_are_those_of_the_reference() -> None:
         ("free_space_min", 0, 1 << 40),
     ],
 )
-def test_each_setting_has_its_range(name: str, low: int, high: int) -> None:
+def test_size_settings_accept_only_integers_within_their_range(name: str, low: int, high: int) -> None:
     for value in (low, high):
         settings = {"max_segment_size": 1 << 30, "max_entry_size": 1 << 10} | {name: value}
         assert getattr(Storage(**settings), name) == value  # type: ignore[arg-type]  # by name
@@ -124,19 +126,19 @@ def test_each_setting_has_its_range(name: str, low: int, high: int) -> None:
             Storage(**{name: wrong})  # type: ignore[arg-type]  # the very thing under test
 
 
-def test_an_entry_fits_into_a_segment() -> None:
+def test_max_entry_size_must_not_exceed_max_segment_size() -> None:
     assert Storage(max_entry_size=2 << 20, max_segment_size=2 << 20).max_entry_size == 2 << 20
     with pytest.raises(ConfigurationError, match="must not exceed max_segment_size"):
         Storage(max_entry_size=(2 << 20) + 1, max_segment_size=2 << 20)
 
 
 @pytest.mark.parametrize(("name", "why"), [("", "directory is empty"), ("a\0b", "has a zero byte")])
-def test_what_cannot_be_a_path_is_no_directory(name: str, why: str) -> None:
+def test_invalid_directory_path_raises_configuration_error(name: str, why: str) -> None:
     with pytest.raises(ConfigurationError, match=why):
         Storage(name)
 
 
-def test_closing_a_storage_releases_all_its_locks_and_may_be_repeated(tmp_path: Path) -> None:
+def test_storage_close_releases_locks_and_is_idempotent(tmp_path: Path) -> None:
     storage = Storage(tmp_path)
     storage.lock()
     storage.close()
@@ -144,7 +146,7 @@ def test_closing_a_storage_releases_all_its_locks_and_may_be_repeated(tmp_path: 
     Storage(tmp_path).lock().close()
 
 
-def test_a_directory_that_was_reserved_is_locked_already_for_whoever_locks_it_next(tmp_path: Path) -> None:
+def test_reserve_holds_the_directory_lock_for_the_next_lock_call(tmp_path: Path) -> None:
     storage, other = Storage(tmp_path), Storage(tmp_path)
     storage.reserve()
     with pytest.raises(DirectoryInUseError):
@@ -159,14 +161,14 @@ def test_a_directory_that_was_reserved_is_locked_already_for_whoever_locks_it_ne
     storage.close()
 
 
-def test_the_lock_is_a_file_in_the_directory_which_is_made_for_it() -> None:
+def test_lock_creates_the_directory_and_its_lock_file() -> None:
     disk = FaultyDisk()
     Storage(DIRECTORY, disk=disk).lock()
     with pytest.raises(DirectoryInUseError):
         disk.lock(f"{DIRECTORY}/lock")
 
 
-def test_a_log_is_opened_with_the_settings_of_its_storage() -> None:
+def test_open_log_uses_the_storage_settings() -> None:
     disk = FaultyDisk()
     storage = Storage(DIRECTORY, disk=disk, max_segment_size=3 << 20, cache_size=2 << 20)
     log = storage.open_log("other", cluster_id=b"c" * 16)
@@ -180,7 +182,7 @@ def test_a_log_is_opened_with_the_settings_of_its_storage() -> None:
     assert [name for name in disk.list(DIRECTORY) if name.startswith("copycat-")]
 
 
-def test_metadata_is_opened_in_the_directory_which_is_made_for_it() -> None:
+def test_open_metadata_creates_the_data_directory() -> None:
     disk = FaultyDisk()
     metadata = Storage(DIRECTORY, disk=disk).open_metadata()
     assert metadata.load() is None
@@ -201,7 +203,7 @@ def test_metadata_is_opened_in_the_directory_which_is_made_for_it() -> None:
         (errno.EIO, "check the disk and the system's log"),
     ],
 )
-def test_what_the_system_refuses_is_explained_with_the_next_step(number: int, advice: str) -> None:
+def test_os_errors_become_storage_errors_with_advice(number: int, advice: str) -> None:
     class Refusing(FaultyDisk):
         def make_directory(self, path: str) -> None:
             raise OSError(number, "refused", path + "/deep")
@@ -212,7 +214,7 @@ def test_what_the_system_refuses_is_explained_with_the_next_step(number: int, ad
             attempt()
 
 
-def test_an_error_without_a_file_names_the_directory() -> None:
+def test_storage_error_names_the_directory_if_os_error_has_no_filename() -> None:
     class Refusing(FaultyDisk):
         def make_directory(self, path: str) -> None:
             raise OSError("odd")
@@ -221,7 +223,7 @@ def test_an_error_without_a_file_names_the_directory() -> None:
         Storage("d", disk=Refusing()).lock()
 
 
-def test_memory_keeps_metadata_and_a_log_as_long_as_the_process() -> None:
+def test_memory_storage_retains_metadata_and_log_blocks() -> None:
     storage = Storage(level=StorageLevel.MEMORY)
     metadata = storage.open_metadata()
     saved = metadata.save(Metadata(term=1, vote="b", member_id="a", incarnation=b"i" * 16))
@@ -238,10 +240,10 @@ def test_memory_keeps_metadata_and_a_log_as_long_as_the_process() -> None:
     storage.close()
 
 
-def test_a_large_state_waits_for_as_much_log_as_it_takes_itself_unless_told_otherwise() -> None:
+def test_snapshot_threshold_grows_with_state_size_unless_configured() -> None:
     small, large = 1 << 20, 200 << 20
-    assert [Storage("d").log_until_snapshot(size) for size in (0, small, large)] == [32 << 20, 32 << 20, large]
-    assert Storage("d", snapshot_log_size=small).log_until_snapshot(large) == small
+    assert [Storage("d").snapshot_threshold_bytes(size) for size in (0, small, large)] == [32 << 20, 32 << 20, large]
+    assert Storage("d", snapshot_log_size=small).snapshot_threshold_bytes(large) == small
 
 
 class SmallDisk(FaultyDisk):
@@ -251,20 +253,20 @@ class SmallDisk(FaultyDisk):
         return 64 * MEBIBYTE
 
 
-def test_on_a_small_disk_less_is_kept_free_and_the_log_is_cut_into_smaller_parts() -> None:
+def test_small_disk_lowers_default_free_space_and_segment_size() -> None:
     small, large = Storage("data", disk=SmallDisk()), Storage("data", disk=FaultyDisk())
-    assert [each.free_space_wanted() // MEBIBYTE for each in (small, large)] == [8, 128]
-    assert [each.log_until_snapshot(0) // MEBIBYTE for each in (small, large)] == [4, 32]
-    assert small.log_until_snapshot(9 * MEBIBYTE) == 9 * MEBIBYTE
+    assert [each.effective_free_space_min() // MEBIBYTE for each in (small, large)] == [8, 128]
+    assert [each.snapshot_threshold_bytes(0) // MEBIBYTE for each in (small, large)] == [4, 32]
+    assert small.snapshot_threshold_bytes(9 * MEBIBYTE) == 9 * MEBIBYTE
     logs = [each.open_log() for each in (small, large)]
     assert [log.max_segment_size // MEBIBYTE for log in logs if isinstance(log, Log)] == [4, 32]
 
 
-def test_what_somebody_has_chosen_holds_on_a_disk_of_any_size() -> None:
+def test_explicit_settings_override_the_small_disk_defaults() -> None:
     chosen = Storage(
         "data", disk=SmallDisk(), free_space_min=0, snapshot_log_size=50 * MEBIBYTE, max_segment_size=60 * MEBIBYTE
     )
     log = chosen.open_log()
     assert isinstance(log, Log)
-    assert (chosen.free_space_wanted(), chosen.log_until_snapshot(0)) == (0, 50 * MEBIBYTE)
+    assert (chosen.effective_free_space_min(), chosen.snapshot_threshold_bytes(0)) == (0, 50 * MEBIBYTE)
     assert log.max_segment_size == 60 * MEBIBYTE

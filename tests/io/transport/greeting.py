@@ -9,7 +9,7 @@ from typing import Any
 
 from copycat.io.transport.connection import FramedConnection
 from copycat.io.transport.group import ConnectionGroup, Limits
-from copycat.io.transport.tls import AcceptedTls, Credentials, Turnstile
+from copycat.io.transport.tls import Credentials, HandshakeLimiter, ServerTlsLayer
 from tests.certificates import Certificates
 
 
@@ -59,7 +59,7 @@ class Listener:
         """What a caller with TLS says first."""
         outgoing = ssl.MemoryBIO()
         try:
-            self._contexts.dialling.wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
+            self._contexts.client_context.wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
         except ssl.SSLWantReadError:
             pass
         return outgoing.read()
@@ -71,7 +71,7 @@ class Listener:
     async def _answer(self, data: bytes) -> bytes | None:
         told = Told()
         above = FramedConnection(self._group, lambda *_: None, accept=lambda hello, _: b"it is a")
-        layer = AcceptedTls(above, lambda: self._contexts.listening, Turnstile(), is_named=True)
+        layer = ServerTlsLayer(above, lambda: self._contexts.server_context, HandshakeLimiter(), uses_principals=True)
         layer.connection_made(told)
         layer.data_received(data)
         layer.connection_lost(None)

@@ -64,7 +64,7 @@ MANY_ADDRESSES = pytest.mark.parametrize("world", ["tcp", "tls", "local"], indir
 NOT_FOR_MEMBERS = pytest.mark.parametrize("world", ["tcp", "local", "unix"], indirect=True)
 
 
-async def test_hellos_are_exchanged(world: World) -> None:
+async def test_handshake_exchanges_hello_messages(world: World) -> None:
     here, there = Peer(), Peer(b"I am b")
     server = await world.transport().listen(ANY, there.accept, there.handle)
     assert server.address.port > 0 or world.kind == "unix"  # whose address is a name
@@ -78,7 +78,7 @@ async def test_hellos_are_exchanged(world: World) -> None:
     assert connection.writable
 
 
-async def test_empty_hellos_and_frames(world: World) -> None:
+async def test_empty_hellos_and_frames_are_delivered(world: World) -> None:
     here, there = Peer(), Peer(b"")
     server = await world.transport().listen(ANY, there.accept, there.handle)
     connection = await world.transport().connect(server.address, b"", here.handle)
@@ -89,7 +89,7 @@ async def test_empty_hellos_and_frames(world: World) -> None:
     assert connection.peer_hello == b""
 
 
-async def test_what_is_sent_now_follows_what_waits(world: World) -> None:
+async def test_send_now_preserves_order_with_buffered_frames(world: World) -> None:
     there = Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
     connection = await world.transport().connect(server.address, b"a", Peer().handle)
@@ -120,7 +120,7 @@ async def test_frames_keep_their_order_both_ways(world: World) -> None:
     assert there.batches < 600
 
 
-async def test_a_turns_frames_arrive_as_one_batch(world: World) -> None:
+async def test_frames_sent_in_one_loop_iteration_arrive_as_one_batch(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
     connection = await world.transport().connect(server.address, b"a", here.handle)
@@ -132,7 +132,7 @@ async def test_a_turns_frames_arrive_as_one_batch(world: World) -> None:
     await wait_until(lambda: connection.buffered_bytes == 0)
 
 
-async def test_a_large_frame(world: World) -> None:
+async def test_frame_at_the_size_limit_is_delivered_and_a_larger_frame_is_refused(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
     connection = await world.transport().connect(server.address, b"a", here.handle)
@@ -148,7 +148,7 @@ async def test_a_large_frame(world: World) -> None:
     assert not connection.is_closed
 
 
-async def test_the_listener_may_send_before_it_answers(world: World) -> None:
+async def test_frames_sent_during_accept_arrive_after_the_handshake(world: World) -> None:
     here = Peer()
     returned = False
 
@@ -169,7 +169,7 @@ async def test_the_listener_may_send_before_it_answers(world: World) -> None:
     assert here.frames == [b"one", b"two"]
 
 
-async def test_a_refusal_travels_in_the_listeners_words(world: World) -> None:
+async def test_client_receives_the_handshake_error_message_from_the_server(world: World) -> None:
     def refuse(hello: bytes, connection: Connection) -> bytes:
         raise HandshakeError(f"this is cluster B, not {hello.decode()} – ask elsewhere")
 
@@ -183,7 +183,9 @@ async def test_a_refusal_travels_in_the_listeners_words(world: World) -> None:
     await wait_until(lambda: transport.statistics().connections_open == server.statistics().connections_open == 0)
 
 
-async def test_a_failing_accept_refuses_without_details(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_exception_in_accept_refuses_the_connection_without_leaking_details(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     def accept(hello: bytes, connection: Connection) -> bytes:
         raise ZeroDivisionError("secret")
 
@@ -196,7 +198,7 @@ async def test_a_failing_accept_refuses_without_details(world: World, caplog: py
 
 
 @NOT_FOR_MEMBERS
-async def test_too_many_connections_are_refused_and_later_ones_are_not(world: World) -> None:
+async def test_connections_over_the_limit_are_refused_until_a_slot_is_free(world: World) -> None:
     there = Peer()
     server = await world.transport(max_connections=2).listen(ANY, there.accept, there.handle)
     transport = world.transport()
@@ -209,7 +211,7 @@ async def test_too_many_connections_are_refused_and_later_ones_are_not(world: Wo
     await transport.connect(server.address, b"4", there.handle)
 
 
-async def test_nobody_listens(world: World) -> None:
+async def test_connect_to_a_closed_port_raises_connection_refused(world: World) -> None:
     peer = Peer()
     server = await world.transport().listen(ANY, peer.accept, peer.handle)
     await server.close()
@@ -221,7 +223,7 @@ async def test_nobody_listens(world: World) -> None:
     assert isinstance(caught.value, ConnectionError)
 
 
-async def test_the_listener_closes_during_the_handshake(world: World) -> None:
+async def test_connect_raises_dial_error_if_server_closes_during_handshake(world: World) -> None:
     def accept(hello: bytes, connection: Connection) -> bytes:
         connection.close()
         return b""
@@ -234,7 +236,7 @@ async def test_the_listener_closes_during_the_handshake(world: World) -> None:
     assert not caught.value.refused
 
 
-async def test_close_flushes_and_both_sides_hear_of_it_once(world: World) -> None:
+async def test_close_flushes_frames_and_notifies_both_sides_once(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
     connection = here.watch(await world.transport().connect(server.address, b"a", here.handle))
@@ -251,7 +253,7 @@ async def test_close_flushes_and_both_sides_hear_of_it_once(world: World) -> Non
     assert there.connections[0].is_closed
 
 
-async def test_abort_tells_this_side_the_given_error(world: World) -> None:
+async def test_abort_passes_its_error_to_local_close_callbacks(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
     connection = here.watch(await world.transport().connect(server.address, b"a", here.handle))
@@ -264,7 +266,7 @@ async def test_abort_tells_this_side_the_given_error(world: World) -> None:
 
 
 @pytest.mark.parametrize("failure", [ZeroDivisionError("a bug"), ProtocolError("sent nonsense")])
-async def test_a_failing_handler_costs_only_its_connection(
+async def test_handler_exception_closes_only_its_own_connection(
     world: World, failure: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
     here, there = Peer(), Peer()
@@ -287,7 +289,9 @@ async def test_a_failing_handler_costs_only_its_connection(
     assert str(failure) in caplog.text
 
 
-async def test_failing_close_callbacks_do_not_hide_later_ones(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failing_close_callback_does_not_skip_later_callbacks(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
     connection = await world.transport().connect(server.address, b"a", here.handle)
@@ -336,7 +340,7 @@ async def test_a_peer_that_never_reads_is_dropped(world: World) -> None:
     assert connection.buffered_bytes == 0
 
 
-async def test_a_single_turn_cannot_exceed_the_buffer_limit(world: World) -> None:
+async def test_buffer_limit_is_enforced_within_a_single_loop_iteration(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
     connection = here.watch(await world.transport().connect(server.address, b"a", here.handle))
@@ -347,7 +351,7 @@ async def test_a_single_turn_cannot_exceed_the_buffer_limit(world: World) -> Non
 
 
 @MANY_ADDRESSES
-async def test_server_close_ends_its_connections_and_only_those(world: World) -> None:
+async def test_server_close_closes_only_its_own_connections(world: World) -> None:
     here, one, two = Peer(), Peer(b"1"), Peer(b"2")
     listening = world.transport()
     first = await listening.listen(ANY, one.accept, one.handle)
@@ -364,7 +368,7 @@ async def test_server_close_ends_its_connections_and_only_those(world: World) ->
     await wait_until(lambda: two.frames)
 
 
-async def test_transport_close_ends_everything(world: World) -> None:
+async def test_transport_close_closes_all_servers_and_connections(world: World) -> None:
     here, there = Peer(), Peer()
     transport = world.transport()
     server = await transport.listen(ANY, there.accept, there.handle)
@@ -384,7 +388,7 @@ async def test_transport_close_ends_everything(world: World) -> None:
 
 
 @MANY_ADDRESSES
-async def test_an_address_in_use_is_said_to_be_in_use(world: World) -> None:
+async def test_listen_on_an_address_in_use_raises_configuration_error(world: World) -> None:
     peer = Peer()
     server = await world.transport().listen(ANY, peer.accept, peer.handle)
     with pytest.raises(ConfigurationError, match="in use") as caught:
@@ -406,7 +410,7 @@ async def test_an_address_can_be_reused_after_close(world: World) -> None:
     assert there.hellos == [b"a", b"b"]
 
 
-async def test_statistics_count_what_passed(world: World) -> None:
+async def test_statistics_count_frames_bytes_and_connections(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
     transport = world.transport()
@@ -423,7 +427,7 @@ async def test_statistics_count_what_passed(world: World) -> None:
     assert at_server.protocol_errors == 0
 
 
-async def test_a_cancelled_dial_leaves_nothing_behind(world: World) -> None:
+async def test_cancelled_connect_leaves_no_open_connection(world: World) -> None:
     waiting = asyncio.Event()
 
     def accept(hello: bytes, connection: Connection) -> bytes:
@@ -441,14 +445,14 @@ async def test_a_cancelled_dial_leaves_nothing_behind(world: World) -> None:
     await wait_until(lambda: server.statistics().connections_open == transport.statistics().connections_open == 0)
 
 
-async def test_a_hello_may_not_be_huge(world: World) -> None:
+async def test_oversized_hello_raises_too_large_error(world: World) -> None:
     there = Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
     with pytest.raises(TooLargeError):
         await world.transport().connect(server.address, b"x" * 70_000, there.handle)
 
 
-async def test_a_ping_pong_of_many_turns(world: World) -> None:
+async def test_five_hundred_request_response_round_trips_complete(world: World) -> None:
     done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def echo(connection: Connection, frames: list[bytes]) -> None:
@@ -471,6 +475,6 @@ async def test_a_ping_pong_of_many_turns(world: World) -> None:
 
 @pytest.mark.parametrize("make", [TcpTransport, LocalTransport])
 @pytest.mark.parametrize("option", ["max_frame", "max_buffered", "max_connections", "handshake_timeout"])
-async def test_limits_must_be_positive(make: Callable[..., Transport], option: str) -> None:
+async def test_transport_limits_must_be_positive(make: Callable[..., Transport], option: str) -> None:
     with pytest.raises(ConfigurationError, match=option):
         make(**{option: 0})

@@ -6,7 +6,13 @@ Each sender's frames stay in order, senders take turns, and senders with little 
 import asyncio
 from typing import Any
 
-from copycat.io.transport.connection import AHEAD_BYTES, AHEAD_BYTES_MAX, SHARE_BYTES, FairQueue, FramedConnection
+from copycat.io.transport.connection import (
+    BYPASS_BUFFER_BYTES_MAX,
+    BYPASS_BYTES_PER_SENDER,
+    SENDER_SHARE_BYTES,
+    FairQueue,
+    FramedConnection,
+)
 from copycat.io.transport.frame import PREAMBLE, FrameDecoder, encode_echo, encode_frame
 from copycat.io.transport.group import ConnectionGroup, Limits
 
@@ -41,10 +47,10 @@ class Pipe:
 
 def made(room: int) -> tuple[FairQueue, Any]:
     pipe: Any = Pipe(room)
-    return FairQueue(pipe, together=TOGETHER), pipe
+    return FairQueue(pipe, flush_bytes=TOGETHER), pipe
 
 
-def test_what_is_sent_while_there_is_room_leaves_at_once_and_in_one_write_if_it_is_little() -> None:
+def test_small_frames_are_written_immediately_and_share_one_flush() -> None:
     queue, pipe = made(room=1)
     queue.send("a", [b"a" * 10])
     queue.send("b", [b"b" * 10, b"b"])
@@ -52,13 +58,13 @@ def test_what_is_sent_while_there_is_room_leaves_at_once_and_in_one_write_if_it_
     assert pipe.writable  # not flushed: there may come more
     queue.send("a", [b"a" * TOGETHER])
     assert not pipe.writable
-    assert not queue.lines
+    assert not queue.sender_queues
 
 
-def test_each_sender_sends_as_many_bytes_in_a_round_and_keeps_its_order() -> None:
+def test_senders_get_equal_byte_shares_per_round_and_keep_their_order() -> None:
     queue, pipe = made(room=1)
-    queue.send("x", [b"x" * SHARE_BYTES])
-    half, double = SHARE_BYTES // 2, 2 * SHARE_BYTES
+    queue.send("x", [b"x" * SENDER_SHARE_BYTES])
+    half, double = SENDER_SHARE_BYTES // 2, 2 * SENDER_SHARE_BYTES
     queue.send("a", [b"a" * half] * 6)
     queue.send("b", [b"b" * double] * 3)
     queue.send("a", [b"A"])  # little, but behind its own
@@ -66,25 +72,25 @@ def test_each_sender_sends_as_many_bytes_in_a_round_and_keeps_its_order() -> Non
     pipe.read(1 << 30)
     queue.send_waiting()
     assert pipe.take() == "aabaaaabAb"
-    assert not queue.lines
+    assert not queue.sender_queues
 
 
-def test_much_at_once_leaves_no_more_room_to_its_sender_than_to_others() -> None:
-    queue, pipe = made(room=SHARE_BYTES)
-    queue.send("a", [b"a" * SHARE_BYTES] * 50)
+def test_sender_with_a_large_backlog_does_not_starve_other_senders() -> None:
+    queue, pipe = made(room=SENDER_SHARE_BYTES)
+    queue.send("a", [b"a" * SENDER_SHARE_BYTES] * 50)
     assert pipe.take() == "a"
-    queue.send("b", [b"b" * SHARE_BYTES] * 2)
+    queue.send("b", [b"b" * SENDER_SHARE_BYTES] * 2)
     for _ in range(4):
-        pipe.read(SHARE_BYTES)
+        pipe.read(SENDER_SHARE_BYTES)
         queue.send_waiting()
     assert pipe.take() == "abab"
 
 
-def test_who_says_little_goes_ahead_until_it_has_said_much() -> None:
+def test_small_frames_skip_the_queue_until_their_byte_allowance_is_used() -> None:
     queue, pipe = made(room=1)
-    queue.send("a", [b"a" * SHARE_BYTES])
-    queue.send("a", [b"a" * SHARE_BYTES])
-    queue.send("b", [b"b" * AHEAD_BYTES])
+    queue.send("a", [b"a" * SENDER_SHARE_BYTES])
+    queue.send("a", [b"a" * SENDER_SHARE_BYTES])
+    queue.send("b", [b"b" * BYPASS_BYTES_PER_SENDER])
     queue.send("b", [b"b"])
     queue.send("c", [b"c"])
     assert pipe.take() == "abc"
@@ -92,7 +98,7 @@ def test_who_says_little_goes_ahead_until_it_has_said_much() -> None:
     queue.send_waiting()
     queue.send("b", [b"b"])
     assert pipe.take() == "a"  # it is next
-    pipe.buffered_bytes = AHEAD_BYTES_MAX + 1
+    pipe.buffered_bytes = BYPASS_BUFFER_BYTES_MAX + 1
     queue.send("d", [b"d"])
     assert pipe.take() == ""  # too many have said a little
     pipe.read(1 << 30)
@@ -100,13 +106,13 @@ def test_who_says_little_goes_ahead_until_it_has_said_much() -> None:
     assert pipe.take() == "bbd"
 
 
-def test_what_a_sender_has_waiting_can_be_taken_back() -> None:
+def test_forget_removes_and_returns_the_queued_frames_of_a_sender() -> None:
     queue, pipe = made(room=1)
-    queue.send("x", [b"x" * SHARE_BYTES])
-    queue.send("a", [b"a" * SHARE_BYTES, b"1"])
-    queue.send("b", [b"b" * SHARE_BYTES])
-    assert queue.forget("a") == [b"a" * SHARE_BYTES, b"1"]
-    assert queue.forget("a") == []
+    queue.send("x", [b"x" * SENDER_SHARE_BYTES])
+    queue.send("a", [b"a" * SENDER_SHARE_BYTES, b"1"])
+    queue.send("b", [b"b" * SENDER_SHARE_BYTES])
+    assert queue.remove_sender("a") == [b"a" * SENDER_SHARE_BYTES, b"1"]
+    assert queue.remove_sender("a") == []
     pipe.read(1 << 30)
     queue.send_waiting()
     assert pipe.take() == "xb"
@@ -138,21 +144,21 @@ def shared() -> tuple[FairQueue, FramedConnection, Wire]:
     connection = FramedConnection(ConnectionGroup(Limits()), lambda *_: None, accept=lambda *_: b"")
     connection.connection_made(wire)
     connection.data_received(PREAMBLE + encode_frame(b"hello"))
-    connection.send_ahead_little()
+    connection.enable_flow_control()
     wire.frames.clear()
-    return FairQueue(connection, together=TOGETHER), connection, wire
+    return FairQueue(connection, flush_bytes=TOGETHER), connection, wire
 
 
 def echo(connection: FramedConnection, wire: Wire) -> None:
     """The other side has read everything."""
-    marks, wire.decoder.marks = wire.decoder.marks, []
+    marks, wire.decoder.received_marks = wire.decoder.received_marks, []
     connection.data_received(b"".join(map(encode_echo, marks)))
 
 
-async def test_a_small_frame_passes_a_large_one_and_another_large_one_follows_it() -> None:
+async def test_small_frame_overtakes_a_large_frame_but_large_frames_stay_in_order() -> None:
     queue, connection, wire = shared()
     connection.on_writable.append(lambda _: queue.send_waiting())
-    first, second, small = b"1" * (1 << 20), b"2" * (1 << 20), b"s" * AHEAD_BYTES
+    first, second, small = b"1" * (1 << 20), b"2" * (1 << 20), b"s" * BYPASS_BYTES_PER_SENDER
     queue.send("a", [first])
     queue.send("b", [second])
     assert not connection.writable
@@ -161,22 +167,22 @@ async def test_a_small_frame_passes_a_large_one_and_another_large_one_follows_it
     connection.flush()
     assert wire.frames == [small]
     queue.send("c", [small, small])  # more than may go ahead: it has its share between the parts
-    while queue.lines:
+    while queue.sender_queues:
         echo(connection, wire)
     assert wire.frames == [small, small, small, first, second]
 
 
-async def test_what_has_begun_to_leave_is_taken_back_when_its_sender_is_forgotten() -> None:
+async def test_forget_cancels_a_partially_sent_frame() -> None:
     queue, connection, wire = shared()
     queue.send("a", [b"a" * (1 << 20)])
     queue.send("b", [b"b" * (1 << 20)])
-    assert queue.forget("a") == [b"a" * (1 << 20)]
+    assert queue.remove_sender("a") == [b"a" * (1 << 20)]
     assert not wire.decoder.is_partial
-    while queue.lines:
+    while queue.sender_queues:
         echo(connection, wire)
         queue.send_waiting()
     assert wire.frames == [b"b" * (1 << 20)]
     queue.send("a", [b"a" * (1 << 20)])
-    queue.forget_all()
-    assert not queue.lines
+    queue.remove_all_senders()
+    assert not queue.sender_queues
     assert not wire.decoder.is_partial

@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from copycat.errors import ConfigurationError
-from copycat.io.transport.tls import DAY_SECONDS, LOOK_SECONDS, Credentials, ForeignCredentials
-from copycat.io.transport.transport import Principal, Role, principal_of, uri_of
+from copycat.io.transport.tls import DAY_SECONDS, RELOAD_INTERVAL_SECONDS, Credentials, ThirdPartyServerCredentials
+from copycat.io.transport.transport import Principal, Role, principal_from_certificate, principal_uri
 from copycat.testing.simulator.loop import EPOCH_MS, SimulatedClock, VirtualLoop
 from tests.certificates import Certificates
 
@@ -38,21 +38,21 @@ def name_of(credentials: Credentials) -> str:
     return str(credentials.contexts.principal)
 
 
-def test_a_directory_is_as_good_as_a_file(certificates: Certificates, tmp_path: Path) -> None:
+def test_credentials_can_be_loaded_from_a_directory(certificates: Certificates, tmp_path: Path) -> None:
     for name, part in zip(("tls.key", "tls.crt", "ca.crt"), parts(certificates.member("a")), strict=True):
         (tmp_path / name).write_text(part)
 
     assert name_of(Credentials(tmp_path)) == "member 'a'"
 
 
-def test_the_order_of_key_and_certificate_is_free(certificates: Certificates) -> None:
+def test_key_and_certificate_may_appear_in_either_order(certificates: Certificates) -> None:
     key, own, authority = parts(file := certificates.member("a"))
     file.write_text(own + key + authority)
 
     assert name_of(Credentials(file)) == "member 'a'"
 
 
-def test_a_file_that_cannot_be_used_is_refused_with_what_is_wrong(certificates: Certificates) -> None:
+def test_invalid_pem_file_error_explains_the_problem(certificates: Certificates) -> None:
     (key, own, authority), (other, *_) = parts(file := certificates.member("a")), parts(certificates.member("b"))
     stranger = parts(Certificates(certificates.directory).member("c"))[1]
     for text, words in {
@@ -74,7 +74,7 @@ def encrypted(key: str) -> str:
     return loaded.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"password")).decode()
 
 
-def test_a_file_that_cannot_be_read(certificates: Certificates, tmp_path: Path) -> None:
+def test_unreadable_credentials_file_raises_configuration_error(certificates: Certificates, tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"a\.pem cannot be read for TLS: No such file"):
         Credentials(tmp_path / "a.pem")
     with pytest.raises(
@@ -86,13 +86,13 @@ def test_a_file_that_cannot_be_read(certificates: Certificates, tmp_path: Path) 
         Credentials(tmp_path / "a.pem")
 
 
-def test_a_certificate_that_has_ended(certificates: Certificates) -> None:
+def test_expired_certificate_raises_configuration_error(certificates: Certificates) -> None:
     with pytest.raises(ConfigurationError, match="certificate has expired: renew it"):
         Credentials(certificates.user("orders", days=-1))
 
 
 @pytest.mark.parametrize("name", ["a", "orders/../../admin", "mémo ü", "copycat:member/a"])
-def test_a_name_comes_back_from_the_certificate_as_it_was(certificates: Certificates, name: str) -> None:
+def test_principal_name_round_trips_through_a_certificate(certificates: Certificates, name: str) -> None:
     file = certificates.write("file", Role.USER, 9)
     file.write_bytes(certificates.authority.issue(Role.USER, name, datetime.now(UTC)))
 
@@ -114,11 +114,11 @@ def test_a_name_comes_back_from_the_certificate_as_it_was(certificates: Certific
         (("URI", "copycat:member/a"), ("URI", "copycat:user/b")),
     ],
 )
-def test_a_certificate_that_does_not_clearly_name_one_names_nobody(names: tuple[tuple[str, str], ...]) -> None:
-    assert principal_of({"subjectAltName": names, "serialNumber": "01"}) is None
+def test_certificate_with_missing_or_ambiguous_name_has_no_principal(names: tuple[tuple[str, str], ...]) -> None:
+    assert principal_from_certificate({"subjectAltName": names, "serialNumber": "01"}) is None
 
 
-def test_a_member_that_comes_back_under_another_number_has_the_same_certificate() -> None:
+def test_member_certificate_also_matches_ids_with_a_numeric_suffix() -> None:
     principal = Principal(Role.MEMBER, "c", "01")
 
     assert [name for name in ("c", "c.2", "c.10", "c.", "c.x", "c2", "d", "c.2.3") if principal.is_member(name)] == [
@@ -127,20 +127,20 @@ def test_a_member_that_comes_back_under_another_number_has_the_same_certificate(
         "c.10",
     ]
     assert not Principal(Role.USER, "c", "01").is_member("c")
-    assert uri_of(Role.MEMBER, "10.0.0.1:5001") == "copycat:member/10.0.0.1%3A5001"
+    assert principal_uri(Role.MEMBER, "10.0.0.1:5001") == "copycat:member/10.0.0.1%3A5001"
 
 
-def test_a_file_that_changed_is_taken_up_and_a_bad_one_told_of_once(
+def test_changed_file_is_reloaded_and_invalid_file_is_logged_once(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = certificates.member("a")
     credentials = Credentials(file)
     first = credentials.contexts
-    credentials.look()
+    credentials.reload_if_changed()
     assert credentials.contexts is first
 
     certificates.member("a")
-    credentials.look()
+    credentials.reload_if_changed()
     second = credentials.contexts
     assert second.principal != first.principal
     assert caplog.records == []
@@ -150,56 +150,56 @@ def test_a_file_that_changed_is_taken_up_and_a_bad_one_told_of_once(
         (certificates.member("b").read_text(), "has the certificate of member 'b' now, and this process is member 'a'"),
     ):
         file.write_text(text)
-        credentials.look()
-        credentials.look()
+        credentials.reload_if_changed()
+        credentials.reload_if_changed()
         (record,) = caplog.records
         assert words in record.getMessage()
         assert record.getMessage().endswith("until that is fixed, the previous certificate is used")
         caplog.clear()
     file.unlink()
-    credentials.look()
-    credentials.look()
+    credentials.reload_if_changed()
+    credentials.reload_if_changed()
     assert len(caplog.records) == 1
     assert credentials.contexts is second
 
     certificates.member("a")
-    credentials.look()
+    credentials.reload_if_changed()
     assert credentials.contexts is not second
 
 
-def test_a_member_that_came_back_takes_up_the_renewed_certificate_of_its_first_name(
+def test_member_with_suffixed_id_reloads_a_certificate_for_its_base_name(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = certificates.member("a.2")
     credentials = Credentials(file)
     file.write_text(certificates.member("a").read_text())
-    credentials.look()
+    credentials.reload_if_changed()
     assert (str(credentials.contexts.principal), caplog.records) == ("member 'a'", [])
 
 
-def test_files_are_looked_at_every_minute_until_the_end(certificates: Certificates) -> None:
+def test_credential_files_are_polled_periodically_until_close(certificates: Certificates) -> None:
     credentials = Credentials(certificates.member("a"))
 
     async def test() -> None:
         first = credentials.contexts
-        credentials.keep_up()
-        credentials.keep_up()
+        credentials.start_reloading()
+        credentials.start_reloading()
         certificates.member("a")
-        await asyncio.sleep(LOOK_SECONDS - 1)
+        await asyncio.sleep(RELOAD_INTERVAL_SECONDS - 1)
         assert credentials.contexts is first
         await asyncio.sleep(2)
         second = credentials.contexts
         assert second is not first
         credentials.close()
         certificates.member("a")
-        await asyncio.sleep(10 * LOOK_SECONDS)
+        await asyncio.sleep(10 * RELOAD_INTERVAL_SECONDS)
         assert credentials.contexts is second
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(test())
 
 
-def test_from_30_days_before_the_end_a_warning_a_day_names_the_command(
+def test_certificate_expiry_is_logged_daily_during_the_last_30_days(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = datetime.now(UTC)
@@ -208,7 +208,7 @@ def test_from_30_days_before_the_end_a_warning_a_day_names_the_command(
     credentials = Credentials(certificates.member("a", days=40), clock)
     warned = []
     for hour in range(24 * 13):
-        credentials.look()
+        credentials.reload_if_changed()
         if caplog.records:
             warned.append(hour)
             last_day = (now + timedelta(days=40)).date()
@@ -220,18 +220,18 @@ def test_from_30_days_before_the_end_a_warning_a_day_names_the_command(
     assert warned == [240, 264, 288]
 
     certificates.member("a")
-    credentials.look()
+    credentials.reload_if_changed()
     assert caplog.records == []
 
 
-def test_a_context_of_the_programs_own_is_used_as_it_is(caplog: pytest.LogCaptureFixture) -> None:
+def test_user_supplied_ssl_context_is_used_unchanged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     context = ssl.create_default_context()
     credentials = Credentials(context)
-    credentials.look()
+    credentials.reload_if_changed()
 
-    assert credentials.contexts.dialling is context
-    assert (credentials.contexts.principal, credentials.contexts.last_day) == (None, None)
+    assert credentials.contexts.client_context is context
+    assert (credentials.contexts.principal, credentials.contexts.expiry_date) == (None, None)
     assert caplog.records == []
 
 
@@ -249,29 +249,29 @@ def host_shown(listening: ssl.SSLContext, dialling: ssl.SSLContext) -> Any:
 @pytest.mark.long
 @pytest.mark.parametrize("asks", [True, False])
 @pytest.mark.parametrize("days", [20, 0.01, -3])
-def test_a_listener_for_other_programs_tells_when_its_certificate_ends(
+def test_foreign_credentials_report_the_certificate_expiry_time(
     days: float, asks: bool, certificates: Certificates
 ) -> None:
-    credentials = ForeignCredentials(certificates.member("a", days=days), asks=asks)
-    assert credentials.ends_at == pytest.approx(time.time() + days * DAY_SECONDS, abs=600)
+    credentials = ThirdPartyServerCredentials(certificates.member("a", days=days), request_client_certificate=asks)
+    assert credentials.expires_at == pytest.approx(time.time() + days * DAY_SECONDS, abs=600)
     certificates.member("a", days=700)
-    credentials.look()
-    assert credentials.ends_at == pytest.approx(time.time() + 700 * DAY_SECONDS, abs=600)
+    credentials.reload_if_changed()
+    assert credentials.expires_at == pytest.approx(time.time() + 700 * DAY_SECONDS, abs=600)
 
 
-def test_a_listener_for_other_programs_takes_up_new_files(
+def test_foreign_credentials_reload_a_changed_certificate_file(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = certificates.member("a", host="old.example")
-    credentials = ForeignCredentials(file, asks=True)
+    credentials = ThirdPartyServerCredentials(file, request_client_certificate=True)
     caller = certificates.context(certificates.user("patroni"))
     assert host_shown(credentials.context, caller) == ["old.example"]
 
     certificates.member("a", host="10.0.0.1")
-    credentials.look()
+    credentials.reload_if_changed()
     assert host_shown(credentials.context, caller) == ["10.0.0.1"]
 
     file.write_text("")
-    credentials.look()
+    credentials.reload_if_changed()
     assert "does not say whom to trust" in caplog.text
     assert host_shown(credentials.context, caller) == ["10.0.0.1"]

@@ -14,21 +14,21 @@ from hypothesis import strategies as st
 
 from copycat.errors import ProtocolError
 from copycat.io.transport.frame import (
-    HEAD_BYTES,
+    CANCEL_FRAGMENTS,
+    FRAGMENT_BYTES_MAX,
+    FRAGMENT_FLAG,
+    HANDSHAKE_BYTES_MAX,
     HEADER,
     MAX_FRAME,
-    MAX_GREETING,
-    PART,
-    PART_MAX,
+    OVERSIZED_PREFIX_BYTES,
     PREAMBLE,
-    TAKEN_BACK,
     FrameDecoder,
-    Instead,
+    OversizedFrameHandler,
     encode_echo,
+    encode_fragment,
     encode_frame,
     encode_frames,
     encode_mark,
-    encode_part,
 )
 
 
@@ -49,14 +49,14 @@ def test_any_chunking_gives_the_same_frames(payloads: list[bytes], cuts: list[in
 
 
 @given(payloads=st.lists(st.binary(max_size=40), max_size=5))
-def test_one_byte_at_a_time(payloads: list[bytes]) -> None:
+def test_decoder_handles_input_one_byte_at_a_time(payloads: list[bytes]) -> None:
     decoder = FrameDecoder()
     stream = PREAMBLE + encode_frames(payloads)
     assert [frame for byte in stream for frame in decoder.feed(bytes([byte]))] == payloads
 
 
 @given(garbage=st.binary(max_size=400), valid_start=st.booleans(), chunk=st.integers(1, 50))
-def test_garbage_raises_only_protocol_error(garbage: bytes, valid_start: bool, chunk: int) -> None:
+def test_decoder_raises_only_protocol_error_on_random_bytes(garbage: bytes, valid_start: bool, chunk: int) -> None:
     decoder = FrameDecoder(64)
     stream = (PREAMBLE if valid_start else b"") + garbage
     with contextlib.suppress(ProtocolError):
@@ -66,7 +66,7 @@ def test_garbage_raises_only_protocol_error(garbage: bytes, valid_start: bool, c
 
 
 @given(payloads=st.lists(st.binary(min_size=1, max_size=50), min_size=1, max_size=5), data=st.data())
-def test_a_flipped_bit_never_yields_another_frame(payloads: list[bytes], data: st.DataObject) -> None:
+def test_flipped_bit_never_yields_a_corrupted_frame(payloads: list[bytes], data: st.DataObject) -> None:
     """Goal: what comes out is a prefix of what went in, whichever bit was flipped."""
     stream = bytearray(PREAMBLE + encode_frames(payloads))
     bit = data.draw(st.integers(0, len(stream) * 8 - 1))
@@ -98,7 +98,7 @@ def test_a_flipped_bit_never_yields_another_frame(payloads: list[bytes], data: s
         (PREAMBLE + HEADER.pack(2, 7) + b"hi", "sent a frame of 2 bytes whose checksum does not match"),
     ],
 )
-def test_a_stranger_is_named_however_its_bytes_arrive(stream: bytes, reason: str, cut: int) -> None:
+def test_foreign_protocol_is_identified_regardless_of_chunking(stream: bytes, reason: str, cut: int) -> None:
     decoder = FrameDecoder(1024)
 
     def feed_all() -> None:
@@ -110,37 +110,37 @@ def test_a_stranger_is_named_however_its_bytes_arrive(stream: bytes, reason: str
     assert str(caught.value) == reason
 
 
-def test_peer_version_is_known_when_it_is_refused() -> None:
+def test_decoder_records_the_peer_version_when_rejecting_it() -> None:
     decoder = FrameDecoder()
     with pytest.raises(ProtocolError):
         decoder.feed(b"CPYCAT\x00\x07")
     assert decoder.peer_version == 7
 
 
-def test_the_first_frame_has_a_smaller_limit_and_later_ones_do_not() -> None:
-    big = b"x" * (MAX_GREETING + 1)
-    assert str(MAX_GREETING) in reason_of(PREAMBLE + encode_frame(big), max_frame=10**6)
+def test_handshake_size_limit_applies_only_to_the_first_frame() -> None:
+    big = b"x" * (HANDSHAKE_BYTES_MAX + 1)
+    assert str(HANDSHAKE_BYTES_MAX) in reason_of(PREAMBLE + encode_frame(big), max_frame=10**6)
     assert FrameDecoder().feed(PREAMBLE + encode_frames([b"hello", big])) == [b"hello", big]
     decoder = FrameDecoder()
     assert decoder.feed(PREAMBLE + encode_frame(b"hello")) == [b"hello"]
     assert decoder.feed(encode_frame(big)) == [big]
 
 
-def test_an_announced_length_allocates_nothing() -> None:
+def test_declared_frame_length_does_not_preallocate_memory() -> None:
     decoder = FrameDecoder()
     decoder.feed(PREAMBLE + encode_frame(b"hello"))
     decoder.feed(HEADER.pack(16 * 1024 * 1024, 0) + b"abc")
     assert decoder.is_partial
-    assert len(decoder._pending) == 11
+    assert len(decoder._unparsed_bytes) == 11
 
 
-def test_a_truncated_stream_is_partial() -> None:
+def test_truncated_frame_leaves_the_decoder_in_partial_state() -> None:
     decoder = FrameDecoder()
     assert decoder.feed(PREAMBLE + encode_frame(b"hello")[:-1]) == []
     assert decoder.is_partial
 
 
-def test_the_format_on_the_wire() -> None:
+def test_frame_wire_format_is_stable() -> None:
     """Goal: a change of these bytes is a change of VERSION."""
     assert PREAMBLE == b"CPYCAT\x00\x01"
     assert encode_frame(b"abc") == struct.pack(">II", 3, zlib.crc32(b"abc")) + b"abc"
@@ -150,25 +150,26 @@ def test_the_format_on_the_wire() -> None:
 @given(
     sizes=st.lists(st.integers(1, 300), min_size=1, max_size=8), cuts=st.lists(st.integers(0, 3000)), limit=st.just(100)
 )
-def test_however_it_is_cut_a_frame_that_is_too_large_is_replaced_in_its_place(
+def test_oversized_frame_is_replaced_by_a_placeholder_regardless_of_chunking(
     sizes: list[int], cuts: list[int], limit: int
 ) -> None:
     payloads = [b"hello", *(bytes([number]) * size for number, size in enumerate(sizes))]
     stream = PREAMBLE + encode_frames(payloads)
     decoder = FrameDecoder(limit)
-    decoder.instead = lambda head, size, most: head[:1] + f"{len(head)} of {size}, {most}".encode()
+    decoder.on_oversized_frame = lambda head, size, most: head[:1] + f"{len(head)} of {size}, {most}".encode()
     places = sorted({min(cut, len(stream)) for cut in cuts} | {0, len(stream)})
     frames = [frame for begin, end in itertools.pairwise(places) for frame in decoder.feed(stream[begin:end])]
     assert frames == [
-        each if len(each) <= limit else each[:1] + f"{HEAD_BYTES} of {len(each)}, {limit}".encode() for each in payloads
+        each if len(each) <= limit else each[:1] + f"{OVERSIZED_PREFIX_BYTES} of {len(each)}, {limit}".encode()
+        for each in payloads
     ]
     assert not decoder.is_partial
 
 
-def test_a_frame_that_is_too_large_is_an_offence_where_nothing_can_take_its_place() -> None:
-    def decoder(instead: Instead) -> FrameDecoder:
+def test_oversized_frame_raises_protocol_error_if_no_placeholder_applies() -> None:
+    def decoder(instead: OversizedFrameHandler) -> FrameDecoder:
         made = FrameDecoder(100)
-        made.instead = instead
+        made.on_oversized_frame = instead
         assert made.feed(PREAMBLE + encode_frame(b"hello")) == [b"hello"]
         return made
 
@@ -180,7 +181,7 @@ def test_a_frame_that_is_too_large_is_an_offence_where_nothing_can_take_its_plac
     with pytest.raises(ProtocolError, match="the limit is 100"):  # nobody sends as much: it is not what it seems
         decoder(lambda head, size, limit: head).feed(HEADER.pack(MAX_FRAME + 1, 0))
     stranger = FrameDecoder(100)
-    stranger.instead = lambda head, size, limit: head
+    stranger.on_oversized_frame = lambda head, size, limit: head
     with pytest.raises(ProtocolError, match="the limit is 100"):
         stranger.feed(PREAMBLE + large)
 
@@ -195,11 +196,11 @@ def greeted(max_frame: int = MAX_FRAME) -> FrameDecoder:
 
 
 def in_parts(frame: bytes, size: int) -> list[bytes]:
-    return [encode_part(frame, start, min(start + size, len(frame))) for start in range(0, len(frame), size)]
+    return [encode_fragment(frame, start, min(start + size, len(frame))) for start in range(0, len(frame), size)]
 
 
 @given(large=st.binary(min_size=1, max_size=300), size=st.integers(1, 100), chunk=st.integers(1, 200))
-def test_a_frame_in_parts_is_whole_again_and_others_and_marks_pass_in_between(
+def test_fragmented_frame_is_reassembled_around_interleaved_frames_and_marks(
     large: bytes, size: int, chunk: int
 ) -> None:
     decoder, parts = greeted(), in_parts(large, size)
@@ -207,40 +208,40 @@ def test_a_frame_in_parts_is_whole_again_and_others_and_marks_pass_in_between(
     frames = [frame for at in range(0, len(stream), chunk) for frame in decoder.feed(stream[at : at + chunk])]
     small = [b"s%d" % at for at in range(len(parts))]
     assert frames == [*small[:-1], large, small[-1]]
-    assert decoder.marks == list(range(len(parts)))
+    assert decoder.received_marks == list(range(len(parts)))
     assert not decoder.is_partial
 
 
-def test_a_frame_that_was_taken_back_leaves_nothing() -> None:
+def test_cancelled_fragmented_frame_is_discarded() -> None:
     decoder = greeted()
-    assert decoder.feed(encode_part(b"ab", 0, 1)) == []
+    assert decoder.feed(encode_fragment(b"ab", 0, 1)) == []
     assert decoder.is_partial
-    assert decoder.feed(TAKEN_BACK) == []
+    assert decoder.feed(CANCEL_FRAGMENTS) == []
     assert not decoder.is_partial
     assert decoder.feed(b"".join(in_parts(b"cd", 1))) == [b"cd"]
 
 
-def test_parts_that_exceed_the_limit_together_are_an_offence_or_have_something_in_their_place() -> None:
+def test_fragments_exceeding_the_frame_limit_raise_or_yield_a_placeholder() -> None:
     parts = in_parts(b"x" * 2000, 500)
     strict = greeted(1024)
     with pytest.raises(ProtocolError, match="1500 bytes or more; the limit is 1024"):
         strict.feed(b"".join(parts))
     lenient = greeted(1024)
-    lenient.instead = lambda head, size, limit: b"%d %d %d" % (len(head), size, limit)
-    assert [frame for part in parts for frame in lenient.feed(part)] == [b"%d 2000 1024" % HEAD_BYTES]
+    lenient.on_oversized_frame = lambda head, size, limit: b"%d %d %d" % (len(head), size, limit)
+    assert [frame for part in parts for frame in lenient.feed(part)] == [b"%d 2000 1024" % OVERSIZED_PREFIX_BYTES]
     assert lenient.feed(encode_frame(b"next")) == [b"next"]
 
 
-def test_a_part_is_no_greeting_has_a_checksum_and_is_small() -> None:
-    assert "the limit is" in reason_of(PREAMBLE + encode_part(b"hello", 0, 5))
-    damaged = encode_part(b"ab", 0, 1)[:-1] + b"c"
+def test_corrupt_oversized_or_pre_handshake_fragments_are_rejected() -> None:
+    assert "the limit is" in reason_of(PREAMBLE + encode_fragment(b"hello", 0, 5))
+    damaged = encode_fragment(b"ab", 0, 1)[:-1] + b"c"
     with pytest.raises(ProtocolError, match="a part of 1 bytes whose checksum does not match"):
         greeted().feed(damaged)
     with pytest.raises(ProtocolError, match="the limit is"):
-        greeted().feed(HEADER.pack(PART | PART_MAX + 1, 0))
+        greeted().feed(HEADER.pack(FRAGMENT_FLAG | FRAGMENT_BYTES_MAX + 1, 0))
 
 
-def test_an_echo_names_its_mark() -> None:
+def test_decoder_collects_the_mark_numbers_of_echo_frames() -> None:
     decoder = greeted()
     assert decoder.feed(encode_echo(7) + encode_echo(2**32 - 1)) == []
-    assert decoder.echoes == [7, 2**32 - 1]
+    assert decoder.received_echoes == [7, 2**32 - 1]

@@ -35,7 +35,7 @@ class Pipe:
         self.error = error
 
 
-async def test_connections_are_flushed_once_at_the_end_of_the_turn_and_again_after_the_next() -> None:
+async def test_group_flushes_each_connection_once_per_loop_iteration() -> None:
     group, pipes = ConnectionGroup(Limits()), [Pipe(), Pipe()]
     for _ in range(2):
         for pipe in (*pipes, *pipes):
@@ -47,7 +47,7 @@ async def test_connections_are_flushed_once_at_the_end_of_the_turn_and_again_aft
         assert [pipe.is_to_be_flushed for pipe in pipes] == [False, False]
 
 
-async def test_one_that_was_flushed_meanwhile_is_not_flushed_again() -> None:
+async def test_group_skips_a_connection_that_was_already_flushed() -> None:
     group, pipes = ConnectionGroup(Limits()), [Pipe(), Pipe()]
     for pipe in pipes:
         pipe.send(group)
@@ -56,7 +56,7 @@ async def test_one_that_was_flushed_meanwhile_is_not_flushed_again() -> None:
     assert [pipe.flushed for pipe in pipes] == [1, 1]
 
 
-async def test_one_that_cannot_be_written_to_is_dropped_and_the_others_are_flushed(
+async def test_flush_error_drops_only_the_failing_connection(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     group, first, broken, last = ConnectionGroup(Limits()), Pipe(), Pipe(broken=True), Pipe()

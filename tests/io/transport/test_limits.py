@@ -13,8 +13,8 @@ from copycat.errors import HandshakeError
 from copycat.io.transport import TcpTransport
 from copycat.io.transport.connection import FramedConnection
 from copycat.io.transport.frame import PREAMBLE, encode_frame, encode_mark
-from copycat.io.transport.group import FRAME_SECONDS, PROGRESS_BYTES, ConnectionGroup, Limits
-from copycat.io.transport.tcp import ACCEPTS_MAX, BACKLOG
+from copycat.io.transport.group import FRAME_PROGRESS_BYTES, FRAME_TIMEOUT_SECONDS, ConnectionGroup, Limits
+from copycat.io.transport.tcp import ACCEPTS_PER_ITERATION_MAX, LISTEN_BACKLOG
 from copycat.io.transport.unix import UnixTransport
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.util.address import Address
@@ -55,31 +55,31 @@ class Caller(asyncio.Transport):
     abort = close
 
 
-def test_a_frame_may_take_long_while_it_makes_progress_but_may_not_trickle() -> None:
+def test_slow_frame_is_allowed_while_progressing_but_times_out_if_trickled() -> None:
     async def main(_cluster: SimulatedCluster) -> None:
         caller = Caller()
-        frame = encode_frame(bytes(4 * PROGRESS_BYTES))
-        for start in range(0, len(frame), PROGRESS_BYTES):
-            caller.send(frame[start : start + PROGRESS_BYTES])
-            await asyncio.sleep(FRAME_SECONDS - 1)
-        await asyncio.sleep(2 * FRAME_SECONDS)
+        frame = encode_frame(bytes(4 * FRAME_PROGRESS_BYTES))
+        for start in range(0, len(frame), FRAME_PROGRESS_BYTES):
+            caller.send(frame[start : start + FRAME_PROGRESS_BYTES])
+            await asyncio.sleep(FRAME_TIMEOUT_SECONDS - 1)
+        await asyncio.sleep(2 * FRAME_TIMEOUT_SECONDS)
         small = encode_frame(b"a")
         caller.send(small[:1])
         for _ in range(3):  # always in the middle of a frame, but never of the same
-            await asyncio.sleep(FRAME_SECONDS - 1)
+            await asyncio.sleep(FRAME_TIMEOUT_SECONDS - 1)
             caller.send(small[1:] + small[:1])
         assert (len(caller.peer.frames), caller.peer.closed) == (4, [])
 
         for byte in small[1:5]:
-            await asyncio.sleep(FRAME_SECONDS / 5)
+            await asyncio.sleep(FRAME_TIMEOUT_SECONDS / 5)
             caller.send(bytes([byte]))
-        await asyncio.sleep(FRAME_SECONDS / 4)
+        await asyncio.sleep(FRAME_TIMEOUT_SECONDS / 4)
         assert [str(each) for each in caller.peer.closed] == ["did not finish a frame within 30 s"]
 
     simulate(main, members=1)
 
 
-async def test_echoes_do_not_pile_up_for_a_caller_that_does_not_read() -> None:
+async def test_client_is_dropped_if_it_does_not_read_echo_replies() -> None:
     caller = Caller()
     caller.send(encode_mark(1) * 200)
     (error,) = caller.peer.closed
@@ -89,7 +89,7 @@ async def test_echoes_do_not_pile_up_for_a_caller_that_does_not_read() -> None:
 @pytest.mark.parametrize(
     ("descriptor", "connections", "is_short"), [(799, 700, False), (800, 32, True), (1000, 31, False)]
 )
-def test_the_last_descriptors_are_only_for_ports_with_few_connections(
+def test_last_file_descriptors_are_reserved_for_ports_with_few_connections(
     descriptor: int, connections: int, is_short: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (1024, 1024))
@@ -97,10 +97,12 @@ def test_the_last_descriptors_are_only_for_ports_with_few_connections(
 
 
 @pytest.mark.parametrize("kind", ["tcp", "unix", "tls"])
-async def test_a_listener_refuses_clients_once_other_ports_have_taken_the_descriptors(
+async def test_listener_refuses_clients_when_file_descriptors_run_short(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("copycat.io.transport.tcp.PLACES_FOR_MEMBERS", 1 << 20)  # however many files pytest has open
+    monkeypatch.setattr(
+        "copycat.io.transport.tcp.CONNECTIONS_RESERVED_FOR_MEMBERS", 1 << 20
+    )  # however many files pytest has open
     certificates = Certificates(tmp_path)
     member: TcpTransport | UnixTransport
     if kind == "tls":
@@ -123,16 +125,16 @@ async def test_a_listener_refuses_clients_once_other_ports_have_taken_the_descri
         await member.close()
 
 
-async def test_a_burst_of_callers_waits_in_the_backlog_and_is_accepted_in_small_batches() -> None:
+async def test_connection_burst_is_accepted_in_small_batches() -> None:
     transport = TcpTransport()
     peer = Peer()
     server = await transport.listen(ANY, peer.accept, peer.handle)
     with ExitStack() as callers:
-        for _ in range(BACKLOG // 2):
+        for _ in range(LISTEN_BACKLOG // 2):
             callers.enter_context(socket.create_connection((ANY.host, server.address.port), 60))
         count = 0
-        while count < BACKLOG // 2:
+        while count < LISTEN_BACKLOG // 2:
             await asyncio.sleep(0)
-            assert len(server._group.connections) - count <= ACCEPTS_MAX + 1  # asyncio may take one more
+            assert len(server._group.connections) - count <= ACCEPTS_PER_ITERATION_MAX + 1  # asyncio may take one more
             count = len(server._group.connections)
     await transport.close()

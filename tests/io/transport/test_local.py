@@ -46,7 +46,7 @@ async def listen_elsewhere(elsewhere: LoopThread, transport: LocalTransport, pee
     return await asyncio.wrap_future(future)
 
 
-async def test_frames_cross_threads_in_order(elsewhere: LoopThread) -> None:
+async def test_frames_between_threads_arrive_in_order(elsewhere: LoopThread) -> None:
     """Goal: handlers run in their own loop's thread, and order survives the crossing, both ways."""
     here, there = Peer(), Peer()
     threads: set[int] = set()
@@ -74,7 +74,7 @@ async def test_frames_cross_threads_in_order(elsewhere: LoopThread) -> None:
     assert here.closed == there.closed == [None]
 
 
-async def test_a_loop_that_ends_without_closing_is_a_lost_connection(elsewhere: LoopThread) -> None:
+async def test_stopping_the_peer_event_loop_closes_the_connection_as_lost(elsewhere: LoopThread) -> None:
     here, there = Peer(), Peer()
     transport = LocalTransport()
     server = await listen_elsewhere(elsewhere, transport, there)
@@ -91,7 +91,7 @@ async def test_a_loop_that_ends_without_closing_is_a_lost_connection(elsewhere: 
     await transport.close()
 
 
-async def test_a_loop_that_hangs_does_not_answer(elsewhere: LoopThread) -> None:
+async def test_connect_times_out_when_the_peer_event_loop_hangs(elsewhere: LoopThread) -> None:
     transport = LocalTransport()
     there = Peer()
     server = await listen_elsewhere(elsewhere, transport, there)
@@ -105,7 +105,7 @@ async def test_a_loop_that_hangs_does_not_answer(elsewhere: LoopThread) -> None:
     await transport.close()
 
 
-async def test_registries_are_separate_networks() -> None:
+async def test_transports_with_different_registries_cannot_reach_each_other() -> None:
     peer = Peer()
     one, two = LocalTransport(), LocalTransport()
     await one.listen(ADDRESS, peer.accept, peer.handle)

@@ -18,8 +18,13 @@ import pytest
 from copycat.errors import ConfigurationError, HandshakeError, TransportError
 from copycat.io.transport import Connection, DialError, NettyTransport, Server, TcpTransport
 from copycat.io.transport.connection import READ_BYTES
-from copycat.io.transport.frame import ACCEPTED, HEADER, MAX_GREETING, PREAMBLE, encode_frame
-from copycat.io.transport.tcp import KEEPALIVE_IDLE_S, UNACKNOWLEDGED_MS, _set_options, connections_within
+from copycat.io.transport.frame import HANDSHAKE_ACCEPTED, HANDSHAKE_BYTES_MAX, HEADER, PREAMBLE, encode_frame
+from copycat.io.transport.tcp import (
+    KEEPALIVE_IDLE_S,
+    TCP_USER_TIMEOUT_MS,
+    _set_socket_options,
+    cap_connections_to_descriptors,
+)
 from copycat.util.address import Address
 from copycat.util.loop_thread import LoopThread
 from tests.io.transport.support import Peer, wait_until
@@ -74,12 +79,12 @@ async def listen_raw(answer: bytes, *, close: bool = False) -> tuple[asyncio.Ser
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "speaks TLS"),
         (b"\xde\xad\xbe\xef" * 10, "does not speak Copycat"),
         (b"CPYCAT\x00\x09" + encode_frame(b"hello"), "speaks version 9 of the wire format; this side speaks 1"),
-        (PREAMBLE + HEADER.pack(MAX_GREETING + 1, 0), "sent a frame of 65537 bytes; the limit is 65536"),
+        (PREAMBLE + HEADER.pack(HANDSHAKE_BYTES_MAX + 1, 0), "sent a frame of 65537 bytes; the limit is 65536"),
         (PREAMBLE + encode_frame(b"hello") + HEADER.pack(1_000_001, 0), "the limit is 1000000"),
         (PREAMBLE + encode_frame(b"hello") + encode_frame(b"flip")[:-1] + b"P", "checksum does not match"),
     ],
 )
-async def test_a_stranger_is_dropped_counted_and_logged_once(
+async def test_foreign_protocol_client_is_dropped_counted_and_logged_once(
     transport: TcpTransport, caplog: pytest.LogCaptureFixture, data: bytes, reason: str
 ) -> None:
     here, there = Peer(), Peer()
@@ -96,14 +101,14 @@ async def test_a_stranger_is_dropped_counted_and_logged_once(
     await wait_until(lambda: there.frames == [b"unharmed"])
 
 
-async def test_another_version_is_told_ours(transport: TcpTransport) -> None:
+async def test_peer_with_another_protocol_version_receives_our_preamble(transport: TcpTransport) -> None:
     there = Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
     assert await speak(server, b"CPYCAT\x00\x09") == PREAMBLE
     assert await speak(server, b"GET / HTTP/1.1\r\n\r\n") == b""
 
 
-async def test_a_truncated_frame_is_an_error_at_the_end(transport: TcpTransport) -> None:
+async def test_eof_in_the_middle_of_a_frame_is_reported_as_an_error(transport: TcpTransport) -> None:
     there = Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
     await speak(
@@ -125,7 +130,9 @@ async def test_a_truncated_frame_is_an_error_at_the_end(transport: TcpTransport)
         (PREAMBLE + HEADER.pack(5, 1) + b"hello", "sent a frame of 5 bytes whose checksum does not match"),
     ],
 )
-async def test_a_dialler_learns_what_answered(transport: TcpTransport, answer: bytes, reason: str) -> None:
+async def test_dial_error_describes_an_unexpected_server_response(
+    transport: TcpTransport, answer: bytes, reason: str
+) -> None:
     server, address = await listen_raw(answer)
     with pytest.raises(DialError) as caught:
         await transport.connect(address, b"a", Peer().handle)
@@ -134,7 +141,7 @@ async def test_a_dialler_learns_what_answered(transport: TcpTransport, answer: b
     server.close()
 
 
-async def test_a_listener_that_hangs_up(transport: TcpTransport) -> None:
+async def test_connect_fails_if_the_server_closes_during_the_handshake(transport: TcpTransport) -> None:
     server, address = await listen_raw(b"", close=True)
     with pytest.raises(DialError) as caught:
         await transport.connect(address, b"a", Peer().handle)
@@ -142,7 +149,7 @@ async def test_a_listener_that_hangs_up(transport: TcpTransport) -> None:
     server.close()
 
 
-async def test_a_listener_that_says_nothing(transport: TcpTransport) -> None:
+async def test_connect_times_out_if_the_server_stays_silent(transport: TcpTransport) -> None:
     server, address = await listen_raw(b"")
     with pytest.raises(DialError) as caught:
         await transport.connect(address, b"a", Peer().handle, timeout=0.05)
@@ -151,7 +158,9 @@ async def test_a_listener_that_says_nothing(transport: TcpTransport) -> None:
     server.close()
 
 
-async def test_a_name_that_does_not_exist(transport: TcpTransport, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresolvable_host_name_is_reported_as_name_not_found(
+    transport: TcpTransport, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -164,7 +173,9 @@ async def test_a_name_that_does_not_exist(transport: TcpTransport, monkeypatch: 
         await TcpTransport(insecure=True).listen(Address("nowhere.invalid", 1), Peer().accept, Peer().handle)
 
 
-async def test_every_address_of_a_name_is_tried(transport: TcpTransport, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connect_tries_every_resolved_address_of_a_host(
+    transport: TcpTransport, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Goal: a name whose first address refuses is reached at its second; both refusing counts as refused."""
     there = Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
@@ -210,7 +221,9 @@ async def test_an_open_connection_outlives_the_handshake_deadline(monkeypatch: p
     await transport.close()
 
 
-async def test_beyond_loopback_needs_tls_or_a_word(transport: TcpTransport, caplog: pytest.LogCaptureFixture) -> None:
+async def test_listening_beyond_loopback_requires_tls_or_insecure_flag(
+    transport: TcpTransport, caplog: pytest.LogCaptureFixture
+) -> None:
     peer = Peer()
     with pytest.raises(ConfigurationError, match="without TLS") as caught:
         await transport.listen(SEEMS_REACHABLE, peer.accept, peer.handle)
@@ -225,7 +238,7 @@ async def test_beyond_loopback_needs_tls_or_a_word(transport: TcpTransport, capl
     await open_to_all.close()
 
 
-async def test_two_colons_mean_every_address_of_both_sorts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ipv6_wildcard_address_listens_on_both_ipv4_and_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[Any] = []
 
     async def create_server(_make: object, hosts: list[str], port: int, **_: object) -> NoReturn:
@@ -238,7 +251,7 @@ async def test_two_colons_mean_every_address_of_both_sorts(monkeypatch: pytest.M
     assert asked == [(["::", "0.0.0.0"], 5001)]
 
 
-async def test_a_port_held_by_a_stranger(transport: TcpTransport) -> None:
+async def test_listen_on_a_port_used_by_another_process_raises_configuration_error(transport: TcpTransport) -> None:
     with socket.create_server(("127.0.0.1", 0)) as sock:
         address = Address("127.0.0.1", sock.getsockname()[1])
         with pytest.raises(ConfigurationError, match="it is in use; stop the process") as caught:
@@ -254,7 +267,7 @@ async def test_a_port_held_by_a_stranger(transport: TcpTransport) -> None:
     ],
     ids=["with a number", "without"],
 )
-async def test_an_address_of_another_machine(
+async def test_listen_on_a_non_local_address_raises_configuration_error(
     transport: TcpTransport, monkeypatch: pytest.MonkeyPatch, error: OSError
 ) -> None:
     async def fail(*_: object, **__: object) -> None:
@@ -265,9 +278,7 @@ async def test_an_address_of_another_machine(
         await transport.listen(ANY, Peer().accept, Peer().handle)
 
 
-async def test_a_dial_that_fails_is_told_in_the_systems_words(
-    transport: TcpTransport, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_dial_error_uses_the_os_error_message(transport: TcpTransport, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: object, **__: object) -> None:
         raise OSError(errno.EHOSTUNREACH, "Connect call failed ('127.0.0.1', 1)")  # as asyncio does
 
@@ -278,9 +289,7 @@ async def test_a_dial_that_fails_is_told_in_the_systems_words(
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-async def test_a_program_that_keeps_all_its_threads_busy_is_cut_off_from_nobody(
-    transport: TcpTransport, host: str
-) -> None:
+async def test_transport_works_while_the_default_executor_is_saturated(transport: TcpTransport, host: str) -> None:
     loop, is_over, there = asyncio.get_running_loop(), threading.Event(), Peer()
     executor = ThreadPoolExecutor(1)
     loop.set_default_executor(executor)
@@ -299,7 +308,7 @@ async def test_a_program_that_keeps_all_its_threads_busy_is_cut_off_from_nobody(
 
 
 @pytest.mark.parametrize(("known", "idle"), [("TCP_KEEPIDLE", 4), ("TCP_KEEPALIVE", 16)], ids=["linux", "macos"])
-async def test_the_idle_time_before_keep_alives_is_set_by_the_name_the_system_has_for_it(
+async def test_keepalive_idle_time_uses_the_platform_specific_socket_option(
     monkeypatch: pytest.MonkeyPatch, known: str, idle: int
 ) -> None:
     class Socket:
@@ -314,11 +323,11 @@ async def test_the_idle_time_before_keep_alives_is_set_by_the_name_the_system_ha
         monkeypatch.delattr(socket, name, raising=False)
     monkeypatch.setattr(socket, known, idle, raising=False)
     sock = Socket()
-    _set_options(sock)  # type: ignore[arg-type]  # it only takes options
+    _set_socket_options(sock)  # type: ignore[arg-type]  # it only takes options
     assert sock.options[idle] == KEEPALIVE_IDLE_S
 
 
-async def test_connections_leave_room_for_files_and_both_sides_hear_why(
+async def test_open_file_limit_caps_connections_and_both_sides_report_the_reason(
     transport: TcpTransport, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     there, here = Peer(), Peer()
@@ -336,22 +345,22 @@ async def test_connections_leave_room_for_files_and_both_sides_hear_why(
     ("wanted", "openable", "granted"),
     [(10_000, 1024, 768), (500, 1024, 500), (10_000, 100, 50), (10_000, resource.RLIM_INFINITY, 10_000)],
 )
-async def test_how_many_connections_a_process_may_have(
+async def test_connection_limit_is_derived_from_the_open_file_limit(
     wanted: int, openable: int, granted: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (openable, openable))
 
-    assert connections_within(wanted) == granted
+    assert cap_connections_to_descriptors(wanted) == granted
 
 
-async def test_localhost_by_name(transport: TcpTransport) -> None:
+async def test_transport_listens_and_connects_using_the_name_localhost(transport: TcpTransport) -> None:
     there = Peer()
     server = await transport.listen(Address("localhost", 0), there.accept, there.handle)
     connection = await transport.connect(server.address, b"a", there.handle)
     assert connection.remote == f"localhost:{server.address.port}"
 
 
-async def test_sockets_are_tuned(transport: TcpTransport) -> None:
+async def test_sockets_have_nodelay_keepalive_and_user_timeout_set(transport: TcpTransport) -> None:
     there = Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
     connection = await transport.connect(server.address, b"a", there.handle)
@@ -360,10 +369,10 @@ async def test_sockets_are_tuned(transport: TcpTransport) -> None:
     assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
     assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == UNACKNOWLEDGED_MS == 30_000
+        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == TCP_USER_TIMEOUT_MS == 30_000
 
 
-async def test_a_reset_is_an_error(transport: TcpTransport) -> None:
+async def test_connection_reset_is_reported_as_transport_error(transport: TcpTransport) -> None:
     there = Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
     reader, writer = await asyncio.open_connection(server.address.host, server.address.port)
@@ -387,7 +396,7 @@ def contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
     return client, server
 
 
-async def test_tls_round_trip_with_certificates_on_both_sides() -> None:
+async def test_frames_round_trip_over_mutual_tls() -> None:
     client, server_context = contexts()
     transport = TcpTransport(ssl_context=client, server_ssl_context=server_context)
     here, there = Peer(), Peer()
@@ -415,7 +424,9 @@ async def test_tls_lets_a_server_listen_beyond_loopback(caplog: pytest.LogCaptur
 @pytest.mark.long
 @pytest.mark.parametrize("count", [1, 60], ids=["in one burst", "bit by bit"])
 @pytest.mark.parametrize("is_closed_first", [False, True], ids=["read on", "closed meanwhile"])
-async def test_what_waits_for_a_slow_reader_counts_under_tls_too_and_arrives(count: int, is_closed_first: bool) -> None:
+async def test_tls_connection_applies_back_pressure_and_delivers_buffered_frames(
+    count: int, is_closed_first: bool
+) -> None:
     client, server_context = contexts()
     transport = TcpTransport(ssl_context=client, server_ssl_context=server_context, max_frame=64 << 20)
     there, again = Peer(), list[Connection]()
@@ -443,7 +454,7 @@ async def test_what_waits_for_a_slow_reader_counts_under_tls_too_and_arrives(cou
     await transport.close()
 
 
-async def test_who_does_not_read_is_dropped_under_tls_too() -> None:
+async def test_tls_peer_that_never_reads_is_dropped() -> None:
     client, server_context = contexts()
     transport = TcpTransport(ssl_context=client, server_ssl_context=server_context, max_buffered=8 << 20)
     here, there = Peer(), Peer()
@@ -460,7 +471,7 @@ async def test_who_does_not_read_is_dropped_under_tls_too() -> None:
     await transport.close()
 
 
-async def test_a_caller_that_has_not_said_a_word_of_tls_holds_up_no_close(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_server_close_does_not_wait_for_a_client_that_never_starts_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     """From Python 3.12.1 on, and on uvloop, a listener's `wait_closed` waits for such callers."""
     _, server_context = contexts()
     transport = TcpTransport(server_ssl_context=server_context, handshake_timeout=NEVER)
@@ -478,7 +489,7 @@ async def test_a_caller_that_has_not_said_a_word_of_tls_holds_up_no_close(monkey
     writer.close()
 
 
-async def test_tls_refusals_have_words() -> None:
+async def test_failed_tls_connections_report_a_reason() -> None:
     client, server_context = contexts()
     transport = TcpTransport(ssl_context=client, server_ssl_context=server_context)
     server = await transport.listen(Address("localhost", 0), Peer().accept, Peer().handle)
@@ -513,7 +524,7 @@ async def test_tls_refusals_have_words() -> None:
     await transport.close()
 
 
-async def test_a_frame_split_by_the_network(transport: TcpTransport) -> None:
+async def test_frames_sent_byte_by_byte_are_reassembled(transport: TcpTransport) -> None:
     there = Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
     reader, writer = await asyncio.open_connection(server.address.host, server.address.port)
@@ -521,17 +532,17 @@ async def test_a_frame_split_by_the_network(transport: TcpTransport) -> None:
         writer.write(bytes([byte]))
         await asyncio.sleep(0)
     answer = await reader.readexactly(len(PREAMBLE) + HEADER.size + 1 + len(there.hello))
-    assert answer == PREAMBLE + encode_frame(ACCEPTED + there.hello)
+    assert answer == PREAMBLE + encode_frame(HANDSHAKE_ACCEPTED + there.hello)
     await wait_until(lambda: len(there.frames) == 2)
     assert there.frames == [b"one", b"two"]
     writer.close()
 
 
-async def test_netty_is_another_name_for_tcp() -> None:
+async def test_netty_transport_is_an_alias_of_tcp_transport() -> None:
     assert NettyTransport is TcpTransport
 
 
-async def test_callers_who_arrive_in_the_turn_in_which_the_listener_closes_are_not_left_hanging() -> None:
+async def test_connects_racing_with_server_close_do_not_hang() -> None:
     for turns in range(6):
         listener, dialler = TcpTransport(), TcpTransport()
         server = await listener.listen(ANY, Peer().accept, Peer().handle)
@@ -546,7 +557,7 @@ async def test_callers_who_arrive_in_the_turn_in_which_the_listener_closes_are_n
         await dialler.close()
 
 
-async def test_a_read_asks_for_no_more_than_is_at_hand(transport: TcpTransport) -> None:
+async def test_socket_read_size_is_capped_at_read_bytes_constant(transport: TcpTransport) -> None:
     """From 128 KiB on, memory would be mapped for each read, and asyncio asks for 256."""
     here, there = Peer(), Peer()
     server = await transport.listen(ANY, there.accept, there.handle)

@@ -15,10 +15,10 @@ import pytest
 from copycat.cli import authority
 from copycat.errors import AuthenticationError, ConfigurationError, CopycatError, HandshakeError
 from copycat.io.transport import DialError, Server, TcpTransport
-from copycat.io.transport.frame import ACCEPTED, MAX_GREETING, PREAMBLE, encode_frame
-from copycat.io.transport.tcp import PLACES_FOR_MEMBERS
-from copycat.io.transport.tls import STEPS_MAX, Turnstile
-from copycat.io.transport.transport import Role, uri_of
+from copycat.io.transport.frame import HANDSHAKE_ACCEPTED, HANDSHAKE_BYTES_MAX, PREAMBLE, encode_frame
+from copycat.io.transport.tcp import CONNECTIONS_RESERVED_FOR_MEMBERS
+from copycat.io.transport.tls import HANDSHAKE_STEPS_PER_ITERATION_MAX, HandshakeLimiter
+from copycat.io.transport.transport import Role, principal_uri
 from copycat.util.address import Address
 from copycat.util.loop_thread import new_event_loop
 from tests.certificates import Certificates
@@ -65,7 +65,7 @@ async def refusal(server: Server, **options: Any) -> CopycatError:
         await transport.close()
 
 
-def test_both_sides_learn_whom_the_certificate_of_the_other_names(run: Run, certificates: Certificates) -> None:
+def test_both_sides_learn_the_principal_from_the_peer_certificate(run: Run, certificates: Certificates) -> None:
     async def test() -> None:
         here, there = Peer(), Peer()
         async with listening(there, tls=certificates.member("a")) as server:
@@ -91,7 +91,7 @@ def test_both_sides_learn_whom_the_certificate_of_the_other_names(run: Run, cert
     ],
     ids=["no certificate", "expired", "of another CA"],
 )
-def test_a_caller_with_a_wrong_certificate_is_told_why_at_once(
+def test_client_with_an_invalid_certificate_is_refused_with_the_reason(
     run: Run,
     certificates: Certificates,
     tmp_path: Path,
@@ -114,7 +114,7 @@ def test_a_caller_with_a_wrong_certificate_is_told_why_at_once(
     run(test())
 
 
-def test_a_caller_without_tls_is_told_in_its_own_way(run: Run, certificates: Certificates) -> None:
+def test_plaintext_client_gets_authentication_error_from_a_tls_server(run: Run, certificates: Certificates) -> None:
     async def test() -> None:
         there = Peer()
         async with listening(there, tls=certificates.member("a")) as server:
@@ -126,7 +126,7 @@ def test_a_caller_without_tls_is_told_in_its_own_way(run: Run, certificates: Cer
     run(test())
 
 
-def test_who_listens_without_a_members_certificate_is_told_nothing(
+def test_client_sends_no_frames_to_a_server_without_a_member_certificate(
     run: Run, certificates: Certificates, tmp_path: Path
 ) -> None:
     """A user, who may not serve, and a member of another cluster."""
@@ -149,12 +149,12 @@ def test_who_listens_without_a_members_certificate_is_told_nothing(
     run(test())
 
 
-def test_a_user_who_could_serve_is_no_member_all_the_same(
+def test_server_presenting_a_user_certificate_is_rejected(
     run: Run, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another CA may allow every certificate everything: then the name in it decides."""
     orders = certificates.user("orders")
-    monkeypatch.setattr(authority, "uri_of", lambda _role, name: uri_of(Role.USER, name))
+    monkeypatch.setattr(authority, "principal_uri", lambda _role, name: principal_uri(Role.USER, name))
     serves = certificates.member("mallory")
 
     async def test() -> None:
@@ -168,7 +168,7 @@ def test_a_user_who_could_serve_is_no_member_all_the_same(
     run(test())
 
 
-def test_a_listener_without_tls_is_not_spoken_to(run: Run, certificates: Certificates) -> None:
+def test_tls_client_does_not_fall_back_to_a_plaintext_server(run: Run, certificates: Certificates) -> None:
     file = certificates.user("orders")
 
     async def test() -> None:
@@ -183,7 +183,7 @@ def test_a_listener_without_tls_is_not_spoken_to(run: Run, certificates: Certifi
 
 
 @pytest.mark.long
-def test_a_dial_that_is_given_up_at_any_moment_leaves_nothing_behind(run: Run, certificates: Certificates) -> None:
+def test_cancelled_tls_connect_leaves_no_unhandled_exceptions(run: Run, certificates: Certificates) -> None:
     file = certificates.member("a")
 
     async def test() -> None:
@@ -206,7 +206,7 @@ def test_a_dial_that_is_given_up_at_any_moment_leaves_nothing_behind(run: Run, c
     run(test())
 
 
-def test_while_tls_is_optional_both_get_in_and_those_without_are_counted(run: Run, certificates: Certificates) -> None:
+def test_optional_tls_accepts_plaintext_connections_and_counts_them(run: Run, certificates: Certificates) -> None:
     a, b = certificates.member("a"), certificates.member("b")
 
     async def test() -> None:
@@ -243,7 +243,7 @@ def test_while_tls_is_optional_both_get_in_and_those_without_are_counted(run: Ru
         (b"\x17\x03\x03\x00\x05hello", b""),
         (PREAMBLE[:4], b""),
         (PREAMBLE + encode_frame(b"hello") + encode_frame(b"frame"), PREAMBLE),
-        (PREAMBLE + (MAX_GREETING + 1).to_bytes(4) + bytes(MAX_GREETING), b""),
+        (PREAMBLE + (HANDSHAKE_BYTES_MAX + 1).to_bytes(4) + bytes(HANDSHAKE_BYTES_MAX), b""),
     ],
     ids=[
         "silence",
@@ -257,7 +257,7 @@ def test_while_tls_is_optional_both_get_in_and_those_without_are_counted(run: Ru
         "an oversized hello",
     ],
 )
-def test_who_never_greets_costs_a_place_until_the_deadline(
+def test_client_that_never_completes_the_handshake_is_dropped(
     run: Run, certificates: Certificates, words: bytes, answer: bytes
 ) -> None:
     async def test() -> None:
@@ -286,7 +286,7 @@ def test_an_oversized_hello_over_tls_is_refused(run: Run, certificates: Certific
             _, writer = await asyncio.open_connection(
                 server.address.host, server.address.port, ssl=certificates.context(certificates.user("orders"))
             )
-            writer.write(PREAMBLE + (MAX_GREETING + 1).to_bytes(4) + bytes(4))
+            writer.write(PREAMBLE + (HANDSHAKE_BYTES_MAX + 1).to_bytes(4) + bytes(4))
             await wait_until(lambda: server.statistics().protocol_errors == 1)
             assert there.hellos == []
             writer.close()
@@ -294,7 +294,7 @@ def test_an_oversized_hello_over_tls_is_refused(run: Run, certificates: Certific
     run(test())
 
 
-def test_a_handshake_that_arrives_byte_by_byte(run: Run, certificates: Certificates) -> None:
+def test_tls_handshake_succeeds_when_sent_byte_by_byte(run: Run, certificates: Certificates) -> None:
     """However the network cuts it, it is the same."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = certificates.context(certificates.user("orders")).wrap_bio(incoming, outgoing)
@@ -319,13 +319,13 @@ def test_a_handshake_that_arrives_byte_by_byte(run: Run, certificates: Certifica
             tls.write(PREAMBLE + encode_frame(b"hello"))
             await say()
             incoming.write(await reader.read(100_000))
-            assert tls.read(1000) == PREAMBLE + encode_frame(ACCEPTED + there.hello)
+            assert tls.read(1000) == PREAMBLE + encode_frame(HANDSHAKE_ACCEPTED + there.hello)
             writer.close()
 
     run(test())
 
 
-def test_callers_that_say_nothing_take_no_place_from_a_member(run: Run, certificates: Certificates) -> None:
+def test_silent_clients_cannot_lock_out_a_member(run: Run, certificates: Certificates) -> None:
     member, user = certificates.member("b"), certificates.user("orders")
 
     async def test() -> None:
@@ -333,9 +333,9 @@ def test_callers_that_say_nothing_take_no_place_from_a_member(run: Run, certific
         async with listening(there, tls=certificates.member("a"), max_connections=limit) as server:
             silent = [
                 await asyncio.open_connection(server.address.host, server.address.port)
-                for _ in range(limit + PLACES_FOR_MEMBERS)
+                for _ in range(limit + CONNECTIONS_RESERVED_FOR_MEMBERS)
             ]
-            await wait_until(lambda: len(server._group.connections) == limit + PLACES_FOR_MEMBERS)  # type: ignore[attr-defined]  # nothing else counts them
+            await wait_until(lambda: len(server._group.connections) == limit + CONNECTIONS_RESERVED_FOR_MEMBERS)  # type: ignore[attr-defined]  # nothing else counts them
             reader, writer = await asyncio.open_connection(server.address.host, server.address.port)
             assert await reader.read() == b""
             for _, each in [(reader, writer), *silent[limit:]]:
@@ -354,34 +354,46 @@ def test_callers_that_say_nothing_take_no_place_from_a_member(run: Run, certific
     run(test())
 
 
-def test_so_many_steps_of_handshakes_are_computed_in_a_turn_of_the_loop(run: Run) -> None:
+def test_tls_handshake_steps_are_limited_per_loop_iteration(run: Run) -> None:
     async def test() -> None:
-        turnstile, passed = Turnstile(), []
-        for number in range(2 * STEPS_MAX + 1):
-            assert turnstile.let_through(lambda number=number: passed.append(number)) is (number < STEPS_MAX)
+        turnstile, passed = HandshakeLimiter(), []
+        for number in range(2 * HANDSHAKE_STEPS_PER_ITERATION_MAX + 1):
+            assert turnstile.run_or_defer(lambda number=number: passed.append(number)) is (
+                number < HANDSHAKE_STEPS_PER_ITERATION_MAX
+            )
         counts = [len(passed)]
         for _ in range(3):
             await asyncio.sleep(0)
             counts.append(len(passed))
-        assert passed == list(range(2 * STEPS_MAX + 1))
-        assert counts == [STEPS_MAX, 2 * STEPS_MAX, 2 * STEPS_MAX + 1, 2 * STEPS_MAX + 1]
+        assert passed == list(range(2 * HANDSHAKE_STEPS_PER_ITERATION_MAX + 1))
+        assert counts == [
+            HANDSHAKE_STEPS_PER_ITERATION_MAX,
+            2 * HANDSHAKE_STEPS_PER_ITERATION_MAX,
+            2 * HANDSHAKE_STEPS_PER_ITERATION_MAX + 1,
+            2 * HANDSHAKE_STEPS_PER_ITERATION_MAX + 1,
+        ]
 
     run(test())
 
 
 @pytest.mark.long
-def test_more_callers_at_once_than_a_turn_has_steps_for_all_get_in(run: Run, certificates: Certificates) -> None:
+def test_all_clients_connect_when_handshakes_exceed_the_per_iteration_limit(
+    run: Run, certificates: Certificates
+) -> None:
     async def test() -> None:
         there, transport = Peer(), TcpTransport(tls=certificates.user("orders"))
         async with listening(there, tls=certificates.member("a")) as server:
-            dials = (transport.connect(server.address, b"%d" % each, there.handle) for each in range(5 * STEPS_MAX))
-            assert len(await asyncio.gather(*dials)) == 5 * STEPS_MAX
+            dials = (
+                transport.connect(server.address, b"%d" % each, there.handle)
+                for each in range(5 * HANDSHAKE_STEPS_PER_ITERATION_MAX)
+            )
+            assert len(await asyncio.gather(*dials)) == 5 * HANDSHAKE_STEPS_PER_ITERATION_MAX
             await transport.close()
 
     run(test())
 
 
-def test_a_new_file_counts_for_new_connections_and_standing_ones_stay(run: Run, certificates: Certificates) -> None:
+def test_renewed_certificate_applies_only_to_new_connections(run: Run, certificates: Certificates) -> None:
     async def test() -> None:
         there, file = Peer(), certificates.member("a")
         listener, dialler = TcpTransport(tls=file), TcpTransport(tls=certificates.user("orders"))
@@ -389,7 +401,7 @@ def test_a_new_file_counts_for_new_connections_and_standing_ones_stay(run: Run, 
         standing = await dialler.connect(server.address, b"hello", there.handle)
         certificates.member("a")
         assert listener.credentials is not None
-        listener.credentials.look()
+        listener.credentials.reload_if_changed()
         renewed = await dialler.connect(server.address, b"hello", there.handle)
         assert standing.principal != renewed.principal
         standing.send(b"still here")
@@ -401,7 +413,7 @@ def test_a_new_file_counts_for_new_connections_and_standing_ones_stay(run: Run, 
 
 
 @pytest.mark.long
-def test_another_ca_is_brought_in_without_a_moment_in_which_somebody_is_refused(
+def test_ca_rotation_completes_without_refusing_any_connection(
     run: Run, certificates: Certificates, tmp_path: Path
 ) -> None:
     """Trust both everywhere, then show new certificates, then trust the new CA only."""
@@ -424,7 +436,7 @@ def test_another_ca_is_brought_in_without_a_moment_in_which_somebody_is_refused(
             for name, role, transport in (("a", Role.MEMBER, listener), ("orders", Role.USER, dialler)):
                 write(issuer, name, role, *also)
                 assert transport.credentials is not None
-                transport.credentials.look()
+                transport.credentials.reload_if_changed()
                 connection = await dialler.connect(server.address, b"hello", there.handle)
                 connection.close()
         assert isinstance(await refusal(server, tls=old.context(old.user("late"))), AuthenticationError)
@@ -434,7 +446,7 @@ def test_another_ca_is_brought_in_without_a_moment_in_which_somebody_is_refused(
     run(test())
 
 
-def test_contexts_of_a_programs_own_name_nobody(run: Run, certificates: Certificates) -> None:
+def test_user_supplied_ssl_contexts_give_connections_no_principal(run: Run, certificates: Certificates) -> None:
     """Whatever is in their certificates: they keep the rules they had."""
     file = certificates.member("a")
     listening_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -453,7 +465,7 @@ def test_contexts_of_a_programs_own_name_nobody(run: Run, certificates: Certific
     run(test())
 
 
-def test_nothing_secret_is_logged(
+def test_tls_secrets_are_never_logged(
     run: Run, certificates: Certificates, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -471,7 +483,7 @@ def test_nothing_secret_is_logged(
             await refusal(server, tls=certificates.context())
             file.write_text(key)
             assert transport.credentials is not None
-            transport.credentials.look()
+            transport.credentials.reload_if_changed()
             await transport.close()
 
     run(test())
@@ -485,12 +497,12 @@ def test_nothing_secret_is_logged(
     [{"tls_optional": True}, {"tls": "a.pem", "ssl_context": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}],
     ids=["optional without tls", "both kinds"],
 )
-def test_options_that_do_not_go_together(options: dict[str, Any]) -> None:
+def test_conflicting_tls_options_raise_configuration_error(options: dict[str, Any]) -> None:
     with pytest.raises(ConfigurationError, match="tls="):
         TcpTransport(**options)
 
 
-def test_a_context_for_clients_cannot_listen(run: Run, certificates: Certificates) -> None:
+def test_listening_with_a_client_ssl_context_raises_configuration_error(run: Run, certificates: Certificates) -> None:
     async def test() -> None:
         transport = TcpTransport(tls=certificates.context(certificates.member("a")))
         with pytest.raises(ConfigurationError, match="tls= is a context for clients, and a member listens, too"):

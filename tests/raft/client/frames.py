@@ -6,13 +6,13 @@ An operation here is a word: `operation("a")` are its bytes, and `read` gives th
 from typing import Any
 
 from copycat.raft.client.in_flight import encode_operation
-from copycat.raft.protocol.entries import End
+from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.wire import (
     HEADER_ANSWER,
     HEADER_BATCH,
     HEADER_ENDED,
     HEADER_KEEP_ALIVE,
-    HEADER_KEPT,
+    HEADER_KEEP_ALIVE_ACK,
     HEADER_QUERY,
     HEADER_QUERY_REFUSED,
     HEADER_REGISTER,
@@ -21,8 +21,8 @@ from copycat.raft.protocol.wire import (
     HEADER_REJECTED,
     HEADER_RESULTS,
     HEADER_UNREGISTER,
-    KEPT_ALIVE,
-    KEPT_SESSION,
+    KEEP_ALIVE_ACK_ENTRY,
+    KEEP_ALIVE_ENTRY,
     Reason,
     Tag,
     decode_operations,
@@ -64,7 +64,7 @@ def read(frame: bytes) -> tuple[Any, ...]:
             return tag.name, first, ack, said
         case Tag.KEEP_ALIVE:
             assert HEADER_KEEP_ALIVE.unpack_from(frame)[1] == 1
-            session, secret, ack, _, _ = KEPT_ALIVE.unpack_from(frame, HEADER_KEEP_ALIVE.size)
+            session, secret, ack, _, _ = KEEP_ALIVE_ENTRY.unpack_from(frame, HEADER_KEEP_ALIVE.size)
             assert secret == SECRET
             return tag.name, session, ack
         case Tag.UNREGISTER:
@@ -114,11 +114,11 @@ def rejected(sequence: int, reason: int, detail: str = "", session: int = 7) -> 
 
 
 def kept(*sessions: int) -> bytes:
-    packed = [KEPT_SESSION.pack(session, NEWEST) for session in sessions]
-    return HEADER_KEPT.pack(Tag.KEPT, len(packed)) + b"".join(packed)
+    packed = [KEEP_ALIVE_ACK_ENTRY.pack(session, NEWEST) for session in sessions]
+    return HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, len(packed)) + b"".join(packed)
 
 
-def ended(why: int = End.EXPIRED, session: int = 7) -> bytes:
+def ended(why: int = SessionEndReason.EXPIRED, session: int = 7) -> bytes:
     return HEADER_ENDED.pack(Tag.ENDED, session, why)
 
 

@@ -7,7 +7,7 @@ query's is how many commands had been executed where it was answered.
 from dataclasses import dataclass, field
 
 from copycat.errors import Outcome
-from copycat.raft.protocol.entries import End
+from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.operations import ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
@@ -15,7 +15,7 @@ from copycat.raft.protocol.wire import (
     HEADER_QUERY,
     HEADER_REGISTER,
     HEADER_UNREGISTER,
-    KEPT_ALIVE,
+    KEEP_ALIVE_ENTRY,
     Reason,
     Tag,
 )
@@ -72,7 +72,7 @@ class Model:
     def notice(self) -> bytes:
         return leader(self.leader, self.term, self.members)
 
-    def end(self, session: int, why: End = End.EXPIRED) -> bytes:
+    def end(self, session: int, why: SessionEndReason = SessionEndReason.EXPIRED) -> bytes:
         """End a session; returns what its client is told."""
         self.sessions.pop(session, None)
         self.index += 1
@@ -84,11 +84,11 @@ class Model:
             case Tag.REGISTER:
                 return self._register(frame, origin)
             case Tag.KEEP_ALIVE:
-                said = KEPT_ALIVE.iter_unpack(frame[HEADER_KEEP_ALIVE.size :])
+                said = KEEP_ALIVE_ENTRY.iter_unpack(frame[HEADER_KEEP_ALIVE.size :])
                 return [self._keep_alive(session, origin) for session, *_ in said]
             case Tag.UNREGISTER:
                 session = HEADER_UNREGISTER.unpack(frame)[1]
-                return [self.end(session, End.UNREGISTERED)]
+                return [self.end(session, SessionEndReason.UNREGISTERED)]
             case Tag.BATCH:
                 return self._batch(frame, origin)
             case Tag.QUERY:
@@ -97,7 +97,7 @@ class Model:
 
     def _keep_alive(self, session: int, origin: object) -> bytes:
         if session not in self.sessions:
-            return ended(End.UNKNOWN, session)
+            return ended(SessionEndReason.UNKNOWN, session)
         self.sessions[session].origin = origin
         self.sessions[session].is_kept = True
         return kept(session)
@@ -122,7 +122,7 @@ class Model:
         _, session_id, first, *_ = HEADER_BATCH.unpack_from(frame)
         session = self.sessions.get(session_id)
         if session is None:
-            return [ended(End.UNKNOWN, session_id)]
+            return [ended(SessionEndReason.UNKNOWN, session_id)]
         if session.origin != origin:
             return []  # no longer this connection's session
         expected = session.sequence + 1

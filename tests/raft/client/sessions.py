@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-from copycat.raft.client.in_flight import Resolved, SessionBegun, SessionReport
+from copycat.raft.client.in_flight import ResultsReady, SessionReport, SessionStarted
 from copycat.raft.client.session import ClientSession
 from copycat.raft.protocol.operations import ConsistencyLevel
 from tests.raft.client.frames import operation, read_all, registered
@@ -20,10 +20,10 @@ class Client:
 
     def call(self, *said: str) -> None:
         for word in said:
-            self.session.command(operation(word), word)
+            self.session.add_command(operation(word), word)
 
     def ask(self, word: str, level: ConsistencyLevel = SERIALIZABLE) -> None:
-        self.session.query(operation(word), word, level)
+        self.session.add_query(operation(word), word, level)
 
     def hear(self, *frames: bytes) -> list[SessionReport]:
         return [unplaced(outcome) for frame in frames for outcome in self.session.receive(frame, self.now)]
@@ -41,12 +41,12 @@ class Client:
         return self.session.is_bound
 
     def is_waiting(self) -> bool:
-        return self.session.is_waiting
+        return self.session.is_awaiting_response
 
     def wait_for_retry(self) -> None:
         """Let as much time pass as the client means to wait."""
-        assert self.now < self.session.due < self.now + 1
-        self.now = self.session.due
+        assert self.now < self.session.next_send_at < self.now + 1
+        self.now = self.session.next_send_at
 
     def nonce(self) -> bytes:
         """That of the registration it sends now."""
@@ -56,15 +56,15 @@ class Client:
         return nonce
 
     def register(self, session: int = 7) -> None:
-        assert self.hear(registered(self.nonce(), session)) == [SessionBegun()]
+        assert self.hear(registered(self.nonce(), session)) == [SessionStarted()]
 
 
 def unplaced(report: SessionReport) -> SessionReport:
     """Without the log index of results, which has a test of its own."""
-    if isinstance(report, Resolved):
+    if isinstance(report, ResultsReady):
         report.index = 0
     return report
 
 
-def resolved(*tokens: str, values: list[Any] | None = None) -> Resolved:
-    return Resolved([*tokens], values if values is not None else [token.upper() for token in tokens], True)
+def resolved(*tokens: str, values: list[Any] | None = None) -> ResultsReady:
+    return ResultsReady([*tokens], values if values is not None else [token.upper() for token in tokens], True)

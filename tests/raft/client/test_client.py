@@ -35,7 +35,7 @@ from tests.raft.client.loops import Cluster, ask, now, say, turn, virtual
 
 
 @virtual
-async def test_a_client_is_opened_by_with_by_await_or_by_open_and_only_once() -> None:
+async def test_client_opens_only_once_via_async_with_await_or_open() -> None:
     async with Cluster() as cluster:
         async with cluster.new_client() as client:
             session = client.session_id
@@ -48,7 +48,7 @@ async def test_a_client_is_opened_by_with_by_await_or_by_open_and_only_once() ->
 
 
 @virtual
-async def test_two_that_open_it_at_once_get_the_same_session() -> None:
+async def test_concurrent_open_calls_share_one_session() -> None:
     async with Cluster() as cluster:
         client = cluster.new_client()
         await asyncio.gather(client.open(), client.open())
@@ -56,7 +56,7 @@ async def test_two_that_open_it_at_once_get_the_same_session() -> None:
 
 
 @virtual
-async def test_an_opening_that_is_cancelled_leaves_nothing_behind() -> None:
+async def test_cancelled_open_closes_the_client_and_its_connections() -> None:
     async with Cluster() as cluster:
         cluster.a.is_mute = True
         client = cluster.new_client()
@@ -71,7 +71,7 @@ async def test_an_opening_that_is_cancelled_leaves_nothing_behind() -> None:
 
 
 @virtual
-async def test_closing_what_was_never_opened_does_nothing_and_it_stays_closed() -> None:
+async def test_client_closed_before_opening_cannot_be_opened() -> None:
     client = RaftClient("a:1")
     await client.close()
     assert client.state is ClientState.CLOSED
@@ -80,7 +80,7 @@ async def test_closing_what_was_never_opened_does_nothing_and_it_stays_closed() 
 
 
 @virtual
-async def test_a_transport_that_was_given_stays_open() -> None:
+async def test_close_leaves_a_caller_supplied_transport_open() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         transport = client._given_transport
@@ -89,14 +89,14 @@ async def test_a_transport_that_was_given_stays_open() -> None:
         assert await say(again, "a")
 
 
-def test_repr_and_properties_before_it_is_open() -> None:
+def test_repr_and_properties_of_an_unopened_client() -> None:
     client = RaftClient("a:1")
     assert repr(client) == "<RaftClient CLOSED session=None leader=None>"
     assert (client.session_id, client.floor, client.leader, client.connected_to) == (0, 0, None, None)
 
 
 @virtual
-async def test_repr_and_properties_while_it_is_open() -> None:
+async def test_repr_and_properties_of_an_open_client() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         index = await say(client, "a")
@@ -126,12 +126,12 @@ async def test_repr_and_properties_while_it_is_open() -> None:
         ({"timeout": float("nan")}, "timeout is a positive number of seconds, not nan"),
     ],
 )
-def test_what_cannot_be_is_refused_when_it_is_made(arguments: dict[str, Any], message: str) -> None:
+def test_constructor_rejects_invalid_arguments(arguments: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
         RaftClient(**{"members": "a:1", **arguments})
 
 
-def test_what_can_be_is_taken() -> None:
+def test_constructor_and_builder_accept_valid_arguments() -> None:
     client = RaftClient([Member("a", "h", 1), "h:2"], session_timeout=1, timeout=None, recovery=Recovery("CLOSE"))
     assert [member.address for member in client.members] == ["h:1", "h:2"]
     assert RaftClient.builder("a:1").set(timeout=3).build().timeout == 3
@@ -141,14 +141,14 @@ CALLS: list[Callable[[RaftClient], Any]] = [lambda client: say(client, "a"), ask
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_an_operation_before_open_says_what_to_do(call: Callable[[RaftClient], Any]) -> None:
+def test_operation_before_open_raises_closed_error_with_a_hint(call: Callable[[RaftClient], Any]) -> None:
     with pytest.raises(ClosedError, match=r"^the client is not open: await its open\(\)$"):
         call(RaftClient("a:1"))
 
 
 @pytest.mark.parametrize("call", CALLS)
 @virtual
-async def test_an_operation_after_close_says_so(call: Callable[[RaftClient], Any]) -> None:
+async def test_operation_after_close_raises_closed_error(call: Callable[[RaftClient], Any]) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         await client.close()
@@ -176,7 +176,7 @@ def raised_in_a_thread(work: Callable[[], object]) -> BaseException:
 
 
 @virtual
-async def test_a_foreign_thread_is_refused_and_both_threads_are_named() -> None:
+async def test_call_from_another_thread_raises_thread_error_naming_both_threads() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         works: list[Callable[[], object]] = [
@@ -198,7 +198,7 @@ async def test_a_foreign_thread_is_refused_and_both_threads_are_named() -> None:
         assert list(cluster.model.executed) == ["b"]
 
 
-def test_another_loop_of_the_same_thread_is_refused() -> None:
+def test_call_from_another_event_loop_raises_thread_error() -> None:
     async def begin() -> None:
         client._start()
 
@@ -221,7 +221,7 @@ def test_another_loop_of_the_same_thread_is_refused() -> None:
 
 
 @virtual
-async def test_a_forked_child_is_refused_and_told_to_open_another() -> None:
+async def test_client_cannot_be_used_in_a_forked_child() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         parent = os.getpid()
@@ -266,7 +266,7 @@ def nested(depth: int) -> Any:
     ],
 )
 @virtual
-async def test_arguments_that_cannot_be_sent_raise_at_the_call_and_send_nothing(
+async def test_unsendable_arguments_raise_immediately_and_send_nothing(
     call: str, argument: Any, error: type[CopycatError], message: str
 ) -> None:
     async with Cluster() as cluster:
@@ -280,14 +280,14 @@ async def test_arguments_that_cannot_be_sent_raise_at_the_call_and_send_nothing(
         assert list(cluster.model.executed) == ["b"]
 
 
-def test_what_servers_take_is_sent() -> None:
+def test_arguments_within_the_depth_limit_round_trip() -> None:
     for arguments in ([nested(DEPTH_MAX)], [[["x"]] * 100, {"x": [b"\x91" * 100]}], [b"\x91" * 100]):
         data = encode_operation(0, 0, 1, arguments, "put")
         assert decode_operations(join_operations([data])) == [[0, 0, 1, *arguments]]
 
 
 @virtual
-async def test_arguments_nested_without_end_raise_at_the_call() -> None:
+async def test_self_referential_arguments_raise_serialization_error() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         endless: list[Any] = []
@@ -317,7 +317,7 @@ class Stale(Query[int], id=3):
 
 
 @virtual
-async def test_a_mistaken_operation_is_refused_at_the_call() -> None:
+async def test_submit_rejects_invalid_operations_immediately() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         wrong: Any
@@ -332,7 +332,7 @@ async def test_a_mistaken_operation_is_refused_at_the_call() -> None:
 
 
 @virtual
-async def test_the_level_of_a_query_is_the_calls_or_that_of_its_class() -> None:
+async def test_query_consistency_defaults_to_its_class_and_can_be_overridden_per_call() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
@@ -348,7 +348,7 @@ async def test_the_level_of_a_query_is_the_calls_or_that_of_its_class() -> None:
 
 
 @virtual
-async def test_a_result_that_is_not_of_the_promised_type_names_the_operation() -> None:
+async def test_result_of_wrong_type_raises_decode_error_naming_the_operation() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         with pytest.raises(DecodeError, match="the state machine: the result of Balance is no int: "):
@@ -359,7 +359,7 @@ async def test_a_result_that_is_not_of_the_promised_type_names_the_operation() -
 
 
 @virtual
-async def test_opening_and_status_take_no_longer_than_they_are_told() -> None:
+async def test_open_and_status_respect_their_timeouts() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         for host in cluster.hosts.values():
@@ -377,7 +377,7 @@ async def test_opening_and_status_take_no_longer_than_they_are_told() -> None:
 
 
 @virtual
-async def test_callbacks_under_way_are_cancelled_while_what_they_use_is_open(
+async def test_close_cancels_running_callbacks_while_the_client_is_still_usable(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with Cluster() as cluster:
@@ -400,7 +400,7 @@ async def test_callbacks_under_way_are_cancelled_while_what_they_use_is_open(
 
 
 @virtual
-async def test_callbacks_that_hear_of_the_end_may_find_the_client_closed(caplog: pytest.LogCaptureFixture) -> None:
+async def test_closed_state_callback_that_uses_the_client_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         heard: list[ClientState] = []
@@ -416,7 +416,7 @@ async def test_callbacks_that_hear_of_the_end_may_find_the_client_closed(caplog:
 
 
 @virtual
-async def test_a_callback_that_does_not_end_keeps_nobody_from_closing(caplog: pytest.LogCaptureFixture) -> None:
+async def test_callback_that_ignores_cancellation_does_not_block_close(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
 
@@ -437,7 +437,7 @@ async def test_a_callback_that_does_not_end_keeps_nobody_from_closing(caplog: py
 
 @pytest.mark.parametrize("times", [1, 2, 100])
 @virtual
-async def test_a_closing_that_is_cancelled_leaves_nothing_open(times: int) -> None:
+async def test_cancelled_close_still_closes_all_connections(times: int) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True

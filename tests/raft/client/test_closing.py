@@ -6,7 +6,7 @@ import pytest
 
 from copycat.errors import ClosedError
 from copycat.raft.client import session
-from copycat.raft.client.engine import CLOSE_SECONDS
+from copycat.raft.client.engine import CLOSE_TIMEOUT_SECONDS
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.wire import Tag
@@ -14,7 +14,7 @@ from tests.raft.client.loops import Cluster, now, reach, say, virtual
 
 
 @virtual
-async def test_more_commands_than_may_be_in_flight_are_sent_before_the_session_ends() -> None:
+async def test_close_sends_commands_queued_beyond_the_session_window() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         called = [say(client, str(number)) for number in range(SESSION_WINDOW + 10)]
@@ -25,7 +25,7 @@ async def test_more_commands_than_may_be_in_flight_are_sent_before_the_session_e
 
 
 @virtual
-async def test_a_backlog_is_sent_for_as_long_as_results_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_close_keeps_sending_the_backlog_while_results_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "SESSION_WINDOW", 1)
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=60)
@@ -40,7 +40,7 @@ async def test_a_backlog_is_sent_for_as_long_as_results_arrive(monkeypatch: pyte
 
 
 @virtual
-async def test_commands_that_are_called_while_the_client_reconnects_are_sent_before_the_session_ends() -> None:
+async def test_close_sends_commands_submitted_during_a_reconnect() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.hang_up()
@@ -53,7 +53,7 @@ async def test_commands_that_are_called_while_the_client_reconnects_are_sent_bef
 
 
 @virtual
-async def test_a_backlog_that_no_server_answers_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_close_abandons_the_backlog_if_no_server_responds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "SESSION_WINDOW", 1)
     async with Cluster() as cluster:
         client = await cluster.client()
@@ -63,13 +63,13 @@ async def test_a_backlog_that_no_server_answers_is_given_up(monkeypatch: pytest.
         started = now()
         await client.close()
 
-        assert now() - started < 1.1 * CLOSE_SECONDS
+        assert now() - started < 1.1 * CLOSE_TIMEOUT_SECONDS
         with pytest.raises(ClosedError, match="closed before it was sent"):
             await unsent
 
 
 @virtual
-async def test_a_command_that_an_overloaded_leader_rejects_is_sent_again_before_the_session_ends() -> None:
+async def test_close_retries_a_command_rejected_by_an_overloaded_leader() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.model.is_overloaded = True
@@ -81,7 +81,7 @@ async def test_a_command_that_an_overloaded_leader_rejects_is_sent_again_before_
 
 
 @virtual
-async def test_a_server_that_stands_still_gets_the_end_of_the_session() -> None:
+async def test_close_sends_unregister_to_an_unresponsive_server() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True

@@ -14,22 +14,22 @@ from copycat.io.transport import LocalTransport
 from copycat.raft.client import connections as channels
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.connections import (
-    ANSWER_SECONDS,
-    SILENT_SECONDS,
-    TOGETHER_BYTES_MAX,
-    TOGETHER_SECONDS,
+    COALESCE_BYTES_MAX,
+    KEEP_ALIVE_DELAY_SECONDS,
+    PING_TIMEOUT_SECONDS,
+    SILENCE_THRESHOLD_SECONDS,
     ConnectionPool,
-    pool_of,
+    get_pool,
 )
-from copycat.raft.client.engine import PATIENCE_SECONDS_MIN
+from copycat.raft.client.engine import RESPONSE_TIMEOUT_SECONDS_MIN
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
     HEADER_KEEP_ALIVE,
-    HEADER_KEPT,
+    HEADER_KEEP_ALIVE_ACK,
     HEADER_UNREGISTER,
-    KEPT_ALIVE,
-    KEPT_SESSION,
+    KEEP_ALIVE_ACK_ENTRY,
+    KEEP_ALIVE_ENTRY,
     REQUEST_BITS,
     Tag,
 )
@@ -53,7 +53,7 @@ def all_say(clients: list[RaftClient], word: str) -> list[asyncio.Future[Any]]:
 
 
 @virtual
-async def test_clients_with_one_transport_share_a_connection_and_each_hears_its_own_answers() -> None:
+async def test_clients_sharing_a_connection_each_receive_their_own_responses() -> None:
     async with Cluster() as cluster:
         clients = await beside(cluster, 5)
         assert cluster.a.callers == 1
@@ -65,7 +65,7 @@ async def test_clients_with_one_transport_share_a_connection_and_each_hears_its_
 
 
 @virtual
-async def test_clients_whose_randomness_is_seeded_alike_have_a_session_each() -> None:
+async def test_clients_with_the_same_random_seed_get_distinct_sessions() -> None:
     async with Cluster() as cluster:
         shared = LocalTransport(cluster.registry)
         transports = (LocalTransport(cluster.registry), LocalTransport(cluster.registry), shared, shared)
@@ -80,7 +80,7 @@ async def test_clients_whose_randomness_is_seeded_alike_have_a_session_each() ->
 
 
 @virtual
-async def test_clients_with_transports_of_their_own_have_connections_of_their_own() -> None:
+async def test_clients_with_separate_transports_use_separate_connections() -> None:
     async with Cluster() as cluster:
         for _ in range(3):
             await cluster.client()
@@ -88,7 +88,7 @@ async def test_clients_with_transports_of_their_own_have_connections_of_their_ow
 
 
 @virtual
-async def test_what_many_clients_send_in_one_turn_leaves_together_and_what_is_much_at_once() -> None:
+async def test_small_writes_of_several_clients_are_coalesced_and_large_writes_are_not() -> None:
     async with Cluster() as cluster:
         clients = await beside(cluster, 3)
         connection = clients[0]._engine.connector.connection.shared.connection  # type: ignore[union-attr]  # open
@@ -96,18 +96,18 @@ async def test_what_many_clients_send_in_one_turn_leaves_together_and_what_is_mu
         flush = connection.flush
 
         def note_flush() -> None:
-            flushed.append(len(connection._out))  # type: ignore[attr-defined]  # frames, which leave now
+            flushed.append(len(connection._unsent_frames))  # type: ignore[attr-defined]  # frames, which leave now
             flush()
 
         connection.flush = note_flush  # type: ignore[method-assign]  # watched
-        for word, count in (("a", 1), ("b" * TOGETHER_BYTES_MAX, 3)):
+        for word, count in (("a", 1), ("b" * COALESCE_BYTES_MAX, 3)):
             flushed.clear()
             await asyncio.gather(*all_say(clients, word))
             assert len([size for size in flushed if size]) == count
 
 
 @virtual
-async def test_a_client_that_joins_later_is_told_at_once_who_leads() -> None:
+async def test_client_joining_a_shared_connection_learns_the_leader_immediately() -> None:
     async with Cluster() as cluster:
         transport = LocalTransport(cluster.registry)
         await cluster.client(transport=transport, seed=1)
@@ -118,7 +118,7 @@ async def test_a_client_that_joins_later_is_told_at_once_who_leads() -> None:
 
 
 @virtual
-async def test_who_leads_may_be_told_before_the_dial_has_returned(caplog: pytest.LogCaptureFixture) -> None:
+async def test_leader_notice_may_arrive_before_connect_returns(caplog: pytest.LogCaptureFixture) -> None:
     class Slow(LocalTransport):
         async def connect(self, *arguments: Any, **options: Any) -> Any:
             connection = await super().connect(*arguments, **options)
@@ -133,7 +133,7 @@ async def test_who_leads_may_be_told_before_the_dial_has_returned(caplog: pytest
 
 
 @virtual
-async def test_a_client_that_is_closed_leaves_the_connection_to_the_others_and_the_last_one_ends_it() -> None:
+async def test_shared_connection_closes_only_with_its_last_client() -> None:
     async with Cluster() as cluster:
         first, second = await beside(cluster, 2)
         await first.close()
@@ -146,32 +146,32 @@ async def test_a_client_that_is_closed_leaves_the_connection_to_the_others_and_t
 
 
 @virtual
-async def test_frames_for_a_client_that_is_gone_are_nobodys() -> None:
+async def test_frames_for_a_closed_client_are_ignored() -> None:
     async with Cluster() as cluster:
         first, second, third = await beside(cluster, 3)
         assert first._engine is not None
         gone = first._engine.session.id
         await first.close()
-        cluster.a.tell(HEADER_KEPT.pack(Tag.KEPT, 1) + KEPT_SESSION.pack(gone, 1))
+        cluster.a.tell(HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 1) + KEEP_ALIVE_ACK_ENTRY.pack(gone, 1))
         await turn()
         assert {second.state, third.state} == {ClientState.CONNECTED}
 
 
 @virtual
-async def test_one_word_that_many_sessions_are_kept_alive_is_heard_by_each() -> None:
+async def test_batched_keep_alive_response_reaches_each_listed_session() -> None:
     async with Cluster() as cluster:
         clients = await beside(cluster, 3)
         sessions = [client._engine.session for client in clients]  # type: ignore[union-attr]  # they are open
         for session in sessions:
-            session.keep_alive.is_waiting = True
-        kept = b"".join(KEPT_SESSION.pack(session.id, 1) for session in sessions[:2])
-        cluster.a.tell(HEADER_KEPT.pack(Tag.KEPT, 2) + kept)
+            session.keep_alive.is_awaiting_response = True
+        kept = b"".join(KEEP_ALIVE_ACK_ENTRY.pack(session.id, 1) for session in sessions[:2])
+        cluster.a.tell(HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 2) + kept)
         await turn()
-        assert [session.keep_alive.is_waiting for session in sessions] == [False, False, True]
+        assert [session.keep_alive.is_awaiting_response for session in sessions] == [False, False, True]
 
 
 @virtual
-async def test_keep_alives_of_clients_that_do_nothing_else_leave_together() -> None:
+async def test_keep_alives_of_idle_clients_are_batched() -> None:
     async with Cluster() as cluster:
         clients = await beside(cluster, 5)
         await asyncio.sleep(10)
@@ -184,27 +184,29 @@ async def test_keep_alives_of_clients_that_do_nothing_else_leave_together() -> N
 
 
 @virtual
-async def test_what_a_client_sends_does_not_overtake_its_keep_alive() -> None:
+async def test_later_frames_do_not_overtake_a_deferred_keep_alive() -> None:
     async with Cluster() as cluster:
         pool = ConnectionPool(LocalTransport(cluster.registry))
         first = await pool.connect(Address.parse("a:1"), _ignore, timeout=2.0)
         second = await pool.connect(Address.parse("a:1"), _ignore, timeout=2.0)
         cluster.a.is_mute = True
-        ones = [HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 1) + bytes([number]) * KEPT_ALIVE.size for number in (1, 2)]
-        first.send_when_convenient(ones[0])
-        second.send_when_convenient(ones[1])
+        ones = [
+            HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 1) + bytes([number]) * KEEP_ALIVE_ENTRY.size for number in (1, 2)
+        ]
+        first.send_deferred_keep_alive(ones[0])
+        second.send_deferred_keep_alive(ones[1])
         await turn()
         assert cluster.a.frames == []
         second.send([b"more"])
         await turn()
         both = HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 2) + b"".join(one[HEADER_KEEP_ALIVE.size :] for one in ones)
         assert cluster.a.frames == [both, b"more"]
-        first.send_when_convenient(ones[0])
-        await asyncio.sleep(TOGETHER_SECONDS)
+        first.send_deferred_keep_alive(ones[0])
+        await asyncio.sleep(KEEP_ALIVE_DELAY_SECONDS)
         await turn()
         assert cluster.a.frames[2:] == [ones[0]]
         second.close()
-        first.send_when_convenient(ones[0])  # nobody is left to wait for
+        first.send_deferred_keep_alive(ones[0])  # nobody is left to wait for
         await turn()
         assert cluster.a.frames[3:] == [ones[0]]
 
@@ -230,7 +232,7 @@ def words(cluster: Cluster) -> list[int]:
 
 
 @virtual
-async def test_clients_that_have_much_to_send_take_turns_and_who_says_little_goes_first() -> None:
+async def test_congested_connection_is_shared_fairly_between_clients() -> None:
     async with Cluster() as cluster:
         clients, shared = await full(cluster, 3, timeout=None)
         assert not shared.connection.writable
@@ -252,7 +254,7 @@ async def test_clients_that_have_much_to_send_take_turns_and_who_says_little_goe
 
 
 @virtual
-async def test_sessions_are_kept_alive_while_their_connection_has_no_room_for_anything_else() -> None:
+async def test_keep_alives_are_sent_on_a_congested_connection() -> None:
     async with Cluster() as cluster:
         clients, shared = await full(cluster, 3, timeout=None)
         cluster.a.frames.clear()
@@ -266,16 +268,16 @@ async def test_sessions_are_kept_alive_while_their_connection_has_no_room_for_an
         shared.connection.send = note
         await asyncio.sleep(clients[0].session_timeout / 2)
         kept = b"".join(frame[HEADER_KEEP_ALIVE.size :] for frame in sent if frame[0] == Tag.KEEP_ALIVE)
-        assert {each[0] for each in KEPT_ALIVE.iter_unpack(kept)} >= {client.session_id for client in clients[1:]}
+        assert {each[0] for each in KEEP_ALIVE_ENTRY.iter_unpack(kept)} >= {client.session_id for client in clients[1:]}
 
 
 @virtual
-async def test_a_client_that_closes_while_its_words_wait_ends_its_session_and_keeps_nobody_else_from_sending() -> None:
+async def test_client_closing_with_queued_frames_unregisters_without_blocking_other_clients() -> None:
     async with Cluster() as cluster:
         clients, shared = await full(cluster, 2)
         session = clients[0].session_id
         await clients[0].close()
-        assert not shared.queue.lines
+        assert not shared.queue.sender_queues
         for connection in cluster.a.connections:
             connection.resume_reading()
         await say(clients[1], "c")
@@ -284,25 +286,25 @@ async def test_a_client_that_closes_while_its_words_wait_ends_its_session_and_ke
 
 
 @virtual
-async def test_what_waits_when_another_leader_is_named_is_sent_again_once_and_nothing_is_lost() -> None:
+async def test_queued_commands_are_executed_once_after_a_leader_notice() -> None:
     async with Cluster() as cluster:
         clients, shared = await full(cluster, 2, timeout=None)
         said = [say(clients[number % 2], f"{number} " + "e" * 100_000) for number in range(40)]
         await turn()
-        assert shared.queue.lines
+        assert shared.queue.sender_queues
         cluster.a.announce()
         for connection in cluster.a.connections:
             connection.resume_reading()
         await asyncio.gather(*said)
         assert len(cluster.model.executed) == 80
-        assert not shared.queue.lines
+        assert not shared.queue.sender_queues
 
 
 # -- what goes wrong ---------------------------------------------------------------------------------------------------
 
 
 @virtual
-async def test_when_the_connection_is_lost_all_go_on_over_another_one_and_nothing_is_lost() -> None:
+async def test_all_clients_reconnect_without_losing_calls_when_the_shared_connection_drops() -> None:
     async with Cluster() as cluster:
         clients = await beside(cluster, 4)
         cluster.a.drop = lambda frame: frame[0] in (Tag.RESULTS, Tag.ANSWER)
@@ -317,7 +319,7 @@ async def test_when_the_connection_is_lost_all_go_on_over_another_one_and_nothin
 
 
 @virtual
-async def test_what_no_server_sends_costs_all_their_connection_and_none_its_session() -> None:
+async def test_malformed_frame_drops_the_shared_connection_but_no_session() -> None:
     async with Cluster() as cluster:
         clients = await beside(cluster, 3)
         for word, nonsense in {"a": b"\xff?", "b": b"", "c": bytes([Tag.RESULTS]), "d": bytes([Tag.KEPT, 9])}.items():
@@ -328,12 +330,12 @@ async def test_what_no_server_sends_costs_all_their_connection_and_none_its_sess
 
 
 @virtual
-async def test_a_client_that_lost_patience_begins_anew_on_a_connection_of_which_nobody_doubts() -> None:
+async def test_client_that_times_out_reconnects_without_disturbing_other_clients() -> None:
     async with Cluster() as cluster:
         first, second = await beside(cluster, 2)
         cluster.a.is_mute = True
         said = say(first, "a")
-        await asyncio.sleep(PATIENCE_SECONDS_MIN / 2)
+        await asyncio.sleep(RESPONSE_TIMEOUT_SECONDS_MIN / 2)
         cluster.a.is_mute = False
         assert cluster.a.callers == 1
         await said
@@ -344,7 +346,7 @@ async def test_a_client_that_lost_patience_begins_anew_on_a_connection_of_which_
 
 
 @virtual
-async def test_many_clients_that_find_no_server_dial_once_and_all_hear_why() -> None:
+async def test_concurrent_connects_share_one_dial_and_its_error() -> None:
     async with Cluster() as cluster:
         await cluster.a.close()
         transport = LocalTransport(cluster.registry)
@@ -370,7 +372,7 @@ async def test_many_clients_that_find_no_server_dial_once_and_all_hear_why() -> 
 
 
 @virtual
-async def test_when_the_one_who_dials_gives_up_another_dials_in_its_place() -> None:
+async def test_another_caller_takes_over_a_cancelled_dial() -> None:
     async with Cluster() as cluster:
         pool = ConnectionPool(LocalTransport(cluster.registry))
         dials = [asyncio.create_task(pool.connect(Address.parse("a:1"), _ignore, timeout=2.0)) for _ in range(3)]
@@ -386,7 +388,7 @@ def _ignore(_frames: list[bytes]) -> None:
 
 
 @virtual
-async def test_a_connection_that_ended_while_it_was_dialled_is_joined_by_nobody_else() -> None:
+async def test_pool_does_not_reuse_a_connection_that_closed_while_dialling() -> None:
     async with Cluster() as cluster:
         transport = LocalTransport(cluster.registry)
         connect = transport.connect
@@ -407,7 +409,7 @@ async def test_a_connection_that_ended_while_it_was_dialled_is_joined_by_nobody_
 
 
 @virtual
-async def test_a_connection_that_has_had_as_many_clients_as_it_can_tell_apart_takes_no_more(
+async def test_pool_opens_a_new_connection_at_the_channel_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert (channels.CHANNELS_MAX << REQUEST_BITS) - 1 < 1 << 63
@@ -419,7 +421,7 @@ async def test_a_connection_that_has_had_as_many_clients_as_it_can_tell_apart_ta
 
 
 @virtual
-async def test_a_channel_of_a_connection_that_is_gone_sends_nothing_and_is_told_once() -> None:
+async def test_channel_of_a_lost_connection_reports_close_once_and_ignores_sends() -> None:
     async with Cluster() as cluster:
         pool = ConnectionPool(LocalTransport(cluster.registry))
         channel = await pool.connect(Address.parse("a:1"), _ignore, timeout=2.0)
@@ -434,42 +436,42 @@ async def test_a_channel_of_a_connection_that_is_gone_sends_nothing_and_is_told_
 
 
 @virtual
-async def test_sessions_that_are_over_are_forgotten_by_the_connection() -> None:
+async def test_shared_connection_forgets_ended_sessions() -> None:
     async with Cluster() as cluster:
         first, second = await beside(cluster, 2)
         assert first._engine is not None
         shared = first._engine.connector.connection.shared  # type: ignore[union-attr]  # it is open
-        known = len(shared._owners)
+        known = len(shared._channels_by_routing_key)
         for _ in range(5):
             cluster.a.tell(cluster.model.end(first._engine.session.id))
             await reach(first, ClientState.EXPIRED)
             await reach(first, ClientState.CONNECTED)
-        assert len(shared._owners) == known
+        assert len(shared._channels_by_routing_key) == known
         assert len(await asyncio.gather(*all_say([first, second], "a"))) == 2
 
 
 # -- pools -------------------------------------------------------------------------------------------------------------
 
 
-async def test_clients_without_a_transport_share_one_until_the_last_is_closed() -> None:
-    pool = pool_of(None)
-    pool.enter()
-    pool.enter()
-    assert pool_of(None) is pool
-    await pool.leave()
-    assert pool_of(None) is pool
-    await pool.leave()
+async def test_default_pool_is_shared_until_its_last_client_closes() -> None:
+    pool = get_pool(None)
+    pool.add_client()
+    pool.add_client()
+    assert get_pool(None) is pool
+    await pool.remove_client()
+    assert get_pool(None) is pool
+    await pool.remove_client()
     assert pool.is_closed
-    anew = pool_of(None)
+    anew = get_pool(None)
     assert anew is not pool
     with pytest.raises(CopycatError, match="the transport is closed"):
         await pool.connect(Address.parse("localhost:1"), _ignore, timeout=1.0)
-    anew.enter()
-    await anew.leave()
+    anew.add_client()
+    await anew.remove_client()
 
 
 @virtual
-async def test_a_given_transport_is_left_open_when_its_last_client_is_closed() -> None:
+async def test_caller_supplied_transport_stays_open_after_its_last_client_closes() -> None:
     async with Cluster() as cluster:
         transport = LocalTransport(cluster.registry)
         await (await cluster.client(transport=transport)).close()
@@ -477,9 +479,9 @@ async def test_a_given_transport_is_left_open_when_its_last_client_is_closed() -
         assert cluster.a.callers == 2
 
 
-async def test_pools_are_forgotten_with_their_clients() -> None:
+async def test_unreferenced_pool_is_removed_from_the_registry() -> None:
     before = len(channels._pools)
-    pool = pool_of(LocalTransport())
+    pool = get_pool(LocalTransport())
     assert len(channels._pools) == before + 1
     del pool
     assert len(channels._pools) == before
@@ -491,7 +493,7 @@ async def test_pools_are_forgotten_with_their_clients() -> None:
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(3))
-def test_clients_that_share_a_connection_survive_its_server(seed: int) -> None:
+def test_clients_sharing_a_connection_survive_a_server_crash(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         first = await cluster.client("first")
         others = [await cluster.client(f"other-{number}", beside="first") for number in range(8)]
@@ -515,7 +517,7 @@ def test_clients_that_share_a_connection_survive_its_server(seed: int) -> None:
 
 
 @virtual
-async def test_one_line_says_that_contact_is_lost_and_why_and_one_that_it_is_back(
+async def test_losing_and_regaining_cluster_contact_each_log_one_line(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -538,7 +540,7 @@ async def test_one_line_says_that_contact_is_lost_and_why_and_one_that_it_is_bac
 
 
 @virtual
-async def test_a_server_that_is_replaced_in_a_moment_is_not_worth_a_line(caplog: pytest.LogCaptureFixture) -> None:
+async def test_brief_reconnect_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         cluster.host_of(client).hang_up()
@@ -549,7 +551,7 @@ async def test_a_server_that_is_replaced_in_a_moment_is_not_worth_a_line(caplog:
 
 
 @virtual
-async def test_the_error_of_a_command_that_was_sent_names_the_servers_and_their_reasons() -> None:
+async def test_command_timeout_error_lists_each_server_and_its_failure() -> None:
     async with Cluster("a") as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
@@ -561,7 +563,7 @@ async def test_the_error_of_a_command_that_was_sent_names_the_servers_and_their_
 
 
 @virtual
-async def test_a_client_that_only_listens_notices_a_dead_connection_in_time_however_long_its_session() -> None:
+async def test_idle_client_detects_a_dead_connection_despite_a_long_session_timeout() -> None:
     async with Cluster("a") as cluster:
         cluster.model.timeout_ms = 600_000
         client: RaftClient = await cluster.client(session_timeout=600)
@@ -573,5 +575,5 @@ async def test_a_client_that_only_listens_notices_a_dead_connection_in_time_howe
         began = now()
         connection._transport.write = lambda data: None  # type: ignore[attr-defined]  # nothing gets through any more
         await reach(client, ClientState.SUSPENDED)
-        assert now() - began <= 2 * SILENT_SECONDS + ANSWER_SECONDS + 0.1
+        assert now() - began <= 2 * SILENCE_THRESHOLD_SECONDS + PING_TIMEOUT_SECONDS + 0.1
         await reach(client, ClientState.CONNECTED)

@@ -15,7 +15,7 @@ from copycat.io.transport import DialError, FrameHandler, LocalTransport, TcpTra
 from copycat.io.transport.connection import FramedConnection
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.connections import ConnectionPool
-from copycat.raft.client.connector import DIAL_SECONDS, Connector
+from copycat.raft.client.connector import DIAL_TIMEOUT_SECONDS, Connector
 from copycat.raft.client.options import (
     REDIAL_SECONDS_MAX,
     REDIAL_SECONDS_MIN,
@@ -41,7 +41,7 @@ class Line:
             ConnectionPool(LocalTransport(cluster.registry)),
             random=random.Random(seed),
             on_frames=self.frames.extend,
-            on_connected=lambda: self.events.append(f"connected to {self.connector.member}"),
+            on_connected=lambda: self.events.append(f"connected to {self.connector.member_id}"),
             on_lost=lambda: self.events.append("lost"),
         )
 
@@ -74,7 +74,7 @@ async def test_clients_spread_over_the_servers() -> None:
 
 
 @virtual
-async def test_a_server_that_cannot_be_reached_is_passed_over_without_waiting() -> None:
+async def test_unreachable_server_is_skipped_without_delay() -> None:
     async with Cluster("ab") as cluster:
         await cluster.a.close()
         for seed in range(8):
@@ -82,38 +82,38 @@ async def test_a_server_that_cannot_be_reached_is_passed_over_without_waiting() 
             started = now()
             async with running(line) as connector:
                 await line.until(1)
-                assert (connector.address, connector.member) == ("b:1", "b")
+                assert (connector.address, connector.member_id) == ("b:1", "b")
                 assert now() - started < REDIAL_SECONDS_MIN / 2
 
 
 @virtual
-async def test_when_a_server_is_lost_another_is_tried_before_it() -> None:
+async def test_connector_tries_another_server_first_after_losing_a_connection() -> None:
     async with Cluster("ab") as cluster:
         line = Line(cluster, ["a:1", "b:1"])
         async with running(line) as connector:
             await line.until(1)
             for _ in range(5):
-                first = cluster.hosts[connector.member]
+                first = cluster.hosts[connector.member_id]
                 first.hang_up()
                 await line.until(len(line.events) + 2)
-                assert line.events[-2:] == ["lost", f"connected to {connector.member}"]
-                assert cluster.hosts[connector.member] is not first
+                assert line.events[-2:] == ["lost", f"connected to {connector.member_id}"]
+                assert cluster.hosts[connector.member_id] is not first
 
 
 @virtual
-async def test_a_server_that_is_left_is_hung_up_on_and_its_late_frames_are_not_heard() -> None:
+async def test_leaving_a_server_closes_the_connection_and_drops_late_frames() -> None:
     async with Cluster("ab") as cluster:
         line = Line(cluster, ["a:1", "b:1"])
         async with running(line) as connector:
             await line.until(1)
-            left = cluster.hosts[connector.member]
+            left = cluster.hosts[connector.member_id]
             await turn()
             line.frames.clear()
             left.tell(b"late")
-            connector.leave("not useful")
+            connector.disconnect("not useful")
             assert connector.connection is None
-            assert connector.tried[left.address] == "not useful"
-            connector.leave("again")
+            assert connector.failure_by_address[left.address] == "not useful"
+            connector.disconnect("again")
             await line.until(3)
             await turn()
             assert left.connections == []
@@ -122,7 +122,7 @@ async def test_a_server_that_is_left_is_hung_up_on_and_its_late_frames_are_not_h
 
 
 @virtual
-async def test_dials_pause_longer_and_longer_while_nobody_answers() -> None:
+async def test_dial_backoff_grows_while_no_server_is_reachable() -> None:
     async with Cluster("") as cluster:
         line = Line(cluster, ["x:1"])
         dials: list[float] = []
@@ -141,21 +141,21 @@ async def test_dials_pause_longer_and_longer_while_nobody_answers() -> None:
 
 
 @virtual
-async def test_servers_learnt_of_are_tried_too_and_named_once() -> None:
+async def test_discovered_addresses_are_deduplicated_and_tried() -> None:
     async with Cluster("ab") as cluster:
         line = Line(cluster, ["a:1"])
         async with running(line) as connector:
             await line.until(1)
-            connector.learn(["b:1", "a:1"])
+            connector.update_addresses(["b:1", "a:1"])
             assert connector.addresses == ["a:1", "b:1"]
             cluster.a.hang_up()
             await line.until(3)
-            assert connector.member == "b"
+            assert connector.member_id == "b"
             assert connector.addresses == ["b:1", "a:1"]
 
 
 @virtual
-async def test_a_connector_ends_when_its_transport_is_closed() -> None:
+async def test_connector_raises_closed_error_when_its_transport_is_closed() -> None:
     async with Cluster() as cluster:
         line = Line(cluster, ["a:1"])
         await line.connector._pool.transport.close()
@@ -182,7 +182,7 @@ class Map(LocalTransport):
 
 
 @virtual
-async def test_the_only_server_that_can_be_reached_is_found_in_a_moment() -> None:
+async def test_connector_quickly_finds_the_only_reachable_server() -> None:
     async with Cluster("abc") as cluster:
         for seed in range(5):
             line = Line(cluster, ["a:1", "b:1", "c:1"], seed=seed)
@@ -191,65 +191,65 @@ async def test_the_only_server_that_can_be_reached_is_found_in_a_moment() -> Non
             began = now()
             async with running(line) as connector:
                 await line.until(1)
-                assert connector.member == "c"
+                assert connector.member_id == "c"
                 assert now() - began <= 2 * HEAD_START_SECONDS + 0.01
 
 
 @virtual
-async def test_through_one_door_a_client_comes_back_although_the_addresses_it_is_told_are_silent() -> None:
+async def test_connector_returns_to_the_seed_address_when_discovered_addresses_are_unreachable() -> None:
     async with Cluster("ab") as cluster:
         line = Line(cluster, ["a:1"])
         line.connector._pool.transport = net = Map(cluster)
         net.silent = {"x:1", "y:1", "z:1"}
         async with running(line) as connector:
             await line.until(1)
-            connector.learn(["x:1", "y:1", "z:1"])
+            connector.update_addresses(["x:1", "y:1", "z:1"])
             for count, seconds in ((3, 1.1), (5, 0.1), (7, 0.1)):  # they are tried before it once
-                connector.settle()
+                connector.confirm_server()
                 began = now()
                 cluster.a.hang_up()
                 await line.until(count)
-                assert connector.member == "a"
+                assert connector.member_id == "a"
                 assert now() - began < seconds
 
 
 @virtual
-async def test_a_server_of_no_use_is_left_for_one_that_could_not_be_reached_before() -> None:
+async def test_connector_leaves_a_leaderless_server_for_a_previously_unreachable_server() -> None:
     async with Cluster("ab") as cluster:
         line = Line(cluster, ["a:1", "b:1"])
         line.connector._pool.transport = net = Map(cluster)
         net.silent = {"b:1"}
         async with running(line) as connector:
             await line.until(1)
-            connector.settle()
-            connector.tried["b:1"] = "no answer"
+            connector.confirm_server()
+            connector.failure_by_address["b:1"] = "no answer"
             net.silent.clear()
-            connector.note("says that there is no leader")
-            connector.leave("says that there is no leader")
+            connector.record_failure("says that there is no leader")
+            connector.disconnect("says that there is no leader")
             await line.until(3)
-            assert connector.member == "b"
+            assert connector.member_id == "b"
 
 
 @virtual
-async def test_addresses_that_members_have_left_are_forgotten_when_they_are_of_no_use() -> None:
+async def test_addresses_of_former_members_are_forgotten_once_they_fail() -> None:
     async with Cluster("ab") as cluster:
         line = Line(cluster, ["a:1"])
         async with running(line) as connector:
             await line.until(1)
-            connector.learn(["a:1", "old:1"])
-            connector.learn(["a:1", "b:1"])
+            connector.update_addresses(["a:1", "old:1"])
+            connector.update_addresses(["a:1", "b:1"])
             assert connector.addresses == ["a:1", "old:1", "b:1"]  # who says so may be behind
-            connector.tried["old:1"] = "connection refused"
-            connector.learn(["b:1"])
+            connector.failure_by_address["old:1"] = "connection refused"
+            connector.update_addresses(["b:1"])
             assert connector.addresses == ["a:1", "b:1"]
-            assert "old:1" not in connector.tried
+            assert "old:1" not in connector.failure_by_address
 
 
 # -- what is told of servers -------------------------------------------------------------------------------------------
 
 
 @virtual
-async def test_every_server_is_described_by_what_became_of_it() -> None:
+async def test_describe_reports_the_last_outcome_for_each_server() -> None:
     async with Cluster("ab") as cluster:
         await cluster.hosts["b"].close()
         line = Line(cluster, ["a:1", "b:1"])
@@ -259,30 +259,30 @@ async def test_every_server_is_described_by_what_became_of_it() -> None:
             await line.until(1)
             cluster.a.hang_up(ConnectionResetError("broken"))
             await line.until(3)
-            connector.note("has no leader")
+            connector.record_failure("has no leader")
             assert connector.describe() == "a (a:1): has no leader; b:1: connection refused"
-            assert str(connector.error("put")) == (
+            assert str(connector.build_error("put")) == (
                 "put: no leader answered. a (a:1): has no leader; b:1: connection refused. "
                 "Check the addresses, or run: copycat status a:1,b:1"
             )
-            connector.settle()
+            connector.confirm_server()
             assert connector.describe() == "connected to a (a:1)"
-        assert connector.tried["a:1"] == "the client was closed"
+        assert connector.failure_by_address["a:1"] == "the client was closed"
 
 
 @virtual
-async def test_why_a_connection_was_lost_is_remembered() -> None:
+async def test_connector_records_why_a_connection_was_lost() -> None:
     async with Cluster() as cluster:
         line = Line(cluster, ["a:1"])
         async with running(line) as connector:
             await line.until(1)
             await cluster.a.close()
             await line.until(2)
-            assert connector.tried == {"a:1": "closed the connection"}
+            assert connector.failure_by_address == {"a:1": "closed the connection"}
 
 
 @virtual
-async def test_opening_without_any_server_lists_all_that_were_tried_and_why() -> None:
+async def test_connect_error_lists_every_address_tried_and_its_failure() -> None:
     async with Cluster("") as cluster:
         client = cluster.new_client(["x:1", "y:1"])
         started = now()
@@ -298,7 +298,7 @@ async def test_opening_without_any_server_lists_all_that_were_tried_and_why() ->
 
 
 @virtual
-async def test_opening_without_a_leader_says_so_of_each_server() -> None:
+async def test_no_leader_error_reports_the_state_of_each_server() -> None:
     async with Cluster("ab") as cluster:
         cluster.model.leader = ""
         client = cluster.new_client()
@@ -319,13 +319,13 @@ class Silent(LocalTransport):
 
 
 @virtual
-async def test_a_host_that_does_not_answer_is_given_five_seconds() -> None:
+async def test_dial_to_an_unresponsive_host_times_out_after_five_seconds() -> None:
     client = RaftClient(["x:1"], transport=Silent())
     with pytest.raises(ConnectError, match="x:1: no answer within 5 s"):
-        await client.open(timeout=DIAL_SECONDS + 1)
+        await client.open(timeout=DIAL_TIMEOUT_SECONDS + 1)
 
 
-async def test_a_server_of_something_else_is_named_as_what_it_is() -> None:
+async def test_connect_error_identifies_an_http_server() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         await reader.read()
@@ -351,7 +351,7 @@ async def test_a_server_of_something_else_is_named_as_what_it_is() -> None:
     ],
 )
 @virtual
-async def test_a_server_that_cannot_be_understood_is_passed_over_with_the_reason(hello: bytes, reason: str) -> None:
+async def test_incompatible_server_is_skipped_and_the_reason_reported(hello: bytes, reason: str) -> None:
     async with Cluster("ab") as cluster:
         cluster.a.hello = hello
         await cluster.a.close()
@@ -366,24 +366,27 @@ async def test_a_server_that_cannot_be_understood_is_passed_over_with_the_reason
 
 
 @virtual
-async def test_once_a_session_stands_servers_of_another_cluster_are_refused() -> None:
+async def test_client_with_a_session_rejects_servers_of_another_cluster() -> None:
     async with Cluster("ab") as cluster:
         cluster.hosts["b"].cluster = b"o" * 16
         client = await cluster.client(["a:1"], discover=False)
         assert client._engine is not None
         connector = client._engine.connector
-        connector.learn(["b:1"])
+        connector.update_addresses(["b:1"])
         await cluster.a.close()
         await asyncio.sleep(5)
         assert connector.connection is None
-        assert connector.tried["b:1"] == f"belongs to another cluster: {'6f' * 16}, and this client's is {'63' * 16}"
+        assert (
+            connector.failure_by_address["b:1"]
+            == f"belongs to another cluster: {'6f' * 16}, and this client's is {'63' * 16}"
+        )
         await cluster.a.open()
         await reach(client, ClientState.CONNECTED)
         assert client.connected_to == "a"
 
 
 @virtual
-async def test_before_a_session_stands_a_server_of_another_cluster_is_as_good() -> None:
+async def test_client_without_a_session_accepts_a_server_of_any_cluster() -> None:
     async with Cluster("ab") as cluster:
         cluster.a.knows_leader = False
         cluster.hosts["b"].cluster = b"o" * 16
@@ -393,7 +396,7 @@ async def test_before_a_session_stands_a_server_of_another_cluster_is_as_good() 
 
 
 @virtual
-async def test_a_server_that_does_not_know_its_cluster_yet_is_talked_to() -> None:
+async def test_client_accepts_a_server_that_has_no_cluster_id_yet() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client(["a:1", "b:1"])
         first = cluster.host_of(client)
@@ -406,7 +409,7 @@ async def test_a_server_that_does_not_know_its_cluster_yet_is_talked_to() -> Non
         assert cluster.host_of(client) is other
 
 
-async def test_a_dial_over_tcp_that_nobody_answers_is_refused_by_name() -> None:
+async def test_refused_tcp_connection_error_names_the_address() -> None:
     transport = TcpTransport()
     client = RaftClient("127.0.0.1:1", transport=transport)
     with pytest.raises(ConnectError, match=r"127\.0\.0\.1:1: connection refused"):
@@ -430,7 +433,7 @@ def lead(cluster: Cluster, name: str, term: int = 1) -> None:
 
 
 @virtual
-async def test_one_that_prefers_the_leader_finds_it_and_follows_the_next_one() -> None:
+async def test_leader_selection_connects_to_the_leader_and_follows_leader_changes() -> None:
     async with Cluster("abc") as cluster:
         lead(cluster, "b")
         for seed in range(6):
@@ -447,7 +450,7 @@ async def test_one_that_prefers_the_leader_finds_it_and_follows_the_next_one() -
 
 
 @virtual
-async def test_one_that_prefers_followers_leaves_the_leader() -> None:
+async def test_followers_selection_avoids_the_leader() -> None:
     async with Cluster("abc") as cluster:
         lead(cluster, "a")
         for seed in range(6):
@@ -459,7 +462,7 @@ async def test_one_that_prefers_followers_leaves_the_leader() -> None:
 
 @virtual
 @pytest.mark.parametrize("selection", [ServerSelection.LEADER, ServerSelection.FOLLOWERS])
-async def test_a_server_that_starts_after_the_client_is_found_as_wished(selection: ServerSelection) -> None:
+async def test_client_switches_to_a_preferred_server_that_starts_later(selection: ServerSelection) -> None:
     async with Cluster("ab") as cluster:
         late = cluster.hosts["b"]
         await late.close()
@@ -473,7 +476,7 @@ async def test_a_server_that_starts_after_the_client_is_found_as_wished(selectio
 
 
 @virtual
-async def test_a_wish_that_cannot_be_fulfilled_leaves_any_server_and_is_not_tried_over_and_over() -> None:
+async def test_client_stays_on_any_server_when_its_preferred_server_is_down() -> None:
     async with Cluster("ab") as cluster:
         await cluster.hosts["b"].close()
         lead(cluster, "b")
@@ -486,7 +489,7 @@ async def test_a_wish_that_cannot_be_fulfilled_leaves_any_server_and_is_not_trie
 
 
 @virtual
-async def test_once_means_that_each_server_is_tried_once_and_then_the_client_gives_up() -> None:
+async def test_once_strategy_fails_after_trying_each_server_once() -> None:
     async with Cluster("ab") as cluster:
         for host in cluster.hosts.values():
             await host.close()
@@ -498,7 +501,7 @@ async def test_once_means_that_each_server_is_tried_once_and_then_the_client_giv
 
 
 @virtual
-async def test_once_holds_for_a_connection_that_is_lost_too() -> None:
+async def test_once_strategy_closes_the_client_when_reconnecting_fails() -> None:
     async with Cluster("a") as cluster:
         client = await cluster.client(strategy=ConnectionStrategy.ONCE)
         await say(client, "x")
@@ -510,7 +513,7 @@ async def test_once_holds_for_a_connection_that_is_lost_too() -> None:
 
 
 @virtual
-async def test_fibonacci_waits_one_one_two_three_seconds_and_so_on() -> None:
+async def test_fibonacci_backoff_delays_follow_the_fibonacci_sequence_up_to_a_cap() -> None:
     delays = ConnectionStrategy.FIBONACCI_BACKOFF.delays(random.Random(1))
     assert [delays.next_delay() for _ in range(9)] == [1, 1, 2, 3, 5, 8, 13, 13, 13]
     delays.reset()
@@ -525,6 +528,6 @@ async def test_fibonacci_waits_one_one_two_three_seconds_and_so_on() -> None:
 
 
 @pytest.mark.parametrize("option", ["selection", "strategy"])
-def test_what_is_no_choice_is_refused(option: str) -> None:
+def test_unknown_value_for_an_enum_option_is_rejected(option: str) -> None:
     with pytest.raises(ConfigurationError, match=f"{option} is one of .*, not 'nearest'"):
         RaftClient("a:1", **{option: "nearest"})  # type: ignore[arg-type]  # the point

@@ -15,8 +15,13 @@ from copycat.errors import (
 )
 from copycat.io.transport import LocalTransport
 from copycat.raft.client.client import RaftClient
-from copycat.raft.client.connections import Carried
-from copycat.raft.client.engine import CLOSE_SECONDS, PATIENCE_SECONDS_MAX, PATIENCE_SECONDS_MIN, Patience
+from copycat.raft.client.connections import TrafficCounters
+from copycat.raft.client.engine import (
+    CLOSE_TIMEOUT_SECONDS,
+    RESPONSE_TIMEOUT_SECONDS_MAX,
+    RESPONSE_TIMEOUT_SECONDS_MIN,
+    ResponseTimeout,
+)
 from copycat.raft.client.options import ClientState, Recovery
 from copycat.raft.protocol.wire import Tag, encode_events, encode_msgpack
 from tests.raft.client.frames import names
@@ -36,7 +41,7 @@ def states_of(client: RaftClient) -> list[ClientState]:
 
 
 @virtual
-async def test_a_client_is_suspended_until_its_session_begins_and_closed_in_the_end() -> None:
+async def test_client_state_goes_from_suspended_to_connected_to_closed() -> None:
     async with Cluster() as cluster:
         client = cluster.new_client()
         heard = states_of(client)
@@ -48,7 +53,7 @@ async def test_a_client_is_suspended_until_its_session_begins_and_closed_in_the_
 
 
 @virtual
-async def test_without_a_connection_it_is_suspended_and_connected_again_when_the_session_is_confirmed() -> None:
+async def test_client_is_suspended_on_disconnect_and_resumes_the_same_session() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         heard, session = states_of(client), client.session_id
@@ -61,7 +66,7 @@ async def test_without_a_connection_it_is_suspended_and_connected_again_when_the
 
 
 @virtual
-async def test_without_a_leader_it_is_suspended_although_connected() -> None:
+async def test_client_is_suspended_while_its_server_has_no_leader() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.model.leader = ""
@@ -75,7 +80,7 @@ async def test_without_a_leader_it_is_suspended_although_connected() -> None:
 
 
 @virtual
-async def test_a_closed_listener_hears_nothing_more() -> None:
+async def test_closed_state_listener_receives_no_more_changes() -> None:
     async with Cluster() as cluster:
         client = cluster.new_client()
         heard: list[ClientState] = []
@@ -90,7 +95,7 @@ async def test_a_closed_listener_hears_nothing_more() -> None:
 
 
 @virtual
-async def test_when_the_servers_end_the_session_another_begins(caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_registers_a_new_session_after_expiry(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         await say(client, "a")
@@ -106,7 +111,7 @@ async def test_when_the_servers_end_the_session_another_begins(caplog: pytest.Lo
 
 
 @virtual
-async def test_a_session_that_ended_while_the_client_was_away_is_replaced() -> None:
+async def test_session_that_expired_while_disconnected_is_replaced() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         heard, before = states_of(client), client.session_id
@@ -119,7 +124,7 @@ async def test_a_session_that_ended_while_the_client_was_away_is_replaced() -> N
 
 
 @virtual
-async def test_events_that_came_with_the_end_of_their_session_are_heard_before_it() -> None:
+async def test_events_are_delivered_before_a_session_end_read_at_the_same_time() -> None:
     """As after a pause of the process, when all that waited is read at once: of the next session they know nothing."""
     async with Cluster() as cluster:
         client = await cluster.client()
@@ -134,7 +139,7 @@ async def test_events_that_came_with_the_end_of_their_session_are_heard_before_i
 
 
 @virtual
-async def test_the_strict_close_instead_and_fail_what_waits() -> None:
+async def test_recovery_close_fails_pending_calls_and_closes_the_client_on_expiry() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(recovery=Recovery.CLOSE)
         heard = states_of(client)
@@ -157,7 +162,7 @@ async def test_the_strict_close_instead_and_fail_what_waits() -> None:
 
 
 @virtual
-async def test_servers_that_refuse_the_session_say_why_and_the_client_is_closed() -> None:
+async def test_open_raises_configuration_error_when_registration_is_refused() -> None:
     async with Cluster() as cluster:
         cluster.model.registration_refusal = "5000 ms is outside this server's limits"
         client = cluster.new_client()
@@ -167,7 +172,7 @@ async def test_servers_that_refuse_the_session_say_why_and_the_client_is_closed(
 
 
 @virtual
-async def test_servers_that_refuse_the_next_session_close_the_client(caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_closes_when_its_replacement_session_is_refused(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.model.registration_refusal = "the limits are others now"
@@ -184,7 +189,7 @@ async def test_servers_that_refuse_the_next_session_close_the_client(caplog: pyt
 
 
 @virtual
-async def test_a_server_that_stops_answering_is_left_for_another() -> None:
+async def test_client_fails_over_from_an_unresponsive_server() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         mute = cluster.host_of(client)
@@ -192,14 +197,14 @@ async def test_a_server_that_stops_answering_is_left_for_another() -> None:
         started = now()
         assert await say(client, "a")
         assert cluster.host_of(client) is not mute
-        assert PATIENCE_SECONDS_MIN <= now() - started < PATIENCE_SECONDS_MIN + 0.1
+        assert RESPONSE_TIMEOUT_SECONDS_MIN <= now() - started < RESPONSE_TIMEOUT_SECONDS_MIN + 0.1
         assert client._engine is not None
-        assert client._engine.connector.tried[mute.address] == "no answer for 1 s"
+        assert client._engine.connector.failure_by_address[mute.address] == "no answer for 1 s"
 
 
 @virtual
 @pytest.mark.parametrize("session_timeout", [0.2, 1, 3])
-async def test_a_server_that_falls_silent_is_left_while_the_session_can_be_kept_elsewhere(
+async def test_client_leaves_a_silent_server_before_its_session_expires(
     session_timeout: float,
 ) -> None:
     async with Cluster("ab") as cluster:
@@ -218,7 +223,7 @@ async def test_a_server_that_falls_silent_is_left_while_the_session_can_be_kept_
 
 
 @virtual
-async def test_a_server_that_keeps_the_session_alive_and_has_lost_its_commands_is_left() -> None:
+async def test_client_leaves_a_server_that_answers_keep_alives_but_not_commands() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         lossy = cluster.host_of(client)
@@ -226,38 +231,38 @@ async def test_a_server_that_keeps_the_session_alive_and_has_lost_its_commands_i
         started = now()
         assert await say(client, "a")
         assert cluster.host_of(client) is not lossy
-        assert now() - started < PATIENCE_SECONDS_MIN + 0.1
+        assert now() - started < RESPONSE_TIMEOUT_SECONDS_MIN + 0.1
 
 
 @virtual
 @pytest.mark.parametrize("call", [say, ask])
-async def test_patience_begins_with_the_call_and_not_with_one_that_was_answered(call: Any) -> None:
+async def test_response_timeout_starts_at_the_unanswered_call(call: Any) -> None:
     async with Cluster("ab") as cluster:
         cluster.model.timeout_ms = 60_000
         client = await cluster.client()
         await call(client, "a")
-        await asyncio.sleep(PATIENCE_SECONDS_MIN / 2 - 0.1)
+        await asyncio.sleep(RESPONSE_TIMEOUT_SECONDS_MIN / 2 - 0.1)
         cluster.host_of(client).is_mute = True
         started = now()
         await call(client, "b")
-        assert PATIENCE_SECONDS_MIN <= now() - started < PATIENCE_SECONDS_MIN + 0.1
+        assert RESPONSE_TIMEOUT_SECONDS_MIN <= now() - started < RESPONSE_TIMEOUT_SECONDS_MIN + 0.1
 
 
 @virtual
-async def test_a_server_that_answers_is_not_left_and_neither_is_one_that_owes_nothing() -> None:
+async def test_client_stays_with_a_responsive_or_idle_server() -> None:
     async with Cluster("ab") as cluster:
         cluster.model.timeout_ms = 60_000
         client = await cluster.client()
         host = cluster.host_of(client)
         for number in range(10):
             await say(client, f"a{number}")
-            await asyncio.sleep(PATIENCE_SECONDS_MIN + 0.5)
+            await asyncio.sleep(RESPONSE_TIMEOUT_SECONDS_MIN + 0.5)
         assert cluster.host_of(client) is host
         assert host.callers == 1
 
 
 @virtual
-async def test_one_that_has_just_lost_its_leader_is_given_time_to_find_another_after_a_long_silence_too() -> None:
+async def test_idle_client_gives_its_server_time_to_find_a_new_leader() -> None:
     async with Cluster("ab") as cluster:
         cluster.model.timeout_ms = 60_000
         client = await cluster.client()
@@ -267,7 +272,7 @@ async def test_one_that_has_just_lost_its_leader_is_given_time_to_find_another_a
         cluster.a.announce()
         cluster.hosts["b"].announce()
         await reach(client, SUSPENDED)
-        await asyncio.sleep(PATIENCE_SECONDS_MIN - 0.1)
+        await asyncio.sleep(RESPONSE_TIMEOUT_SECONDS_MIN - 0.1)
         cluster.model.leader = "b"
         host.announce()
         await reach(client, CONNECTED)
@@ -276,7 +281,7 @@ async def test_one_that_has_just_lost_its_leader_is_given_time_to_find_another_a
 
 
 @virtual
-async def test_patience_grows_while_no_server_helps() -> None:
+async def test_response_timeout_doubles_while_no_server_responds() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         for host in cluster.hosts.values():
@@ -295,15 +300,15 @@ async def test_patience_grows_while_no_server_helps() -> None:
         await asyncio.sleep(60)
         pauses = [later - earlier for earlier, later in itertools.pairwise(lost)]
         assert [round(pause) for pause in pauses[:3]] == [2, 4, 8]
-        assert all(PATIENCE_SECONDS_MAX <= pause < PATIENCE_SECONDS_MAX + 2 for pause in pauses[2:])
+        assert all(RESPONSE_TIMEOUT_SECONDS_MAX <= pause < RESPONSE_TIMEOUT_SECONDS_MAX + 2 for pause in pauses[2:])
         for host in cluster.hosts.values():
             host.is_mute = False
         assert await called
-        assert client._engine._patience.is_fresh
+        assert client._engine._response_timeout.is_at_initial_value
 
 
 @virtual
-async def test_the_only_server_is_dialled_again_when_it_names_no_leader_for_long() -> None:
+async def test_client_redials_its_only_server_after_a_long_time_without_a_leader() -> None:
     """The connection may be one that only this end believes in, and nothing is sent that would tell."""
     async with Cluster() as cluster:
         client = await cluster.client()
@@ -318,7 +323,7 @@ async def test_the_only_server_is_dialled_again_when_it_names_no_leader_for_long
 
 
 @virtual
-async def test_one_of_several_is_left_when_it_knows_no_leader() -> None:
+async def test_client_leaves_a_leaderless_server_for_another_server() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         lonely = cluster.host_of(client)
@@ -332,7 +337,7 @@ async def test_one_of_several_is_left_when_it_knows_no_leader() -> None:
 
 
 @virtual
-async def test_a_server_that_sends_what_cannot_be_read_is_left_and_nothing_is_lost() -> None:
+async def test_client_fails_over_without_losing_calls_after_a_malformed_frame() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         broken = cluster.host_of(client)
@@ -343,7 +348,7 @@ async def test_a_server_that_sends_what_cannot_be_read_is_left_and_nothing_is_lo
         assert await called
         assert cluster.host_of(client) is not broken
         assert client._engine is not None
-        assert "tag ff, unknown to clients" in client._engine.connector.tried[broken.address]
+        assert "tag ff, unknown to clients" in client._engine.connector.failure_by_address[broken.address]
 
 
 @virtual
@@ -356,7 +361,7 @@ async def test_an_idle_session_is_kept_alive() -> None:
 
 
 @virtual
-async def test_a_server_that_reads_slowly_gets_no_more_until_it_has_read() -> None:
+async def test_client_holds_back_commands_while_the_connection_is_not_writable() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         (connection,) = cluster.a.connections
@@ -369,14 +374,14 @@ async def test_a_server_that_reads_slowly_gets_no_more_until_it_has_read() -> No
         assert not near.writable
         late = say(client, "late")
         await turn()
-        assert client._engine.session.unsent == [late]
+        assert client._engine.session.unsent_tokens == [late]
         connection.resume_reading()
         await asyncio.gather(*calls, late)
         assert list(cluster.model.executed)[-1] == "late"
 
 
 @virtual
-async def test_other_servers_are_learnt_from_those_that_answer_unless_the_client_keeps_to_its_own() -> None:
+async def test_client_discovers_other_servers_unless_discovery_is_disabled() -> None:
     async with Cluster("ab") as cluster:
         cluster.model.members = {"a": "a:1", "b": "b:1"}
         free, bound = await cluster.client(["a:1"]), await cluster.client(["a:1"], discover=False)
@@ -426,7 +431,7 @@ async def live(seed: int, sent: Sent, *, thorough: bool) -> None:
         engine = client._engine
         assert engine is not None
         if thorough:
-            engine.submitter._on_turn = engine._flush
+            engine.submitter._on_send = engine._flush
         host.frames = sent
         calls: list[asyncio.Future[Any]] = []
         for number in range(300):
@@ -460,7 +465,7 @@ async def live(seed: int, sent: Sent, *, thorough: bool) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
-def test_a_stream_of_commands_puts_nothing_off(seed: int) -> None:
+def test_engine_fast_path_sends_the_same_frames_as_the_full_path(seed: int) -> None:
     hurried, thorough = Sent(), Sent()
     virtual(live)(seed, hurried, thorough=False)
     virtual(live)(seed, thorough, thorough=True)
@@ -477,7 +482,7 @@ def is_done(future: "asyncio.Future[Any]") -> bool:
 
 
 @virtual
-async def test_what_was_called_before_the_close_is_sent_and_answered() -> None:
+async def test_close_sends_and_completes_earlier_calls() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         session = client.session_id
@@ -490,7 +495,7 @@ async def test_what_was_called_before_the_close_is_sent_and_answered() -> None:
 
 
 @virtual
-async def test_closing_without_a_majority_takes_two_seconds_and_says_what_is_known() -> None:
+async def test_close_without_a_quorum_times_out_and_fails_pending_calls() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
@@ -498,7 +503,7 @@ async def test_closing_without_a_majority_takes_two_seconds_and_says_what_is_kno
         await turn()
         started = now()
         await client.close()
-        assert now() - started == CLOSE_SECONDS
+        assert now() - started == CLOSE_TIMEOUT_SECONDS
         with pytest.raises(IndeterminateError, match=r"^say 'a': sent, but the session ended \(the client was c"):
             await sent
         with pytest.raises(ClosedError, match=r"^ask 'q': unanswered; the client was closed$"):
@@ -506,7 +511,7 @@ async def test_closing_without_a_majority_takes_two_seconds_and_says_what_is_kno
 
 
 @virtual
-async def test_closing_without_a_leader_takes_no_time_and_unsent_commands_did_not_happen() -> None:
+async def test_close_without_a_leader_is_immediate_and_fails_unsent_commands() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.model.leader = ""
@@ -521,7 +526,7 @@ async def test_closing_without_a_leader_takes_no_time_and_unsent_commands_did_no
 
 
 @virtual
-async def test_closing_is_idempotent_and_whoever_closes_second_waits_too() -> None:
+async def test_close_is_idempotent_and_concurrent_callers_all_wait() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
@@ -535,7 +540,7 @@ async def test_closing_is_idempotent_and_whoever_closes_second_waits_too() -> No
 
 
 @virtual
-async def test_a_close_that_is_cancelled_lets_go_all_the_same() -> None:
+async def test_cancelled_close_still_fails_pending_calls_and_disconnects() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
@@ -553,7 +558,7 @@ async def test_a_close_that_is_cancelled_lets_go_all_the_same() -> None:
 
 
 @virtual
-async def test_a_client_whose_transport_is_closed_stops_and_says_so(caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_stops_and_logs_when_its_transport_is_closed(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         called = say(client, "a")
@@ -566,7 +571,7 @@ async def test_a_client_whose_transport_is_closed_stops_and_says_so(caplog: pyte
 
 
 @virtual
-async def test_opening_with_a_transport_that_is_closed_raises_its_error() -> None:
+async def test_open_with_a_closed_transport_raises_closed_error() -> None:
     async with Cluster() as cluster:
         client = cluster.new_client()
         await client._given_transport.close()  # type: ignore[union-attr]  # one was given
@@ -575,7 +580,7 @@ async def test_opening_with_a_transport_that_is_closed_raises_its_error() -> Non
 
 
 @virtual
-async def test_a_client_knows_whether_its_end_was_confirmed_and_what_it_is_owed() -> None:
+async def test_client_reports_pending_results_and_whether_unregistration_was_confirmed() -> None:
     async with Cluster() as cluster:
         heard, unheard = await cluster.client(), await cluster.client()
         assert (heard.has_left, heard.is_owed) == (False, False)
@@ -592,7 +597,7 @@ async def test_a_client_knows_whether_its_end_was_confirmed_and_what_it_is_owed(
 
 
 @virtual
-async def test_others_may_say_farewell_for_a_client() -> None:
+async def test_close_session_frame_works_from_another_clients_connection() -> None:
     async with Cluster() as cluster:
         gone, other = await cluster.client(), await cluster.client()
         assert gone.session_id in cluster.model.sessions
@@ -603,7 +608,7 @@ async def test_others_may_say_farewell_for_a_client() -> None:
 
 
 @virtual
-async def test_closing_takes_no_time_once_there_is_no_way_to_a_server() -> None:
+async def test_close_returns_early_when_the_transport_closes() -> None:
     async with Cluster() as cluster:
         transport = LocalTransport(cluster.registry)
         client = await cluster.client(transport=transport)
@@ -612,7 +617,7 @@ async def test_closing_takes_no_time_once_there_is_no_way_to_a_server() -> None:
         await turn()
         await transport.close()
         await closing
-        assert now() - started < CLOSE_SECONDS / 2
+        assert now() - started < CLOSE_TIMEOUT_SECONDS / 2
 
 
 # -- patience alone ----------------------------------------------------------------------------------------------------
@@ -620,51 +625,60 @@ async def test_closing_takes_no_time_once_there_is_no_way_to_a_server() -> None:
 # When a client turns to another server, and when it waits on because data moves.
 
 
-def waits(patience: Patience, flows: list[Carried]) -> float | None:
+def waits(patience: ResponseTimeout, flows: list[TrafficCounters]) -> float | None:
     """Look whenever it is due, at these flows in turn; returns when it runs out."""
     for flow in flows:
-        now = patience.due
-        if patience.look(flow, now):
+        now = patience.next_check_at
+        if patience.check_expired(flow, now):
             return now
     return None
 
 
-def test_a_server_that_says_nothing_has_a_second_and_the_next_one_two() -> None:
-    patience = Patience(5, 0)
-    assert waits(patience, [Carried()] * 9) == PATIENCE_SECONDS_MIN
-    assert patience.run_out(1.0) == PATIENCE_SECONDS_MIN
-    assert not patience.is_fresh
-    assert waits(patience, [Carried()] * 9) == 3 * PATIENCE_SECONDS_MIN
+def test_response_timeout_starts_at_one_second_and_doubles_up_to_a_cap() -> None:
+    patience = ResponseTimeout(5, 0)
+    assert waits(patience, [TrafficCounters()] * 9) == RESPONSE_TIMEOUT_SECONDS_MIN
+    assert patience.back_off(1.0) == RESPONSE_TIMEOUT_SECONDS_MIN
+    assert not patience.is_at_initial_value
+    assert waits(patience, [TrafficCounters()] * 9) == 3 * RESPONSE_TIMEOUT_SECONDS_MIN
     for _ in range(9):
-        patience.run_out(3.0)
-    assert patience.lasts == PATIENCE_SECONDS_MAX
-    patience.renew(4.0)
-    assert patience.is_fresh
+        patience.back_off(3.0)
+    assert patience.seconds == RESPONSE_TIMEOUT_SECONDS_MAX
+    patience.reset(4.0)
+    assert patience.is_at_initial_value
 
 
-def test_a_short_session_leaves_time_for_another_server() -> None:
-    assert waits(Patience(0.5, 0), [Carried()] * 9) == 0.25
+def test_response_timeout_is_at_most_half_the_session_timeout() -> None:
+    assert waits(ResponseTimeout(0.5, 0), [TrafficCounters()] * 9) == 0.25
 
 
-def test_while_a_frame_is_on_its_way_either_way_nothing_is_overdue() -> None:
-    coming = [Carried(received=at, is_receiving=True) for at in range(100)]
-    assert waits(Patience(5, 0), coming) is None
-    assert waits(Patience(5, 0), [Carried(heard=at, is_sending=True) for at in range(100)]) is None
+def test_response_timeout_does_not_expire_while_a_frame_is_in_transit() -> None:
+    coming = [TrafficCounters(received_bytes=at, is_receiving=True) for at in range(100)]
+    assert waits(ResponseTimeout(5, 0), coming) is None
+    assert (
+        waits(ResponseTimeout(5, 0), [TrafficCounters(acknowledged_bytes=at, is_sending=True) for at in range(100)])
+        is None
+    )
 
 
-def test_data_that_stands_still_and_small_talk_are_no_reason_to_wait() -> None:
-    assert waits(Patience(5, 0), [Carried(received=7, is_receiving=True, is_sending=True)] * 9) == PATIENCE_SECONDS_MIN
-    assert waits(Patience(5, 0), [Carried(received=at, heard=at) for at in range(9)]) == PATIENCE_SECONDS_MIN
+def test_stalled_transfers_and_unrelated_frames_do_not_extend_the_response_timeout() -> None:
+    assert (
+        waits(ResponseTimeout(5, 0), [TrafficCounters(received_bytes=7, is_receiving=True, is_sending=True)] * 9)
+        == RESPONSE_TIMEOUT_SECONDS_MIN
+    )
+    assert (
+        waits(ResponseTimeout(5, 0), [TrafficCounters(received_bytes=at, acknowledged_bytes=at) for at in range(9)])
+        == RESPONSE_TIMEOUT_SECONDS_MIN
+    )
 
 
-def test_over_a_long_link_everything_may_take_a_round_trip_longer() -> None:
-    assert waits(Patience(5, 0), [Carried(round_trip=1.5)] * 9) == PATIENCE_SECONDS_MIN + 1.5
+def test_response_timeout_includes_the_round_trip_time() -> None:
+    assert waits(ResponseTimeout(5, 0), [TrafficCounters(round_trip=1.5)] * 9) == RESPONSE_TIMEOUT_SECONDS_MIN + 1.5
 
 
-def test_at_each_look_that_is_due_it_has_run_out_or_the_next_is_later_whatever_the_times_round_to() -> None:
+def test_response_timeout_expires_at_its_deadline_despite_float_rounding() -> None:
     chooser = Random(1)
     for _ in range(1000):
-        patience = Patience(5, chooser.uniform(0, 1e5))
-        flow = Carried(round_trip=chooser.uniform(0, 1))
-        assert not patience.look(flow, patience.due)
-        assert patience.look(flow, patience.due)
+        patience = ResponseTimeout(5, chooser.uniform(0, 1e5))
+        flow = TrafficCounters(round_trip=chooser.uniform(0, 1))
+        assert not patience.check_expired(flow, patience.next_check_at)
+        assert patience.check_expired(flow, patience.next_check_at)

@@ -10,7 +10,7 @@ import pytest
 
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import ClientState, Loss, Recovery
-from copycat.raft.client.session import LOST_SHARE
+from copycat.raft.client.session import LOST_TIMEOUT_FRACTION
 from copycat.raft.protocol.wire import Tag
 from copycat.testing.simulator.loop import VirtualLoop
 from tests.raft.client.frames import ended
@@ -42,7 +42,7 @@ def jump(seconds: float) -> None:
 
 
 @virtual
-async def test_silence_for_the_timeout_less_a_twentieth_is_a_loss_told_once() -> None:
+async def test_loss_is_reported_once_after_95_percent_of_the_session_timeout() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
@@ -51,13 +51,13 @@ async def test_silence_for_the_timeout_less_a_twentieth_is_a_loss_told_once() ->
         await asyncio.sleep(3 * TIMEOUT)
 
         assert [(loss.is_over, loss.is_last) for loss in watch.losses] == [(False, False)]
-        assert watch.times[0] == pytest.approx(begun + TIMEOUT * LOST_SHARE, abs=0.01)
-        assert f"for {TIMEOUT * LOST_SHARE:.1f} s of a 3 s session" in watch.losses[0].why
+        assert watch.times[0] == pytest.approx(begun + TIMEOUT * LOST_TIMEOUT_FRACTION, abs=0.01)
+        assert f"for {TIMEOUT * LOST_TIMEOUT_FRACTION:.1f} s of a 3 s session" in watch.losses[0].why
         assert client.is_lost
 
 
 @virtual
-async def test_what_is_answered_postpones_the_loss_from_when_it_was_sent() -> None:
+async def test_answered_command_extends_the_session_deadline_from_its_send_time() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
@@ -67,7 +67,7 @@ async def test_what_is_answered_postpones_the_loss_from_when_it_was_sent() -> No
         cluster.a.is_mute = True
         await asyncio.sleep(2 * TIMEOUT)
 
-        assert watch.times == [pytest.approx(sent + TIMEOUT * LOST_SHARE, abs=0.01)]
+        assert watch.times == [pytest.approx(sent + TIMEOUT * LOST_TIMEOUT_FRACTION, abs=0.01)]
 
 
 @virtual
@@ -81,7 +81,7 @@ async def test_a_session_kept_alive_is_not_lost() -> None:
 
 
 @virtual
-async def test_a_session_that_proves_alive_is_lost_no_longer_and_may_be_lost_again() -> None:
+async def test_suspected_loss_clears_when_the_session_is_confirmed_and_can_recur() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
@@ -99,7 +99,7 @@ async def test_a_session_that_proves_alive_is_lost_no_longer_and_may_be_lost_aga
 
 
 @virtual
-async def test_an_ended_session_is_a_loss_and_the_next_one_a_recovery() -> None:
+async def test_session_expiry_reports_a_loss_and_the_new_session_a_recovery() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
@@ -117,7 +117,7 @@ async def test_an_ended_session_is_a_loss_and_the_next_one_a_recovery() -> None:
 
 
 @virtual
-async def test_a_loss_by_the_clock_is_followed_by_another_when_the_session_has_ended() -> None:
+async def test_suspected_loss_is_followed_by_a_definite_loss_when_the_session_ends() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
@@ -132,7 +132,7 @@ async def test_a_loss_by_the_clock_is_followed_by_another_when_the_session_has_e
 
 
 @virtual
-async def test_the_end_of_a_client_is_the_last_loss() -> None:
+async def test_closing_the_client_reports_a_final_loss() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
@@ -143,7 +143,7 @@ async def test_the_end_of_a_client_is_the_last_loss() -> None:
 
 
 @virtual
-async def test_a_client_that_closes_with_its_session_says_that_no_other_follows() -> None:
+async def test_loss_is_final_when_the_client_uses_recovery_close() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT, recovery=Recovery.CLOSE)
         watch = Watch(client)
@@ -156,7 +156,7 @@ async def test_a_client_that_closes_with_its_session_says_that_no_other_follows(
 
 
 @virtual
-async def test_a_blocked_loop_is_told_of_once_and_a_long_one_loses_the_session(
+async def test_blocked_event_loop_is_logged_once_and_a_long_block_loses_the_session(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with Cluster() as cluster:
@@ -184,7 +184,7 @@ async def test_a_blocked_loop_is_told_of_once_and_a_long_one_loses_the_session(
 
 
 @virtual
-async def test_keep_alives_carry_stamps_of_the_client_s_clock_and_answers_repeat_them() -> None:
+async def test_keep_alive_response_confirms_the_session_as_of_its_send_time() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         engine = client._engine

@@ -55,7 +55,7 @@ def expire(cluster: Cluster, client: RaftClient) -> None:
 
 @freezes
 @virtual
-async def test_calls_after_a_freeze_succeed_in_order_in_the_next_session(freeze: Freeze) -> None:
+async def test_calls_after_a_process_pause_succeed_in_order_in_the_next_session(freeze: Freeze) -> None:
     async with Cluster() as cluster:
         client = await cluster.client(clock=(clock := Clock()))
         first = client.session_id
@@ -71,7 +71,7 @@ async def test_calls_after_a_freeze_succeed_in_order_in_the_next_session(freeze:
 
 
 @virtual
-async def test_a_query_waits_for_the_commands_that_have_moved() -> None:
+async def test_query_waits_for_commands_carried_over_to_the_next_session() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         jump(PAUSE)
@@ -89,7 +89,7 @@ async def test_a_query_waits_for_the_commands_that_have_moved() -> None:
 @pytest.mark.long
 @freezes
 @virtual
-async def test_a_session_that_has_survived_takes_the_call(freeze: Freeze) -> None:
+async def test_call_after_a_freeze_uses_the_old_session_if_it_survived(freeze: Freeze) -> None:
     async with Cluster() as cluster:
         client = await cluster.client(clock=(clock := Clock()))
         first = client.session_id
@@ -103,7 +103,7 @@ async def test_a_session_that_has_survived_takes_the_call(freeze: Freeze) -> Non
 
 
 @virtual
-async def test_a_step_of_the_wall_clock_loses_no_lock() -> None:
+async def test_wall_clock_jump_does_not_report_a_session_loss() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(clock=(clock := Clock()))
         losses: list[object] = []
@@ -134,7 +134,7 @@ async def test_a_command_in_flight_stays_indeterminate_and_is_not_repeated(freez
 
 
 @virtual
-async def test_only_commands_that_were_called_after_the_loss_move() -> None:
+async def test_only_commands_called_after_the_loss_carry_over_to_the_next_session() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         await cluster.a.close()
@@ -155,7 +155,7 @@ async def test_only_commands_that_were_called_after_the_loss_move() -> None:
 
 
 @virtual
-async def test_the_call_of_a_body_that_the_loss_cancels_does_not_move() -> None:
+async def test_call_cancelled_by_a_loss_callback_is_not_sent_in_the_next_session() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         jump(PAUSE)
@@ -169,7 +169,7 @@ async def test_the_call_of_a_body_that_the_loss_cancels_does_not_move() -> None:
 
 
 @virtual
-async def test_a_client_that_closes_with_its_session_does_not_apply_the_call() -> None:
+async def test_call_after_a_freeze_fails_when_the_client_uses_recovery_close() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(recovery=Recovery.CLOSE)
         jump(PAUSE)
@@ -184,7 +184,7 @@ async def test_a_client_that_closes_with_its_session_does_not_apply_the_call() -
 
 @pytest.mark.parametrize("has_expired", [False, True])
 @virtual
-async def test_closing_sends_a_call_that_waits_for_the_session(has_expired: bool) -> None:
+async def test_close_sends_a_call_that_is_waiting_for_session_confirmation(has_expired: bool) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         jump(PAUSE)
@@ -200,7 +200,7 @@ async def test_closing_sends_a_call_that_waits_for_the_session(has_expired: bool
 
 @freezes
 @virtual
-async def test_a_call_behind_a_write_that_waits_for_space_moves_too(freeze: Freeze) -> None:
+async def test_call_queued_behind_a_disk_full_write_carries_over_to_the_next_session(freeze: Freeze) -> None:
     async with Cluster() as cluster:
         client = await cluster.client(clock=(clock := Clock()))
         cluster.model.is_full = True

@@ -108,7 +108,7 @@ async def open_client(cluster: SimulatedCluster, chance: Random) -> CopycatClien
     engine = engine_of(client)
     assert engine is not None
     for _ in range(chance.randrange(3)):  # so that some clients call through a follower
-        engine.connector.leave("to try another member", in_doubt=True)
+        engine.connector.disconnect("to try another member", is_suspect=True)
         await asyncio.sleep(0.5)
     return client
 
@@ -159,7 +159,7 @@ async def calls_behind_refused_writes(cluster: SimulatedCluster, seed: int) -> N
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(int(os.environ.get("FULL_DISK_SEEDS", len(CASES)))))
-def test_reads_and_removals_succeed_behind_writes_that_find_no_room(seed: int) -> None:
+def test_reads_and_removals_succeed_behind_writes_refused_for_lack_of_space(seed: int) -> None:
     members = 1 if seed % 3 == 2 else 3
     scenario = partial(calls_behind_refused_writes, seed=seed)
     limits: dict[str, Any] = {"storage": {"free_space_min": FREE_SPACE_MIN}, "options": {"memory_limit": MEMORY_LIMIT}}
@@ -190,7 +190,7 @@ def test_resent_writes_are_applied_once_and_in_order_when_space_returns() -> Non
 
 
 @pytest.mark.parametrize("seconds", [0, 2])
-def test_close_sends_the_calls_behind_a_write_that_finds_no_space(seconds: float) -> None:
+def test_close_sends_calls_queued_behind_a_write_refused_for_lack_of_space(seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client, other = await cluster.client(), await cluster.client()
         users = await client.create("users", DistributedMap[str, int])
@@ -288,7 +288,7 @@ async def release_on_very_low_disk(cluster: SimulatedCluster, client: CopycatCli
 @pytest.mark.parametrize(
     "begin", [claim_that_times_out, claims_that_wait, wait_for_that_times_out, lost_session, release_on_very_low_disk]
 )
-def test_copycats_own_commands_do_not_block_reads_and_removals(
+def test_internal_commands_do_not_block_reads_and_removals_on_a_full_disk(
     begin: Callable[[SimulatedCluster, CopycatClient], Awaitable[Check]],
 ) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from copycat.errors import ProtocolError
 from copycat.raft.client import in_flight as events
 from copycat.raft.client.in_flight import (
-    ASK_SECONDS,
-    BATCH_COUNT_FIRST,
-    PART_SECONDS,
-    Delivered,
+    BATCH_COUNT_INITIAL,
+    EVENT_PART_TIMEOUT_SECONDS,
+    EVENT_TIMEOUT_SECONDS,
     EventInbox,
-    Queries,
+    EventsReceived,
+    PendingQueries,
     QueriesRefused,
-    Resolved,
+    ResultsReady,
 )
 from copycat.raft.machine.sessions import EventQueue
 from copycat.raft.protocol.operations import ConsistencyLevel
@@ -27,7 +27,7 @@ from copycat.raft.protocol.wire import (
     HEADER_EVENTS_PART,
     HEADER_KEEP_ALIVE,
     HEADER_RESULTS,
-    KEPT_ALIVE,
+    KEEP_ALIVE_ENTRY,
     Reason,
     Tag,
     encode_events,
@@ -52,7 +52,7 @@ class Asker:
         self.now = 100.0
         self.floor = 0
         self.last_sent = 0
-        self.queries = Queries(Backoff(0.01, 0.5, random=random.Random(1)))
+        self.queries = PendingQueries(Backoff(0.01, 0.5, random=random.Random(1)))
 
     def ask(self, *said: str, level: int = SERIALIZABLE, after: int = 0) -> None:
         for word in said:
@@ -65,13 +65,13 @@ class Asker:
     def hear(self, *frames: bytes) -> list[tuple[str, Any]]:
         """Answers come; returns what is shown then, as pairs of token and result."""
         for frame in frames:
-            self.queries.answered(frame)
-        released, self.floor = self.queries.release(self.floor, EventInbox(), self.now)
+            self.queries.handle_response(frame)
+        released, self.floor = self.queries.release_results(self.floor, EventInbox(), self.now)
         assert not any(each.are_commands for each in released)
         return [pair for each in released for pair in zip(each.tokens, each.results, strict=True)]
 
     def refuse(self, request: int, reason: Reason, detail: str = "") -> QueriesRefused | None:
-        return self.queries.refused(request, reason, detail, self.now)
+        return self.queries.handle_refusal(request, reason, detail, self.now)
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def asker() -> Asker:
 # -- what leaves -------------------------------------------------------------------------------------------------------
 
 
-def test_queries_of_one_level_called_one_after_another_leave_together(asker: Asker) -> None:
+def test_consecutive_queries_of_the_same_consistency_level_are_batched(asker: Asker) -> None:
     asker.ask("a", "b")
     asker.ask("c", level=LINEARIZABLE)
     asker.ask("d")
@@ -94,14 +94,14 @@ def test_queries_of_one_level_called_one_after_another_leave_together(asker: Ask
     assert asker.sent() == []
 
 
-def test_a_query_does_not_join_what_has_left(asker: Asker) -> None:
+def test_new_query_does_not_join_a_batch_already_sent(asker: Asker) -> None:
     asker.ask("a")
     asker.sent()
     asker.ask("b")
     assert asker.sent() == [(2, 0, 0, SERIALIZABLE, ["b"])]
 
 
-def test_a_query_waits_for_the_commands_called_before_it_to_leave(asker: Asker) -> None:
+def test_query_is_held_until_earlier_commands_are_sent(asker: Asker) -> None:
     asker.ask("a")
     asker.ask("b", level=LINEARIZABLE, after=3)
     asker.ask("c", after=5)
@@ -112,21 +112,21 @@ def test_a_query_waits_for_the_commands_called_before_it_to_leave(asker: Asker) 
     assert asker.sent() == [(3, 5, 0, SERIALIZABLE, ["c"])]
 
 
-def test_a_group_asks_for_the_sequence_before_its_last_query(asker: Asker) -> None:
+def test_query_batch_requires_the_command_sequence_of_its_last_query(asker: Asker) -> None:
     asker.ask("a", after=1)
     asker.ask("b", after=2)
     asker.last_sent = 2
     assert asker.sent() == [(1, 2, 0, SERIALIZABLE, ["a", "b"])]
 
 
-def test_a_group_is_bounded_by_bytes_and_by_count(asker: Asker) -> None:
+def test_query_batch_is_limited_by_bytes_and_count(asker: Asker) -> None:
     large = ["x" * 600_000, "y" * 600_000]
     asker.ask(*large)
     asker.ask(*map(str, range(18)))
     assert [len(said) for *_, said in asker.sent()] == [1, 16, 3]
 
 
-def test_groups_are_larger_after_small_answers_and_smaller_after_large_ones(asker: Asker) -> None:
+def test_query_batch_size_adapts_to_response_size(asker: Asker) -> None:
     asker.ask(*map(str, range(16)))
     asker.sent()
     asker.hear(answer(1, 1, *[None] * 16))
@@ -140,7 +140,7 @@ def test_groups_are_larger_after_small_answers_and_smaller_after_large_ones(aske
 # -- the order of what is shown ----------------------------------------------------------------------------------------
 
 
-def test_answers_are_shown_in_the_order_of_calls(asker: Asker) -> None:
+def test_query_results_are_delivered_in_call_order(asker: Asker) -> None:
     asker.ask("a")
     asker.ask("b", level=LEASE)
     asker.ask("c")
@@ -151,7 +151,7 @@ def test_answers_are_shown_in_the_order_of_calls(asker: Asker) -> None:
     assert asker.floor == 9
 
 
-def test_an_answer_from_before_the_floor_is_dropped_and_asked_for_again_at_linearizable(asker: Asker) -> None:
+def test_stale_query_response_is_dropped_and_retried_as_linearizable(asker: Asker) -> None:
     asker.ask("a")
     asker.ask("b", level=LEASE)
     asker.sent()
@@ -161,7 +161,7 @@ def test_an_answer_from_before_the_floor_is_dropped_and_asked_for_again_at_linea
     assert asker.hear(answer(3, 7, "B")) == [("b", "B")]
 
 
-def test_an_answer_below_the_floor_holds_back_later_ones(asker: Asker) -> None:
+def test_stale_query_response_holds_back_later_results(asker: Asker) -> None:
     asker.ask("a")
     asker.ask("b", level=LEASE)
     asker.sent()
@@ -170,7 +170,7 @@ def test_an_answer_below_the_floor_holds_back_later_ones(asker: Asker) -> None:
     assert asker.hear(answer(*[row[0] for row in asker.sent()], 8, "A")) == [("a", "A"), ("b", "B")]
 
 
-def test_an_answer_that_nobody_waits_for_is_ignored(asker: Asker) -> None:
+def test_unexpected_or_duplicate_query_response_is_ignored(asker: Asker) -> None:
     asker.ask("a")
     asker.sent()
     assert asker.hear(answer(5, 9, "?")) == []
@@ -178,7 +178,7 @@ def test_an_answer_that_nobody_waits_for_is_ignored(asker: Asker) -> None:
     assert asker.floor == 1
 
 
-def test_results_that_do_not_fit_the_queries_raise_and_the_answer_may_still_come(asker: Asker) -> None:
+def test_wrong_result_count_raises_protocol_error_and_keeps_the_query_pending(asker: Asker) -> None:
     asker.ask("a")
     asker.sent()
     with pytest.raises(ProtocolError, match="1 queries were answered with 2 results"):
@@ -186,7 +186,7 @@ def test_results_that_do_not_fit_the_queries_raise_and_the_answer_may_still_come
     assert asker.hear(answer(1, 1, "A")) == [("a", "A")]
 
 
-def test_a_query_called_after_a_command_is_asked_with_what_that_command_has_shown() -> None:
+def test_query_is_retried_if_its_response_predates_an_earlier_command() -> None:
     client = Client()
     client.hear(leader())
     client.register()
@@ -199,8 +199,8 @@ def test_a_query_called_after_a_command_is_asked_with_what_that_command_has_show
     assert client.sent() == [("QUERY", 3, 1, 9, LINEARIZABLE, ["q"])]
     client.hear(answer(2, 12, "R"))
     assert client.hear(answer(3, 11, "Q")) == [
-        Resolved(["q"], ["Q"], are_commands=False),
-        Resolved(["r"], ["R"], are_commands=False),
+        ResultsReady(["q"], ["Q"], are_commands=False),
+        ResultsReady(["r"], ["R"], are_commands=False),
     ]
     assert client.session.floor == 12
 
@@ -208,14 +208,14 @@ def test_a_query_called_after_a_command_is_asked_with_what_that_command_has_show
 # -- refusals ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_server_that_is_not_fresh_enough_is_asked_at_linearizable(asker: Asker) -> None:
+def test_query_refused_as_stale_is_retried_as_linearizable(asker: Asker) -> None:
     asker.ask("a", level=LEASE)
     asker.sent()
     assert asker.refuse(1, Reason.STALE) is None
     assert asker.sent() == [(2, 0, 0, LINEARIZABLE, ["a"])]
 
 
-def test_an_overloaded_server_is_asked_again_after_a_pause_that_grows(asker: Asker) -> None:
+def test_query_refused_as_overloaded_is_retried_with_backoff(asker: Asker) -> None:
     asker.ask("a")
     asker.ask("b", level=LEASE)
     waited = []
@@ -223,7 +223,7 @@ def test_an_overloaded_server_is_asked_again_after_a_pause_that_grows(asker: Ask
         for request, *_ in asker.sent():
             assert asker.refuse(request, Reason.OVERLOADED) is None
         assert asker.sent() == []
-        assert not asker.queries.are_waiting
+        assert not asker.queries.is_awaiting_response
         waited.append(asker.queries.retry_at - asker.now)
         asker.now = asker.queries.retry_at
     assert waited[0] <= 0.01
@@ -232,7 +232,7 @@ def test_an_overloaded_server_is_asked_again_after_a_pause_that_grows(asker: Ask
     assert asker.queries.retry_at == float("inf")
 
 
-def test_a_query_called_during_the_pause_leaves_at_once(asker: Asker) -> None:
+def test_new_query_is_sent_immediately_during_backoff(asker: Asker) -> None:
     asker.ask("a")
     asker.sent()
     asker.refuse(1, Reason.OVERLOADED)
@@ -240,14 +240,14 @@ def test_a_query_called_during_the_pause_leaves_at_once(asker: Asker) -> None:
     assert [said for *_, said in asker.sent()] == [["b"]]
 
 
-def test_a_query_refused_for_want_of_a_leader_is_asked_again(asker: Asker) -> None:
+def test_query_refused_for_lack_of_a_leader_is_retried(asker: Asker) -> None:
     asker.ask("a")
     asker.sent()
     assert asker.refuse(1, Reason.NO_LEADER) is None
     assert asker.sent() == [(2, 0, 0, SERIALIZABLE, ["a"])]
 
 
-def test_answers_too_large_together_are_asked_for_in_two_halves_and_again(asker: Asker) -> None:
+def test_query_batch_with_an_oversized_response_is_split_in_half_and_retried(asker: Asker) -> None:
     asker.ask("a", "b", "c", after=2)
     asker.last_sent = 2
     asker.ask("d", level=LEASE)
@@ -260,7 +260,7 @@ def test_answers_too_large_together_are_asked_for_in_two_halves_and_again(asker:
     assert asker.hear(answer(5, 3, "B")) == [("b", "B"), ("c", "C"), ("d", "D")]
 
 
-def test_after_a_split_groups_are_no_larger_than_what_may_fit(asker: Asker) -> None:
+def test_query_batch_size_stays_reduced_after_a_split(asker: Asker) -> None:
     asker.ask("a", "b", "c", "d")
     asker.sent()
     asker.refuse(1, Reason.TOO_LARGE)
@@ -270,7 +270,7 @@ def test_after_a_split_groups_are_no_larger_than_what_may_fit(asker: Asker) -> N
 
 
 @pytest.mark.parametrize(("said", "reason"), [("a", Reason.TOO_LARGE), ("ab", Reason.MALFORMED)])
-def test_what_no_server_will_answer_is_given_up_and_later_queries_go_on(
+def test_permanently_refused_query_fails_without_blocking_later_queries(
     asker: Asker, said: str, reason: Reason
 ) -> None:
     asker.ask(*said)
@@ -281,7 +281,7 @@ def test_what_no_server_will_answer_is_given_up_and_later_queries_go_on(
     assert asker.hear() == [("z", "Z")]
 
 
-def test_what_was_held_back_by_a_refused_query_is_shown_with_the_refusal() -> None:
+def test_refusal_of_a_query_releases_the_results_held_behind_it() -> None:
     client = Client()
     client.hear(leader())
     client.register()
@@ -291,11 +291,11 @@ def test_what_was_held_back_by_a_refused_query_is_shown_with_the_refusal() -> No
     client.hear(answer(2, 1, "R"))
     assert client.hear(query_refused(1, Reason.MALFORMED, "no")) == [
         QueriesRefused(["q"], Reason.MALFORMED, "no"),
-        Resolved(["r"], ["R"], are_commands=False),
+        ResultsReady(["r"], ["R"], are_commands=False),
     ]
 
 
-def test_a_server_without_a_leader_is_asked_nothing_more_until_it_names_one() -> None:
+def test_queries_pause_until_the_server_announces_a_leader() -> None:
     client = Client()
     client.hear(leader())
     client.register()
@@ -308,7 +308,7 @@ def test_a_server_without_a_leader_is_asked_nothing_more_until_it_names_one() ->
     assert [each[-1] for each in client.sent() if each[0] == "QUERY"] == [["q"], ["r"]]
 
 
-def test_a_refusal_that_nobody_waits_for_is_ignored(asker: Asker) -> None:
+def test_refusal_of_an_unknown_query_is_ignored(asker: Asker) -> None:
     asker.ask("a")
     asker.sent()
     assert asker.refuse(9, Reason.MALFORMED) is None
@@ -319,24 +319,24 @@ def test_a_refusal_that_nobody_waits_for_is_ignored(asker: Asker) -> None:
 # -- sent again, taken back, given up ----------------------------------------------------------------------------------
 
 
-def test_everything_unanswered_is_asked_anew_and_old_answers_count_no_more(asker: Asker) -> None:
+def test_resending_renumbers_unanswered_queries_and_ignores_old_responses(asker: Asker) -> None:
     asker.ask("a")
     asker.ask("b", level=LEASE)
     asker.ask("c")
     asker.sent()
     asker.hear(answer(2, 5, "B"))
     asker.refuse(3, Reason.OVERLOADED)
-    asker.queries.send_again()
+    asker.queries.resend_unanswered()
     assert asker.sent() == [(4, 0, 0, SERIALIZABLE, ["a"]), (5, 0, 0, SERIALIZABLE, ["c"])]
     assert asker.hear(answer(1, 6, "late")) == []
     assert asker.hear(answer(4, 4, "A"), answer(5, 6, "C")) == [("a", "A"), ("b", "B"), ("c", "C")]
 
 
-def test_commands_taken_back_are_not_waited_for(asker: Asker) -> None:
+def test_queries_do_not_wait_for_withdrawn_commands(asker: Asker) -> None:
     asker.ask("a", after=1)
     asker.ask("b", level=LEASE, after=3)
     asker.ask("c", after=5)
-    asker.queries.withdrawn([2, 3, 5])
+    asker.queries.remove_sequences([2, 3, 5])
     asker.last_sent = 2
     assert asker.sent() == [
         (1, 1, 0, SERIALIZABLE, ["a"]),
@@ -345,30 +345,30 @@ def test_commands_taken_back_are_not_waited_for(asker: Asker) -> None:
     ]
 
 
-def test_after_the_session_its_commands_are_not_waited_for(asker: Asker) -> None:
+def test_queries_do_not_wait_for_commands_of_an_ended_session(asker: Asker) -> None:
     asker.ask("a", after=4)
     assert asker.sent() == []
-    asker.queries.forget_sequences()
+    asker.queries.reset_sequences()
     assert asker.sent() == [(1, 0, 0, SERIALIZABLE, ["a"])]
 
 
-def test_groups_nobody_waits_for_are_dropped_and_hold_up_nobody(asker: Asker) -> None:
+def test_abandoned_query_batches_are_dropped_without_blocking_other_queries(asker: Asker) -> None:
     asker.ask("a")  # on its way
     asker.ask("b", level=LEASE)  # for later
     asker.ask("c", "x")
     asker.sent()
     asker.refuse(2, Reason.OVERLOADED)
     asker.ask("d", level=LINEARIZABLE, after=9)  # not sent
-    asker.queries.drop({"a", "b", "c", "d"}.__contains__)
-    assert list(asker.queries.waiting()) == [["c", "x"]]
+    asker.queries.drop_done({"a", "b", "c", "d"}.__contains__)
+    assert list(asker.queries.pending_tokens()) == [["c", "x"]]
     assert asker.hear(answer(1, 1, "A")) == []
     assert asker.hear(answer(3, 1, "C", "X")) == [("c", "C"), ("x", "X")]
     asker.now, asker.last_sent = asker.now + 1, 9
     assert asker.sent() == []
-    assert not asker.queries.are_waiting
+    assert not asker.queries.is_awaiting_response
 
 
-def test_an_answer_held_back_by_queries_nobody_waits_for_is_shown_when_they_are_dropped() -> None:
+def test_dropping_abandoned_queries_releases_the_results_held_behind_them() -> None:
     client = Client()
     client.hear(leader())
     client.register()
@@ -376,11 +376,13 @@ def test_an_answer_held_back_by_queries_nobody_waits_for_is_shown_when_they_are_
     client.ask("r", LEASE)
     client.frames()
     assert client.hear(answer(2, 5, "R")) == []
-    assert client.session.drop_queries({"q"}.__contains__, client.now) == [Resolved(["r"], ["R"], are_commands=False)]
+    assert client.session.drop_queries({"q"}.__contains__, client.now) == [
+        ResultsReady(["r"], ["R"], are_commands=False)
+    ]
     assert client.session.floor == 5
 
 
-def test_taking_all_leaves_nothing(asker: Asker) -> None:
+def test_take_all_removes_every_pending_query(asker: Asker) -> None:
     asker.ask("a")
     asker.sent()
     asker.ask("b", level=LEASE, after=1)
@@ -388,12 +390,12 @@ def test_taking_all_leaves_nothing(asker: Asker) -> None:
     asker.last_sent = 1
     assert asker.sent() == []
     assert asker.hear(answer(1, 1, "A")) == []
-    assert not asker.queries.are_waiting
+    assert not asker.queries.is_awaiting_response
 
 
-def test_what_is_called_after_unsent_queries_were_given_up_is_asked_and_shown(asker: Asker) -> None:
+def test_new_query_works_after_unsent_queries_were_dropped(asker: Asker) -> None:
     asker.ask("a")
-    asker.queries.drop({"a"}.__contains__)
+    asker.queries.drop_done({"a"}.__contains__)
     asker.ask("b")
     assert asker.queries.take_all() == ["b"]
     asker.ask("c")
@@ -401,12 +403,12 @@ def test_what_is_called_after_unsent_queries_were_given_up_is_asked_and_shown(as
     assert asker.hear(answer(1, 1, "c")) == [("c", "c")]
 
 
-def test_many_queries_of_one_turn_keep_their_order_across_the_groups_they_are_cut_into(asker: Asker) -> None:
-    said = [str(number) for number in range(3 * BATCH_COUNT_FIRST + 1)]
+def test_query_results_keep_call_order_across_batches(asker: Asker) -> None:
+    said = [str(number) for number in range(3 * BATCH_COUNT_INITIAL + 1)]
     asker.ask(*said[:-1])
     asker.ask(said[-1], level=LINEARIZABLE)
     sent = asker.sent()
-    assert [len(words) for *_, words in sent] == [BATCH_COUNT_FIRST] * 3 + [1]
+    assert [len(words) for *_, words in sent] == [BATCH_COUNT_INITIAL] * 3 + [1]
     shown = [pair for request, *_, words in reversed(sent) for pair in asker.hear(answer(request, 1, *words))]
     assert shown == [(word, word) for word in said]
 
@@ -428,7 +430,7 @@ def queue(*indices: int) -> EventQueue:
 
 
 def frame(kept: EventQueue, after: int, size_max: int = 1 << 60, session: int = SESSION) -> bytes:
-    batches = kept.after(after, size_max)
+    batches = kept.batches_after(after, size_max)
     return encode_events(session, batches[0].previous, batches)
 
 
@@ -439,7 +441,7 @@ def indices(batches: list[list[Any]]) -> list[int]:
 # -- the inbox ---------------------------------------------------------------------------------------------------------
 
 
-def test_what_follows_is_delivered_and_what_was_delivered_is_not() -> None:
+def test_inbox_delivers_new_events_and_skips_duplicates() -> None:
     inbox, kept = EventInbox(), queue(3, 5, 5, 9)
 
     assert inbox.receive(frame(kept, 0, 1)) == [[3, [3, 1, 9, 3]]]
@@ -448,31 +450,33 @@ def test_what_follows_is_delivered_and_what_was_delivered_is_not() -> None:
     assert inbox.index == 9
 
 
-def test_what_does_not_follow_is_asked_for_at_once() -> None:
+def test_inbox_requests_missing_events_immediately_after_a_gap() -> None:
     inbox, kept = EventInbox(), queue(3, 5, 9)
     assert inbox.receive(frame(kept, 5)) == []
 
-    assert inbox.ask_at == 0
-    asked = inbox.ask(SESSION, 10.0)
+    assert inbox.resend_request_at == 0
+    asked = inbox.build_resend_request(SESSION, 10.0)
     assert HEADER_EVENTS_AFTER.unpack(asked) == (Tag.EVENTS_AFTER, SESSION, 0)
-    assert inbox.ask_at == pytest.approx(10.0 + ASK_SECONDS)  # and again, should the answer be lost
+    assert inbox.resend_request_at == pytest.approx(
+        10.0 + EVENT_TIMEOUT_SECONDS
+    )  # and again, should the answer be lost
     assert indices(inbox.receive(frame(kept, 0))) == [3, 5, 9]
-    assert inbox.ask_at == float("inf")
+    assert inbox.resend_request_at == float("inf")
 
 
-def test_an_answer_waits_for_the_event_it_speaks_of_and_asks_after_a_heartbeat() -> None:
+def test_inbox_requests_an_awaited_event_after_a_delay() -> None:
     inbox, kept = EventInbox(), queue(3)
 
-    assert not inbox.wait_for(0, 10.0)
-    assert inbox.wait_for(3, 10.0)
-    assert inbox.wait_for(3, 10.05)
-    assert inbox.ask_at == pytest.approx(10.0 + ASK_SECONDS)
+    assert not inbox.must_wait_for(0, 10.0)
+    assert inbox.must_wait_for(3, 10.0)
+    assert inbox.must_wait_for(3, 10.05)
+    assert inbox.resend_request_at == pytest.approx(10.0 + EVENT_TIMEOUT_SECONDS)
     inbox.receive(frame(kept, 0))
-    assert not inbox.wait_for(3, 10.06)
+    assert not inbox.must_wait_for(3, 10.06)
 
 
-@pytest.mark.parametrize(("limit", "value"), [("UNACKNOWLEDGED_MAX", 3), ("UNACKNOWLEDGED_BYTES_MAX", 50)])
-def test_many_unacknowledged_events_or_large_ones_call_for_an_acknowledgement(
+@pytest.mark.parametrize(("limit", "value"), [("UNACKNOWLEDGED_EVENTS_MAX", 3), ("UNACKNOWLEDGED_BYTES_MAX", 50)])
+def test_inbox_needs_an_acknowledgement_at_the_event_count_or_size_limit(
     limit: str, value: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, limit, value)
@@ -480,22 +484,22 @@ def test_many_unacknowledged_events_or_large_ones_call_for_an_acknowledgement(
     many = []
     for after, size in ((0, 1), (3, 100)):
         inbox.receive(frame(kept, after, size))
-        many.append(inbox.are_many)
+        many.append(inbox.needs_acknowledgement)
     acknowledged = inbox.acknowledge()
 
-    assert [*many, inbox.are_many] == [False, True, False]
+    assert [*many, inbox.needs_acknowledgement] == [False, True, False]
     assert acknowledged == 5
 
 
 @pytest.mark.parametrize("bad", [b"", b"\xc1", encode_msgpack(1), encode_msgpack([1]), encode_msgpack([[1, [2]]])])
-def test_what_is_no_events_is_an_error(bad: bytes) -> None:
+def test_malformed_events_frame_raises_protocol_error(bad: bytes) -> None:
     with pytest.raises(ProtocolError):
         EventInbox().receive(frame(queue(3), 0)[:17] + bad)
 
 
 @pytest.mark.long
 @given(st.randoms(use_true_random=False), st.lists(st.integers(1, 3), min_size=1, max_size=20))
-def test_whatever_is_lost_repeated_or_late_each_event_is_delivered_once_and_in_order(
+def test_events_are_delivered_once_and_in_order_despite_loss_and_reordering(
     chance: random.Random, steps: list[int]
 ) -> None:
     """The server sends parts of its queue, some from far back; the client acknowledges now and then."""
@@ -512,7 +516,7 @@ def test_whatever_is_lost_repeated_or_late_each_event_is_delivered_once_and_in_o
             delivered += indices(inbox.receive(under_way.pop()))
         if chance.randrange(3) == 0:
             kept.acknowledge(inbox.acknowledge())
-    if kept.after(inbox.index, 1):
+    if kept.batches_after(inbox.index, 1):
         delivered += indices(inbox.receive(frame(kept, inbox.index)))
 
     assert delivered == published[1:]
@@ -520,35 +524,37 @@ def test_whatever_is_lost_repeated_or_late_each_event_is_delivered_once_and_in_o
 
 def part(kept: EventQueue, index: int, first: int, end: int) -> bytes:
     """Those events of one index, from the `first` on."""
-    (batch, *_) = kept.after(index - 1, 1)
+    (batch, *_) = kept.batches_after(index - 1, 1)
     assert batch.index == index
     is_last = end >= len(batch.events)
     return encode_events_part(SESSION, batch.previous, index, first, batch.events[first:end], is_last)
 
 
-def test_a_batch_that_comes_in_parts_is_delivered_as_it_comes_and_acknowledged_when_it_is_whole() -> None:
+def test_split_event_batch_is_delivered_incrementally_and_acknowledged_when_complete() -> None:
     inbox, kept = EventInbox(), queue(3, 5, 5, 5, 9)
     inbox.receive(frame(kept, 0, 1))
 
     assert inbox.receive(part(kept, 5, 0, 2)) == [[5, [3, 1, 9, 5], [3, 1, 9, 5]]]
-    assert (inbox.shown, inbox.acknowledge()) == (5, 3)
-    assert inbox.wait_for(5, NOW)
-    assert inbox.ask_at == NOW + PART_SECONDS  # on a slow link the rest takes a while
-    assert inbox.ask(SESSION, NOW) == HEADER_EVENTS_AFTER.pack(Tag.EVENTS_AFTER, SESSION, 3) + b"\2\0\0\0"
+    assert (inbox.last_seen_index, inbox.acknowledge()) == (5, 3)
+    assert inbox.must_wait_for(5, NOW)
+    assert inbox.resend_request_at == NOW + EVENT_PART_TIMEOUT_SECONDS  # on a slow link the rest takes a while
+    assert (
+        inbox.build_resend_request(SESSION, NOW) == HEADER_EVENTS_AFTER.pack(Tag.EVENTS_AFTER, SESSION, 3) + b"\2\0\0\0"
+    )
     assert inbox.receive(part(kept, 5, 1, 3)) == [[5, [3, 1, 9, 5]]]
-    assert (inbox.shown, inbox.acknowledge()) == (5, 5)
+    assert (inbox.last_seen_index, inbox.acknowledge()) == (5, 5)
     assert indices(inbox.receive(frame(kept, 5))) == [9]
 
 
-def test_a_part_that_does_not_follow_is_asked_for_at_once() -> None:
+def test_out_of_order_batch_part_triggers_an_immediate_resend_request() -> None:
     inbox, kept = EventInbox(), queue(3, 5, 5, 5)
     for early in (part(kept, 5, 0, 1), part(queue(5, 5, 5), 5, 1, 2)):
         assert inbox.receive(early) == []
-        assert inbox.ask_at == 0
-        inbox.ask(SESSION, NOW)
+        assert inbox.resend_request_at == 0
+        inbox.build_resend_request(SESSION, NOW)
 
 
-def test_the_rest_of_a_batch_may_come_whole() -> None:
+def test_whole_event_batch_can_complete_a_partly_received_batch() -> None:
     """Another server cuts as it likes."""
     inbox, kept = EventInbox(), queue(5, 5, 5, 9)
     inbox.receive(part(kept, 5, 0, 2))
@@ -556,19 +562,19 @@ def test_the_rest_of_a_batch_may_come_whole() -> None:
     assert inbox.receive(frame(kept, 0)) == [[5, [3, 1, 9, 5]], [9, [3, 1, 9, 9]]]
 
 
-def test_many_events_are_acknowledged_out_of_turn_when_their_batch_is_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events, "UNACKNOWLEDGED_MAX", 2)
+def test_early_event_acknowledgement_waits_until_the_batch_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(events, "UNACKNOWLEDGED_EVENTS_MAX", 2)
     inbox, kept = EventInbox(), queue(5, 5, 5)
     many = []
     for first in range(3):
         inbox.receive(part(kept, 5, first, first + 1))
-        many.append(inbox.are_many)
+        many.append(inbox.needs_acknowledgement)
 
     assert many == [False, False, True]
 
 
 @pytest.mark.parametrize("bad", [b"", b"\xc1", encode_msgpack([]), encode_msgpack([1]), encode_msgpack([[1, 2]])])
-def test_what_is_no_part_of_a_batch_is_an_error(bad: bytes) -> None:
+def test_malformed_event_batch_part_raises_protocol_error(bad: bytes) -> None:
     good = part(queue(3), 3, 0, 1)
     for broken in (good[: HEADER_EVENTS_PART.size] + bad, good[:20]):
         with pytest.raises(ProtocolError):
@@ -577,7 +583,7 @@ def test_what_is_no_part_of_a_batch_is_an_error(bad: bytes) -> None:
 
 @pytest.mark.long
 @given(st.randoms(use_true_random=False), st.lists(st.integers(1, 9), min_size=1, max_size=12))
-def test_however_batches_are_cut_lost_and_repeated_each_event_is_delivered_once_and_in_order(
+def test_split_event_batches_are_delivered_once_and_in_order_despite_loss(
     chance: random.Random, sizes: list[int]
 ) -> None:
     kept, inbox = EventQueue(), EventInbox()
@@ -621,17 +627,17 @@ def answer_after(request: int, event_index: int, *values: Any) -> bytes:
     return HEADER_ANSWER.pack(Tag.ANSWER, request, event_index, event_index) + encode_results([*values])
 
 
-def test_events_come_before_the_results_that_speak_of_them(client: Client) -> None:
+def test_command_results_wait_for_the_events_that_precede_them(client: Client) -> None:
     client.call("a")
     client.frames()
     assert client.hear(results_after(1, 3, "A")) == []
 
     (delivered, released) = client.hear(frame(queue(3), 0))
-    assert isinstance(delivered, Delivered)
+    assert isinstance(delivered, EventsReceived)
     assert released == resolved("a")
 
 
-def test_results_without_new_events_wait_for_nothing(client: Client) -> None:
+def test_results_are_delivered_immediately_when_no_events_are_missing(client: Client) -> None:
     client.hear(frame(queue(3), 0))
     client.call("a")
     client.frames()
@@ -639,46 +645,46 @@ def test_results_without_new_events_wait_for_nothing(client: Client) -> None:
     assert client.hear(results_after(1, 3, "A")) == [resolved("a")]
 
 
-def test_answers_to_queries_wait_for_events_too(client: Client) -> None:
+def test_query_results_wait_for_the_events_that_precede_them(client: Client) -> None:
     client.ask("q")
     client.frames()
     assert client.hear(answer_after(1, 3, "Q")) == []
 
     _, released = client.hear(frame(queue(3), 0))
-    assert isinstance(released, Resolved)
+    assert isinstance(released, ResultsReady)
     assert released.tokens == ["q"]
 
 
-def test_a_session_asks_for_the_events_an_answer_spoke_of(client: Client) -> None:
+def test_session_requests_missing_events_that_a_response_refers_to(client: Client) -> None:
     client.call("a")
     client.frames()
     client.hear(results_after(1, 3, "A"))
     assert client.frames() == []
-    client.now = client.session.due
+    client.now = client.session.next_send_at
 
     (asked,) = client.frames()
     assert HEADER_EVENTS_AFTER.unpack(asked) == (Tag.EVENTS_AFTER, SESSION, 0)
 
 
-def test_a_session_acknowledges_with_its_keep_alive_and_at_once_when_there_are_many(
+def test_session_acknowledges_events_early_only_when_many_are_unacknowledged(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.hear(frame(queue(3), 0))
     assert client.frames() == []
-    patient = [client.session.is_patient]
-    monkeypatch.setattr(events, "UNACKNOWLEDGED_MAX", 2)
+    patient = [client.session.can_defer_keep_alive]
+    monkeypatch.setattr(events, "UNACKNOWLEDGED_EVENTS_MAX", 2)
     client.hear(frame(queue(3, 5), 3))
 
     (kept_alive,) = client.frames()
-    assert KEPT_ALIVE.unpack_from(kept_alive, HEADER_KEEP_ALIVE.size)[3] == 5
-    patient.append(client.session.is_patient)
+    assert KEEP_ALIVE_ENTRY.unpack_from(kept_alive, HEADER_KEEP_ALIVE.size)[3] == 5
+    patient.append(client.session.can_defer_keep_alive)
     assert patient == [True, False]  # the server has more, and waits
     client.hear(frame(queue(3, 5, 6, 7), 5))
     assert client.frames() == []  # one is under way
 
 
 @pytest.mark.parametrize("seconds", [3.0, 60.0])
-def test_commands_do_not_put_off_the_acknowledgement_of_events(seconds: float) -> None:
+def test_steady_commands_do_not_delay_event_acknowledgements(seconds: float) -> None:
     """They keep the session alive without a keep-alive, and only that acknowledges events."""
     client = Client(timeout_ms=round(seconds * 1000))
     client.hear(leader())
@@ -689,12 +695,12 @@ def test_commands_do_not_put_off_the_acknowledgement_of_events(seconds: float) -
         client.now = began + at * seconds / 50
         client.call("put")
         kept_alive = [each for each in client.frames() if names([each]) == ["KEEP_ALIVE"]]
-        acknowledged += [KEPT_ALIVE.unpack_from(each, HEADER_KEEP_ALIVE.size)[3] for each in kept_alive]
+        acknowledged += [KEEP_ALIVE_ENTRY.unpack_from(each, HEADER_KEEP_ALIVE.size)[3] for each in kept_alive]
         events_seen.add(at, encode_msgpack([3, 1, 9, at]))
         client.hear(frame(events_seen, at - 1), results_after(at, at, "PUT"))
 
     assert acknowledged == [17, 34, 51, 68, 85]  # each after a third of the timeout
-    assert client.session.due <= client.now + seconds / 3
+    assert client.session.next_send_at <= client.now + seconds / 3
 
 
 def test_a_read_after_an_event_is_not_older_than_the_event(client: Client) -> None:
@@ -705,7 +711,7 @@ def test_a_read_after_an_event_is_not_older_than_the_event(client: Client) -> No
     assert (floor, client.session.floor) == (8, 8)
 
 
-def test_a_read_after_a_part_of_a_batch_is_not_older_than_it_and_waits_for_the_rest(client: Client) -> None:
+def test_read_after_a_partial_event_batch_waits_for_the_rest_of_the_batch(client: Client) -> None:
     kept = queue(8, 8)
     client.hear(part(kept, 8, 0, 1))
     client.ask("q")
@@ -714,11 +720,11 @@ def test_a_read_after_a_part_of_a_batch_is_not_older_than_it_and_waits_for_the_r
     assert client.hear(answer_after(request, 8, "Q")) == []
 
     delivered, released = client.hear(part(kept, 8, 1, 2))
-    assert isinstance(delivered, Delivered)
-    assert isinstance(released, Resolved)
+    assert isinstance(delivered, EventsReceived)
+    assert isinstance(released, ResultsReady)
 
 
-def test_an_answer_that_events_have_overtaken_is_asked_for_again_once(client: Client) -> None:
+def test_query_response_overtaken_by_events_is_retried_only_once(client: Client) -> None:
     """Events come from the server at hand, answers perhaps from further away: a stream of events must not hold up a
     read for ever."""
     client.ask("q")
@@ -728,7 +734,7 @@ def test_an_answer_that_events_have_overtaken_is_asked_for_again_once(client: Cl
     assert (floor, level) == (8, ConsistencyLevel.LINEARIZABLE)
 
     _, released = client.hear(frame(queue(3, 8, 9), 8), answer_after(request, 3, "Q"))
-    assert isinstance(released, Resolved)
+    assert isinstance(released, ResultsReady)
     assert client.session.floor == 9
 
 
@@ -739,20 +745,20 @@ def test_events_of_an_earlier_session_are_not_delivered(client: Client) -> None:
     assert client.session.events.index == 0
 
 
-def test_the_next_session_begins_with_no_events(client: Client) -> None:
+def test_new_session_starts_with_an_empty_event_inbox(client: Client) -> None:
     client.hear(frame(queue(3), 0))
     client.session.end("lost")
     (register,) = [each for each in client.frames() if names([each]) == ["REGISTER"]]
     client.hear(registered(register[1:17], 20))
 
     (delivered,) = client.hear(frame(queue(21), 0, session=20))
-    assert isinstance(delivered, Delivered)
+    assert isinstance(delivered, EventsReceived)
 
 
-def test_a_notice_of_a_leader_is_answered_with_the_last_event_delivered(client: Client) -> None:
+def test_keep_alive_to_a_new_leader_carries_the_last_delivered_event_index(client: Client) -> None:
     client.hear(frame(queue(3), 0), leader("b", 2))
 
     (kept_alive, *_) = client.frames()
     assert names([kept_alive]) == ["KEEP_ALIVE"]
-    assert KEPT_ALIVE.unpack_from(kept_alive, HEADER_KEEP_ALIVE.size)[3] == 3
+    assert KEEP_ALIVE_ENTRY.unpack_from(kept_alive, HEADER_KEEP_ALIVE.size)[3] == 3
     assert unpack(HEADER_KEEP_ALIVE, kept_alive)[1] == 1

@@ -14,7 +14,9 @@ VALUE = bytes(1_000_000)
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_read_before", [False, True])
-def test_many_reads_of_a_large_value_are_spread_out(has_read_before: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_reads_of_a_large_value_are_throttled(
+    has_read_before: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     query = LogExecutor.query
     answered: dict[float, int] = {}  # bytes at each moment
 
@@ -37,7 +39,7 @@ def test_many_reads_of_a_large_value_are_spread_out(has_read_before: bool, monke
     assert max(answered.values()) < 16 << 20
 
 
-def test_reads_that_are_held_back_are_sent_before_the_client_closes() -> None:
+def test_close_sends_throttled_reads() -> None:
     async def main(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         values = await client.create("map", DistributedMap[str, bytes])

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from copycat.errors import CommandTimeoutError, CopycatError, Outcome, OverloadedError, QueryTimeoutError
-from copycat.raft.client.connections import Carried, Channel
-from copycat.raft.client.loan import PreparedCall
+from copycat.raft.client.connections import Channel, TrafficCounters
+from copycat.raft.client.direct_mode import PreparedCall
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.wire import HEADER_BATCH, Reason, Tag
 from copycat.resource.subscription import Subscription
@@ -43,7 +43,7 @@ def refuse_writes(cluster: Cluster, refused: set[bytes], reason: Reason = Reason
 
 
 @virtual
-async def test_a_request_waits_once_for_an_unreachable_server_and_other_calls_wait_on() -> None:
+async def test_fail_fast_calls_fail_immediately_after_one_wait_for_an_unreachable_server() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=60)
         await cluster.a.close()
@@ -61,7 +61,7 @@ async def test_a_request_waits_once_for_an_unreachable_server_and_other_calls_wa
 
 @pytest.mark.parametrize("patience", [0.1, 1.5, 5.0])
 @virtual
-async def test_a_request_waits_once_for_a_silent_server(patience: float) -> None:
+async def test_fail_fast_calls_fail_immediately_after_one_wait_for_a_silent_server(patience: float) -> None:
     timeout = FailFast.of(patience, 30.0)
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=60)
@@ -85,7 +85,7 @@ async def test_a_request_waits_once_for_a_silent_server(patience: float) -> None
 
 @pytest.mark.parametrize("patience", [0.1, 1.5])
 @virtual
-async def test_a_call_waits_for_a_slow_server_up_to_its_limit(patience: float) -> None:
+async def test_fail_fast_call_waits_for_a_slow_server_up_to_its_limit(patience: float) -> None:
     timeout = FailFast.of(patience, 30.0)
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=60)
@@ -100,19 +100,19 @@ async def test_a_call_waits_for_a_slow_server_up_to_its_limit(patience: float) -
 
 
 @virtual
-async def test_a_server_is_not_silent_while_a_large_frame_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fail_fast_call_keeps_waiting_while_a_large_frame_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=60)
         began = now()
-        flow = property(lambda _: Carried(received=int(1000 * min(now() - began, 4)), is_receiving=True))
-        monkeypatch.setattr(Channel, "flow", flow)
+        flow = property(lambda _: TrafficCounters(received_bytes=int(1000 * min(now() - began, 4)), is_receiving=True))
+        monkeypatch.setattr(Channel, "traffic", flow)
         cluster.a.is_mute = True
 
         assert 4 < await failure(ask(client, timeout=FAST), QueryTimeoutError, "no answer") < 7
 
 
 @virtual
-async def test_calls_behind_a_write_that_waits_for_room_fail_until_there_is_room() -> None:
+async def test_fail_fast_calls_fail_while_an_earlier_write_waits_for_disk_space() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         refused = {b"patient"}
@@ -128,7 +128,7 @@ async def test_calls_behind_a_write_that_waits_for_room_fail_until_there_is_room
 
 
 @virtual
-async def test_a_refused_write_leaves_reads_removals_and_later_writes_alone() -> None:
+async def test_refused_fail_fast_write_does_not_block_later_calls() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         refused = {b"put"}
@@ -151,7 +151,7 @@ async def test_a_refused_write_leaves_reads_removals_and_later_writes_alone() ->
 
 
 @virtual
-async def test_a_bulk_write_that_is_refused_one_by_one_ends_after_the_patience() -> None:
+async def test_many_refused_fail_fast_writes_end_within_the_fail_fast_timeout() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         refuse_writes(cluster, {b"put"}, Reason.NO_MEMORY)
@@ -171,7 +171,7 @@ async def test_a_bulk_write_that_is_refused_one_by_one_ends_after_the_patience()
 
 
 @virtual
-async def test_a_listener_pauses_between_registrations_that_fail_fast() -> None:
+async def test_listener_backs_off_between_registrations_that_fail_fast() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=60)
         attempts: list[asyncio.Future[Any]] = []
@@ -193,7 +193,7 @@ async def test_a_listener_pauses_between_registrations_that_fail_fast() -> None:
         assert attempts[-1].exception() is None
 
 
-def test_a_call_that_a_thread_has_prepared_keeps_its_timeout() -> None:
+def test_prepared_call_keeps_its_fail_fast_timeout() -> None:
     left = PreparedCall(b"", check_timeout(FAST), None, "get").seconds_left
     assert isinstance(left, FailFast)
     assert (left.patience, left.limit) == (1.5, 30.0)

@@ -6,11 +6,11 @@ import pytest
 
 from copycat.errors import ProtocolError
 from copycat.raft.client import session as session_module
-from copycat.raft.client.in_flight import KeptAlive, RegistrationRefused, Resolved, SessionOver
-from copycat.raft.client.session import LOST_SHARE, UNKNOWN_SESSION, KeepAlive
-from copycat.raft.protocol.entries import SESSION_WINDOW, End
+from copycat.raft.client.in_flight import KeepAliveConfirmed, RegistrationRefused, ResultsReady, SessionTerminated
+from copycat.raft.client.session import LOST_TIMEOUT_FRACTION, UNKNOWN_SESSION_MESSAGE, KeepAlive
+from copycat.raft.protocol.entries import SESSION_WINDOW, SessionEndReason
 from copycat.raft.protocol.operations import ConsistencyLevel
-from copycat.raft.protocol.wire import HEADER_KEPT, KEPT_SESSION, Reason, Tag
+from copycat.raft.protocol.wire import HEADER_KEEP_ALIVE_ACK, KEEP_ALIVE_ACK_ENTRY, Reason, Tag
 from tests.raft.client.frames import (
     answer,
     ended,
@@ -28,18 +28,18 @@ from tests.raft.client.sessions import SERIALIZABLE, Client, resolved
 # -- the beginning -----------------------------------------------------------------------------------------------------
 
 
-def test_nothing_leaves_before_a_leader_is_named() -> None:
+def test_session_sends_nothing_until_a_leader_is_known() -> None:
     client = Client()
     client.call("a")
     assert client.frames() == []
     client.hear(leader(""))
     assert client.frames() == []
-    assert client.session.due == float("inf")
+    assert client.session.next_send_at == float("inf")
     client.hear(leader("a"))
     assert [kind for kind, *_ in client.sent()] == ["REGISTER"]
 
 
-def test_a_registration_asks_for_the_timeout_and_is_repeated_with_the_same_nonce() -> None:
+def test_registration_is_resent_with_the_same_nonce_and_timeout() -> None:
     client = Client(timeout_ms=1234)
     client.hear(leader())
     ((kind, nonce, timeout_ms),) = client.sent()
@@ -50,7 +50,7 @@ def test_a_registration_asks_for_the_timeout_and_is_repeated_with_the_same_nonce
     assert client.sent() == [("REGISTER", nonce, 1234)]
 
 
-def test_commands_called_before_the_session_began_leave_when_it_has() -> None:
+def test_commands_called_before_registration_are_sent_after_it() -> None:
     client = Client()
     client.call("a", "b")
     client.hear(leader())
@@ -58,14 +58,14 @@ def test_commands_called_before_the_session_began_leave_when_it_has() -> None:
     assert client.sent() == [("BATCH", 1, 0, ["a", "b"])]
 
 
-def test_the_timeout_the_servers_granted_decides_how_often_the_session_is_kept_alive() -> None:
+def test_granted_timeout_sets_the_keep_alive_interval() -> None:
     client = Client(timeout_ms=9000)
     client.hear(leader())
     client.hear(registered(client.nonce(), timeout_ms=600))
-    assert client.session.due == client.now + 0.2
+    assert client.session.next_send_at == client.now + 0.2
 
 
-def test_a_second_answer_to_the_registration_and_one_to_anothers_are_ignored(client: Client) -> None:
+def test_registration_response_with_another_nonce_is_ignored(client: Client) -> None:
     assert client.hear(registered(b"x" * 16, 99)) == []
     assert client.session.id == 7
     other = Client()
@@ -75,7 +75,7 @@ def test_a_second_answer_to_the_registration_and_one_to_anothers_are_ignored(cli
     assert other.hear(register_refused(b"x" * 16, Reason.MALFORMED, "no")) == []
 
 
-def test_a_refused_registration_is_told_with_the_servers_words() -> None:
+def test_refused_registration_carries_the_servers_message() -> None:
     client = Client()
     client.hear(leader())
     assert client.hear(register_refused(client.nonce(), Reason.MALFORMED, "100 to 200 ms")) == [
@@ -83,7 +83,7 @@ def test_a_refused_registration_is_told_with_the_servers_words() -> None:
     ]
 
 
-def test_an_overloaded_server_is_asked_for_a_session_again_a_little_later_and_then_more_rarely() -> None:
+def test_registration_refused_as_overloaded_is_retried_with_backoff() -> None:
     client = Client()
     client.hear(leader())
     nonce = client.nonce()
@@ -99,12 +99,12 @@ def test_an_overloaded_server_is_asked_for_a_session_again_a_little_later_and_th
     assert waited[-1] >= 0.25
 
 
-def test_a_registration_refused_for_want_of_a_leader_waits_for_one() -> None:
+def test_registration_refused_for_lack_of_a_leader_is_resent_to_the_next_leader() -> None:
     client = Client()
     client.hear(leader())
     nonce = client.nonce()
     client.hear(register_refused(nonce, Reason.NO_LEADER))
-    assert not client.session.is_ready
+    assert not client.session.has_leader
     client.hear(leader("b", 2))
     assert client.nonce() == nonce
 
@@ -112,7 +112,7 @@ def test_a_registration_refused_for_want_of_a_leader_waits_for_one() -> None:
 # -- batches and results -----------------------------------------------------------------------------------------------
 
 
-def test_what_was_called_leaves_together_in_the_order_of_calls(client: Client) -> None:
+def test_pending_commands_are_batched_in_call_order(client: Client) -> None:
     client.call("a", "b")
     client.call("c")
     assert client.sent() == [("BATCH", 1, 0, ["a", "b", "c"])]
@@ -121,20 +121,20 @@ def test_what_was_called_leaves_together_in_the_order_of_calls(client: Client) -
     assert client.frames() == []
 
 
-def test_results_come_back_with_their_tokens(client: Client) -> None:
+def test_results_are_matched_with_their_call_tokens(client: Client) -> None:
     client.call("a", "b")
     client.frames()
     assert client.hear(results(1, "A", "B")) == [resolved("a", "b")]
     assert client.session.floor == 2
 
 
-def test_a_result_of_none_is_a_result(client: Client) -> None:
+def test_none_is_a_valid_command_result(client: Client) -> None:
     client.call("a")
     client.frames()
     assert client.hear(results(1, None)) == [resolved("a", values=[None])]
 
 
-def test_results_are_shown_in_order_though_an_earlier_answer_comes_later(client: Client) -> None:
+def test_out_of_order_results_are_delivered_in_call_order(client: Client) -> None:
     for word in "abc":
         client.call(word)
         client.frames()
@@ -144,7 +144,7 @@ def test_results_are_shown_in_order_though_an_earlier_answer_comes_later(client:
     assert (client.session.ack, client.session.floor) == (3, 3)
 
 
-def test_an_answer_that_comes_twice_is_shown_once(client: Client) -> None:
+def test_duplicate_results_are_delivered_once(client: Client) -> None:
     client.call("a")
     client.frames()
     client.call("b")
@@ -153,7 +153,7 @@ def test_an_answer_that_comes_twice_is_shown_once(client: Client) -> None:
     assert client.hear(results(1, "?", session=8), results(9, "?")) == []
 
 
-def test_the_acknowledgement_rides_on_batches_and_on_keep_alives(client: Client) -> None:
+def test_acknowledgement_is_piggybacked_on_batches_and_keep_alives(client: Client) -> None:
     client.call("a", "b")
     client.frames()
     client.hear(results(1, "A", "B"))
@@ -164,7 +164,7 @@ def test_the_acknowledgement_rides_on_batches_and_on_keep_alives(client: Client)
     assert client.sent() == [("KEEP_ALIVE", 7, 3)]
 
 
-def test_an_acknowledgement_never_covers_a_result_that_was_not_shown(client: Client) -> None:
+def test_acknowledgement_never_covers_an_undelivered_result(client: Client) -> None:
     for word in "ab":
         client.call(word)
         client.frames()
@@ -176,7 +176,7 @@ def test_an_acknowledgement_never_covers_a_result_that_was_not_shown(client: Cli
 # -- limits ------------------------------------------------------------------------------------------------------------
 
 
-def test_no_more_than_the_window_is_unacknowledged(client: Client) -> None:
+def test_unacknowledged_commands_are_limited_to_the_session_window(client: Client) -> None:
     client.call(*map(str, range(SESSION_WINDOW + 100)))
     batches = client.sent_batches()
     assert [first for first, _ in batches] == [
@@ -188,25 +188,23 @@ def test_no_more_than_the_window_is_unacknowledged(client: Client) -> None:
     assert sum(len(said) for _, said in client.sent_batches()) == min(100, len(batches[0][1]))
 
 
-def test_bytes_in_flight_are_limited_until_earlier_ones_are_answered(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_in_flight_command_bytes_are_limited(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_module, "IN_FLIGHT_BYTES_MAX", 300)
     for word in "abcd":
         client.call(word * 100)
         client.frames()
-    assert client.session.unsent == ["d" * 100]
+    assert client.session.unsent_tokens == ["d" * 100]
     client.hear(results(1, "A"))
     assert client.sent_batches() == [(4, ["d" * 100])]
 
 
-def test_a_batch_holds_at_most_one_mebibyte_but_a_larger_command_goes_alone(client: Client) -> None:
+def test_command_batch_is_limited_to_one_mebibyte(client: Client) -> None:
     large = ["x" * 500_000, "y" * 500_000, "z" * 500_000]
     client.call(*large, "small")
     assert client.sent_batches() == [(1, large[:2]), (3, [large[2], "small"])]
 
 
-def test_batches_hold_more_after_small_results_and_fewer_after_large_ones(client: Client) -> None:
+def test_command_batch_size_adapts_to_result_size(client: Client) -> None:
     client.call(*map(str, range(40)))
     sizes = [len(said) for _, said in client.sent_batches()]
     assert sizes == [16, 16, 8]
@@ -221,34 +219,34 @@ def test_batches_hold_more_after_small_results_and_fewer_after_large_ones(client
 # -- kept alive --------------------------------------------------------------------------------------------------------
 
 
-def test_an_idle_session_is_kept_alive_three_times_a_timeout(client: Client) -> None:
+def test_idle_session_sends_three_keep_alives_per_timeout(client: Client) -> None:
     for _ in range(3):
-        assert client.session.due == client.now + 1.0
+        assert client.session.next_send_at == client.now + 1.0
         client.now += 1.0
         assert client.sent() == [("KEEP_ALIVE", 7, 0)]
         assert client.is_waiting()
-        assert client.hear(kept(5, 7)) == [KeptAlive()]
+        assert client.hear(kept(5, 7)) == [KeepAliveConfirmed()]
         assert not client.is_waiting()
 
 
-def test_answered_commands_spare_the_keep_alive_counted_from_when_they_were_sent(client: Client) -> None:
+def test_answered_command_postpones_the_keep_alive_from_its_send_time(client: Client) -> None:
     client.now += 0.9
     client.call("a")
     client.frames()
     sent_at = client.now
     client.now += 0.05
     client.hear(results(1, "A"))
-    assert client.session.due == sent_at + 1.0
+    assert client.session.next_send_at == sent_at + 1.0
 
 
-def test_commands_that_stay_unanswered_do_not_spare_it(client: Client) -> None:
+def test_unanswered_command_does_not_postpone_the_keep_alive(client: Client) -> None:
     client.call("a")
     client.frames()
     client.now += 1.0
     assert client.sent() == [("KEEP_ALIVE", 7, 0)]
 
 
-def test_a_list_of_kept_sessions_without_ours_says_nothing(client: Client) -> None:
+def test_keep_alive_response_for_other_sessions_is_ignored(client: Client) -> None:
     client.hear(leader("b", 2))
     client.frames()
     assert client.hear(kept(5, 8), kept()) == []
@@ -257,7 +255,7 @@ def test_a_list_of_kept_sessions_without_ours_says_nothing(client: Client) -> No
     assert client.is_bound()
 
 
-def test_the_session_is_in_doubt_from_a_new_leader_until_it_answers(client: Client) -> None:
+def test_session_is_unconfirmed_until_the_new_leader_responds(client: Client) -> None:
     assert client.is_bound()
     client.hear(leader())
     assert client.is_bound()
@@ -274,7 +272,7 @@ def test_the_session_is_in_doubt_from_a_new_leader_until_it_answers(client: Clie
 # -- whether a server owes something -----------------------------------------------------------------------------------
 
 
-def test_a_client_waits_until_everything_it_asked_is_answered() -> None:
+def test_session_reports_waiting_until_all_requests_are_answered() -> None:
     client = Client()
     assert client.is_waiting()
     client.hear(leader())
@@ -297,7 +295,7 @@ def test_a_client_waits_until_everything_it_asked_is_answered() -> None:
 # How a session ends, and what is then known of each command.
 
 
-def test_when_the_session_has_ended_it_is_said_of_each_command_what_is_known(client: Client) -> None:
+def test_session_end_classifies_commands_as_resolved_sent_or_unsent(client: Client) -> None:
     for word in "abc":
         client.call(word)
         client.frames()
@@ -306,13 +304,13 @@ def test_when_the_session_has_ended_it_is_said_of_each_command_what_is_known(cli
     client.call("d")
     client.hear(leader("b", 2))
     client.hear(rejected(2, Reason.OVERLOADED))  # so that d stays
-    assert client.hear(ended(End.EXPIRED)) == [
+    assert client.hear(ended(SessionEndReason.EXPIRED)) == [
         resolved("c"),
-        SessionOver(why="expired", sent=["b"], unsent=["d"], refused=[]),
+        SessionTerminated(why="expired", sent=["b"], unsent=["d"], refused=[]),
     ]
 
 
-def test_results_shown_at_the_end_raise_the_floor_like_any_other(client: Client) -> None:
+def test_results_delivered_at_session_end_raise_the_minimum_read_index(client: Client) -> None:
     for word in "ab":
         client.call(word)
         client.frames()
@@ -321,7 +319,7 @@ def test_results_shown_at_the_end_raise_the_floor_like_any_other(client: Client)
     assert client.session.floor == 50
 
 
-def test_a_new_session_begins_with_another_nonce_and_with_sequence_one_and_keeps_the_floor(client: Client) -> None:
+def test_new_session_resets_nonce_and_sequence_but_keeps_the_minimum_read_index(client: Client) -> None:
     first_nonce = Client()
     first_nonce.hear(leader())
     client.call("a")
@@ -341,10 +339,10 @@ def test_a_new_session_begins_with_another_nonce_and_with_sequence_one_and_keeps
     assert client.hear(results(1, "B", session=40, index=41)) == [resolved("b")]
 
 
-def test_an_end_while_no_leader_is_known_registers_when_one_is(client: Client) -> None:
+def test_session_ended_without_a_leader_registers_again_once_a_leader_is_known(client: Client) -> None:
     client.session.suspend()
     (outcome,) = client.session.end("the test says so")
-    assert outcome == SessionOver(why="the test says so", sent=[], unsent=[], refused=[])
+    assert outcome == SessionTerminated(why="the test says so", sent=[], unsent=[], refused=[])
     assert client.frames() == []
     client.hear(leader())
     client.register(9)
@@ -354,33 +352,33 @@ def test_an_end_while_no_leader_is_known_registers_when_one_is(client: Client) -
 @pytest.mark.parametrize(
     ("frame", "why"),
     [
-        (ended(End.UNKNOWN), UNKNOWN_SESSION),
-        (ended(End.UNKNOWN) + b"user/admin ended it", "user/admin ended it"),
-        (ended(End.UNREGISTERED), "unregistered"),
+        (ended(SessionEndReason.UNKNOWN), UNKNOWN_SESSION_MESSAGE),
+        (ended(SessionEndReason.UNKNOWN) + b"user/admin ended it", "user/admin ended it"),
+        (ended(SessionEndReason.UNREGISTERED), "unregistered"),
         (rejected(1, Reason.UNKNOWN_SESSION, "long gone"), "long gone"),
-        (rejected(1, Reason.UNKNOWN_SESSION), UNKNOWN_SESSION),
+        (rejected(1, Reason.UNKNOWN_SESSION), UNKNOWN_SESSION_MESSAGE),
     ],
 )
-def test_a_session_the_servers_do_not_know_has_ended(client: Client, frame: bytes, why: str) -> None:
+def test_session_ends_when_the_server_does_not_recognize_it(client: Client, frame: bytes, why: str) -> None:
     client.call("a")
     client.frames()
-    assert client.hear(frame) == [SessionOver(why=why, sent=["a"], unsent=[], refused=[])]
+    assert client.hear(frame) == [SessionTerminated(why=why, sent=["a"], unsent=[], refused=[])]
 
 
-def test_a_query_refused_because_the_session_has_ended_tells_so_and_is_asked_in_the_next_one(client: Client) -> None:
+def test_query_refused_for_an_unknown_session_is_retried_in_the_next_session(client: Client) -> None:
     client.call("a")
     client.ask("q")
     client.frames()
     assert client.hear(query_refused(9, Reason.UNKNOWN_SESSION)) == []
     assert client.hear(query_refused(1, Reason.UNKNOWN_SESSION, "session 7 has ended")) == [
-        SessionOver(why="session 7 has ended", sent=["a"], unsent=[], refused=[])
+        SessionTerminated(why="session 7 has ended", sent=["a"], unsent=[], refused=[])
     ]
     client.register(9)
     assert client.sent() == [("QUERY", 2, 0, 0, SERIALIZABLE, ["q"])]
 
 
 @pytest.mark.parametrize("reason", [Reason.TOO_LARGE, Reason.MALFORMED])
-def test_a_batch_that_will_never_be_taken_ends_the_session_and_the_later_ones_never_happened(
+def test_permanently_rejected_batch_ends_the_session_and_later_commands_count_as_unsent(
     client: Client, reason: Reason
 ) -> None:
     for word in "abc":
@@ -389,59 +387,59 @@ def test_a_batch_that_will_never_be_taken_ends_the_session_and_the_later_ones_ne
     client.session.suspend()
     client.call("d")
     assert client.hear(rejected(2, reason, "too much")) == [
-        SessionOver(why="too much", sent=["a"], refused=["b"], unsent=["c", "d"], reason=reason)
+        SessionTerminated(why="too much", sent=["a"], refused=["b"], unsent=["c", "d"], reason=reason)
     ]
 
 
-def test_leaving_ends_the_session_behind_what_was_sent_and_sends_nothing_new(client: Client) -> None:
+def test_leave_unregisters_after_sent_commands_and_sends_no_new_commands(client: Client) -> None:
     client.call("a")
     batch = client.frames()
     client.call("b")
-    client.session.leave()
+    client.session.start_closing()
     assert client.sent() == [("UNREGISTER", 7)]
     client.hear(leader("b", 2))
     again = client.frames()
     assert names(again) == ["KEEP_ALIVE", "BATCH", "UNREGISTER"]
     assert again[1:2] == batch
     assert client.is_waiting()
-    assert client.hear(results(1, "A"), ended(End.UNREGISTERED)) == [
+    assert client.hear(results(1, "A"), ended(SessionEndReason.UNREGISTERED)) == [
         resolved("a"),
-        SessionOver(why="unregistered", sent=[], unsent=["b"], refused=[]),
+        SessionTerminated(why="unregistered", sent=[], unsent=["b"], refused=[]),
     ]
     client.hear(leader("c", 3))
     assert client.frames() == []
 
 
-def test_leaving_while_no_leader_is_known_says_so_to_the_next_one(client: Client) -> None:
+def test_leave_without_a_leader_sends_unregister_to_the_next_leader(client: Client) -> None:
     client.session.suspend()
-    client.session.leave()
+    client.session.start_closing()
     assert client.frames() == []
     client.hear(leader("b", 2))
     assert names(client.frames()) == ["KEEP_ALIVE", "UNREGISTER"]
 
 
-def test_leaving_before_there_is_a_session_sends_nothing() -> None:
+def test_leave_before_registration_sends_nothing() -> None:
     client = Client()
-    client.session.leave()
+    client.session.start_closing()
     client.hear(leader())
     assert client.frames() == []
 
 
-def test_unsent_commands_can_be_taken_back_and_the_others_close_up(client: Client) -> None:
+def test_withdrawing_unsent_commands_renumbers_the_remaining_commands(client: Client) -> None:
     client.session.suspend()
     client.call("a", "b", "c")
     client.ask("q")
     client.session.withdraw({"a", "c"}.__contains__)
-    assert client.session.unsent == ["b"]
+    assert client.session.unsent_tokens == ["b"]
     client.hear(leader("b", 2))
     assert client.sent()[1:] == [("BATCH", 1, 0, ["b"]), ("QUERY", 1, 1, 0, SERIALIZABLE, ["q"])]
 
 
-def test_what_was_sent_cannot_be_taken_back(client: Client) -> None:
+def test_sent_commands_cannot_be_withdrawn(client: Client) -> None:
     client.call("a")
     client.frames()
     client.session.withdraw({"a"}.__contains__)
-    assert list(client.session.sent()) == [["a"]]
+    assert list(client.session.sent_tokens()) == [["a"]]
     assert client.hear(results(1, "A")) == [resolved("a")]
 
 
@@ -461,15 +459,15 @@ def halfway() -> Client:
     return halfway
 
 
-def test_they_are_shown_when_all_have_come(halfway: Client) -> None:
+def test_partial_results_are_delivered_once_the_batch_is_complete(halfway: Client) -> None:
     assert halfway.hear(results(1, "A", index=11), results(2, "B", "C", index=13)) == []
 
     assert halfway.session.receive(results(4, "D", index=14), halfway.now) == [
-        Resolved(["a", "b", "c", "d"], ["A", "B", "C", "D"], True, 14)
+        ResultsReady(["a", "b", "c", "d"], ["A", "B", "C", "D"], True, 14)
     ]
 
 
-def test_what_has_come_is_acknowledged_before_the_rest_is_asked_for_again(halfway: Client) -> None:
+def test_partial_results_are_acknowledged_before_the_batch_is_resent(halfway: Client) -> None:
     halfway.hear(results(1, "A", "B"), rejected(3, Reason.OVERLOADED))
     halfway.wait_for_retry()
 
@@ -477,7 +475,7 @@ def test_what_has_come_is_acknowledged_before_the_rest_is_asked_for_again(halfwa
     assert halfway.hear(results(3, "C", "D")) == [resolved("a", "b", "c", "d")]
 
 
-def test_what_comes_twice_or_behind_a_gap_is_put_in_its_place(halfway: Client) -> None:
+def test_duplicate_and_out_of_order_partial_results_are_reassembled(halfway: Client) -> None:
     halfway.hear(results(1, "A"), results(4, "D"), results(1, "A"))
     halfway.hear(leader("b", term=2))
 
@@ -485,7 +483,7 @@ def test_what_comes_twice_or_behind_a_gap_is_put_in_its_place(halfway: Client) -
     assert halfway.hear(results(2, "B", "C")) == [resolved("a", "b", "c", "d")]
 
 
-def test_more_than_were_asked_for_is_an_offence(halfway: Client) -> None:
+def test_more_results_than_commands_raises_protocol_error(halfway: Client) -> None:
     with pytest.raises(ProtocolError, match="4 commands were answered with 2 results from 4 on"):
         halfway.hear(results(4, "D", "E"))
 
@@ -495,50 +493,50 @@ def test_more_than_were_asked_for_is_an_offence(halfway: Client) -> None:
 # When a session is kept alive, and until when it certainly lives: counted from when the client last spoke.
 
 
-def test_a_session_is_kept_alive_a_third_of_its_timeout_after_it_was_heard_of() -> None:
+def test_keep_alive_is_due_a_third_of_the_timeout_after_the_last_activity() -> None:
     times = KeepAlive(3.0)
     times.confirm(10.0)
-    assert times.due == 11.0
-    times.sent(11.0)
-    assert times.due == 12.0
+    assert times.next_send_at == 11.0
+    times.record_sent(11.0)
+    assert times.next_send_at == 12.0
     times.confirm(11.5)
-    assert times.due == 12.5
+    assert times.next_send_at == 12.5
 
 
-def test_a_session_is_lost_a_timeout_less_a_twentieth_after_what_was_answered_was_sent() -> None:
+def test_session_is_lost_95_percent_of_a_timeout_after_the_last_confirmed_send() -> None:
     times = KeepAlive(10.0)
     times.confirm(100.0)
-    stamp = times.sent(103.0)
+    stamp = times.record_sent(103.0)
     assert times.lost_at == pytest.approx(109.5)
-    times.kept(stamp)
+    times.record_response(stamp)
     assert times.lost_at == pytest.approx(112.5)
-    assert LOST_SHARE < 1
+    assert LOST_TIMEOUT_FRACTION < 1
 
 
-def test_a_session_nobody_confirmed_counts_as_lost() -> None:
+def test_unconfirmed_session_counts_as_lost() -> None:
     assert KeepAlive(10.0).lost_at == -inf
 
 
-def test_the_answer_to_an_earlier_keep_alive_confirms_that_one_only() -> None:
+def test_response_to_an_earlier_keep_alive_confirms_only_its_own_send_time() -> None:
     times = KeepAlive(10.0)
-    first = times.sent(100.0)
-    times.sent(103.0)
-    times.kept(first)
+    first = times.record_sent(100.0)
+    times.record_sent(103.0)
+    times.record_response(first)
 
     assert times.confirmed_at == pytest.approx(100.0)
 
 
 @pytest.mark.parametrize("stamp", [0, 2**63])
-def test_an_answer_confirms_nothing_that_was_not_sent(stamp: int) -> None:
+def test_keep_alive_response_cannot_confirm_a_time_later_than_the_last_send(stamp: int) -> None:
     times = KeepAlive(10.0)
     times.confirm(50.0)
-    times.sent(100.0)
-    times.kept(stamp)
+    times.record_sent(100.0)
+    times.record_response(stamp)
 
     assert times.confirmed_at == (50.0 if stamp == 0 else 100.0)
 
 
-def test_confirmations_that_come_in_another_order_take_nothing_back() -> None:
+def test_out_of_order_confirmation_does_not_move_the_confirmed_time_back() -> None:
     times = KeepAlive(10.0)
     times.confirm(100.0)
     times.confirm(90.0)
@@ -546,16 +544,16 @@ def test_confirmations_that_come_in_another_order_take_nothing_back() -> None:
     assert times.confirmed_at == 100.0
 
 
-def test_a_stamp_never_speaks_of_a_later_time_than_it_was_made() -> None:
+def test_keep_alive_timestamp_never_rounds_up() -> None:
     times = KeepAlive(10.0)
     for now in (0.0000019, 1.9999999, 123456.7890129):
-        assert times.sent(now) / 1e6 <= now
+        assert times.record_sent(now) / 1e6 <= now
 
 
 # -- in a session ------------------------------------------------------------------------------------------------------
 
 
-def test_a_registration_counts_from_when_it_was_sent_first() -> None:
+def test_resent_registration_confirms_the_session_from_its_first_send_time() -> None:
     client = Client(timeout_ms=3000)
     client.hear(leader())
     client.frames()
@@ -567,7 +565,7 @@ def test_a_registration_counts_from_when_it_was_sent_first() -> None:
     assert client.session.keep_alive.confirmed_at == 100.0
 
 
-def test_a_command_confirms_from_when_it_was_sent_first() -> None:
+def test_resent_command_confirms_the_session_from_its_first_send_time() -> None:
     client = Client(timeout_ms=3000)
     client.hear(leader())
     client.register()
@@ -583,7 +581,7 @@ def test_a_command_confirms_from_when_it_was_sent_first() -> None:
     assert client.session.keep_alive.confirmed_at == 100.5
 
 
-def test_an_answer_that_never_came_confirms_nothing() -> None:
+def test_unanswered_requests_do_not_extend_the_session_deadline() -> None:
     client = Client(timeout_ms=3000)
     client.hear(leader())
     client.register()
@@ -592,21 +590,21 @@ def test_an_answer_that_never_came_confirms_nothing() -> None:
     client.call("a")
     client.frames()
 
-    assert client.session.keep_alive.lost_at == pytest.approx(100.0 + 3 * LOST_SHARE)
+    assert client.session.keep_alive.lost_at == pytest.approx(100.0 + 3 * LOST_TIMEOUT_FRACTION)
 
 
-def test_a_kept_frame_repeats_the_stamp_of_the_session_it_is_about() -> None:
+def test_session_uses_only_its_own_timestamp_from_a_keep_alive_response() -> None:
     client = Client(timeout_ms=3000)
     client.hear(leader())
     client.register()
     client.now += 1
     client.frames()
     client.now += 0.5
-    stamps = [KEPT_SESSION.pack(8, 2**63), KEPT_SESSION.pack(7, int(101.0 * 1e6))]
-    client.hear(HEADER_KEPT.pack(Tag.KEPT, 2) + b"".join(stamps))
+    stamps = [KEEP_ALIVE_ACK_ENTRY.pack(8, 2**63), KEEP_ALIVE_ACK_ENTRY.pack(7, int(101.0 * 1e6))]
+    client.hear(HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 2) + b"".join(stamps))
 
     assert client.session.keep_alive.confirmed_at == pytest.approx(101.0)
-    assert not client.session.keep_alive.is_waiting
+    assert not client.session.keep_alive.is_awaiting_response
 
 
 # -- damaged frames ----------------------------------------------------------------------------------------------------
@@ -650,7 +648,7 @@ def waiting() -> Client:
         (rejected(1, 99), "refused for reason 99, which is unknown"),
         (kept(7)[:-1], "a list of 1 kept sessions does not fit 20 bytes"),
         (kept(7) + b"\x00", "a list of 1 kept sessions does not fit 22 bytes"),
-        (HEADER_KEPT.pack(Tag.KEPT, 2**32 - 1), "a list of 4294967295 kept sessions"),
+        (HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 2**32 - 1), "a list of 4294967295 kept sessions"),
         (kept(7)[:3], "a KEPT frame needs"),
         (ended()[:-1], "an? ENDED frame needs"),
         (ended(99), "ended for reason 99, which is unknown"),
@@ -662,7 +660,9 @@ def waiting() -> Client:
         (query_refused(1, 99), "refused for reason 99, which is unknown"),
     ],
 )
-def test_a_damaged_frame_raises_and_changes_nothing(waiting: Client, frame: bytes, message: str) -> None:
+def test_malformed_frame_raises_protocol_error_and_leaves_the_session_unchanged(
+    waiting: Client, frame: bytes, message: str
+) -> None:
     with pytest.raises(ProtocolError, match=message):
         waiting.hear(frame)
     waiting.hear(leader())
@@ -672,7 +672,7 @@ def test_a_damaged_frame_raises_and_changes_nothing(waiting: Client, frame: byte
         ("QUERY", 2, 2, 0, ConsistencyLevel.SERIALIZABLE, ["q"]),
     ]
     outcomes = waiting.hear(results(1, "A", "B"), answer(2, 2, "Q"))
-    assert outcomes == [resolved("a", "b"), Resolved(["q"], ["Q"], are_commands=False)]
+    assert outcomes == [resolved("a", "b"), ResultsReady(["q"], ["Q"], are_commands=False)]
 
 
 def test_a_registration_refused_for_an_unknown_reason_raises() -> None:
@@ -683,7 +683,7 @@ def test_a_registration_refused_for_an_unknown_reason_raises() -> None:
 
 
 @pytest.mark.parametrize("length", range(30))
-def test_every_prefix_of_every_frame_is_read_or_refused_and_nothing_else(waiting: Client, length: int) -> None:
+def test_truncated_frames_raise_only_protocol_error(waiting: Client, length: int) -> None:
     for frame in (leader(), registered(NONCE), results(1, "A", "B"), rejected(1, 2), kept(7), ended(), answer(1, 1, 2)):
         try:
             waiting.hear(frame[:length])

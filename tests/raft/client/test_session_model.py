@@ -10,7 +10,7 @@ from collections import deque
 
 import pytest
 
-from copycat.raft.client.in_flight import CommandsRefused, Resolved, SessionOver, SessionReport
+from copycat.raft.client.in_flight import CommandsRefused, ResultsReady, SessionReport, SessionTerminated
 from copycat.raft.client.session import ClientSession
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.wire import Reason
@@ -60,17 +60,17 @@ class World:
         for _ in range(self.chance.randint(1, 3)):
             word = f"{kind}{len(self.calls)}"
             self.calls.append(word)
-            self.session.command(operation(word), word)
+            self.session.add_command(operation(word), word)
 
     def ask(self) -> None:
         self.asked += 1
         word = f"q{self.asked}"
         self.questions.append((word, list(self.calls)))
-        self.session.query(operation(word), word, self.chance.choice(list(ConsistencyLevel)))
+        self.session.add_query(operation(word), word, self.chance.choice(list(ConsistencyLevel)))
 
     def take_back(self) -> None:
-        if self.session.unsent:
-            word = self.chance.choice(self.session.unsent)
+        if self.session.unsent_tokens:
+            word = self.chance.choice(self.session.unsent_tokens)
             self.session.withdraw({word}.__contains__)
             self.fates[word] = "never"
 
@@ -149,18 +149,18 @@ class World:
 
     def check(self, outcome: SessionReport) -> None:
         match outcome:
-            case Resolved(tokens, values, are_commands=True):
+            case ResultsReady(tokens, values, are_commands=True):
                 for word, value in zip(tokens, values, strict=True):
                     assert self.model.executed[word] == value, f"{word} is said to have been executed elsewhere"
                     self.settle(word, "resolved")
                 self.seen = max(self.seen, self.executed_until(values[-1]))
-            case Resolved(tokens, values, are_commands=False):
+            case ResultsReady(tokens, values, are_commands=False):
                 for word, value in zip(tokens, values, strict=True):
                     self.check_answer(word, value)
             case CommandsRefused(tokens):
                 for word in tokens:
                     self.settle(word, "never")
-            case SessionOver():
+            case SessionTerminated():
                 for fate, tokens in (("unknown", outcome.sent), ("never", outcome.unsent + outcome.refused)):
                     for word in tokens:
                         self.settle(word, fate)
@@ -200,11 +200,13 @@ class World:
             frames = self.session.take_frames(self.now)
             for reply in [reply for frame in frames for reply in self.model.serve(frame, self.connection)]:
                 self.receive(reply)
-            if not (self.session.unsent or any(self.session.sent()) or self.questions):
+            if not (self.session.unsent_tokens or any(self.session.sent_tokens()) or self.questions):
                 break
             if not frames:
-                assert self.session.due < float("inf"), "the client waits for nothing, and has not got everything"
-                self.now = self.session.due
+                assert self.session.next_send_at < float("inf"), (
+                    "the client waits for nothing, and has not got everything"
+                )
+                self.now = self.session.next_send_at
 
     def check_everything(self) -> None:
         assert set(self.fates) == set(self.calls), "every command has its outcome"
@@ -243,7 +245,7 @@ REPETITIONS = (World.repeat_on_the_way, World.repeat_on_the_way_back)
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_what_disks_have_no_room_for_is_taken_back_or_executed_once_and_never_both(seed: int) -> None:
+def test_commands_are_withdrawn_or_executed_once_when_disks_fill_up(seed: int) -> None:
     world = World(seed, has_small_disks=True)
     world.live()
     world.check_everything()
@@ -251,7 +253,7 @@ def test_what_disks_have_no_room_for_is_taken_back_or_executed_once_and_never_bo
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_what_finds_no_memory_is_refused_or_executed_once_and_never_both(seed: int) -> None:
+def test_commands_are_refused_or_executed_once_when_memory_runs_low(seed: int) -> None:
     world = World(seed, has_little_memory=True)
     world.live()
     world.check_everything()
@@ -259,7 +261,7 @@ def test_what_finds_no_memory_is_refused_or_executed_once_and_never_both(seed: i
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_every_command_is_executed_at_most_once_and_in_order_and_every_outcome_is_true(seed: int) -> None:
+def test_commands_execute_at_most_once_and_in_order_under_random_faults(seed: int) -> None:
     world = World(seed)
     world.live()
     world.check_everything()

@@ -19,7 +19,7 @@ def refusal_in(reports: list[object]) -> tuple[list[object], str]:
     return report.tokens, report.detail
 
 
-def test_at_every_notice_of_a_leader_the_very_same_bytes_leave_again_behind_a_keep_alive(client: Client) -> None:
+def test_leader_notice_resends_identical_batches_after_a_keep_alive(client: Client) -> None:
     client.call("a")
     first = client.frames()
     client.call("b", "c")
@@ -35,7 +35,7 @@ def test_at_every_notice_of_a_leader_the_very_same_bytes_leave_again_behind_a_ke
     assert client.frames()[1:] == first + second
 
 
-def test_what_was_answered_is_not_sent_again_and_borders_stay(client: Client) -> None:
+def test_only_unanswered_batches_are_resent_with_their_original_boundaries(client: Client) -> None:
     for said in ("a", "bc", "d"):
         client.call(*said)
         client.frames()
@@ -44,7 +44,7 @@ def test_what_was_answered_is_not_sent_again_and_borders_stay(client: Client) ->
     assert client.sent() == [("KEEP_ALIVE", 7, 1), ("BATCH", 2, 0, ["b", "c"])]
 
 
-def test_commands_called_while_suspended_follow_those_that_are_sent_again(client: Client) -> None:
+def test_commands_called_while_suspended_are_sent_after_the_resent_batches(client: Client) -> None:
     client.call("a")
     client.frames()
     client.session.suspend()
@@ -54,7 +54,7 @@ def test_commands_called_while_suspended_follow_those_that_are_sent_again(client
     assert client.sent_batches() == [(1, ["a"]), (2, ["b"])]
 
 
-def test_a_gap_is_filled_at_once_and_only_once_for_all_batches_behind_it(client: Client) -> None:
+def test_repeated_gap_rejections_cause_a_single_immediate_resend(client: Client) -> None:
     for word in "abc":
         client.call(word)
         client.frames()
@@ -64,7 +64,7 @@ def test_a_gap_is_filled_at_once_and_only_once_for_all_batches_behind_it(client:
     assert client.frames() == []
 
 
-def test_a_gap_heard_of_together_with_a_new_leader_leaves_the_keep_alive_in_its_place(client: Client) -> None:
+def test_keep_alive_precedes_the_resend_when_a_gap_coincides_with_a_new_leader(client: Client) -> None:
     """The new leader takes no batch of a session that no keep-alive has tied to the connection."""
     client.call("a")
     client.frames()
@@ -72,15 +72,15 @@ def test_a_gap_heard_of_together_with_a_new_leader_leaves_the_keep_alive_in_its_
     assert client.sent() == [("KEEP_ALIVE", 7, 0), ("BATCH", 1, 0, ["a"])]
 
 
-def test_a_gap_heard_of_while_leaving_is_filled_before_the_session_ends(client: Client) -> None:
+def test_gap_is_filled_before_the_session_unregisters(client: Client) -> None:
     client.call("a")
     client.frames()
-    client.session.leave()
+    client.session.start_closing()
     client.hear(rejected(1, Reason.GAP))
     assert client.sent() == [("BATCH", 1, 0, ["a"]), ("UNREGISTER", 7)]
 
 
-def test_a_gap_that_stays_is_filled_again_after_a_pause(client: Client) -> None:
+def test_persistent_gap_is_resent_after_a_backoff(client: Client) -> None:
     client.call("a")
     client.frames()
     client.hear(rejected(1, Reason.GAP))
@@ -91,7 +91,7 @@ def test_a_gap_that_stays_is_filled_again_after_a_pause(client: Client) -> None:
     assert client.sent_batches() == [(1, ["a"])]
 
 
-def test_an_overloaded_server_gets_everything_from_the_refused_batch_on_after_a_pause(client: Client) -> None:
+def test_overload_rejection_resends_all_batches_from_the_rejected_batch_after_a_backoff(client: Client) -> None:
     for word in "ab":
         client.call(word)
         client.frames()
@@ -102,7 +102,7 @@ def test_an_overloaded_server_gets_everything_from_the_refused_batch_on_after_a_
     assert client.sent_batches() == [(1, ["a"]), (2, ["b"]), (3, ["c"])]
 
 
-def test_a_batch_refused_behind_one_that_is_still_unanswered_is_sent_again_too(client: Client) -> None:
+def test_rejected_batch_is_resent_while_an_earlier_batch_is_unanswered(client: Client) -> None:
     for word in "ab":
         client.call(word)
         client.frames()
@@ -111,7 +111,7 @@ def test_a_batch_refused_behind_one_that_is_still_unanswered_is_sent_again_too(c
     assert (2, ["b"]) in client.sent_batches()
 
 
-def test_pauses_grow_while_a_server_stays_overloaded_and_are_short_again_after_an_answer(client: Client) -> None:
+def test_overload_backoff_grows_and_resets_after_a_result(client: Client) -> None:
     client.call("a")
     client.frames()
 
@@ -131,7 +131,7 @@ def test_pauses_grow_while_a_server_stays_overloaded_and_are_short_again_after_a
     assert pause(2) <= 0.01
 
 
-def test_what_was_answered_during_the_pause_is_not_sent_again(client: Client) -> None:
+def test_batch_answered_during_backoff_is_not_resent(client: Client) -> None:
     client.call("a")
     client.frames()
     client.hear(rejected(1, Reason.OVERLOADED))
@@ -140,7 +140,7 @@ def test_what_was_answered_during_the_pause_is_not_sent_again(client: Client) ->
     assert client.frames() == []
 
 
-def test_a_notice_ends_the_pause(client: Client) -> None:
+def test_leader_notice_ends_the_backoff(client: Client) -> None:
     client.call("a")
     client.frames()
     client.hear(rejected(1, Reason.OVERLOADED))
@@ -149,16 +149,16 @@ def test_a_notice_ends_the_pause(client: Client) -> None:
     assert client.sent_batches() == [(1, ["a"]), (2, ["b"])]
 
 
-def test_a_refusal_for_want_of_a_leader_waits_for_one(client: Client) -> None:
+def test_batch_rejected_for_lack_of_a_leader_is_resent_to_the_next_leader(client: Client) -> None:
     client.call("a")
     client.frames()
     assert client.hear(rejected(1, Reason.NO_LEADER)) == []
-    assert (client.session.is_ready, client.is_bound()) == (False, False)
+    assert (client.session.has_leader, client.is_bound()) == (False, False)
     client.hear(leader("b", 2))
     assert client.sent_batches() == [(1, ["a"])]
 
 
-def test_refusals_of_what_was_answered_and_of_other_sessions_are_ignored(client: Client) -> None:
+def test_rejections_of_answered_batches_and_other_sessions_are_ignored(client: Client) -> None:
     client.call("a")
     client.frames()
     client.hear(results(1, "A"))
@@ -175,12 +175,12 @@ def refused(sequence: int) -> bytes:
     return rejected(sequence, Reason.NO_SPACE, "no room")
 
 
-def test_what_has_no_room_is_as_if_it_had_never_left_when_its_only_copy_was_refused(client: Client) -> None:
+def test_batch_sent_once_and_refused_for_disk_space_returns_to_the_unsent_queue(client: Client) -> None:
     client.call("a", "b")
     client.frames()
     client.hear(refused(1))
-    assert client.session.unsent == ["a", "b"]
-    assert not list(client.session.sent())
+    assert client.session.unsent_tokens == ["a", "b"]
+    assert not list(client.session.sent_tokens())
     client.call("c")
     assert client.frames() == []
     client.wait_for_retry()
@@ -190,11 +190,11 @@ def test_what_has_no_room_is_as_if_it_had_never_left_when_its_only_copy_was_refu
     client.wait_for_retry()
     assert client.sent_batches() == [(1, ["b"])]
     client.hear(results(1, "B"))
-    assert client.session.obstacle == ""
+    assert client.session.refusal_reason == ""
     assert client.sent_batches() == [(2, ["c"])]
 
 
-def test_while_there_is_no_room_the_session_registers_again_with_each_keep_alive(client: Client) -> None:
+def test_session_registers_again_with_each_keep_alive_while_the_disk_is_full(client: Client) -> None:
     """So a leader learns what the client knows, if the session is older than the cluster's release."""
     client.call("a")
     client.frames()
@@ -209,36 +209,36 @@ def test_while_there_is_no_room_the_session_registers_again_with_each_keep_alive
     assert [each[0] for each in client.sent()] == ["KEEP_ALIVE"]
 
 
-def test_those_behind_it_go_back_with_it_when_each_was_refused(client: Client) -> None:
+def test_batches_return_to_the_unsent_queue_only_after_all_are_refused(client: Client) -> None:
     for word in "abc":
         client.call(word)
         client.frames()
     client.hear(refused(1), refused(2))
-    assert client.session.unsent == []
+    assert client.session.unsent_tokens == []
     client.hear(refused(3))
-    assert client.session.unsent == ["a", "b", "c"]
+    assert client.session.unsent_tokens == ["a", "b", "c"]
     client.wait_for_retry()
     assert client.sent_batches() == [(1, ["a"])]
 
 
-def test_one_that_was_let_in_keeps_its_place_and_only_those_behind_it_go_back(client: Client) -> None:
+def test_accepted_batch_stays_in_flight_when_later_batches_are_refused(client: Client) -> None:
     for word in "abc":
         client.call(word)
         client.frames()
     client.hear(refused(2), refused(3))
-    assert (list(client.session.sent()), client.session.unsent) == ([["a"]], ["b", "c"])
+    assert (list(client.session.sent_tokens()), client.session.unsent_tokens) == ([["a"]], ["b", "c"])
     assert client.hear(results(1, "A")) == [resolved("a")]
     client.wait_for_retry()
     assert client.sent_batches() == [(2, ["b", "c"])]
 
 
-def test_no_ops_take_the_numbers_of_a_refused_batch_that_may_have_another_copy(client: Client) -> None:
+def test_no_ops_replace_a_refused_batch_that_was_sent_twice(client: Client) -> None:
     client.call("a")
     client.frames()
     client.hear(leader("b", 2))
     assert client.sent_batches() == [(1, ["a"])]
     client.hear(refused(1))
-    assert (list(client.session.sent()), client.session.unsent) == ([["a"]], [])
+    assert (list(client.session.sent_tokens()), client.session.unsent_tokens) == ([["a"]], [])
     client.call("b")
     client.wait_for_retry()
     assert client.sent_batches() == [(1, [""])]
@@ -246,7 +246,7 @@ def test_no_ops_take_the_numbers_of_a_refused_batch_that_may_have_another_copy(c
     assert client.sent_batches() == [(2, ["b"])]
 
 
-def test_a_gap_behind_what_had_no_room_says_that_there_is_room_again(client: Client) -> None:
+def test_gap_rejection_after_a_disk_full_refusal_triggers_an_immediate_resend(client: Client) -> None:
     for word in "ab":
         client.call(word)
         client.frames()
@@ -255,12 +255,12 @@ def test_a_gap_behind_what_had_no_room_says_that_there_is_room_again(client: Cli
     assert client.hear(results(1, "A"), results(2, "B")) == [resolved("a"), resolved("b")]
 
 
-def test_a_query_that_waits_for_a_command_taken_back_is_asked_again(client: Client) -> None:
+def test_query_is_resent_when_the_command_before_it_is_withdrawn(client: Client) -> None:
     client.call("a")
     client.ask("q")
     assert client.sent()[-1][0] == "QUERY"
     client.hear(refused(1))
-    assert client.session.queries.are_waiting  # for the command, if there will be room
+    assert client.session.queries.is_awaiting_response  # for the command, if there will be room
     client.session.withdraw({"a"}.__contains__)
     (asked,) = [each for each in client.sent() if each[0] == "QUERY"]
     assert asked[2] == 0  # it waits for no command any more
@@ -273,19 +273,19 @@ def forgone(sequence: int) -> bytes:
     return rejected(sequence, Reason.NO_MEMORY, "no memory")
 
 
-def test_a_command_that_finds_no_memory_fails_at_once_and_the_next_one_has_its_turn(client: Client) -> None:
+def test_command_refused_for_memory_fails_immediately_and_the_next_command_is_sent(client: Client) -> None:
     client.call("put")
     client.frames()
     client.call("remove", "put again")
     client.ask("q")
     assert refusal_in(client.hear(forgone(1))) == (["put"], "no memory")
-    assert client.session.obstacle == "no memory"
+    assert client.session.refusal_reason == "no memory"
     assert client.sent_batches() == [(1, ["remove"])]
     assert client.hear(results(1, "REMOVE")) == [resolved("remove")]
     assert client.sent_batches() == [(2, ["put again"])]
 
 
-def test_several_that_find_no_memory_are_sent_one_by_one_for_one_of_them_may_free_some(client: Client) -> None:
+def test_batch_refused_for_memory_is_retried_one_command_at_a_time(client: Client) -> None:
     client.call("a", "remove")
     client.frames()
     client.call("b")
@@ -313,7 +313,7 @@ def give_up_after_another_leader(client: Client) -> None:
     assert decode_operations(frame[HEADER_BATCH.size :]) == [[1 << 62, 0, 0]] * 2
 
 
-def test_what_found_no_memory_and_may_have_another_copy_gives_its_numbers_to_commands_that_do_nothing(
+def test_no_ops_replace_a_batch_that_was_sent_twice_and_refused_for_memory(
     client: Client,
 ) -> None:
     give_up_after_another_leader(client)
@@ -323,7 +323,7 @@ def test_what_found_no_memory_and_may_have_another_copy_gives_its_numbers_to_com
     assert client.sent_batches() == [(3, ["remove"])]
 
 
-def test_a_skipped_command_fails_if_a_copy_of_a_later_one_was_executed(client: Client) -> None:
+def test_skipped_command_fails_if_a_later_command_was_already_executed(client: Client) -> None:
     client.call("a", "b")
     client.frames()
     client.call("remove")
@@ -340,7 +340,7 @@ def test_a_skipped_command_fails_if_a_copy_of_a_later_one_was_executed(client: C
     assert result == resolved("remove")
 
 
-def test_a_single_command_that_was_sent_twice_and_exceeds_a_limit_is_not_tried_again(client: Client) -> None:
+def test_single_command_sent_twice_and_refused_for_memory_is_not_retried(client: Client) -> None:
     client.call("a")
     client.frames()
     client.hear(leader("b", 2))
@@ -353,7 +353,7 @@ def test_a_single_command_that_was_sent_twice_and_exceeds_a_limit_is_not_tried_a
     assert client.sent_batches() == []
 
 
-def test_if_the_other_copy_was_executed_first_its_results_count(client: Client) -> None:
+def test_results_of_an_earlier_copy_are_used_if_it_executed_before_the_no_ops(client: Client) -> None:
     give_up_after_another_leader(client)
     assert client.hear(results(1, "A", "REMOVE")) == [resolved("a", "remove")]
     assert client.sent_batches() == [(3, ["c"])]

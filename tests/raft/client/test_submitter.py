@@ -34,8 +34,8 @@ from copycat.errors import (
     UsageError,
 )
 from copycat.raft.client.client import RaftClient
-from copycat.raft.client.in_flight import BATCH_COUNT_FIRST, RefusedError
-from copycat.raft.client.submitter import CALL_BYTES, PART_COUNT, CopycatFuture
+from copycat.raft.client.in_flight import BATCH_COUNT_INITIAL, RefusedError
+from copycat.raft.client.submitter import CALL_OVERHEAD_BYTES, EARLY_SEND_COUNT, CopycatFuture
 from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import Reason, Tag
@@ -55,7 +55,7 @@ async def mute(cluster: Cluster, client: RaftClient) -> None:
 
 
 @virtual
-async def test_what_is_called_during_one_turn_leaves_in_one_frame() -> None:
+async def test_calls_in_one_loop_iteration_are_batched_into_one_frame_per_type() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.frames.clear()
@@ -69,7 +69,7 @@ async def test_what_is_called_during_one_turn_leaves_in_one_frame() -> None:
 
 
 @virtual
-async def test_of_a_turn_with_many_calls_a_part_has_left_before_it_is_over() -> None:
+async def test_long_burst_of_calls_is_flushed_before_the_loop_iteration_ends() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         connection = client._engine.connector.connection.shared.connection  # type: ignore[union-attr]  # it is open
@@ -88,20 +88,20 @@ async def test_of_a_turn_with_many_calls_a_part_has_left_before_it_is_over() -> 
             return start(client, what)
 
         cluster.a.frames.clear()
-        calls = [call(say, str(number)) for number in range(PART_COUNT + 44)]
-        calls += [call(ask, "q") for _ in range(PART_COUNT)]
-        assert flushed == [PART_COUNT, 2 * PART_COUNT]
+        calls = [call(say, str(number)) for number in range(EARLY_SEND_COUNT + 44)]
+        calls += [call(ask, "q") for _ in range(EARLY_SEND_COUNT)]
+        assert flushed == [EARLY_SEND_COUNT, 2 * EARLY_SEND_COUNT]
 
         assert await asyncio.gather(*calls[:300]) == list(range(2, 302))
-        assert len(await asyncio.gather(*calls[300:])) == PART_COUNT
+        assert len(await asyncio.gather(*calls[300:])) == EARLY_SEND_COUNT
         sent = [(kind, len(operations)) for kind, *_, operations in map(read, cluster.a.frames)]
-        assert max(count for _, count in sent) == BATCH_COUNT_FIRST  # until results were seen
+        assert max(count for _, count in sent) == BATCH_COUNT_INITIAL  # until results were seen
         assert [kind for kind, _ in sent] == sorted(kind for kind, _ in sent)  # batches, then queries
         assert sum(count for _, count in sent) == len(calls)
 
 
 @virtual
-async def test_arguments_are_taken_at_the_call() -> None:
+async def test_arguments_are_serialized_at_call_time() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         words = ["before"]
@@ -115,7 +115,7 @@ async def test_arguments_are_taken_at_the_call() -> None:
 
 
 @virtual
-async def test_a_command_sent_and_unanswered_in_time_may_have_happened_and_can_be_waited_for() -> None:
+async def test_timed_out_command_has_unknown_outcome_and_can_still_be_awaited() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         await mute(cluster, client)
@@ -135,7 +135,7 @@ async def test_a_command_sent_and_unanswered_in_time_may_have_happened_and_can_b
 
 
 @virtual
-async def test_who_handled_a_timeout_hears_no_more_of_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_handled_command_timeout_is_not_logged_as_unawaited(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         await mute(cluster, client)
@@ -147,7 +147,7 @@ async def test_who_handled_a_timeout_hears_no_more_of_it(caplog: pytest.LogCaptu
 
 
 @virtual
-async def test_a_command_that_is_refused_after_its_time_is_given_up_and_keeps_no_query_waiting() -> None:
+async def test_command_refused_after_its_timeout_fails_without_blocking_queries() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         await mute(cluster, client)
@@ -163,7 +163,7 @@ async def test_a_command_that_is_refused_after_its_time_is_given_up_and_keeps_no
 
 
 @virtual
-async def test_of_a_batch_only_what_is_overdue_is_given_up() -> None:
+async def test_timeout_fails_only_the_overdue_command_of_a_batch() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(timeout=None)
         await mute(cluster, client)
@@ -177,7 +177,7 @@ async def test_of_a_batch_only_what_is_overdue_is_given_up() -> None:
 
 
 @virtual
-async def test_a_query_unanswered_in_time_is_safe_to_repeat_and_later_ones_go_on() -> None:
+async def test_timed_out_query_is_safe_to_retry_and_does_not_block_later_queries() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.drop = lambda frame: frame[0] == Tag.ANSWER
@@ -193,7 +193,7 @@ async def test_a_query_unanswered_in_time_is_safe_to_repeat_and_later_ones_go_on
 
 
 @virtual
-async def test_an_unsent_command_is_taken_back_at_its_deadline_and_never_happens() -> None:
+async def test_unsent_command_is_withdrawn_at_its_deadline_and_never_executed() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.model.leader = ""
@@ -213,7 +213,7 @@ async def test_an_unsent_command_is_taken_back_at_its_deadline_and_never_happens
 
 
 @virtual
-async def test_an_unsent_command_of_a_client_whose_servers_are_gone_says_why_each_is_of_no_use() -> None:
+async def test_error_of_an_unsent_command_explains_why_servers_are_unreachable() -> None:
     async with Cluster("ab") as cluster:
         client = await cluster.client()
         for host in cluster.hosts.values():
@@ -224,7 +224,7 @@ async def test_an_unsent_command_of_a_client_whose_servers_are_gone_says_why_eac
 
 
 @virtual
-async def test_a_command_called_before_any_server_ever_answered_says_that_none_did() -> None:
+async def test_command_raises_connect_error_if_no_server_ever_responded() -> None:
     async with Cluster("") as cluster:
         client = cluster.new_client(["x:1"])
         client._start()
@@ -236,7 +236,7 @@ async def test_a_command_called_before_any_server_ever_answered_says_that_none_d
 
 @pytest.mark.parametrize("call", [say, ask])
 @virtual
-async def test_what_was_cancelled_waits_for_a_server_no_longer_than_other_calls(call: Callable[..., Any]) -> None:
+async def test_cancelled_calls_are_dropped_from_the_queue_at_their_deadline(call: Callable[..., Any]) -> None:
     async with Cluster("") as cluster:
         client = cluster.new_client(["x:1"])
         client._start()
@@ -245,16 +245,18 @@ async def test_what_was_cancelled_waits_for_a_server_no_longer_than_other_calls(
             each.cancel()
         await asyncio.sleep(4)
         session: Any = client._engine.session  # type: ignore[union-attr]  # it is open
-        assert len(list(session.waiting())) == 10
+        assert len(list(session.waiting_operations())) == 10
         calls[0].cancel()
         await asyncio.sleep(1.1)
-        assert list(session.waiting()) == []
+        assert list(session.waiting_operations()) == []
 
 
 @pytest.mark.parametrize("call", [say, ask])
 @virtual
-async def test_only_so_much_waits_for_a_server(call: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.raft.client.submitter.WAITING_BYTES_MAX", 100 * CALL_BYTES)
+async def test_calls_raise_overloaded_error_when_the_offline_queue_is_full(
+    call: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.raft.client.submitter.WAITING_BYTES_MAX", 100 * CALL_OVERHEAD_BYTES)
     async with Cluster("") as cluster:
         client = cluster.new_client(["x:1"])
         client._start()
@@ -272,7 +274,7 @@ async def test_only_so_much_waits_for_a_server(call: Callable[..., Any], monkeyp
 
 
 @virtual
-async def test_a_command_beyond_the_window_is_taken_back_at_its_deadline_and_says_why() -> None:
+async def test_command_beyond_the_session_window_raises_overloaded_error_at_its_deadline() -> None:
     async with Cluster() as cluster:
         client = await cluster.client(timeout=None)
         await mute(cluster, client)
@@ -289,7 +291,7 @@ async def test_a_command_beyond_the_window_is_taken_back_at_its_deadline_and_say
 
 
 @virtual
-async def test_a_command_that_waits_for_a_session_says_whose_answer_is_missing() -> None:
+async def test_error_of_a_command_awaiting_registration_names_the_silent_leader() -> None:
     async with Cluster() as cluster:
         cluster.model.is_overloaded = True
         client = cluster.new_client()
@@ -300,7 +302,7 @@ async def test_a_command_that_waits_for_a_session_says_whose_answer_is_missing()
 
 
 @virtual
-async def test_without_a_timeout_an_operation_waits_for_ever() -> None:
+async def test_operation_without_a_timeout_waits_indefinitely() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         await mute(cluster, client)
@@ -314,7 +316,7 @@ async def test_without_a_timeout_an_operation_waits_for_ever() -> None:
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan")])
 @virtual
-async def test_a_timeout_that_is_not_positive_is_refused_at_the_call(timeout: float) -> None:
+async def test_non_positive_timeout_is_rejected_immediately(timeout: float) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         for call in (say, ask):
@@ -344,7 +346,7 @@ class Answering(Cluster):
 
 
 @virtual
-async def test_what_the_state_machine_raised_is_an_application_error() -> None:
+async def test_state_machine_exception_is_raised_as_application_error() -> None:
     for call in (say, ask):
         async with Answering(OperationFailure("ValueError", "cannot add -1")) as cluster:
             client = await cluster.client()
@@ -366,7 +368,7 @@ async def test_what_the_state_machine_raised_is_an_application_error() -> None:
     ],
 )
 @virtual
-async def test_an_error_that_has_the_name_of_one_of_ours_is_a_refusal_only_when_the_servers_say_so(
+async def test_failure_with_a_copycat_error_name_is_mapped_according_to_its_outcome(
     error: type[CopycatError],
 ) -> None:
     for outcome, of_command, of_query in (
@@ -393,7 +395,7 @@ async def test_an_error_that_has_the_name_of_one_of_ours_is_a_refusal_only_when_
     ],
 )
 @virtual
-async def test_a_missing_operation_is_told_from_an_exception_of_that_name(
+async def test_unknown_operation_is_distinguished_from_a_user_exception_of_the_same_name(
     outcome: Outcome, error: type[CopycatError], words: str
 ) -> None:
     async with Answering(OperationFailure("UnknownOperation", "no command 7", outcome)) as cluster:
@@ -404,7 +406,7 @@ async def test_a_missing_operation_is_told_from_an_exception_of_that_name(
 
 
 @virtual
-async def test_a_result_too_large_to_be_sent_says_whether_it_was_applied() -> None:
+async def test_too_large_error_reports_whether_the_operation_was_applied() -> None:
     for call, outcome in ((say, Outcome.APPLIED), (ask, Outcome.NOT_APPLIED)):
         async with Answering(OperationFailure(RESULT_TOO_LARGE, "20 MB")) as cluster:
             client = await cluster.client()
@@ -418,7 +420,7 @@ def raise_decode_error(_value: Any) -> Any:
 
 
 @virtual
-async def test_a_result_that_does_not_decode_says_whether_it_was_applied() -> None:
+async def test_decode_error_reports_whether_the_operation_was_applied() -> None:
     for call, outcome in ((say, Outcome.APPLIED), (ask, Outcome.NOT_APPLIED)):
         async with Cluster() as cluster:
             client = await cluster.client()
@@ -437,7 +439,7 @@ def refuse(_value: Any) -> Any:
 
 
 @virtual
-async def test_a_result_that_says_that_nothing_was_done_is_an_error_with_that_outcome() -> None:
+async def test_refusal_raised_by_the_decoder_keeps_its_not_applied_outcome() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         with pytest.raises(OverloadedError, match="full") as caught:
@@ -446,7 +448,7 @@ async def test_a_result_that_says_that_nothing_was_done_is_an_error_with_that_ou
 
 
 @virtual
-async def test_what_decodes_a_result_can_ask_for_its_place_in_the_log() -> None:
+async def test_decoder_can_read_the_log_index_of_its_result() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
 
@@ -462,7 +464,7 @@ async def test_what_decodes_a_result_can_ask_for_its_place_in_the_log() -> None:
 
 
 @virtual
-async def test_one_result_that_does_not_decode_spoils_no_other() -> None:
+async def test_decode_failure_does_not_affect_other_calls() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         wrong, right = say(client, "a", decode=lambda value: 1 // 0), say(client, "b")
@@ -473,7 +475,7 @@ async def test_one_result_that_does_not_decode_spoils_no_other() -> None:
 
 @pytest.mark.parametrize("fails", [True, False])
 @virtual
-async def test_a_call_that_is_cancelled_while_its_answer_is_decoded_spoils_no_other(fails: bool) -> None:
+async def test_cancelling_a_call_during_decoding_does_not_affect_other_calls(fails: bool) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
 
@@ -492,9 +494,7 @@ async def test_a_call_that_is_cancelled_while_its_answer_is_decoded_spoils_no_ot
 
 @pytest.mark.parametrize(("kind", "error"), [(HUGE, TooLargeError), (ODD, ProtocolError)])
 @virtual
-async def test_what_the_servers_refuse_did_not_happen_and_the_next_session_goes_on(
-    kind: str, error: type[CopycatError]
-) -> None:
+async def test_rejected_command_is_not_applied_and_a_new_session_starts(kind: str, error: type[CopycatError]) -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS
@@ -513,7 +513,7 @@ async def test_what_the_servers_refuse_did_not_happen_and_the_next_session_goes_
 
 
 @virtual
-async def test_a_query_the_servers_refuse_fails_with_their_words_and_the_next_goes_on() -> None:
+async def test_refused_query_fails_with_the_servers_message_and_later_queries_work() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         for reason, error in ((Reason.MALFORMED, ProtocolError), (Reason.TOO_LARGE, TooLargeError)):
@@ -529,7 +529,7 @@ async def test_a_query_the_servers_refuse_fails_with_their_words_and_the_next_go
 
 
 @virtual
-async def test_when_the_session_ends_sent_commands_are_in_doubt_unsent_ones_are_not_and_queries_go_on() -> None:
+async def test_session_end_makes_sent_commands_indeterminate_and_retries_queries() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS
@@ -560,7 +560,7 @@ async def test_when_the_session_ends_sent_commands_are_in_doubt_unsent_ones_are_
 
 
 @virtual
-async def test_what_may_be_late_is_sent_again_when_it_was_refused_for_the_sake_of_others() -> None:
+async def test_lock_release_is_resent_when_refused_together_with_another_command() -> None:
     """Else a lock would stay held: it was to be released beside a command that found no memory."""
     async with Cluster() as cluster:
         client = await cluster.client()
@@ -602,7 +602,7 @@ async def new() -> Begin:
 
 
 @pytest.mark.parametrize("other", [1, True, 0.5, "a", b"a", [], (), {}])
-async def test_a_future_compared_with_a_value_warns_and_stays_unequal(new: Begin, other: object) -> None:
+async def test_comparing_an_unawaited_future_with_a_value_warns(new: Begin, other: object) -> None:
     future = new()
     with pytest.warns(RuntimeWarning, match=r"^map 'users'\.put was compared without await; write: await"):
         assert future != other
@@ -610,7 +610,7 @@ async def test_a_future_compared_with_a_value_warns_and_stays_unequal(new: Begin
     assert future in {future}
 
 
-async def test_a_future_used_as_truth_value_raises_and_names_what_was_forgotten(new: Begin) -> None:
+async def test_using_a_future_as_a_boolean_raises_type_error_suggesting_await(new: Begin) -> None:
     with pytest.raises(TypeError, match=r"^map 'users'\.put was used as true or false without await; write: if await"):
         bool(new())
     done = new()
@@ -619,7 +619,7 @@ async def test_a_future_used_as_truth_value_raises_and_names_what_was_forgotten(
         bool(done)
 
 
-async def test_whatever_takes_a_future_takes_this_one(new: Begin) -> None:
+async def test_copycat_future_works_with_asyncio_wait_gather_and_shield(new: Begin) -> None:
     first, second, third = new(), new(), new()
     asyncio.get_running_loop().call_soon(first.set_result, "a")
     assert await asyncio.wait_for(first, 10) == "a"
@@ -630,7 +630,7 @@ async def test_whatever_takes_a_future_takes_this_one(new: Begin) -> None:
     assert [await each for each in asyncio.as_completed([first, second])]
 
 
-async def test_a_failure_that_nobody_awaited_is_logged_once_with_what_failed_and_its_outcome(
+async def test_unawaited_failure_is_logged_once_with_its_operation_and_outcome(
     new: Begin, caplog: pytest.LogCaptureFixture
 ) -> None:
     future = new()
@@ -645,7 +645,7 @@ async def test_a_failure_that_nobody_awaited_is_logged_once_with_what_failed_and
     assert (vars(record)["operation"], vars(record)["outcome"]) == ("map 'users'.put", "unknown")
 
 
-async def test_a_failure_that_is_no_error_of_ours_is_logged_with_an_unknown_outcome(
+async def test_unawaited_non_copycat_exception_is_logged_with_unknown_outcome(
     new: Begin, caplog: pytest.LogCaptureFixture
 ) -> None:
     future = new()
@@ -657,7 +657,7 @@ async def test_a_failure_that_is_no_error_of_ours_is_logged_with_an_unknown_outc
     ]
 
 
-async def test_nothing_is_logged_of_what_was_awaited_or_looked_at_or_went_well_or_was_cancelled(
+async def test_retrieved_successful_and_cancelled_futures_log_nothing(
     new: Begin, caplog: pytest.LogCaptureFixture
 ) -> None:
     awaited, looked_at, well, cancelled, pending = new(), new(), new(), new(), new()
@@ -677,7 +677,7 @@ async def test_nothing_is_logged_of_what_was_awaited_or_looked_at_or_went_well_o
 
 
 @virtual
-async def test_an_operation_starts_at_the_call_whether_it_is_awaited_or_not() -> None:
+async def test_operation_starts_without_being_awaited() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         say(client, "unawaited")
@@ -686,7 +686,7 @@ async def test_an_operation_starts_at_the_call_whether_it_is_awaited_or_not() ->
 
 
 @virtual
-async def test_cancelling_gives_up_the_result_and_nothing_else() -> None:
+async def test_cancelled_command_is_still_executed() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         before, cancelled, after = say(client, "a"), say(client, "b"), say(client, "c")
@@ -699,7 +699,7 @@ async def test_cancelling_gives_up_the_result_and_nothing_else() -> None:
 
 
 @virtual
-async def test_a_cancelled_task_does_not_take_back_what_it_sent() -> None:
+async def test_cancelling_a_task_does_not_withdraw_its_sent_command() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True

@@ -10,11 +10,11 @@ from copycat import Command, Executor, Query, StateMachine
 from copycat.errors import Outcome, TooLargeError
 from copycat.io.transport import LocalRegistry, LocalTransport
 from copycat.raft import RaftClient, RaftServer
-from copycat.raft.client.in_flight import REFUSALS
+from copycat.raft.client.in_flight import REFUSAL_ERRORS
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import RESULTS_TOO_LARGE
-from copycat.raft.protocol.wire import Tag, instead_of
+from copycat.raft.protocol.wire import Tag, oversized_frame_replacement
 from copycat.raft.server import connections as client_connections
 from tests.io.transport.support import wait_until
 
@@ -96,7 +96,7 @@ class Stage:
         machine.last = bytes(size)
 
 
-async def test_a_command_too_large_for_the_transport_fails_at_the_call_and_later_ones_go_on() -> None:
+async def test_oversized_command_fails_immediately_and_later_commands_succeed() -> None:
     async with Stage("client") as stage:
         with pytest.raises(TooLargeError, match=r"exceeds the limit of \d+: .* max_frame="):
             await stage.asker.submit(Swap(bytes(FRAME)))
@@ -106,7 +106,7 @@ async def test_a_command_too_large_for_the_transport_fails_at_the_call_and_later
 
 
 @pytest.mark.parametrize("end", ["client", "server"])
-async def test_an_answer_too_large_fails_alone_and_those_asked_for_with_it_come(end: str) -> None:
+async def test_oversized_query_result_fails_without_affecting_its_batch(end: str) -> None:
     async with Stage(end) as stage:
         await stage.fill(LARGE)
         small, large, last = (stage.asker.submit(each) for each in (Count(), Get(), Count()))
@@ -117,7 +117,7 @@ async def test_an_answer_too_large_fails_alone_and_those_asked_for_with_it_come(
 
 
 @pytest.mark.parametrize("end", ["client", "server"])
-async def test_a_command_whose_result_is_too_large_says_that_it_was_applied(end: str) -> None:
+async def test_oversized_command_result_reports_outcome_applied(end: str) -> None:
     async with Stage(end) as stage:
         await stage.fill(LARGE)
         with pytest.raises(TooLargeError, match="max_frame=") as caught:
@@ -127,7 +127,7 @@ async def test_a_command_whose_result_is_too_large_says_that_it_was_applied(end:
 
 
 @pytest.mark.parametrize("end", ["client", "server"])
-async def test_small_events_pass_however_many_and_one_too_large_costs_only_its_session(end: str) -> None:
+async def test_oversized_event_ends_the_session_but_many_small_events_do_not(end: str) -> None:
     async with Stage(end) as stage:
         heard: list[int] = []
         stage.asker.listen(0, 7, lambda index, event, arguments: heard.append(len(arguments[0])))
@@ -143,14 +143,14 @@ async def test_small_events_pass_however_many_and_one_too_large_costs_only_its_s
 
 
 @pytest.mark.parametrize("tag", [Tag.ANSWER, Tag.RESULTS, Tag.EVENTS])
-def test_nothing_takes_the_place_of_what_cannot_be_read(tag: Tag) -> None:
-    assert instead_of(bytes([tag]), LARGE, FRAME) is None
-    assert instead_of(b"", LARGE, FRAME) is None
-    assert instead_of(bytes([Tag.LEADER]) * 64, LARGE, FRAME) is None
+def test_oversized_frame_that_cannot_be_parsed_gets_no_substitute_frame(tag: Tag) -> None:
+    assert oversized_frame_replacement(bytes([tag]), LARGE, FRAME) is None
+    assert oversized_frame_replacement(b"", LARGE, FRAME) is None
+    assert oversized_frame_replacement(bytes([Tag.LEADER]) * 64, LARGE, FRAME) is None
 
 
 @pytest.mark.parametrize("small_end", ["client", "server"])
-async def test_of_several_commands_only_that_with_a_large_result_fails(small_end: str) -> None:
+async def test_only_the_command_with_an_oversized_result_fails_in_a_batch(small_end: str) -> None:
     async with Stage(small_end) as stage:
         await stage.fill(LARGE)
         large, small = stage.asker.submit(Swap(b"")), stage.asker.submit(Tell(0, 0))
@@ -160,7 +160,7 @@ async def test_of_several_commands_only_that_with_a_large_result_fails(small_end
 
 
 @pytest.mark.parametrize("small_end", ["client", "server"])
-async def test_of_several_in_one_answer_that_is_too_large_nothing_is_known(small_end: str) -> None:
+async def test_oversized_batch_response_has_unknown_outcomes_at_an_older_feature_level(small_end: str) -> None:
     """As while not every member can part it. One may have been refused: a transaction that believed the contrary, or
     ran again, would do harm."""
     async with Stage(small_end, level_max=Level.RESULTS_IN_PARTS - 1) as stage:
@@ -172,7 +172,7 @@ async def test_of_several_in_one_answer_that_is_too_large_nothing_is_known(small
         ] * 2
 
 
-async def test_much_more_than_a_connection_keeps_waiting_comes_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_results_exceeding_the_unread_bytes_limit_all_arrive_eventually(monkeypatch: pytest.MonkeyPatch) -> None:
     """What has come is acknowledged, and the rest asked for again, until nothing is left."""
     monkeypatch.setattr(client_connections, "UNREAD_BYTES_MAX", 4 * FRAME)
     async with Stage("client") as stage:
@@ -182,6 +182,6 @@ async def test_much_more_than_a_connection_keeps_waiting_comes_in_the_end(monkey
         assert swapped == values
 
 
-def test_earlier_clients_take_it_for_no_refusal() -> None:
+def test_results_too_large_error_is_not_listed_as_a_refusal() -> None:
     """They know refusals by their names, and say of those that nothing was done."""
-    assert RESULTS_TOO_LARGE not in REFUSALS
+    assert RESULTS_TOO_LARGE not in REFUSAL_ERRORS

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from zlib import crc32
 
-from tools.search.cores import FakeBlock, list_of, read_list
+from tools.search.cores import FakeBlock, decode_configuration, encode_configuration
 
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import Committed, Effect, Replicate, RoleChanged, Send
@@ -11,8 +11,8 @@ from copycat.raft.core.events import Applied, Event, Flushed, Persisted, Propose
 from copycat.raft.core.leader import Leader
 from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
-from copycat.raft.protocol.messages import Append, AppendResponse, Message, PollResponse, SnapshotId, VoteResponse
-from copycat.testing.simulator.invariants import Watch
+from copycat.raft.protocol.messages import Append, AppendResponse, Message, PreVoteResponse, SnapshotId, VoteResponse
+from copycat.testing.simulator.invariants import StepChecker
 
 START = 1_000
 CONFIGURATION = b"a,b,c"
@@ -76,8 +76,8 @@ def append_to(
         lease_ms=lease_ms,
         echo_ms=echo_ms,
         confirm=confirm,
-        settled=settled,
-        held_index=held_index,
+        has_committed_in_term=settled,
+        leader_durable_index=held_index,
         blocks=blocks,
     )
 
@@ -103,11 +103,13 @@ class Member:
             log.append(block.first_index, block.count, block.term, block.chain, block.size)
         self.now = START
         self.random = random
-        self.watch = Watch()
+        self.watch = StepChecker()
         self.raft = Raft(
             member_id="a",
-            memberships=[read_list(0, list_of(chr(ord("a") + position) for position in range(size)))],
-            read_membership=read_list,
+            memberships=[
+                decode_configuration(0, encode_configuration(chr(ord("a") + position) for position in range(size)))
+            ],
+            read_membership=decode_configuration,
             config=config or RaftConfig(notice_ms=0),
             log=log,
             term=term,
@@ -116,7 +118,7 @@ class Member:
             random=lambda: self.random,
             now_ms=START,
             snapshot=snapshot_at(log) if log.base_index else None,
-            voting=voting,
+            is_log_intact=voting,
             lease_ms=lease_ms,
         )
 
@@ -148,9 +150,9 @@ class Member:
     def campaign(self) -> list[Effect]:
         """Wait for the deadline and win the poll: a candidate whose vote is not yet durable."""
         self.step(after=max(self.raft.deadline_ms - self.now, 0))
-        granted = PollResponse(term=self.raft.term, proposed=self.raft.term + 1, granted=True)
+        granted = PreVoteResponse(term=self.raft.term, proposed_term=self.raft.term + 1, granted=True)
         effects: list[Effect] = []
-        for member in self.raft.others[: len(self.raft.voters) // 2]:
+        for member in self.raft.peers[: len(self.raft.voters) // 2]:
             effects = self.hear(member, granted)
         return effects
 
@@ -158,7 +160,7 @@ class Member:
         """Become leader with the fewest votes, its first entry neither durable nor answered."""
         self.campaign()
         effects = self.persist()
-        for member in self.raft.others[: len(self.raft.voters) // 2]:
+        for member in self.raft.peers[: len(self.raft.voters) // 2]:
             effects = self.hear(member, VoteResponse(term=self.raft.term, granted=True))
         return effects
 
@@ -185,7 +187,7 @@ class Member:
             match_index=0,
             hint_index=hint,
             sent_ms=0,
-            refilling=refilling,
+            is_recovering=refilling,
         )
         return self.hear(member, response)
 
@@ -239,12 +241,12 @@ def ready(size: int = 3, **settings: int) -> Member:
     """A leader whose first entry is committed and applied, and which has told everyone so and heard back."""
     member = elected(size, **settings)
     member.flush()
-    for other in member.raft.others:
+    for other in member.raft.peers:
         member.answer(other)
     member.step(Applied(3))
-    for other in member.raft.others:
+    for other in member.raft.peers:
         member.answer(other)
-    assert member.raft.is_ready
+    assert member.raft.is_ready_leader
     return member
 
 

@@ -1,11 +1,11 @@
 """Tests that a leader refuses a configuration that the reachable members could not commit (protocol §8.1)."""
 
 import pytest
-from tools.search.cores import list_of
+from tools.search.cores import encode_configuration
 
 from copycat.raft.core.effects import ChangeRefused, MembershipChanged
 from copycat.raft.core.events import Applied, ChangeProposed, Unreachable
-from copycat.raft.core.member_lists import Membership, who_is_missed
+from copycat.raft.core.membership_log import Membership, missing_quorum_reason
 from copycat.raft.core.recovering import acknowledgements
 from tests.raft.core.member import Member, elected, ready
 
@@ -25,73 +25,73 @@ def pass_by(member: Member, *, answering: str) -> None:
 @pytest.mark.parametrize(
     ("wanted", "is_taken"),
     [
-        (list_of("ab"), True),  # without the dead one
-        (list_of("ab", "c"), True),
-        (list_of("ac"), False),  # without one that lives
-        (list_of("ac", "b"), False),
-        (list_of("bc"), False),  # without the leader
-        (list_of("abc", "d"), True),  # nobody's vote changes
+        (encode_configuration("ab"), True),  # without the dead one
+        (encode_configuration("ab", "c"), True),
+        (encode_configuration("ac"), False),  # without one that lives
+        (encode_configuration("ac", "b"), False),
+        (encode_configuration("bc"), False),  # without the leader
+        (encode_configuration("abc", "d"), True),  # nobody's vote changes
     ],
 )
-def test_of_three_with_one_dead_only_the_dead_one_can_be_spared(wanted: bytes, is_taken: bool) -> None:
+def test_only_the_dead_member_can_be_removed_from_a_cluster_of_three(wanted: bytes, is_taken: bool) -> None:
     member = ready()
     pass_by(member, answering="b")
     assert bool(refusals(member, wanted)) is not is_taken
 
 
-def test_a_refusal_says_who_is_missed_and_ends_when_that_one_is_back() -> None:
+def test_membership_change_is_refused_until_the_unreachable_member_returns() -> None:
     member = ready()
     pass_by(member, answering="b")
-    assert refusals(member, list_of("ac")) == [
+    assert refusals(member, encode_configuration("ac")) == [
         "then 2 of a, c would be needed for every decision, and the leader does not hear c: start c again, or first "
         "remove members that are gone for good"
     ]
     pass_by(member, answering="bc")
-    assert refusals(member, list_of("ac")) == []
+    assert refusals(member, encode_configuration("ac")) == []
 
 
-def test_one_whose_connection_has_ended_is_missed_at_once() -> None:
+def test_disconnected_member_immediately_blocks_a_change_that_needs_it() -> None:
     member = ready()
     member.step(Unreachable("c", refused=False))
-    assert len(refusals(member, list_of("ac"))) == 1
+    assert len(refusals(member, encode_configuration("ac"))) == 1
 
 
-def test_of_two_the_dead_one_is_removed_while_the_leader_still_leads() -> None:
+def test_leader_of_two_members_can_remove_the_dead_follower() -> None:
     member = ready(2)
     member.step(Unreachable("b", refused=False))
-    assert len(refusals(member, list_of("b"))) == 1
-    assert refusals(member, list_of("a")) == []
+    assert len(refusals(member, encode_configuration("b"))) == 1
+    assert refusals(member, encode_configuration("a")) == []
     member.flush()
     assert member.raft.commit_index == member.raft.log.last_index
 
 
-def test_who_is_to_have_a_vote_counts_by_its_own_contact() -> None:
+def test_promoted_learner_counts_toward_the_quorum_only_while_in_contact() -> None:
     member = ready()
-    member.step(ChangeProposed(list_of("abc", "d")))
+    member.step(ChangeProposed(encode_configuration("abc", "d")))
     member.flush()
     member.answer("b")
     pass_by(member, answering="b")
-    (reason,) = refusals(member, list_of("abcd"))
+    (reason,) = refusals(member, encode_configuration("abcd"))
     assert "the leader does not hear c and d: start c and d again" in reason
     pass_by(member, answering="bd")
-    assert refusals(member, list_of("abcd")) == []
+    assert refusals(member, encode_configuration("abcd")) == []
 
 
-def test_a_leader_of_any_release_may_have_appended_such_a_list_and_it_is_taken() -> None:
+def test_reachability_check_ignores_a_configuration_that_is_already_in_the_log() -> None:
     """The rule is about what a leader proposes, not about what is in a log."""
     old, new = Membership(3, ("a", "b", "c"), (), b""), Membership(4, ("a", "c"), (), b"")
-    assert who_is_missed(old, new, {"a", "b"}) is not None
-    assert who_is_missed(new, new, {"a", "b"}) is None
+    assert missing_quorum_reason(old, new, {"a", "b"}) is not None
+    assert missing_quorum_reason(new, new, {"a", "b"}) is None
 
 
-def test_what_members_acknowledged_is_forgotten_when_they_have_left() -> None:
+def test_leader_forgets_acknowledgements_of_a_member_once_its_removal_commits() -> None:
     member = elected()
     member.flush()
     for other in "bc":
         member.answer(other)
     member.step()
     assert set(acknowledgements(member.raft)) == {"b", "c"}
-    effects = ready_to_change(member).step(ChangeProposed(list_of("ab")))
+    effects = ready_to_change(member).step(ChangeProposed(encode_configuration("ab")))
     assert [effect for effect in effects if isinstance(effect, MembershipChanged)]
     assert set(acknowledgements(member.raft)) == {"b", "c"}  # it may come back, should the change be taken back
     member.flush()

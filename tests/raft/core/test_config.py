@@ -6,7 +6,7 @@ from copycat.errors import ConfigurationError
 from copycat.raft.core.config import RaftConfig
 
 
-def test_the_defaults_are_those_of_the_reference() -> None:
+def test_defaults_match_the_documented_values() -> None:
     config = RaftConfig()
     assert (config.election_timeout_ms, config.heartbeat_ms, config.lease_ms) == (500, 100, 250)
     assert (config.inflight_bytes_max, config.append_bytes_max) == (8 << 20, 1 << 20)
@@ -22,7 +22,9 @@ def test_the_defaults_are_those_of_the_reference() -> None:
         ({"election_timeout_ms": 260, "heartbeat_ms": 120}, (120, 259)),
     ],
 )
-def test_times_that_are_not_given_follow_from_the_others(settings: dict[str, int], times: tuple[int, int]) -> None:
+def test_heartbeat_and_lease_defaults_derive_from_the_other_timeouts(
+    settings: dict[str, int], times: tuple[int, int]
+) -> None:
     config = RaftConfig(**settings)
     assert (config.heartbeat_ms, config.lease_ms) == times
 
@@ -39,7 +41,7 @@ def test_times_that_are_not_given_follow_from_the_others(settings: dict[str, int
         ({"append_bytes_max": -1}, "append_bytes_max"),
     ],
 )
-def test_times_that_contradict_each_other_are_refused(settings: dict[str, int], named: str) -> None:
+def test_inconsistent_timeouts_are_rejected(settings: dict[str, int], named: str) -> None:
     with pytest.raises(ConfigurationError, match=named):
         RaftConfig(**settings)
 
@@ -53,6 +55,6 @@ def test_times_that_contradict_each_other_are_refused(settings: dict[str, int], 
         {"inflight_bytes_max": 1, "append_bytes_max": 1},
     ],
 )
-def test_the_narrowest_settings_are_accepted(settings: dict[str, int]) -> None:
+def test_boundary_settings_are_accepted(settings: dict[str, int]) -> None:
     config = RaftConfig(**settings)
     assert {name: getattr(config, name) for name in settings} == settings

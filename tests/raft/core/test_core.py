@@ -3,7 +3,7 @@
 import pytest
 from tools.search.cores import CoreCluster
 
-from copycat.raft.core.events import FaultCleared, LeaseWanted, Received
+from copycat.raft.core.events import FaultMarkerCleared, LeaseRequested, Received
 from copycat.raft.protocol.messages import VoteRequest
 
 
@@ -13,12 +13,12 @@ def test_a_cluster_of_any_size_elects_one_leader_and_commits(size: int) -> None:
     leader = cluster.elect()
     cluster.propose(leader, b"one")
     cluster.run(500)
-    assert all(cluster.bodies(name) == [b"one"] for name in cluster.names)
-    assert all(b"one" in node.acknowledged for node in cluster.nodes.values())
+    assert all(cluster.command_bodies(name) == [b"one"] for name in cluster.names)
+    assert all(b"one" in node.applied_bodies for node in cluster.nodes.values())
 
 
 @pytest.mark.parametrize(("size", "tolerated"), [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
-def test_a_cluster_survives_a_minority_of_deaths_and_acknowledges_nothing_beyond(size: int, tolerated: int) -> None:
+def test_cluster_commits_after_a_minority_fails_but_not_after_a_majority_fails(size: int, tolerated: int) -> None:
     cluster = CoreCluster(size, seed=size)
     leader = cluster.elect()
     others = [name for name in cluster.names if name != leader]
@@ -26,17 +26,17 @@ def test_a_cluster_survives_a_minority_of_deaths_and_acknowledges_nothing_beyond
         cluster.kill(name)
     cluster.propose(leader, b"kept")
     cluster.run(300)
-    assert b"kept" in cluster.nodes[leader].acknowledged
+    assert b"kept" in cluster.nodes[leader].applied_bodies
     if size == 1:
         return
     cluster.kill(others[tolerated])
     cluster.propose(leader, b"lost")
     cluster.run(5_000)
-    assert b"lost" not in cluster.nodes[leader].acknowledged
+    assert b"lost" not in cluster.nodes[leader].applied_bodies
     assert not cluster.nodes[leader].raft.is_leader  # type: ignore[union-attr]  # it is alive, see above
 
 
-def test_a_new_leader_takes_over_when_the_leader_dies_and_keeps_what_was_committed() -> None:
+def test_new_leader_keeps_the_committed_entries_of_a_dead_leader() -> None:
     cluster = CoreCluster(3, seed=7)
     first = cluster.elect()
     cluster.propose(first, b"kept")
@@ -44,7 +44,7 @@ def test_a_new_leader_takes_over_when_the_leader_dies_and_keeps_what_was_committ
     cluster.kill(first)
     second = cluster.elect()
     assert second != first
-    assert b"kept" in cluster.bodies(second)
+    assert b"kept" in cluster.command_bodies(second)
 
 
 def test_an_isolated_leader_steps_down_and_its_uncommitted_tail_is_replaced_on_return() -> None:
@@ -59,7 +59,7 @@ def test_an_isolated_leader_steps_down_and_its_uncommitted_tail_is_replaced_on_r
     cluster.propose(new, b"kept")
     cluster.heal()
     cluster.run(2_000)
-    assert cluster.bodies(old) == cluster.bodies(new) == [b"kept"]
+    assert cluster.command_bodies(old) == cluster.command_bodies(new) == [b"kept"]
 
 
 def test_a_member_returning_from_isolation_does_not_depose_the_leader() -> None:
@@ -75,21 +75,21 @@ def test_a_member_returning_from_isolation_does_not_depose_the_leader() -> None:
     assert cluster.nodes[leader].raft.term == term  # type: ignore[union-attr]  # alive
 
 
-def test_a_promised_member_ignores_a_higher_term_from_a_candidate() -> None:
+def test_follower_ignores_a_higher_term_vote_request_during_the_leader_lease() -> None:
     cluster = CoreCluster(3, seed=5)
     leader = cluster.elect()
-    cluster.step(leader, [LeaseWanted()])
+    cluster.step(leader, [LeaseRequested()])
     cluster.run(300)
     follower, other = (name for name in cluster.names if name != leader)
     raft = cluster.nodes[follower].raft
     assert raft is not None
-    assert raft.promised
+    assert raft.in_vote_lockout
     term = raft.term
     cluster.step(follower, [Received(other, VoteRequest(term=term + 5, last_index=10**6, last_term=term + 4))])
     assert raft.term == term
 
 
-def test_a_read_is_released_only_by_a_round_sent_after_it_arrived() -> None:
+def test_read_waits_for_a_heartbeat_round_sent_after_it_arrived() -> None:
     cluster = CoreCluster(3, seed=2)
     leader = cluster.elect()
     cluster.read(leader, "r")
@@ -109,11 +109,11 @@ def test_an_isolated_leader_answers_no_linearizable_read() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_leader_paused_past_its_timeout_answers_no_read_with_the_input_that_waited(seed: int) -> None:
+def test_leader_paused_past_its_timeout_does_not_serve_reads_from_stale_responses(seed: int) -> None:
     cluster = CoreCluster(3, seed=seed)
     old = cluster.elect()
     cluster.read(old, "before")
-    cluster.nodes[old].paused = []
+    cluster.nodes[old].paused_events = []
     cluster.run(2_000)
     ready = list(cluster.nodes[old].reads_ready)
     cluster.resume(old)
@@ -121,7 +121,7 @@ def test_a_leader_paused_past_its_timeout_answers_no_read_with_the_input_that_wa
     assert not cluster.nodes[old].raft.is_leader  # type: ignore[union-attr]  # alive
 
 
-def test_nothing_is_acknowledged_before_a_majority_has_flushed() -> None:
+def test_write_is_not_acknowledged_before_a_quorum_has_flushed() -> None:
     cluster = CoreCluster(3, seed=4)
     leader = cluster.elect()
     slow = [leader, next(name for name in cluster.names if name != leader)]
@@ -129,45 +129,45 @@ def test_nothing_is_acknowledged_before_a_majority_has_flushed() -> None:
         cluster.nodes[name].flush_ms = (300, 300)
     cluster.propose(leader, b"slow")
     cluster.run(290)
-    assert b"slow" not in cluster.nodes[leader].acknowledged
+    assert b"slow" not in cluster.nodes[leader].applied_bodies
     cluster.run(100)
-    assert b"slow" in cluster.nodes[leader].acknowledged
+    assert b"slow" in cluster.nodes[leader].applied_bodies
 
 
-def test_a_slow_disk_on_one_follower_delays_nothing() -> None:
+def test_slow_follower_disk_does_not_delay_commits() -> None:
     cluster = CoreCluster(3, seed=4)
     leader = cluster.elect()
     cluster.nodes[next(name for name in cluster.names if name != leader)].flush_ms = (300, 300)
     cluster.propose(leader, b"fast")
     cluster.run(60)
-    assert b"fast" in cluster.nodes[leader].acknowledged
+    assert b"fast" in cluster.nodes[leader].applied_bodies
 
 
-def test_a_leader_whose_disk_hangs_goes_on_with_the_disks_of_others_and_then_lets_another_lead() -> None:
+def test_leader_with_a_hung_disk_commits_via_followers_and_then_transfers_leadership() -> None:
     cluster = CoreCluster(3, seed=9)
     leader = cluster.elect()
     cluster.nodes[leader].flush_ms = (60_000, 60_000)
     cluster.propose(leader, b"on two of three disks")
     cluster.run(1_500)
     assert cluster.leader() == leader
-    assert b"on two of three disks" in cluster.nodes[leader].acknowledged
+    assert b"on two of three disks" in cluster.nodes[leader].applied_bodies
     cluster.run(10_000)
     assert cluster.leader() not in (leader, None)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
-def test_disks_that_need_longer_than_the_election_timeout_cost_no_election(size: int) -> None:
+def test_flushes_slower_than_the_election_timeout_cause_no_election(size: int) -> None:
     cluster = CoreCluster(size, seed=size)
     for node in cluster.nodes.values():
         node.flush_ms = (600, 2_000)
     leader = cluster.elect()
-    term = cluster.cluster.looked_at[0]
+    term = cluster.cluster_checker.completeness_progress[0]
     for number in range(20):
         cluster.propose(leader, b"%d" % number)
         cluster.run(700)
     cluster.run(5_000)
-    assert cluster.cluster.looked_at[0] == term
-    assert cluster.nodes[leader].acknowledged[-20:] == [b"%d" % number for number in range(20)]
+    assert cluster.cluster_checker.completeness_progress[0] == term
+    assert cluster.nodes[leader].applied_bodies[-20:] == [b"%d" % number for number in range(20)]
 
 
 # -- a log that lost what was durable: protocol §1.2 -----------------------------------------------------------------
@@ -187,7 +187,7 @@ def damaged_cluster(seed: int) -> tuple[CoreCluster, str, str, str]:
     return cluster, leader, whole, hurt
 
 
-def test_a_member_that_lost_durable_blocks_is_refilled_and_then_votes_again() -> None:
+def test_member_that_lost_durable_blocks_catches_up_and_votes_again() -> None:
     cluster, leader, whole, hurt = damaged_cluster(seed=1)
     cluster.start(hurt)
     raft = cluster.nodes[hurt].raft
@@ -195,12 +195,12 @@ def test_a_member_that_lost_durable_blocks_is_refilled_and_then_votes_again() ->
     assert raft.role.name == "passive"
     cluster.run(2_000)
     assert raft.role.name == "follower"
-    assert cluster.bodies(hurt) == cluster.bodies(leader)
+    assert cluster.command_bodies(hurt) == cluster.command_bodies(leader)
     cluster.kill(leader)
     assert cluster.elect() in (whole, hurt)
 
 
-def test_a_member_that_lost_durable_blocks_helps_elect_nobody() -> None:
+def test_member_that_lost_durable_blocks_does_not_vote() -> None:
     cluster, leader, whole, hurt = damaged_cluster(seed=2)
     cluster.kill(leader)
     cluster.start(hurt)
@@ -210,10 +210,10 @@ def test_a_member_that_lost_durable_blocks_helps_elect_nobody() -> None:
     cluster.start(leader)
     cluster.elect()
     cluster.run(2_000)
-    assert cluster.bodies(hurt) == cluster.bodies(whole)
+    assert cluster.command_bodies(hurt) == cluster.command_bodies(whole)
 
 
-def test_a_member_being_refilled_starts_over_with_each_new_leader() -> None:
+def test_recovering_member_restarts_its_catch_up_with_each_new_leader() -> None:
     cluster, leader, whole, hurt = damaged_cluster(seed=3)
     cluster.kill(whole)
     cluster.start(hurt)
@@ -231,13 +231,13 @@ def test_a_member_being_refilled_starts_over_with_each_new_leader() -> None:
     cluster.elect()
     cluster.run(8_000)
     assert raft.role.name in ("follower", "leader")
-    assert cluster.bodies(hurt) == cluster.bodies(whole)
+    assert cluster.command_bodies(hurt) == cluster.command_bodies(whole)
 
 
-def test_a_fault_cleared_means_nothing_to_a_member_that_had_none() -> None:
+def test_fault_cleared_event_does_not_affect_a_healthy_leader() -> None:
     cluster = CoreCluster(3, seed=1)
     leader = cluster.elect()
-    cluster.step(leader, [FaultCleared()])
+    cluster.step(leader, [FaultMarkerCleared()])
     assert cluster.leader() == leader
 
 
@@ -245,19 +245,19 @@ def test_a_fault_cleared_means_nothing_to_a_member_that_had_none() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_leader_whose_port_refuses_is_replaced_once_its_lease_has_run_out(seed: int) -> None:
+def test_leader_that_refuses_connections_is_replaced_before_the_election_timeout(seed: int) -> None:
     cluster = CoreCluster(3, seed=seed)
     old = cluster.elect()
     cluster.run(1_000)
     cluster.kill(old)
-    cluster.tell_dead(old)
+    cluster.report_unreachable(old)
     killed = cluster.now
     new = cluster.elect()
     assert new != old
     assert cluster.now - killed < cluster.config.election_timeout_ms
 
 
-def test_refused_again_and_again_the_members_do_not_all_campaign_at_the_same_moment() -> None:
+def test_repeated_connection_refusals_rarely_cause_split_votes() -> None:
     terms_needed = []
     for seed in range(40):
         cluster = CoreCluster(3, seed=seed)
@@ -266,7 +266,7 @@ def test_refused_again_and_again_the_members_do_not_all_campaign_at_the_same_mom
         term = cluster.nodes[old].raft.term  # type: ignore[union-attr]  # alive
         cluster.kill(old)
         for _ in range(20):
-            cluster.tell_dead(old)
+            cluster.report_unreachable(old)
             cluster.run(20)
         new = cluster.elect()
         terms_needed.append(cluster.nodes[new].raft.term - term)  # type: ignore[union-attr]  # alive
@@ -274,40 +274,40 @@ def test_refused_again_and_again_the_members_do_not_all_campaign_at_the_same_mom
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_flaky_link_of_one_member_deposes_no_leader(seed: int) -> None:
+def test_flaky_link_of_one_follower_does_not_depose_the_leader(seed: int) -> None:
     cluster = CoreCluster(3, seed=seed)
     leader = cluster.elect()
     witness = next(name for name in cluster.names if name != leader)
     term = cluster.nodes[leader].raft.term  # type: ignore[union-attr]  # alive
     for _ in range(20):
-        cluster.tell_dead(leader, witness)
+        cluster.report_unreachable(leader, witness)
         cluster.run(cluster.random.randint(10, 400))
-        cluster.tell_back(leader)
+        cluster.report_reachable(leader)
     cluster.run(2_000)
     assert cluster.leader() == leader
     assert cluster.nodes[leader].raft.term == term  # type: ignore[union-attr]  # alive
 
 
-def test_a_leader_sends_nothing_to_a_member_without_a_link_and_catches_it_up_when_the_link_is_back() -> None:
+def test_leader_pauses_replication_to_a_disconnected_member_and_resumes_on_reconnect() -> None:
     cluster = CoreCluster(3, seed=6)
     leader = cluster.elect()
     away = next(name for name in cluster.names if name != leader)
     cluster.isolate(away)
-    cluster.tell_dead(away, leader)
+    cluster.report_unreachable(away, leader)
     for number in range(20):
         cluster.propose(leader, b"%d" % number)
         cluster.run(30)
     cluster.heal()
     cluster.run(50)
-    assert len(cluster.bodies(away)) < 20
-    cluster.tell_back(away)
+    assert len(cluster.command_bodies(away)) < 20
+    cluster.report_reachable(away)
     cluster.run(300)
-    assert cluster.bodies(away) == cluster.bodies(leader)
+    assert cluster.command_bodies(away) == cluster.command_bodies(leader)
 
 
-def test_a_member_being_refilled_is_not_moved_by_a_dead_leader() -> None:
+def test_recovering_member_does_not_campaign_when_the_leader_dies() -> None:
     cluster, leader, _, hurt = damaged_cluster(seed=4)
     cluster.start(hurt)
     cluster.kill(leader)
-    cluster.tell_dead(leader)
+    cluster.report_unreachable(leader)
     assert cluster.nodes[hurt].raft.role.name == "passive"  # type: ignore[union-attr]  # alive

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from copycat.raft.core.events import ReadRequested, TransferRequested, Unreachable
-from copycat.raft.protocol.messages import AppendResponse, PollResponse
+from copycat.raft.core.events import LeadershipTransferRequested, ReadRequested, Unreachable
+from copycat.raft.protocol.messages import AppendResponse, PreVoteResponse
 from tests.raft.core.member import Member, propose, ready
 
 
@@ -20,7 +20,7 @@ def answer(
         match_index=member.raft.log.last_index if accepted else 0,
         hint_index=0,
         sent_ms=0,
-        refilling=refilling,
+        is_recovering=refilling,
     )
 
 
@@ -29,39 +29,39 @@ def committed(size: int = 3) -> Member:
     member = ready(size, notice_ms=50)
     propose(member)
     member.flush()
-    for other in member.raft.others[: size // 2]:
+    for other in member.raft.peers[: size // 2]:
         member.answer(other)
     assert member.raft.commit_index == member.raft.log.last_index
     return member
 
 
-def test_an_answer_to_what_is_committed_may_wait_and_one_that_commits_may_not() -> None:
+def test_append_response_can_be_deferred_only_if_it_commits_nothing() -> None:
     member = ready(notice_ms=50)
     propose(member)
     member.flush()
-    assert not member.raft.may_wait("b", answer(member))
-    assert not member.raft.may_wait("c", answer(member))
+    assert not member.raft.can_defer_message("b", answer(member))
+    assert not member.raft.can_defer_message("c", answer(member))
     member.answer("b")
-    assert member.raft.may_wait("c", answer(member))
+    assert member.raft.can_defer_message("c", answer(member))
 
 
-def test_of_five_members_the_answers_of_two_may_wait() -> None:
+def test_append_responses_beyond_the_quorum_can_be_deferred() -> None:
     member = ready(5, notice_ms=50)
     propose(member)
     member.flush()
     waits = []
     for other in ("d", "b", "e", "c"):
-        waits.append(member.raft.may_wait(other, answer(member)))
+        waits.append(member.raft.can_defer_message(other, answer(member)))
         member.answer(other)
     assert waits == [False, False, True, True]
 
 
-def test_the_first_answer_to_a_heartbeat_may_not_wait_for_leases_rest_on_it() -> None:
+def test_first_heartbeat_response_cannot_be_deferred() -> None:
     member = committed()
     member.step(after=member.raft.config.heartbeat_ms)
-    assert not member.raft.may_wait("c", answer(member))
+    assert not member.raft.can_defer_message("c", answer(member))
     member.answer("c")
-    assert member.raft.may_wait("b", answer(member))
+    assert member.raft.can_defer_message("b", answer(member))
 
 
 @pytest.mark.parametrize(
@@ -69,30 +69,32 @@ def test_the_first_answer_to_a_heartbeat_may_not_wait_for_leases_rest_on_it() ->
     [
         lambda member: propose(member),
         lambda member: member.step(ReadRequested("read")),
-        lambda member: member.step(TransferRequested("b")),
+        lambda member: member.step(LeadershipTransferRequested("b")),
         lambda member: member.step(Unreachable("c", refused=False)),
     ],
     ids=["something is not committed", "a read waits", "another is to lead", "the member is probed"],
 )
-def test_no_answer_may_wait_while(spoil: Callable[[Member], object]) -> None:
+def test_append_response_cannot_be_deferred_while_the_leader_has_pending_work(
+    spoil: Callable[[Member], object],
+) -> None:
     member = committed()
-    assert member.raft.may_wait("c", answer(member))
+    assert member.raft.can_defer_message("c", answer(member))
     spoil(member)
-    assert not member.raft.may_wait("c", answer(member, round=1))
+    assert not member.raft.can_defer_message("c", answer(member, round=1))
 
 
-def test_what_is_not_a_plain_yes_may_not_wait() -> None:
+def test_only_a_plain_successful_append_response_can_be_deferred() -> None:
     member = committed()
     term = member.raft.term
-    assert not member.raft.may_wait("c", answer(member, accepted=False))
-    assert not member.raft.may_wait("c", answer(member, refilling=True))
-    assert not member.raft.may_wait("c", answer(member, term=term + 1))
-    assert not member.raft.may_wait("z", answer(member))
-    assert not member.raft.may_wait("c", PollResponse(term=term, proposed=term, granted=False))
+    assert not member.raft.can_defer_message("c", answer(member, accepted=False))
+    assert not member.raft.can_defer_message("c", answer(member, refilling=True))
+    assert not member.raft.can_defer_message("c", answer(member, term=term + 1))
+    assert not member.raft.can_defer_message("z", answer(member))
+    assert not member.raft.can_defer_message("c", PreVoteResponse(term=term, proposed_term=term, granted=False))
 
 
-def test_only_a_leader_lets_answers_wait() -> None:
+def test_only_a_leader_defers_append_responses() -> None:
     member = committed()
     late = answer(member)
     member.hear("b", answer(member, term=member.raft.term + 1))
-    assert not member.raft.may_wait("c", late)
+    assert not member.raft.can_defer_message("c", late)

@@ -4,7 +4,7 @@ import pytest
 from tools.search.cores import CoreCluster, CoreNode
 
 from copycat.raft.core.config import RaftConfig
-from copycat.raft.core.events import TransferRequested
+from copycat.raft.core.events import LeadershipTransferRequested
 from tests.seeds import seeds
 
 
@@ -25,20 +25,20 @@ def test_random_faults_never_break_an_invariant_and_the_cluster_recovers(seed: i
         if dice < 0.08:
             cluster.kill(name)
             if draw.random() < 0.5:
-                cluster.tell_dead(name)
+                cluster.report_unreachable(name)
         elif dice < 0.2:
             for each in cluster.names:
                 if cluster.nodes[each].raft is None:
                     cluster.start(each)
-                    cluster.tell_back(each)
+                    cluster.report_reachable(each)
         elif dice < 0.25:
             cluster.isolate(name)
         elif dice < 0.28:
-            cluster.cut.add((name, draw.choice(cluster.names)))
+            cluster.cut_links.add((name, draw.choice(cluster.names)))
         elif dice < 0.36:
             cluster.heal()
         elif dice < 0.4:
-            cluster.loss = draw.choice([0.0, 0.1, 0.3])
+            cluster.loss_rate = draw.choice([0.0, 0.1, 0.3])
         elif dice < 0.43:
             cluster.nodes[name].flush_ms = draw.choice([(1, 3), (20, 300)])
         else:
@@ -50,22 +50,22 @@ def test_random_faults_never_break_an_invariant_and_the_cluster_recovers(seed: i
         if more != "nothing" and draw.random() < 0.3:
             cluster.take_snapshot(draw.choice(cluster.names), keep=draw.choice([0, 0, 5]))
         for node in cluster.nodes.values():
-            acknowledged.update(node.acknowledged)
+            acknowledged.update(node.applied_bodies)
     cluster.heal()
-    cluster.loss = 0.0
+    cluster.loss_rate = 0.0
     for each in cluster.names:
         cluster.nodes[each].flush_ms = (1, 3)
         if cluster.nodes[each].raft is None:
             cluster.start(each)
     for each in cluster.names:
-        cluster.tell_back(each)
+        cluster.report_reachable(each)
     cluster.elect()
     cluster.run(5_000)
     leader = cluster.nodes[cluster.elect()]
     assert leader.raft is not None
     for member in leader.raft.membership.members:
         assert cluster.nodes[member].state == leader.state
-    assert acknowledged <= set(leader.acknowledged)
+    assert acknowledged <= set(leader.applied_bodies)
 
 
 def change_members(cluster: CoreCluster) -> None:
@@ -74,11 +74,11 @@ def change_members(cluster: CoreCluster) -> None:
     for node in cluster.nodes.values():
         if node.raft is None or not node.raft.is_leader:
             continue
-        active, passive = list(node.raft.membership.active), list(node.raft.membership.passive)
+        active, passive = list(node.raft.membership.voters), list(node.raft.membership.learners)
         name = draw.choice(cluster.names)
         dice = draw.random()
         if dice < 0.2:
-            cluster.step(node.name, [TransferRequested(draw.choice([None, name]))])
+            cluster.step(node.name, [LeadershipTransferRequested(draw.choice([None, name]))])
             continue
         if name in active:
             active.remove(name)
@@ -88,11 +88,11 @@ def change_members(cluster: CoreCluster) -> None:
             active += [name] if dice < 0.7 else []
         else:
             passive.append(name)
-        cluster.change(node.name, sorted(active), sorted(passive))
+        cluster.propose_configuration(node.name, sorted(active), sorted(passive))
 
 
 @pytest.mark.parametrize("seed", seeds(80, quick=20))
-def test_damaged_logs_are_refilled_whoever_leads_meanwhile_and_no_read_is_stale(seed: int) -> None:
+def test_damaged_logs_are_repaired_without_stale_reads_under_random_faults(seed: int) -> None:
     """Disks lose what was durable, members stand still and then take everything in one turn, and leadership is handed
     over while a refill ends: what a member says it holds, it holds, and what a leader reads is the latest."""
     cluster = CoreCluster((3, 5)[seed % 2], seed=seed)
@@ -100,7 +100,7 @@ def test_damaged_logs_are_refilled_whoever_leads_meanwhile_and_no_read_is_stale(
     asked: dict[object, int] = {}  # by read, the highest index that anybody had committed
     acknowledged: set[bytes] = set()
     for node in cluster.nodes.values():
-        node.clear_ms = (0, 150)
+        node.clear_fault_ms = (0, 150)
     for step in range(150):
         cluster.run(draw.randint(1, 80))
         dice, name = draw.random(), draw.choice(names)
@@ -116,12 +116,12 @@ def test_damaged_logs_are_refilled_whoever_leads_meanwhile_and_no_read_is_stale(
                 cluster.resume(each)
         elif dice < 0.4:
             cluster.isolate(name)
-            cluster.tell_dead(name)
+            cluster.report_unreachable(name)
         elif dice < 0.5:
             heal(cluster)
         elif dice < 0.6:
             for each in names:
-                cluster.step(each, [TransferRequested(name)])
+                cluster.step(each, [LeadershipTransferRequested(name)])
         elif dice < 0.65:
             cluster.nodes[name].flush_ms = draw.choice([(1, 3), (20, 200)])
         else:
@@ -132,7 +132,7 @@ def test_damaged_logs_are_refilled_whoever_leads_meanwhile_and_no_read_is_stale(
             asked[each, step] = committed
             cluster.read(each, (each, step))
         for node in cluster.nodes.values():
-            acknowledged.update(node.acknowledged)
+            acknowledged.update(node.applied_bodies)
             while node.reads_ready:
                 token, index = node.reads_ready.pop()
                 assert index >= asked[token], f"{node.name} read as of {index} what was at {asked[token]}"
@@ -145,16 +145,16 @@ def test_damaged_logs_are_refilled_whoever_leads_meanwhile_and_no_read_is_stale(
     cluster.run(5_000)
     leader = cluster.nodes[cluster.elect()]
     assert all(not node.faulty and node.state == leader.state for node in cluster.nodes.values())
-    assert acknowledged <= set(leader.acknowledged)
+    assert acknowledged <= set(leader.applied_bodies)
 
 
 def damage(cluster: CoreCluster, name: str) -> None:
     """Let the disk of this member lose the end of its log, if a majority has lost nothing, and start it again."""
     node = cluster.nodes[name]
     hurt = [each for each in cluster.nodes.values() if each is not node and is_hurt(each)]
-    if 2 * (len(hurt) + 1) < len(cluster.nodes) and node.durable:
+    if 2 * (len(hurt) + 1) < len(cluster.nodes) and node.durable_block_count:
         cluster.kill(name)
-        cluster.damage(name, cluster.random.randrange(node.durable))
+        cluster.damage(name, cluster.random.randrange(node.durable_block_count))
         start(cluster, name)
 
 
@@ -166,10 +166,10 @@ def is_hurt(node: CoreNode) -> bool:
 def start(cluster: CoreCluster, name: str) -> None:
     if cluster.nodes[name].raft is None:
         cluster.start(name)
-        cluster.tell_back(name)
+        cluster.report_reachable(name)
 
 
 def heal(cluster: CoreCluster) -> None:
     cluster.heal()
     for name in cluster.names:
-        cluster.tell_back(name)
+        cluster.report_reachable(name)

@@ -17,13 +17,13 @@ def progress_of(member: Member, name: str) -> Progress:
 
 def heartbeat(member: Member) -> list[Replicate]:
     """The appends of the next heartbeat."""
-    return appends(member.step(after=member.leading.heartbeat_ms - member.now))
+    return appends(member.step(after=member.leading.next_heartbeat_ms - member.now))
 
 
 # -- probing ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_member_not_yet_heard_is_sent_one_append_and_then_nothing_but_heartbeats() -> None:
+def test_probed_follower_gets_no_new_entries_until_it_responds() -> None:
     member = elected()
     member.flush()
     member.answer("b")
@@ -33,13 +33,13 @@ def test_a_member_not_yet_heard_is_sent_one_append_and_then_nothing_but_heartbea
     assert progress_of(member, "c").probing
 
 
-def test_a_probe_is_repeated_with_each_heartbeat_for_the_last_may_be_lost() -> None:
+def test_probe_is_repeated_with_each_heartbeat() -> None:
     member = elected()
     assert ranges(heartbeat(member), "c") == [(3, 3)]
     assert progress_of(member, "c").inflight_bytes == len(b"a,b,c")
 
 
-def test_a_read_asks_a_member_being_probed_without_sending_the_probe_again() -> None:
+def test_read_confirmation_does_not_resend_a_pending_probe() -> None:
     member = ready()
     member.step(Unreachable("b", refused=False), Reachable("b"))
     assert progress_of(member, "b").probe_sent is False
@@ -49,7 +49,7 @@ def test_a_read_asks_a_member_being_probed_without_sending_the_probe_again() -> 
     assert (append.first_index, append.last_index, append.previous_index, append.confirm) == (4, 3, 3, True)
 
 
-def test_a_probe_answered_opens_the_stream_and_all_that_waited_follows() -> None:
+def test_accepted_probe_starts_pipelining_the_backlog() -> None:
     member = elected()
     member.flush()
     member.answer("b")
@@ -60,7 +60,7 @@ def test_a_probe_answered_opens_the_stream_and_all_that_waited_follows() -> None
     assert not progress_of(member, "c").probing
 
 
-def test_a_refused_probe_goes_back_to_the_hint_in_one_step() -> None:
+def test_rejected_probe_jumps_back_to_the_hint() -> None:
     member = Member(blocks_of(1, 1, 1, 1, 1, 1), term=2)
     member.lead()
     effects = member.refuse("b", 2)
@@ -69,7 +69,7 @@ def test_a_refused_probe_goes_back_to_the_hint_in_one_step() -> None:
     assert append.previous_chain == member.raft.log.chain_at(2)
 
 
-def test_a_hint_beyond_the_log_or_inside_a_block_becomes_a_place_between_blocks() -> None:
+def test_invalid_rejection_hint_is_rounded_down_to_a_block_boundary() -> None:
     member = Member(blocks_of(1, 1, count=3), term=2)
     member.lead()
     member.refuse("b", 99)
@@ -78,14 +78,14 @@ def test_a_hint_beyond_the_log_or_inside_a_block_becomes_a_place_between_blocks(
     assert ranges(member.refuse("b", 5), "b") == [(4, 7)]
 
 
-def test_a_refusal_never_goes_below_what_the_member_is_known_to_hold() -> None:
+def test_rejection_never_moves_next_index_below_the_match_index() -> None:
     member = ready()
     propose(member)
     assert ranges(member.refuse("b", 0), "b") == [(4, 4)]
     assert progress_of(member, "b").match_index == 3
 
 
-def test_a_late_refusal_of_what_was_since_accepted_changes_nothing() -> None:
+def test_stale_rejection_does_not_interrupt_pipelining() -> None:
     member = ready()
     propose(member)
     assert progress_of(member, "b").next_index == 5
@@ -95,7 +95,7 @@ def test_a_late_refusal_of_what_was_since_accepted_changes_nothing() -> None:
     assert progress_of(member, "b").probing
 
 
-def test_a_stream_refused_goes_back_to_one_append_at_a_time() -> None:
+def test_rejection_switches_from_pipelining_to_probing() -> None:
     member = ready()
     for _ in range(3):
         propose(member)
@@ -107,12 +107,12 @@ def test_a_stream_refused_goes_back_to_one_append_at_a_time() -> None:
 # -- streaming -------------------------------------------------------------------------------------------------------
 
 
-def test_a_stream_does_not_wait_for_answers() -> None:
+def test_pipelined_appends_do_not_wait_for_responses() -> None:
     member = ready()
     assert [ranges(propose(member), "b") for _ in range(3)] == [[(4, 4)], [(5, 5)], [(6, 6)]]
 
 
-def test_each_append_names_the_block_before_it() -> None:
+def test_append_carries_the_previous_index_term_and_checksum() -> None:
     member = ready()
     propose(member, count=3)
     (append,) = [a for a in propose(member) if a.member == "b"]
@@ -121,13 +121,13 @@ def test_each_append_names_the_block_before_it() -> None:
     assert append.log_index == 7
 
 
-def test_an_append_carries_no_more_than_its_limit_unless_one_block_is_larger() -> None:
+def test_append_respects_the_size_limit_unless_a_single_block_exceeds_it() -> None:
     member = ready(append_bytes_max=100)
     effects = member.step(*(Proposed(count=1, body=bytes(size)) for size in (60, 40, 1, 300, 5)))
     assert ranges(effects, "b") == [(4, 5), (6, 6), (7, 7), (8, 8)]
 
 
-def test_what_is_on_the_way_is_limited_until_answers_come_back() -> None:
+def test_in_flight_bytes_are_limited_until_responses_arrive() -> None:
     member = ready(inflight_bytes_max=100, append_bytes_max=50)
     effects = member.step(*(Proposed(count=1, body=bytes(50)) for _ in range(4)))
     assert ranges(effects, "b") == [(4, 4), (5, 5)]
@@ -137,20 +137,20 @@ def test_what_is_on_the_way_is_limited_until_answers_come_back() -> None:
     assert ranges(member.answer("b", match=6), "b") == [(7, 7), (8, 8)]
 
 
-def test_a_heartbeat_goes_out_even_when_no_more_may_be_on_the_way() -> None:
+def test_heartbeat_is_sent_even_at_the_in_flight_limit() -> None:
     member = ready(inflight_bytes_max=10)
     propose(member, bytes(10))
     propose(member, bytes(10))
     assert ranges(heartbeat(member), "b") == [(5, 4)]
 
 
-def test_a_byte_less_than_the_limit_lets_one_more_append_leave() -> None:
+def test_append_is_sent_when_in_flight_bytes_are_just_below_the_limit() -> None:
     member = ready(inflight_bytes_max=10)
     propose(member, bytes(9))
     assert ranges(propose(member, bytes(50)), "b") == [(5, 5)]
 
 
-def test_a_member_slow_to_flush_is_streamed_to_all_the_same() -> None:
+def test_leader_keeps_pipelining_to_a_follower_that_is_slow_to_flush() -> None:
     member = ready()
     propose(member)
     member.answer("b", match=3)
@@ -161,47 +161,49 @@ def test_a_member_slow_to_flush_is_streamed_to_all_the_same() -> None:
 # -- answers ---------------------------------------------------------------------------------------------------------
 
 
-def test_answers_of_strangers_and_of_earlier_terms_are_not_believed() -> None:
+def test_responses_from_non_members_and_earlier_terms_are_ignored() -> None:
     member = ready()
     propose(member)
     member.flush()
     old = AppendResponse(
-        term=2, round=member.leading.round, accepted=True, match_index=4, hint_index=0, sent_ms=5, refilling=True
+        term=2, round=member.leading.round, accepted=True, match_index=4, hint_index=0, sent_ms=5, is_recovering=True
     )
     assert member.hear("b", old) == []
-    assert (progress_of(member, "b").match_index, progress_of(member, "b").refilling) == (3, False)
+    assert (progress_of(member, "b").match_index, progress_of(member, "b").is_recovering) == (3, False)
     assert member.answer("z", match=4) == []
     assert member.raft.commit_index == 3
 
 
-def test_a_member_cannot_acknowledge_entries_nobody_sent() -> None:
+def test_acknowledging_unsent_entries_raises_invariant_error() -> None:
     member = ready()
     with pytest.raises(InvariantError, match="entries that were not sent"):
         member.answer("b", match=4)
 
 
-def test_a_follower_gets_its_latest_clock_reading_back_also_when_its_clock_began_anew() -> None:
+def test_leader_echoes_the_latest_follower_timestamp_even_if_it_decreased() -> None:
     member = ready()
     member.answer("b", sent_ms=70)
     member.answer("b", sent_ms=50)
     assert {append.member: append.echo_ms for append in propose(member)} == {"b": 50, "c": 0}
 
 
-def test_a_member_being_refilled_takes_back_what_its_disk_has_lost() -> None:
+def test_rejection_from_a_recovering_member_lowers_its_match_index() -> None:
     member = ready()
     propose(member)
     member.answer("b")
     assert progress_of(member, "b").match_index == 4
     effects = member.refuse("b", 1, refilling=True)
-    assert (progress_of(member, "b").match_index, progress_of(member, "b").refilling) == (1, True)
+    assert (progress_of(member, "b").match_index, progress_of(member, "b").is_recovering) == (1, True)
     assert ranges(effects, "b") == [(2, 4)]
     member.answer("b", match=4)
-    assert (progress_of(member, "b").match_index, progress_of(member, "b").refilling) == (4, False)
+    assert (progress_of(member, "b").match_index, progress_of(member, "b").is_recovering) == (4, False)
 
 
-def test_only_a_refusal_takes_anything_back() -> None:
+def test_accepted_response_never_lowers_the_match_index() -> None:
     member = ready()
-    response = AppendResponse(term=3, round=1, accepted=True, match_index=0, hint_index=0, sent_ms=0, refilling=True)
+    response = AppendResponse(
+        term=3, round=1, accepted=True, match_index=0, hint_index=0, sent_ms=0, is_recovering=True
+    )
     member.hear("b", response)
     assert progress_of(member, "b").match_index == 3
 
@@ -209,14 +211,14 @@ def test_only_a_refusal_takes_anything_back() -> None:
 # -- links -----------------------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_sent_to_a_member_without_a_link() -> None:
+def test_leader_sends_nothing_to_an_unreachable_member() -> None:
     member = ready()
     member.step(Unreachable("b", refused=False))
     assert {append.member for append in propose(member)} == {"c"}
     assert {append.member for append in heartbeat(member)} == {"c"}
 
 
-def test_a_fresh_link_is_used_at_once_from_where_the_member_is_known_to_be() -> None:
+def test_leader_probes_a_reconnected_member_immediately_from_its_match_index() -> None:
     member = ready()
     propose(member)
     member.step(Unreachable("b", refused=False))
@@ -226,16 +228,16 @@ def test_a_fresh_link_is_used_at_once_from_where_the_member_is_known_to_be() -> 
     assert (append.first_index, append.last_index, append.confirm) == (4, 5, True)
     assert [a.confirm for a in appends(effects, "c")] == [True]
     assert progress_of(member, "b").probing
-    assert member.leading.heartbeat_ms == member.now + 100
+    assert member.leading.next_heartbeat_ms == member.now + 100
 
 
-def test_a_link_renewed_unnoticed_sends_again_what_the_old_one_may_have_lost() -> None:
+def test_leader_resends_unacknowledged_entries_on_a_new_connection() -> None:
     member = ready()
     propose(member)
     assert ranges(member.step(Reachable("b")), "b") == [(4, 4)]
 
 
-def test_a_probe_keeps_its_place_when_the_link_breaks_and_comes_back() -> None:
+def test_probe_position_survives_a_reconnect() -> None:
     member = Member(blocks_of(1, 1, 1, 1), term=2)
     member.lead()
     member.refuse("b", 2)
@@ -245,21 +247,21 @@ def test_a_probe_keeps_its_place_when_the_link_breaks_and_comes_back() -> None:
     assert ranges(member.step(Reachable("b")), "b") == [(3, 5)]
 
 
-def test_links_of_strangers_concern_no_leader() -> None:
+def test_leader_ignores_connection_events_of_non_members() -> None:
     member = ready()
     assert member.step(Unreachable("z", refused=False), Reachable("z")) == []
 
 
-def test_a_member_whose_port_refused_is_not_dead_once_it_has_a_link() -> None:
+def test_reconnected_member_is_no_longer_considered_dead() -> None:
     member = ready()
     member.step(Unreachable("b", refused=True))
-    assert member.raft.dead == {"b"}
+    assert member.raft.dead_members == {"b"}
     member.step(Reachable("b"))
-    assert member.raft.dead == set()
+    assert member.raft.dead_members == set()
     assert progress_of(member, "b").reachable
 
 
-def test_the_history_a_leader_begins_with_reaches_an_empty_member() -> None:
+def test_leader_sends_its_whole_log_to_an_empty_follower() -> None:
     member = elected()
     effects = member.refuse("c", 0)
     (append,) = appends(effects, "c")
@@ -270,7 +272,7 @@ def test_the_history_a_leader_begins_with_reaches_an_empty_member() -> None:
 # -- links that are slow ----------------------------------------------------------------------------------------------
 
 
-def test_blocks_too_large_for_the_way_go_one_at_a_time_and_the_next_when_the_last_has_arrived() -> None:
+def test_large_blocks_are_sent_one_at_a_time() -> None:
     leader = ready()
     large = bytes(1_000_000)
     first = propose(leader, large)
@@ -282,7 +284,7 @@ def test_blocks_too_large_for_the_way_go_one_at_a_time_and_the_next_when_the_las
 
 
 @pytest.mark.parametrize("size", [90_000, 1_000_000])
-def test_a_large_probe_is_not_sent_again_while_it_may_still_be_on_its_way(size: int) -> None:
+def test_large_probe_is_not_resent_while_it_may_be_in_flight(size: int) -> None:
     leader = ready()
     leader.step(Unreachable("b", refused=False))
     propose(leader, bytes(size))
@@ -294,20 +296,20 @@ def test_a_large_probe_is_not_sent_again_while_it_may_still_be_on_its_way(size: 
     assert progress_of(leader, "b").probe_sent
 
 
-def test_each_append_is_a_round_of_its_own_so_that_an_answer_says_how_much_has_arrived() -> None:
+def test_each_append_has_its_own_round_for_in_flight_accounting() -> None:
     leader = ready(append_bytes_max=10)
     effects = leader.step(*(Proposed(count=1, body=bytes(40_000)) for _ in range(3)))
     rounds = [append.round for append in appends(effects, "b")]
     assert rounds == sorted(set(rounds))
     assert len(rounds) == 3
     leader.answer("b", round=rounds[1], match=3)
-    assert 40_000 <= progress_of(leader, "b").flow.under_way < 41_000
+    assert 40_000 <= progress_of(leader, "b").flow.in_transit_bytes < 41_000
 
 
-def test_a_snapshot_on_its_way_leaves_no_room_for_blocks_and_delays_no_other_member() -> None:
+def test_snapshot_transfer_uses_the_send_window_of_only_its_recipient() -> None:
     leader = ready()
     snapshot = SnapshotId(index=3, term=3, chain=0, time=0, size=1_000_000)
-    progress_of(leader, "b").transfer = OutgoingSnapshot(snapshot=snapshot, moved_ms=leader.now)
-    progress_of(leader, "b").sent_beside(progress_of(leader, "b").room_bytes(leader.raft.config))
-    assert progress_of(leader, "b").room_bytes(leader.raft.config) == 0
+    progress_of(leader, "b").outgoing_snapshot = OutgoingSnapshot(snapshot=snapshot, last_progress_ms=leader.now)
+    progress_of(leader, "b").record_other_traffic(progress_of(leader, "b").sendable_bytes(leader.raft.config))
+    assert progress_of(leader, "b").sendable_bytes(leader.raft.config) == 0
     assert propose(leader)[0].member == "c"

@@ -6,14 +6,14 @@ The scenarios snapshot_*.txt show complete exchanges.
 from itertools import pairwise
 
 import pytest
-from tools.search.cores import CoreCluster, FakeDisk, read_list
+from tools.search.cores import CoreCluster, FakeDisk, decode_configuration
 
 from copycat.errors import ConfigurationError, InvariantError
 from copycat.raft.core import follower, snapshot_transfer
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import (
     Committed,
-    Discard,
+    CompactLog,
     Effect,
     InstallSnapshot,
     Persist,
@@ -27,20 +27,20 @@ from copycat.raft.core.events import (
     Event,
     Persisted,
     Reachable,
-    SnapshotLost,
     SnapshotReceived,
-    SnapshotSpoiled,
+    SnapshotReceiveFailed,
     SnapshotTaken,
+    SnapshotUnreadable,
     Unreachable,
 )
 from copycat.raft.core.follower import Follower
 from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
-from copycat.raft.core.snapshot_transfer import PATIENCE_MS, PAUSE_MS_MAX
+from copycat.raft.core.snapshot_transfer import BACKOFF_MS_MAX, PROGRESS_TIMEOUT_MS
 from copycat.raft.protocol.messages import Install, InstallResponse, SnapshotId, VoteResponse
 from tests.raft.core.member import HISTORY, Member, answers, append_to, appends, blocks_of, messages, propose, ready
 
-ABC = read_list(0, b"a,b,c")
+ABC = decode_configuration(0, b"a,b,c")
 PIECES = RaftConfig(notice_ms=0, install_bytes_max=40)
 FAR = SnapshotId(index=20, term=2, chain=200, time=2_000, size=100)
 
@@ -74,7 +74,7 @@ def told(effects: list[Effect]) -> list[tuple[int, int, int]]:
 
 
 def discarded(effects: list[Effect]) -> list[int]:
-    return [e.index for e in effects if isinstance(e, Discard)]
+    return [e.index for e in effects if isinstance(e, CompactLog)]
 
 
 # -- what a leader does ------------------------------------------------------------------------------------------------
@@ -119,7 +119,7 @@ def respond(
     )
 
 
-def test_the_log_is_let_go_of_up_to_where_it_is_applied_and_a_snapshot_stands_for_it() -> None:
+def test_snapshot_compacts_the_log_up_to_the_applied_index() -> None:
     member = leading()
     last = member.raft.log.last_index
     propose(member, b"not applied")
@@ -129,14 +129,14 @@ def test_the_log_is_let_go_of_up_to_where_it_is_applied_and_a_snapshot_stands_fo
     assert discarded(member.step(SnapshotTaken(taken(member), last))) == []
 
 
-def test_more_of_the_log_is_kept_than_the_snapshot_asks_for_if_it_is_told_so() -> None:
+def test_compaction_can_retain_entries_before_the_snapshot_index() -> None:
     member = leading()
     snapshot = taken(member)
     assert discarded(member.step(SnapshotTaken(snapshot, snapshot.index - 2))) == [snapshot.index - 2]
 
 
 @pytest.mark.paper("5.3")
-def test_a_member_whose_log_may_agree_only_below_where_the_log_begins_is_sent_the_snapshot() -> None:
+def test_follower_behind_the_log_start_receives_the_snapshot_in_chunks() -> None:
     member, snapshot = transferring()
     assert sent(respond(member, 1, 40)) == [("c", 2, 40, 40)]
     assert sent(respond(member, 2, 80)) == [("c", 3, 80, 20)]
@@ -147,7 +147,7 @@ def test_a_member_whose_log_may_agree_only_below_where_the_log_begins_is_sent_th
     assert (append.previous_index, append.last_index) == (snapshot.index, snapshot.index + 1)
 
 
-def test_answers_that_are_late_or_of_another_snapshot_or_term_move_nothing() -> None:
+def test_stale_or_mismatched_install_responses_are_ignored() -> None:
     member, snapshot = transferring()
     respond(member, 1, 40)
     assert sent(respond(member, 1, 40)) == []
@@ -159,13 +159,13 @@ def test_answers_that_are_late_or_of_another_snapshot_or_term_move_nothing() -> 
     assert sent(respond(member, 2, 80)) == [("c", 3, 80, 20)]
 
 
-def test_a_member_that_has_more_than_there_is_breaks_an_invariant() -> None:
+def test_offset_beyond_the_snapshot_size_raises_invariant_error() -> None:
     member, _ = transferring()
     with pytest.raises(InvariantError, match="more of a snapshot than there is"):
         respond(member, 1, 101)
 
 
-def test_after_a_heartbeat_without_an_answer_the_leader_asks_and_sends_again_what_is_missing() -> None:
+def test_leader_asks_for_the_offset_and_resends_after_a_missed_chunk_response() -> None:
     member, _ = transferring()
     effects = member.step(after=PIECES.heartbeat_ms)
     assert sent(effects) == [("c", 2, 0, 0)]
@@ -173,14 +173,14 @@ def test_after_a_heartbeat_without_an_answer_the_leader_asks_and_sends_again_wha
     assert sent(respond(member, 2, 0)) == [("c", 3, 0, 40)]
 
 
-def test_no_entries_are_sent_to_a_member_that_waits_for_a_snapshot_nor_is_it_sent_twice() -> None:
+def test_snapshot_transfer_suppresses_entries_and_duplicate_transfers() -> None:
     member, _ = transferring()
     propose(member, b"more")
     assert sent(member.refuse("c", 1)) == []
     assert [append.last_index < append.first_index for append in appends(member.step(after=100), "c")] == [True]
 
 
-def test_a_member_that_turns_out_to_hold_what_is_needed_is_sent_entries_at_once() -> None:
+def test_transfer_is_cancelled_when_the_follower_already_has_the_entries() -> None:
     member, snapshot = transferring()
     propose(member, b"more")
     effects = member.answer("c", match=snapshot.index)
@@ -188,13 +188,13 @@ def test_a_member_that_turns_out_to_hold_what_is_needed_is_sent_entries_at_once(
     assert sent(respond(member, 1, 40)) == []
 
 
-def test_an_answer_about_entries_from_before_does_not_end_a_transfer() -> None:
+def test_stale_append_response_does_not_end_a_snapshot_transfer() -> None:
     member, _ = transferring()
     member.answer("c", match=1)
     assert sent(respond(member, 1, 40)) == [("c", 2, 40, 40)]
 
 
-def test_entries_behind_a_snapshot_on_its_way_are_kept_whatever_snapshots_follow() -> None:
+def test_entries_after_an_in_flight_snapshot_are_not_compacted() -> None:
     member, snapshot = transferring()
     propose(member, b"more")
     member.flush()
@@ -209,7 +209,7 @@ def test_entries_behind_a_snapshot_on_its_way_are_kept_whatever_snapshots_follow
     assert snapshot.index < later.index
 
 
-def test_a_link_that_breaks_costs_what_was_on_its_way_and_not_what_has_come() -> None:
+def test_snapshot_transfer_resumes_at_its_offset_after_a_reconnect() -> None:
     member, snapshot = transferring()
     respond(member, 1, 40)
     member.step(Unreachable("c", refused=False))
@@ -224,7 +224,7 @@ def test_a_link_that_breaks_costs_what_was_on_its_way_and_not_what_has_come() ->
     assert sent(respond(member, 3, 40, index=snapshot.index)) == [("c", 4, 40, 40)]
 
 
-def test_a_member_that_was_being_probed_where_the_log_was_let_go_of_is_asked_where_it_begins() -> None:
+def test_probe_of_a_compacted_index_moves_to_the_log_start() -> None:
     member = leading()
     snapshot = taken(member)
     member.step(Reachable("c"))
@@ -234,17 +234,17 @@ def test_a_member_that_was_being_probed_where_the_log_was_let_go_of_is_asked_whe
     assert [append.previous_index for append in appends(effects, "c")] == [snapshot.index]
 
 
-def test_a_snapshot_that_cannot_be_read_is_sent_no_further_and_the_newest_is_sent_when_it_is_refused_again() -> None:
+def test_transfer_of_an_unreadable_snapshot_stops_until_the_next_rejection() -> None:
     member, snapshot = transferring()
     other = SnapshotId(index=1, term=1, chain=1, time=0, size=1)
-    member.step(SnapshotLost(other))
+    member.step(SnapshotUnreadable(other))
     assert sent(respond(member, 1, 40)) == [("c", 2, 40, 40)]
-    assert sent(member.step(SnapshotLost(snapshot))) == []
+    assert sent(member.step(SnapshotUnreadable(snapshot))) == []
     assert sent(respond(member, 2, 80)) == []
     assert sent(member.refuse("c", 1)) == [("c", 1, 0, 40)]
 
 
-def test_a_snapshot_of_ones_own_that_took_long_replaces_no_newer_one() -> None:
+def test_slow_local_snapshot_does_not_replace_a_newer_snapshot() -> None:
     member = leading()
     newer = taken(member)
     member.step(SnapshotReceived(newer, ABC))
@@ -253,12 +253,12 @@ def test_a_snapshot_of_ones_own_that_took_long_replaces_no_newer_one() -> None:
     assert member.raft.snapshot == newer
     member.step(SnapshotTaken(newer, newer.index))
     member.refuse("c", 1)
-    transfer = member.leading.members["c"].transfer
+    transfer = member.leading.members["c"].outgoing_snapshot
     assert transfer is not None
     assert transfer.snapshot == newer
 
 
-def test_every_answer_that_advances_counts_however_many_questions_were_asked_since() -> None:
+def test_delayed_install_response_still_advances_the_transfer() -> None:
     member, _ = transferring()
     assert [sent(member.step(after=100)) for _ in range(3)] == [[("c", serial, 0, 0)] for serial in (2, 3, 4)]
     assert sent(respond(member, 1, 40)) == [("c", 5, 40, 40), ("c", 6, 80, 20)]
@@ -283,7 +283,7 @@ def wait(member: Member) -> None:
     member.answer("b")
 
 
-def test_over_a_long_way_pieces_follow_one_another_and_what_is_lost_is_sent_again_once() -> None:
+def test_chunks_are_pipelined_and_a_lost_chunk_is_resent_once() -> None:
     member = far_away()
     pieces = sent(respond(member, 1, 40))
     assert [offset for _, _, offset, _ in pieces] == list(range(40, 480, 40))
@@ -297,34 +297,34 @@ def test_over_a_long_way_pieces_follow_one_another_and_what_is_lost_is_sent_agai
     assert [offset for _, _, offset, _ in sent(respond(member, again[0][1], 120))] == [120]
 
 
-def test_no_answer_is_needed_for_each_piece() -> None:
+def test_one_install_response_acknowledges_several_chunks() -> None:
     member = far_away()
     pieces = sent(respond(member, 1, 40))
     wait(member)
     assert [offset for _, _, offset, _ in sent(respond(member, pieces[4][1], 240))] == list(range(480, 680, 40))
 
 
-def test_a_member_that_gets_no_further_is_tried_ever_more_rarely_with_the_newest_and_costs_no_entries() -> None:
+def test_stuck_transfer_retries_with_backoff_and_does_not_block_compaction() -> None:
     member, _ = transferring()
     tries = []
-    transfer = member.leading.members["c"].transfer
+    transfer = member.leading.members["c"].outgoing_snapshot
     assert transfer is not None
     for _ in range(300):
         effects = member.step(after=100)
         tries += [(member.now, length) for _, _, _, length in sent(effects) if length]
         member.answer("b")
-        while transfer.flights:
+        while transfer.inflight:
             tries += [(member.now, length) for _, _, _, length in sent(respond(member, transfer.serial, 0)) if length]
     pauses = [later - earlier for (earlier, _), (later, _) in pairwise(tries)]
     assert pauses == sorted(pauses)
-    assert pauses[-1] == PAUSE_MS_MAX
+    assert pauses[-1] == BACKOFF_MS_MAX
     propose(member, b"more")
     member.flush()
     member.answer("b")
     member.step(Applied(member.raft.commit_index))
     later = taken(member)
     assert discarded(member.step(SnapshotTaken(later, later.index))) == [later.index]
-    for _ in range(PAUSE_MS_MAX // 100 + 1):
+    for _ in range(BACKOFF_MS_MAX // 100 + 1):
         member.step(after=100)
         member.answer("b")
     assert transfer.snapshot == later
@@ -332,25 +332,25 @@ def test_a_member_that_gets_no_further_is_tried_ever_more_rarely_with_the_newest
     assert [offset for _, _, offset, _ in sent(effects)] == [40, 80]
 
 
-def test_a_member_that_says_nothing_more_of_its_snapshot_costs_no_entries_in_the_end() -> None:
+def test_silent_transfer_stops_blocking_compaction_after_a_timeout() -> None:
     member, _ = transferring()
     respond(member, 1, 40)
-    transfer = member.leading.members["c"].transfer
+    transfer = member.leading.members["c"].outgoing_snapshot
     assert transfer is not None
-    assert transfer.holds_entries(member.now + PATIENCE_MS)
-    assert not transfer.holds_entries(member.now + PATIENCE_MS + 1)
+    assert transfer.retains_log_entries(member.now + PROGRESS_TIMEOUT_MS)
+    assert not transfer.retains_log_entries(member.now + PROGRESS_TIMEOUT_MS + 1)
 
 
 @pytest.mark.parametrize("round_trip_ms", [0, 60, 180, 300])
 @pytest.mark.parametrize("drops", [False, True], ids=["in order", "one at a time"])
-def test_snapshots_arrive_over_any_way_at_members_that_keep_what_comes_or_let_go_of_it(
+def test_snapshot_transfer_completes_whether_followers_buffer_or_drop_chunks(
     round_trip_ms: int, drops: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if drops:  # as members of the first release do while their disk is busy
 
         def on_install(raft: Raft, role: Follower, name: str, request: Install) -> None:
-            if role.reception is not None and role.reception.is_storing:
-                role.reception.serial = max(role.reception.serial, request.serial)
+            if role.incoming_snapshot is not None and role.incoming_snapshot.is_storing:
+                role.incoming_snapshot.serial = max(role.incoming_snapshot.serial, request.serial)
             else:
                 snapshot_transfer.on_install(raft, role, name, request)
 
@@ -377,15 +377,15 @@ def test_snapshots_arrive_over_any_way_at_members_that_keep_what_comes_or_let_go
     monkeypatch.setattr(FakeDisk, "store_chunk", lambda disk, effect: count(effect))
     for _ in range(60):
         cluster.run(1_000)
-        if cluster.nodes[behind].newest is not None:
+        if cluster.nodes[behind].newest_snapshot is not None:
             break
-    newest = cluster.nodes[leader].newest
+    newest = cluster.nodes[leader].newest_snapshot
     assert newest is not None
     assert cluster.nodes[behind].state == cluster.nodes[leader].state
     assert stored == newest.size  # nothing twice
 
 
-def test_a_leader_tells_one_of_an_earlier_term_about_its_own() -> None:
+def test_leader_answers_an_install_from_an_earlier_term_with_its_own_term() -> None:
     member = leading()
     effects = member.hear("c", piece(0, term=member.raft.term - 1))
     assert [message.term for _, message in messages(effects) if isinstance(message, InstallResponse)] == [
@@ -404,7 +404,7 @@ def following(*, voting: bool = True) -> Member:
     return member
 
 
-def test_pieces_are_put_aside_in_order_and_each_is_answered_when_it_is() -> None:
+def test_follower_acknowledges_each_chunk_after_storing_it() -> None:
     member = following()
     effects = member.hear("b", piece(0))
     assert (stored(effects), told(effects)) == ([(0, 40)], [])
@@ -413,7 +413,7 @@ def test_pieces_are_put_aside_in_order_and_each_is_answered_when_it_is() -> None
     assert told(member.step(ChunkStored(FAR, 80))) == [(20, 2, 80)]
 
 
-def test_a_piece_that_is_not_the_next_is_answered_with_what_is() -> None:
+def test_out_of_order_chunk_is_answered_with_the_expected_offset() -> None:
     member = following()
     assert told(member.hear("b", piece(40))) == [(20, 1, 0)]
     assert told(member.hear("b", piece(0, size=0, serial=2))) == [(20, 2, 0)]
@@ -424,7 +424,7 @@ def test_a_piece_that_is_not_the_next_is_answered_with_what_is() -> None:
         assert (told(effects), stored(effects)) == ([(20, request.serial, 40)], [])
 
 
-def test_while_the_disk_is_busy_questions_wait_and_the_newest_is_answered() -> None:
+def test_follower_answers_only_the_latest_offset_request_after_a_disk_write() -> None:
     member = following()
     member.hear("b", piece(0))
     effects = member.hear("b", piece(0, size=0, serial=2))
@@ -432,7 +432,7 @@ def test_while_the_disk_is_busy_questions_wait_and_the_newest_is_answered() -> N
     assert told(member.step(ChunkStored(FAR, 40))) == [(20, 2, 40)]
 
 
-def test_pieces_that_come_while_the_disk_is_busy_are_put_aside_afterwards_in_order() -> None:
+def test_chunks_received_during_a_disk_write_are_stored_afterwards_in_order() -> None:
     member = following()
     member.hear("b", piece(0))
     for offset, size, serial in ((40, 40, 2), (80, 0, 3), (80, 20, 4), (80, 0, 5)):
@@ -450,7 +450,7 @@ def receive(member: Member, snapshot: SnapshotId = FAR) -> list[Effect]:
 
 
 @pytest.mark.paper("5.3")
-def test_a_whole_snapshot_takes_the_place_of_log_and_state_in_one_step() -> None:
+def test_complete_snapshot_replaces_log_and_state_atomically() -> None:
     member = following()
     effects = receive(member)
     (installed,) = [effect for effect in effects if isinstance(effect, InstallSnapshot)]
@@ -469,7 +469,7 @@ def test_a_whole_snapshot_takes_the_place_of_log_and_state_in_one_step() -> None
 
 
 @pytest.mark.paper("5.3")
-def test_where_the_log_agrees_it_is_kept_and_what_the_snapshot_covers_is_committed() -> None:
+def test_snapshot_matching_the_log_only_advances_the_commit_index() -> None:
     member = following()
     last = HISTORY[-1]
     snapshot = SnapshotId(index=last.last_index, term=last.term, chain=last.chain, time=0, size=40)
@@ -479,7 +479,7 @@ def test_where_the_log_agrees_it_is_kept_and_what_the_snapshot_covers_is_committ
     assert member.raft.log.base_index == 0
 
 
-def test_what_is_committed_already_is_not_received() -> None:
+def test_follower_skips_a_snapshot_that_it_has_already_committed() -> None:
     member = following()
     receive(member)
     older = SnapshotId(index=20, term=2, chain=200, time=2_000, size=90)
@@ -487,25 +487,25 @@ def test_what_is_committed_already_is_not_received() -> None:
     assert (stored(effects), told(effects)) == ([], [(20, 7, 90)])
 
 
-def test_a_snapshot_of_no_use_is_asked_for_anew_only_when_the_leader_asks() -> None:
+def test_corrupt_snapshot_restarts_from_zero_on_the_leaders_next_request() -> None:
     member = following()
     member.hear("b", piece(0))
-    assert told(member.step(SnapshotSpoiled(FAR))) == []
+    assert told(member.step(SnapshotReceiveFailed(FAR))) == []
     assert told(member.hear("b", piece(0, size=0, serial=2))) == [(20, 2, 0)]
     assert stored(member.hear("b", piece(0, serial=3))) == [(0, 40)]
 
 
-def test_reports_about_what_is_not_being_received_change_nothing() -> None:
+def test_storage_events_for_another_snapshot_are_ignored() -> None:
     member = following()
     other = SnapshotId(index=30, term=2, chain=1, time=0, size=1)
     member.hear("b", piece(0))
-    assert told(member.step(ChunkStored(other, 1), SnapshotSpoiled(other))) == []
+    assert told(member.step(ChunkStored(other, 1), SnapshotReceiveFailed(other))) == []
     assert told(member.step(ChunkStored(FAR, 40))) == [(20, 1, 40)]
     assert told(member.step(ChunkStored(FAR, 40))) == []
 
 
 @pytest.mark.parametrize("then", ["no leader", "another", "another that sends", "an election"])
-def test_a_snapshot_that_is_whole_when_its_leader_leads_no_more_is_gone_on_from(then: str) -> None:
+def test_complete_snapshot_is_installed_even_after_a_leader_change(then: str) -> None:
     """The next leader's may be older, and older ones than it has are refused."""
     member = following()
     member.hear("b", piece(0, size=100))
@@ -528,7 +528,7 @@ def test_a_snapshot_that_is_whole_when_its_leader_leads_no_more_is_gone_on_from(
     assert told(member.hear("c", piece(0, term=member.raft.term, serial=9, snapshot=older))) == [(19, 9, 80)]
 
 
-def test_another_leader_begins_anew() -> None:
+def test_transfer_restarts_from_zero_under_a_new_leader() -> None:
     member = following()
     member.hear("b", piece(0))
     member.step(ChunkStored(FAR, 40))
@@ -539,13 +539,13 @@ def test_another_leader_begins_anew() -> None:
     assert stored(member.hear("c", piece(0, term=3, serial=2))) == [(0, 40)]
 
 
-def test_a_leader_of_an_earlier_term_is_told_of_this_one() -> None:
+def test_follower_does_not_store_chunks_from_an_earlier_term() -> None:
     member = following()
     effects = member.hear("c", piece(0, term=1))
     assert (stored(effects), told(effects)) == ([], [(20, 1, 0)])
 
 
-def test_a_candidate_follows_whoever_sends_it_a_snapshot_in_its_term() -> None:
+def test_candidate_becomes_follower_on_a_snapshot_chunk_of_its_term() -> None:
     member = Member(HISTORY, term=2, config=PIECES)
     member.campaign()
     assert told(member.hear("b", piece(0, term=2))) == []
@@ -555,7 +555,7 @@ def test_a_candidate_follows_whoever_sends_it_a_snapshot_in_its_term() -> None:
     assert (member.raft.role.name, member.raft.leader) == ("follower", "b")
 
 
-def test_one_whose_log_has_a_hole_is_refilled_by_a_snapshot_too() -> None:
+def test_recovering_member_can_catch_up_from_a_snapshot() -> None:
     member = following(voting=False)
     receive(member)
     assert member.raft.log.base_index == 20
@@ -565,14 +565,16 @@ def test_one_whose_log_has_a_hole_is_refilled_by_a_snapshot_too() -> None:
     assert [type(effect) for effect in effects] == [Persist, RoleChanged, RoleChanged]
 
 
-def test_whoever_leads_when_a_snapshot_is_whole_keeps_its_own_log() -> None:
+def test_leader_does_not_install_a_received_snapshot() -> None:
     member = leading()
-    effects = member.step(ChunkStored(FAR, 40), SnapshotSpoiled(FAR), SnapshotLost(FAR), SnapshotReceived(FAR, ABC))
+    effects = member.step(
+        ChunkStored(FAR, 40), SnapshotReceiveFailed(FAR), SnapshotUnreadable(FAR), SnapshotReceived(FAR, ABC)
+    )
     assert not [effect for effect in effects if isinstance(effect, InstallSnapshot)]
     assert member.raft.log.base_index == 0
 
 
-def test_a_snapshot_takes_nothing_back() -> None:
+def test_installing_an_already_committed_snapshot_raises_invariant_error() -> None:
     member = following()
     receive(member)
     with pytest.raises(InvariantError, match="takes nothing back"):
@@ -586,7 +588,7 @@ def core(log: LogView, snapshot: SnapshotId | None) -> Raft:
     return Raft(
         member_id="a",
         memberships=[ABC],
-        read_membership=read_list,
+        read_membership=decode_configuration,
         config=PIECES,
         log=log,
         term=2,
@@ -598,7 +600,7 @@ def core(log: LogView, snapshot: SnapshotId | None) -> Raft:
     )
 
 
-def test_a_member_begins_with_what_its_snapshot_covers_committed_and_applied() -> None:
+def test_member_starts_with_its_snapshot_index_committed_and_applied() -> None:
     log = LogView(10, 1, 100)
     log.append(11, 10, 2, 200, 40)
     raft = core(log, FAR)
@@ -606,17 +608,17 @@ def test_a_member_begins_with_what_its_snapshot_covers_committed_and_applied() -
 
 
 @pytest.mark.parametrize(("base", "snapshot"), [(10, None), (21, FAR), (10, FAR)])
-def test_a_log_that_its_snapshot_does_not_meet_is_refused(base: int, snapshot: SnapshotId | None) -> None:
+def test_gap_between_snapshot_and_log_raises_invariant_error(base: int, snapshot: SnapshotId | None) -> None:
     with pytest.raises(InvariantError, match="the log meets its snapshot"):
         core(LogView(base, 1, 100), snapshot)
 
 
-def test_pieces_are_not_of_nothing() -> None:
+def test_chunk_size_must_be_positive() -> None:
     with pytest.raises(ConfigurationError, match="install_bytes_max must be positive"):
         RaftConfig(install_bytes_max=0)
 
 
-def test_a_persisted_term_is_what_answers_wait_for() -> None:
+def test_install_responses_wait_until_the_term_is_persisted() -> None:
     member = following()
     member.hear("c", piece(0, term=3))
     member.step(ChunkStored(FAR, 40))

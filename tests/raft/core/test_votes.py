@@ -9,13 +9,13 @@ from copycat.raft.core.candidate import Candidate
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import Effect, Persist, Send
 from copycat.raft.core.events import Flushed, LogAnnounced, Persisted, Reachable, Unreachable
-from copycat.raft.core.raft import DEFERENCE
-from copycat.raft.protocol.messages import PollRequest, PollResponse, VoteRequest, VoteResponse
+from copycat.raft.core.raft import STARTUP_DEFERRAL_TIMEOUTS
+from copycat.raft.protocol.messages import PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse
 from tests.raft.core.member import START, Member, answers, append_to, blocks_of, messages, roles
 
 
-def poll(term: int = 3, *, last_index: int = 2, last_term: int = 2) -> PollRequest:
-    return PollRequest(term=term, last_index=last_index, last_term=last_term)
+def poll(term: int = 3, *, last_index: int = 2, last_term: int = 2) -> PreVoteRequest:
+    return PreVoteRequest(term=term, last_index=last_index, last_term=last_term)
 
 
 def ask(term: int = 2, *, last_index: int = 2, last_term: int = 2) -> VoteRequest:
@@ -25,7 +25,7 @@ def ask(term: int = 2, *, last_index: int = 2, last_term: int = 2) -> VoteReques
 def granted(effects: list[Effect]) -> bool:
     """The one answer to a poll or to a request for a vote."""
     ((_, message),) = messages(effects)
-    assert isinstance(message, PollResponse | VoteResponse)
+    assert isinstance(message, PreVoteResponse | VoteResponse)
     return message.granted
 
 
@@ -48,8 +48,8 @@ def outdone() -> Member:
 
 @pytest.mark.parametrize("request_of", [poll, ask])
 @pytest.mark.parametrize(("last_index", "is_enough"), [(2, False), (3, True), (4, True)])
-def test_a_member_that_has_just_started_elects_no_log_shorter_than_one_that_is_there(
-    request_of: Callable[..., PollRequest | VoteRequest], last_index: int, is_enough: bool
+def test_starting_member_refuses_a_candidate_behind_an_announced_log(
+    request_of: Callable[..., PreVoteRequest | VoteRequest], last_index: int, is_enough: bool
 ) -> None:
     member = outdone()
     effects = member.hear("c", request_of(last_index=last_index))
@@ -57,7 +57,7 @@ def test_a_member_that_has_just_started_elects_no_log_shorter_than_one_that_is_t
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_it_does_not_campaign_with_its_own_shorter_log(when: str) -> None:
+def test_starting_member_does_not_campaign_if_a_peer_has_a_longer_log(when: str) -> None:
     member = outdone() if when == "before" else idle()
     member.step(after=member.raft.deadline_ms - member.now)
     if when == "after":
@@ -66,7 +66,7 @@ def test_it_does_not_campaign_with_its_own_shorter_log(when: str) -> None:
 
 
 @pytest.mark.parametrize("end", ["the link breaks", "it can no longer be elected", "a leader came", "time is up"])
-def test_it_waits_for_the_longer_log_only_while_that_may_be_elected(end: str) -> None:
+def test_starting_member_defers_to_a_longer_log_only_while_that_peer_is_electable(end: str) -> None:
     member = outdone()
     if end == "the link breaks":
         member.step(Unreachable("b", refused=False))
@@ -75,33 +75,33 @@ def test_it_waits_for_the_longer_log_only_while_that_may_be_elected(end: str) ->
     elif end == "a leader came":
         member.hear("c", append_to(blocks_of(1, 2), term=2))
     else:
-        member.step(after=DEFERENCE * member.raft.config.election_timeout_ms)
+        member.step(after=STARTUP_DEFERRAL_TIMEOUTS * member.raft.config.election_timeout_ms)
     assert granted(member.hear("c", poll()))
 
 
 # -- being asked -----------------------------------------------------------------------------------------------------
 
 
-def test_a_poll_is_answered_with_the_term_here_and_the_term_proposed_and_changes_nothing() -> None:
+def test_pre_vote_is_answered_without_changing_term_vote_or_deadline() -> None:
     member = idle()
     before = (member.raft.term, member.raft.vote, member.raft.deadline_ms)
     effects = member.hear("b", poll(term=7))
-    assert effects == [Send("b", PollResponse(term=2, proposed=7, granted=True))]
+    assert effects == [Send("b", PreVoteResponse(term=2, proposed_term=7, granted=True))]
     assert (member.raft.term, member.raft.vote, member.raft.deadline_ms) == before
 
 
 @pytest.mark.parametrize(("rival", "role"), [("b", "candidate"), ("0", "follower")])
-def test_of_two_whose_polls_cross_the_later_in_the_alphabet_stands_back(rival: str, role: str) -> None:
+def test_simultaneous_pre_votes_are_resolved_by_member_id(rival: str, role: str) -> None:
     member = idle()
     member.step(after=member.raft.deadline_ms - member.now)
     assert member.raft.role.name == "candidate"
-    assert PollResponse(term=2, proposed=3, granted=True) in [
+    assert PreVoteResponse(term=2, proposed_term=3, granted=True) in [
         message for _, message in messages(member.hear(rival, poll()))
     ]
     assert member.raft.role.name == role
 
 
-def test_a_poll_is_granted_only_for_a_later_term() -> None:
+def test_pre_vote_is_granted_only_for_a_later_term() -> None:
     assert granted(idle().hear("b", poll(term=3)))
     assert not granted(idle().hear("b", poll(term=2)))
     assert not granted(idle().hear("b", poll(term=1)))
@@ -110,7 +110,7 @@ def test_a_poll_is_granted_only_for_a_later_term() -> None:
 @pytest.mark.parametrize(
     ("last_index", "last_term", "fresh"), [(2, 2, True), (3, 2, True), (1, 2, False), (1, 3, True), (9, 1, False)]
 )
-def test_neither_a_poll_nor_a_vote_is_granted_to_an_older_log(last_index: int, last_term: int, fresh: bool) -> None:
+def test_pre_vote_and_vote_are_refused_to_an_outdated_log(last_index: int, last_term: int, fresh: bool) -> None:
     assert granted(idle().hear("b", poll(last_index=last_index, last_term=last_term))) is fresh
     member = idle()
     effects = member.hear("b", ask(last_index=last_index, last_term=last_term))
@@ -118,7 +118,7 @@ def test_neither_a_poll_nor_a_vote_is_granted_to_an_older_log(last_index: int, l
     assert fresh or not granted(effects)
 
 
-def test_a_vote_leaves_once_it_is_durable_and_again_when_asked_again() -> None:
+def test_vote_is_sent_once_persisted_and_repeated_on_request() -> None:
     member = idle()
     member.random = 0.2
     effects = member.hear("b", ask(), after=40)
@@ -129,7 +129,7 @@ def test_a_vote_leaves_once_it_is_durable_and_again_when_asked_again() -> None:
     assert member.hear("b", ask()) == [Send("b", VoteResponse(term=2, granted=True))]
 
 
-def test_a_member_votes_once_a_term() -> None:
+def test_member_votes_only_once_per_term() -> None:
     member = idle()
     member.hear("b", ask())
     member.persist()
@@ -137,7 +137,7 @@ def test_a_member_votes_once_a_term() -> None:
     assert member.raft.vote == "b"
 
 
-def test_a_member_that_only_asks_whether_it_would_be_elected_gives_its_vote() -> None:
+def test_pre_candidate_grants_its_vote_to_a_candidate() -> None:
     member = idle()
     member.step(after=member.raft.deadline_ms - member.now)
     assert member.raft.role.name == "candidate"
@@ -146,21 +146,21 @@ def test_a_member_that_only_asks_whether_it_would_be_elected_gives_its_vote() ->
     assert granted(member.persist())
 
 
-def test_after_an_election_in_vain_each_gets_twice_the_time_and_no_other_is_wished_for_meanwhile() -> None:
+def test_election_timeout_doubles_after_each_failed_election() -> None:
     member = idle()
     waits = []
     for term in range(3, 9):
         member.hear("b", ask(term=term))
         member.persist()
         waits.append(member.raft.deadline_ms - member.now)
-        poll = PollRequest(term=term + 1, last_index=9, last_term=9)
+        poll = PreVoteRequest(term=term + 1, last_index=9, last_term=9)
         (asked_by_another, asked_again) = (member.hear(name, poll) for name in ("c", "b"))
         assert granted(asked_by_another) is (term == 3)
         assert granted(asked_again)
     assert waits == [500, 1000, 2000, 4000, 4000, 4000]
 
 
-def test_a_member_that_was_away_for_some_elections_agrees_to_the_next_as_soon_as_the_leader_is_dead() -> None:
+def test_member_that_missed_elections_grants_a_pre_vote_once_the_leader_is_dead() -> None:
     member = idle()
     member.hear("b", append_to(blocks_of(1, 2), term=9))
     assert not granted(member.hear("c", poll(term=10)))
@@ -169,14 +169,14 @@ def test_a_member_that_was_away_for_some_elections_agrees_to_the_next_as_soon_as
     assert granted(member.hear("c", poll(term=10)))
 
 
-def test_a_vote_given_before_a_restart_binds() -> None:
+def test_vote_is_still_binding_after_a_restart() -> None:
     member = Member(blocks_of(1, 2), term=2, vote="b")
     member.step(after=250)
     assert not granted(member.hear("c", ask()))
     assert granted(member.hear("b", ask()))
 
 
-def test_a_candidate_of_a_later_term_is_given_that_term_and_then_the_vote() -> None:
+def test_vote_in_a_later_term_is_sent_after_term_and_vote_are_persisted() -> None:
     member = idle()
     effects = member.hear("b", ask(term=5))
     assert [effect for effect in effects if isinstance(effect, Persist)] == [Persist(5, "b")]
@@ -185,19 +185,19 @@ def test_a_candidate_of_a_later_term_is_given_that_term_and_then_the_vote() -> N
     assert messages(member.step(Persisted(5, "b"))) == [("b", VoteResponse(term=5, granted=True))]
 
 
-def test_a_later_term_is_taken_over_even_where_the_vote_is_refused() -> None:
+def test_later_term_is_adopted_even_if_the_vote_is_refused() -> None:
     member = idle()
     effects = member.hear("b", ask(term=5, last_index=1, last_term=1))
     assert messages(effects) == [("b", VoteResponse(term=5, granted=False))]
     assert (member.raft.term, member.raft.vote) == (5, "")
 
 
-def test_a_candidate_of_an_earlier_term_is_told_of_this_one() -> None:
+def test_vote_request_from_an_earlier_term_is_refused_with_the_current_term() -> None:
     effects = idle().hear("b", ask(term=1))
     assert messages(effects) == [("b", VoteResponse(term=2, granted=False))]
 
 
-def test_what_became_durable_for_an_earlier_term_says_nothing_in_this_one() -> None:
+def test_vote_persisted_for_an_earlier_term_is_not_sent() -> None:
     member = idle()
     member.hear("b", ask())
     member.hear("c", append_to((), term=6))
@@ -215,7 +215,7 @@ def following(*, lease_ms: int = 250) -> Member:
     return member
 
 
-def test_within_its_promise_a_member_votes_for_nobody_and_takes_over_no_term() -> None:
+def test_follower_ignores_votes_and_higher_terms_during_the_leader_lease() -> None:
     member = following()
     member.step(Unreachable("b", refused=True), after=249)
     assert not granted(member.hear("c", poll()))
@@ -223,7 +223,7 @@ def test_within_its_promise_a_member_votes_for_nobody_and_takes_over_no_term() -
     assert member.raft.term == 2
 
 
-def test_after_its_promise_a_member_votes_early_only_with_evidence_that_the_leader_is_dead() -> None:
+def test_follower_grants_an_early_pre_vote_only_if_the_leader_is_known_dead() -> None:
     member = following()
     member.step(after=250)
     assert not granted(member.hear("c", poll()))
@@ -234,7 +234,7 @@ def test_after_its_promise_a_member_votes_early_only_with_evidence_that_the_lead
     assert granted(member.hear("c", poll()))
 
 
-def test_after_the_timeout_no_evidence_is_needed() -> None:
+def test_follower_grants_a_pre_vote_after_the_election_timeout() -> None:
     member = following()
     member.random = 0.9
     member.hear("b", append_to((), term=2), after=1)
@@ -242,12 +242,12 @@ def test_after_the_timeout_no_evidence_is_needed() -> None:
     assert granted(member.hear("c", poll(), after=1))
 
 
-def test_the_leader_itself_may_ask_for_another_term() -> None:
+def test_follower_grants_a_pre_vote_to_its_current_leader() -> None:
     member = following()
     assert granted(member.hear("b", poll(), after=250))
 
 
-def test_a_leader_agrees_to_an_election_once_its_majority_is_out_of_contact_for_a_lease() -> None:
+def test_leader_grants_a_pre_vote_after_a_lease_without_quorum_contact() -> None:
     member = Member(blocks_of(1, 2), term=2)
     member.lead()
     member.answer("b")
@@ -271,10 +271,10 @@ def polling(size: int = 5) -> Member:
     return member
 
 
-def test_a_poll_won_leads_to_a_vote_for_oneself_and_requests_once_it_is_durable() -> None:
+def test_pre_vote_winner_requests_votes_after_persisting_its_own_vote() -> None:
     member = polling(size=3)
     member.random = 0.4
-    effects = member.hear("c", PollResponse(term=2, proposed=3, granted=True), after=5)
+    effects = member.hear("c", PreVoteResponse(term=2, proposed_term=3, granted=True), after=5)
     assert [effect for effect in effects if isinstance(effect, Persist)] == [Persist(3, "a")]
     assert (messages(effects), roles(effects)) == ([], [("candidate", 3, None)])
     assert member.raft.deadline_ms == member.now + 700
@@ -283,15 +283,15 @@ def test_a_poll_won_leads_to_a_vote_for_oneself_and_requests_once_it_is_durable(
     assert roles(member.hear("b", VoteResponse(term=3, granted=True))) == [("leader", 3, "a")]
 
 
-def test_a_poll_counts_each_member_once_and_only_answers_to_this_very_poll() -> None:
+def test_pre_vote_tally_ignores_duplicate_and_stale_responses() -> None:
     member = polling()
-    yes = PollResponse(term=2, proposed=3, granted=True)
+    yes = PreVoteResponse(term=2, proposed_term=3, granted=True)
     for name, response in (
         ("b", yes),
         ("b", yes),
-        ("c", PollResponse(term=2, proposed=3, granted=False)),
-        ("c", PollResponse(term=2, proposed=2, granted=True)),
-        ("c", PollResponse(term=2, proposed=4, granted=True)),
+        ("c", PreVoteResponse(term=2, proposed_term=3, granted=False)),
+        ("c", PreVoteResponse(term=2, proposed_term=2, granted=True)),
+        ("c", PreVoteResponse(term=2, proposed_term=4, granted=True)),
         ("z", yes),
         ("a", yes),
     ):
@@ -300,7 +300,7 @@ def test_a_poll_counts_each_member_once_and_only_answers_to_this_very_poll() -> 
     assert Persist(3, "a") in member.hear("d", yes)
 
 
-def test_votes_are_counted_once_a_member_and_only_of_this_term() -> None:
+def test_vote_tally_ignores_duplicate_and_stale_responses() -> None:
     member = Member(term=2, size=5)
     member.campaign()
     member.persist()
@@ -317,7 +317,7 @@ def test_votes_are_counted_once_a_member_and_only_of_this_term() -> None:
     assert roles(member.hear("c", yes)) == [("leader", 3, "a")]
 
 
-def test_where_votes_are_split_the_next_poll_comes_one_to_two_heartbeats_later() -> None:
+def test_split_vote_is_retried_after_one_to_two_heartbeats() -> None:
     member = Member(term=2, size=3)
     member.follow("c")
     member.step(Unreachable("c", refused=True), after=250)
@@ -330,7 +330,7 @@ def test_where_votes_are_split_the_next_poll_comes_one_to_two_heartbeats_later()
     member.hear("b", VoteResponse(term=3, granted=False), after=10)
     assert member.raft.deadline_ms == member.now + 140
     effects = member.step(after=140)
-    assert [message for _, message in messages(effects)] == [PollRequest(term=4, last_index=0, last_term=0)] * 2
+    assert [message for _, message in messages(effects)] == [PreVoteRequest(term=4, last_index=0, last_term=0)] * 2
 
 
 @pytest.mark.parametrize(
@@ -343,9 +343,7 @@ def test_where_votes_are_split_the_next_poll_comes_one_to_two_heartbeats_later()
         ([("b", 3), ("c", 3), ("d", 3)], True),
     ],
 )
-def test_an_election_is_lost_when_a_majority_can_no_longer_be_had(
-    refusals: list[tuple[str, int]], is_lost: bool
-) -> None:
+def test_election_is_lost_when_a_quorum_becomes_impossible(refusals: list[tuple[str, int]], is_lost: bool) -> None:
     member = Member(term=2, size=5)
     member.campaign()
     member.persist()
@@ -358,7 +356,9 @@ def test_an_election_is_lost_when_a_majority_can_no_longer_be_had(
 
 @pytest.mark.long
 @pytest.mark.parametrize(("delay_ms", "timeouts"), [((1, 2), 1.5), ((85, 95), 2)], ids=["near", "far apart"])
-def test_rivals_for_a_dead_leaders_place_split_no_votes(delay_ms: tuple[int, int], timeouts: float) -> None:
+def test_rival_candidates_do_not_split_the_vote_after_the_leader_dies(
+    delay_ms: tuple[int, int], timeouts: float
+) -> None:
     """Also where a message needs nearly a heartbeat, and both campaign before they hear of each other."""
     for seed in range(100):
         cluster = CoreCluster(3, seed=seed)
@@ -368,7 +368,7 @@ def test_rivals_for_a_dead_leaders_place_split_no_votes(delay_ms: tuple[int, int
         before = cluster.nodes[dead].raft.term  # type: ignore[union-attr]  # alive
         cluster.kill(dead)
         cluster.run(200)
-        cluster.tell_dead(dead)
+        cluster.report_unreachable(dead)
         begun = cluster.now
         while cluster.leader() is None:
             cluster.run(50)
@@ -376,16 +376,16 @@ def test_rivals_for_a_dead_leaders_place_split_no_votes(delay_ms: tuple[int, int
         assert cluster.nodes[str(cluster.leader())].raft.term == before + 1, f"seed {seed}"  # type: ignore[union-attr]  # it runs
 
 
-def test_a_vote_answers_no_poll_and_a_poll_no_vote() -> None:
+def test_vote_and_pre_vote_responses_are_not_interchangeable() -> None:
     member = polling(size=3)
     assert member.hear("b", VoteResponse(term=2, granted=True)) == []
-    member.hear("b", PollResponse(term=2, proposed=3, granted=True))
+    member.hear("b", PreVoteResponse(term=2, proposed_term=3, granted=True))
     member.persist()
-    assert member.hear("c", PollResponse(term=3, proposed=4, granted=True)) == []
+    assert member.hear("c", PreVoteResponse(term=3, proposed_term=4, granted=True)) == []
     assert not member.raft.is_leader
 
 
-def test_nobody_leads_before_the_own_vote_is_durable_whatever_the_others_say() -> None:
+def test_candidate_does_not_lead_before_its_own_vote_is_persisted() -> None:
     member = Member(term=2, size=3)
     member.campaign()
     for name in ("b", "c"):
@@ -395,33 +395,33 @@ def test_nobody_leads_before_the_own_vote_is_durable_whatever_the_others_say() -
     assert roles(member.persist()) == [("leader", 3, "a")]
 
 
-def test_the_news_that_an_older_term_is_durable_starts_no_requests_during_a_poll() -> None:
+def test_persisted_event_during_a_pre_vote_sends_no_vote_requests() -> None:
     member = Member(term=2, vote="a", size=3)
     member.step(after=500)
     assert member.step(Persisted(2, "a")) == []
 
 
-def test_a_candidate_asks_again_over_a_fresh_link_for_what_it_asked_before_may_be_lost() -> None:
+def test_candidate_repeats_its_request_to_a_reconnected_peer() -> None:
     member = Member(blocks_of(1, 2), term=2)
     member.step(after=member.raft.deadline_ms - member.now)
-    poll = PollRequest(term=3, last_index=2, last_term=2)
+    poll = PreVoteRequest(term=3, last_index=2, last_term=2)
     assert messages(member.step(Reachable("c"))) == [("c", poll)]
-    member.hear("b", PollResponse(term=2, proposed=3, granted=True))
+    member.hear("b", PreVoteResponse(term=2, proposed_term=3, granted=True))
     assert messages(member.step(Reachable("c"))) == []  # its own vote is not durable yet
     member.persist()
     assert messages(member.step(Reachable("c"))) == [("c", VoteRequest(term=3, last_index=2, last_term=2))]
 
 
-def test_an_election_not_decided_in_time_begins_with_another_poll_in_the_same_term() -> None:
+def test_timed_out_election_restarts_with_a_pre_vote_without_raising_the_term() -> None:
     member = Member(term=2, size=3)
     member.campaign()
     member.persist()
     effects = member.step(after=500)
-    assert [message for _, message in messages(effects)] == [PollRequest(term=4, last_index=0, last_term=0)] * 2
-    assert (member.raft.term, candidate_of(member).polling, candidate_of(member).granted) == (3, True, {"a"})
+    assert [message for _, message in messages(effects)] == [PreVoteRequest(term=4, last_index=0, last_term=0)] * 2
+    assert (member.raft.term, candidate_of(member).is_pre_vote, candidate_of(member).granted) == (3, True, {"a"})
 
 
-def test_an_election_waits_for_a_slow_disk_and_gives_the_others_their_time_afterwards() -> None:
+def test_election_timeout_starts_after_a_slow_disk_persists_the_vote() -> None:
     member = Member(term=2, size=3)
     member.campaign()
     for _ in range(5):
@@ -442,7 +442,7 @@ def test_a_single_member_leads_although_its_disk_is_slower_than_its_timeout() ->
     assert roles(member.persist()) == [("leader", 1, "a")]
 
 
-def test_a_candidate_follows_whoever_leads_its_term_and_answers() -> None:
+def test_candidate_becomes_follower_on_an_append_of_its_term() -> None:
     member = Member(term=2, size=3)
     member.campaign()
     member.persist()
@@ -452,27 +452,27 @@ def test_a_candidate_follows_whoever_leads_its_term_and_answers() -> None:
     assert member.raft.log.last_index == 1
 
 
-def test_a_candidate_tells_a_leader_of_an_earlier_term_of_its_own() -> None:
+def test_candidate_rejects_an_append_from_an_earlier_term() -> None:
     member = Member(blocks_of(1), term=2, size=3)
     member.campaign()
     member.persist()
     (answer,) = answers(member.hear("b", append_to((), term=2, round=6)))
     assert (answer.term, answer.round, answer.accepted, answer.hint_index) == (3, 6, False, 1)
-    assert candidate_of(member).polling is False
+    assert candidate_of(member).is_pre_vote is False
 
 
-def test_a_candidate_in_its_own_term_votes_for_nobody_else() -> None:
+def test_candidate_refuses_to_vote_for_a_rival_in_its_term() -> None:
     member = Member(term=2, size=3)
     member.campaign()
     assert not granted(member.hear("b", ask(term=3)))
 
 
-def test_a_vote_for_another_is_not_repeated_to_oneself() -> None:
+def test_member_does_not_send_a_vote_response_to_itself() -> None:
     member = Member(term=2, vote="a", size=3)
     assert member.persist() == []
 
 
-def test_flushes_and_broken_links_do_not_move_a_candidate() -> None:
+def test_flushes_and_broken_links_do_not_change_a_candidates_deadline() -> None:
     blocks = blocks_of(1)
     member = Member(term=1, size=3)
     member.hear("b", append_to((), blocks, term=1))
@@ -482,7 +482,7 @@ def test_flushes_and_broken_links_do_not_move_a_candidate() -> None:
     assert (member.raft.durable_index, member.raft.deadline_ms) == (1, deadline)
 
 
-def test_a_single_member_waits_for_nobody() -> None:
+def test_single_member_elects_itself_immediately() -> None:
     member = Member(size=1)
     assert member.raft.deadline_ms == START
     effects = member.step()
@@ -493,7 +493,7 @@ def test_a_single_member_waits_for_nobody() -> None:
     assert member.raft.commit_index == 1
 
 
-def test_a_single_member_whose_disk_stands_still_has_nobody_to_leave_the_lead_to() -> None:
+def test_single_member_stays_leader_when_its_disk_stalls() -> None:
     member = Member(size=1)
     member.step()
     member.persist()

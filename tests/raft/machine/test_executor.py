@@ -7,7 +7,7 @@ import pytest
 
 from copycat.errors import ConfigurationError, InvariantError, Outcome, ProtocolError
 from copycat.raft.machine import executor
-from copycat.raft.machine.executor import Ended, Kept, Refused, Registered, Results
+from copycat.raft.machine.executor import BatchRefused, KeepAlivesApplied, Registered, Results, SessionTerminated
 from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.protocol.entries import (
     CLIENT_LEVEL,
@@ -16,13 +16,13 @@ from copycat.raft.protocol.entries import (
     RESULTS_PART_BYTES,
     SESSION_WINDOW,
     BlockKind,
-    End,
     ItemKind,
+    SessionEndReason,
     pack_item,
     pack_types,
     unpack_types,
 )
-from copycat.raft.protocol.levels import OWN, Level
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, Command, OperationFailure, Query
 from copycat.raft.protocol.state_machine import Commit, Executor, Session, StateMachine
 from copycat.raft.protocol.wire import decode_results, encode_operations, encode_results
@@ -132,14 +132,14 @@ def test_commands_of_a_batch_take_consecutive_indices_and_the_time_of_their_bloc
     assert replica.executor.applied_index == 3
 
 
-def test_log_time_never_falls_whatever_a_block_says(replica: Replica) -> None:
+def test_log_time_never_decreases(replica: Replica) -> None:
     session = replica.session()
     replica.apply(commands(session.id, 1, [ADD, 1]), time=90)
     replica.apply(commands(session.id, 2, [ADD, 1]), time=40)
     assert [time for _, _, time, *_ in ledger(replica).seen[-2:]] == [90, 90]
 
 
-def test_a_commit_carries_the_leaders_wall_clock_which_never_goes_back_and_moves_no_timer(replica: Replica) -> None:
+def test_commit_wall_clock_is_monotonic_and_does_not_fire_timers(replica: Replica) -> None:
     session = replica.session()
     replica.apply(commands(session.id, 1, [LATER, 10, 0, "bell"]), time=5, wall_ms=1_700_000_000_000)
     for sequence, wall_ms in enumerate([1_800_000_000_000, 1_600_000_000_000], 2):
@@ -148,7 +148,7 @@ def test_a_commit_carries_the_leaders_wall_clock_which_never_goes_back_and_moves
     assert not [event for event in ledger(replica).seen if event[0] == "ring"]
 
 
-def test_a_batch_applied_twice_takes_effect_once_and_answers_alike(replica: Replica) -> None:
+def test_duplicate_batch_executes_once_and_returns_the_same_results(replica: Replica) -> None:
     session = replica.session()
     batch = commands(session.id, 1, [ADD, 5], [ADD, 6])
     first = replica.apply(batch)
@@ -157,52 +157,52 @@ def test_a_batch_applied_twice_takes_effect_once_and_answers_alike(replica: Repl
     assert ledger(replica).total == 11
 
 
-def test_an_acknowledged_batch_is_never_executed_again_and_has_no_answer_any_more(replica: Replica) -> None:
+def test_duplicate_of_an_acknowledged_batch_is_refused(replica: Replica) -> None:
     session = replica.session()
     batch = commands(session.id, 1, [ADD, 5])
     replica.apply(batch)
     replica.apply(keep_alive((session.id, 1)))
-    assert replica.apply(batch) == [Refused(session.id, 1, known=True)]
+    assert replica.apply(batch) == [BatchRefused(session.id, 1, known=True)]
     assert ledger(replica).total == 5
-    assert not session.runs
+    assert not session.stored_results
 
 
-def test_an_acknowledgement_rides_on_the_next_batch(replica: Replica) -> None:
+def test_acknowledgement_in_a_batch_releases_cached_results(replica: Replica) -> None:
     session = replica.session()
     replica.apply(commands(session.id, 1, [ADD, 5]))
     replica.apply(commands(session.id, 2, [ADD, 6], ack=1))
-    assert [run.first for run in session.runs] == [2]
+    assert [run.first for run in session.stored_results] == [2]
     assert session.ack == 1
 
 
-def test_an_acknowledgement_of_results_nobody_has_yet_raises_no_sequence(replica: Replica) -> None:
+def test_acknowledgement_beyond_the_session_sequence_is_ignored(replica: Replica) -> None:
     session = replica.session()
     replica.apply(keep_alive((session.id, 99)))
     assert (session.sequence, session.ack) == (0, 0)
     assert results(replica.apply(commands(session.id, 1, [ADD, 5]))) == [5]
 
 
-def test_a_batch_after_a_gap_is_not_executed(replica: Replica) -> None:
+def test_batch_after_a_sequence_gap_is_not_executed(replica: Replica) -> None:
     session = replica.session()
-    assert replica.apply(commands(session.id, 2, [ADD, 5])) == [Refused(session.id, 2, known=True)]
+    assert replica.apply(commands(session.id, 2, [ADD, 5])) == [BatchRefused(session.id, 2, known=True)]
     assert ledger(replica).total == 0
 
 
-def test_a_batch_beyond_the_window_is_not_executed(replica: Replica) -> None:
+def test_batch_beyond_the_session_window_is_not_executed(replica: Replica) -> None:
     session = replica.session()
     too_many = commands(session.id, 1, *[[ADD, 1]] * (SESSION_WINDOW + 1))
-    assert replica.apply(too_many) == [Refused(session.id, 1, known=True)]
+    assert replica.apply(too_many) == [BatchRefused(session.id, 1, known=True)]
     assert results(replica.apply(commands(session.id, 1, *[[ADD, 1]] * SESSION_WINDOW)))[-1] == SESSION_WINDOW
     replica.apply(keep_alive((session.id, SESSION_WINDOW)))
     assert results(replica.apply(commands(session.id, SESSION_WINDOW + 1, [ADD, 1]))) == [SESSION_WINDOW + 1]
 
 
 def test_a_batch_of_an_unknown_session_is_not_executed(replica: Replica) -> None:
-    assert replica.apply(commands(77, 1, [ADD, 5])) == [Refused(77, 1, known=False)]
+    assert replica.apply(commands(77, 1, [ADD, 5])) == [BatchRefused(77, 1, known=False)]
     assert ledger(replica).total == 0
 
 
-def test_what_a_handler_raises_is_the_result_and_the_rest_of_the_batch_goes_on(replica: Replica) -> None:
+def test_handler_exception_becomes_its_result_and_the_batch_continues(replica: Replica) -> None:
     session = replica.session()
     assert results(replica.apply(commands(session.id, 1, [FAIL, "value"], [ADD, 5]))) == [
         OperationFailure("ValueError", "no such thing"),
@@ -210,7 +210,7 @@ def test_what_a_handler_raises_is_the_result_and_the_rest_of_the_batch_goes_on(r
     ]
 
 
-def test_an_error_that_cannot_say_what_it_is_becomes_a_result_without_a_message(replica: Replica) -> None:
+def test_exception_with_a_broken_str_becomes_a_failure_without_a_message(replica: Replica) -> None:
     session = replica.session()
     assert results(replica.apply(commands(session.id, 1, [FAIL, "speechless"], [ADD, 5]))) == [
         OperationFailure("SpeechlessError", ""),
@@ -219,15 +219,13 @@ def test_an_error_that_cannot_say_what_it_is_becomes_a_result_without_a_message(
 
 
 @pytest.mark.parametrize(("kind", "error"), [("memory", MemoryError), ("import", ImportError)])
-def test_what_says_that_this_process_is_unwell_halts_the_member(
-    replica: Replica, kind: str, error: type[Exception]
-) -> None:
+def test_fatal_process_error_in_a_handler_halts_the_member(replica: Replica, kind: str, error: type[Exception]) -> None:
     session = replica.session()
     with pytest.raises(error):
         replica.apply(commands(session.id, 1, [FAIL, kind]))
 
 
-def test_a_result_that_cannot_be_encoded_is_a_failure_in_its_place(replica: Replica) -> None:
+def test_unencodable_result_becomes_a_serialization_failure(replica: Replica) -> None:
     session = replica.session()
     odd, total = results(replica.apply(commands(session.id, 1, [ODD], [ADD, 5])))
     assert (odd.kind, total) == ("SerializationError", 5)
@@ -251,9 +249,7 @@ def test_a_result_that_cannot_be_encoded_is_a_failure_in_its_place(replica: Repl
         (b"\x92" + (b"\x94\x00\x00\x01" + b"\x91" * 9999 + b"\xc0") * 2, "ProtocolError"),
     ],
 )
-def test_whatever_a_blob_holds_apply_is_total_and_the_sequence_advances(
-    replica: Replica, blob: bytes, kind: str
-) -> None:
+def test_malformed_batch_yields_failures_and_advances_the_sequence(replica: Replica, blob: bytes, kind: str) -> None:
     session = replica.session()
     found = results(replica.apply((2, pack_item(ItemKind.COMMANDS, session.id, 1, 0, 2, blob))))
     assert [failure.kind for failure in found] == [kind, kind]
@@ -270,9 +266,7 @@ def test_whatever_a_blob_holds_apply_is_total_and_the_sequence_advances(
         *([[*row, 1]] for row in ([0, 0, True], [0, [0], ADD], [b"", 0, ADD])),
     ],
 )
-def test_what_is_not_one_operation_that_begins_with_three_integers_fails_by_itself(
-    replica: Replica, operations: list[Any]
-) -> None:
+def test_malformed_operation_fails_without_affecting_later_commands(replica: Replica, operations: list[Any]) -> None:
     session = replica.session()
     blob = encode_operations(operations)
     refused = OperationFailure("ProtocolError", "a batch is not the operations it claims to be", Outcome.NOT_APPLIED)
@@ -291,7 +285,7 @@ def test_operation_classes_are_decoded_and_their_results_encoded(replica: Replic
     assert decode_results(answer or b"") == [b"0"]
 
 
-def test_queries_read_and_do_not_change(replica: Replica) -> None:
+def test_queries_cannot_change_state(replica: Replica) -> None:
     session = replica.session()
     replica.apply(commands(session.id, 1, [ADD, 5]))
     for asker in (session, None):
@@ -305,7 +299,7 @@ def test_queries_read_and_do_not_change(replica: Replica) -> None:
 # -- sessions --------------------------------------------------------------------------------------------------------
 
 
-def test_a_session_is_named_after_its_index_and_a_retry_returns_the_same(replica: Replica) -> None:
+def test_session_id_is_its_log_index_and_registration_is_idempotent(replica: Replica) -> None:
     first, second = replica.session("one"), replica.session("two")
     assert (first.id, second.id) == (1, 2)
     assert replica.apply(register("one")) == [Registered(first)]
@@ -314,31 +308,35 @@ def test_a_session_is_named_after_its_index_and_a_retry_returns_the_same(replica
     assert [session.id for session in ledger(replica).executor.sessions] == [1, 2]
 
 
-def test_a_keep_alive_has_one_outcome_a_session(replica: Replica) -> None:
+def test_keep_alive_reports_known_and_unknown_sessions(replica: Replica) -> None:
     session = replica.session()
-    assert replica.apply(keep_alive((session.id, 0), (99, 0))) == [Kept([session.id], [99])]
+    assert replica.apply(keep_alive((session.id, 0), (99, 0))) == [KeepAlivesApplied([session.id], [99])]
     assert session.activity_index == 2
 
 
-def test_a_session_ends_in_order_once(replica: Replica) -> None:
+def test_repeated_unregister_closes_the_session_once(replica: Replica) -> None:
     session = replica.session()
-    assert replica.apply(internal(ItemKind.UNREGISTER, session.id)) == [Ended(session.id, End.UNREGISTERED)]
-    assert replica.apply(internal(ItemKind.UNREGISTER, session.id)) == [Ended(session.id, End.UNREGISTERED)]
+    assert replica.apply(internal(ItemKind.UNREGISTER, session.id)) == [
+        SessionTerminated(session.id, SessionEndReason.UNREGISTERED)
+    ]
+    assert replica.apply(internal(ItemKind.UNREGISTER, session.id)) == [
+        SessionTerminated(session.id, SessionEndReason.UNREGISTERED)
+    ]
     assert ledger(replica).seen == [("register", 1), ("close", 1, False)]
     assert (session.is_closed, session.is_expired) == (True, False)
     assert "closed" in repr(session)
 
 
-def test_an_expiry_tells_expire_before_close(replica: Replica) -> None:
+def test_expiry_calls_the_expire_hook_before_the_close_hook(replica: Replica) -> None:
     session = replica.session()
     assert replica.apply(internal(ItemKind.EXPIRE, session.id, ack=session.activity_index)) == [
-        Ended(session.id, End.EXPIRED)
+        SessionTerminated(session.id, SessionEndReason.EXPIRED)
     ]
     assert ledger(replica).seen == [("register", 1), ("expire", 1), ("close", 1, False)]
     assert session.is_expired
 
 
-def test_an_expiry_is_void_after_later_activity_and_for_a_session_already_gone(replica: Replica) -> None:
+def test_expiry_is_ignored_after_later_activity_or_for_an_unknown_session(replica: Replica) -> None:
     session = replica.session()
     known = session.activity_index
     replica.apply(keep_alive((session.id, 0)))
@@ -347,7 +345,7 @@ def test_an_expiry_is_void_after_later_activity_and_for_a_session_already_gone(r
     assert replica.apply(internal(ItemKind.EXPIRE, 99, ack=known)) == []
 
 
-def test_a_nonce_may_begin_another_session_once_the_first_has_ended(replica: Replica) -> None:
+def test_nonce_can_be_reused_after_its_session_ends(replica: Replica) -> None:
     session = replica.session()
     replica.apply(internal(ItemKind.UNREGISTER, session.id))
     assert replica.session().id == 3
@@ -356,7 +354,7 @@ def test_a_nonce_may_begin_another_session_once_the_first_has_ended(replica: Rep
 # -- time ------------------------------------------------------------------------------------------------------------
 
 
-def test_timers_fire_before_the_first_entry_whose_time_reaches_them_in_order_of_due_time(replica: Replica) -> None:
+def test_due_timers_fire_in_order_before_the_entry_is_applied(replica: Replica) -> None:
     session = replica.session()
     replica.apply(commands(session.id, 1, [LATER, 50, 0, "late"], [LATER, 20, 0, "soon"], [LATER, 20, 0, "same"]))
     replica.apply(internal(ItemKind.TICK), time=19)
@@ -381,7 +379,7 @@ def test_a_repeating_timer_fires_for_every_interval_passed_until_cancelled(repli
     assert len(ledger(replica).seen) == 1 + 3
 
 
-def test_what_a_timer_raises_is_passed_over_unless_the_process_is_unwell(replica: Replica) -> None:
+def test_timer_exceptions_are_ignored_unless_fatal_to_the_process(replica: Replica) -> None:
     session = replica.session()
     replica.apply(commands(session.id, 1, [LATER, 10, 0, "broken"], [LATER, 20, 0, "memory"]))
     replica.apply(internal(ItemKind.TICK), time=10)
@@ -391,19 +389,19 @@ def test_what_a_timer_raises_is_passed_over_unless_the_process_is_unwell(replica
 
 
 @pytest.mark.parametrize(("delay", "interval"), [(0, 0), (-1, 0), (5, -1)])
-def test_a_timer_without_a_positive_delay_is_refused_as_a_result(replica: Replica, delay: int, interval: int) -> None:
+def test_timer_with_a_non_positive_delay_fails_the_command(replica: Replica, delay: int, interval: int) -> None:
     session = replica.session()
     (failure,) = results(replica.apply(commands(session.id, 1, [LATER, delay, interval, "x"])))
     assert failure.kind == "ConfigurationError"
 
 
-def test_a_timer_calls_only_methods_of_its_own_machine(replica: Replica) -> None:
+def test_timer_callback_must_be_a_method_of_its_state_machine(replica: Replica) -> None:
     replica.context.applying = True
     with pytest.raises(ConfigurationError, match="a method of its own state machine"):
         ledger(replica).executor.schedule(5, lambda: None)
 
 
-def test_a_timer_set_while_nothing_is_applied_breaks_an_invariant(replica: Replica) -> None:
+def test_scheduling_a_timer_outside_apply_raises_invariant_error(replica: Replica) -> None:
     with pytest.raises(InvariantError):
         ledger(replica).executor.schedule(5, ledger(replica).ring, "x")
 
@@ -411,14 +409,14 @@ def test_a_timer_set_while_nothing_is_applied_breaks_an_invariant(replica: Repli
 # -- what must never be passed over ----------------------------------------------------------------------------------
 
 
-def test_a_block_or_an_entry_of_a_newer_version_halts_the_member(replica: Replica) -> None:
+def test_unknown_block_or_entry_type_halts_the_member(replica: Replica) -> None:
     with pytest.raises(InvariantError, match="a newer version wrote it"):
         replica.apply(kind=9)
     with pytest.raises(InvariantError, match="a newer version wrote it"):
         replica.apply(internal(99))
 
 
-def test_blocks_out_of_order_and_counts_that_lie_halt_the_member(replica: Replica) -> None:
+def test_out_of_order_block_or_wrong_item_count_halts_the_member(replica: Replica) -> None:
     replica.apply(kind=BlockKind.INITIALIZE)
     with pytest.raises(InvariantError, match="applied in order"):
         replica.executor.apply(replica.log[0])
@@ -427,7 +425,7 @@ def test_blocks_out_of_order_and_counts_that_lie_halt_the_member(replica: Replic
 
 
 @pytest.mark.parametrize("body", [b"short", register("one")[1][:-1]])
-def test_a_body_that_is_not_items_halts_the_member(replica: Replica, body: bytes) -> None:
+def test_malformed_block_body_halts_the_member(replica: Replica, body: bytes) -> None:
     with pytest.raises(ProtocolError):
         replica.apply((1, body))
 
@@ -435,12 +433,12 @@ def test_a_body_that_is_not_items_halts_the_member(replica: Replica, body: bytes
 # -- types -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_replica_of_one_machine_creates_nothing(replica: Replica) -> None:
+def test_single_machine_replica_ignores_resource_type_entries(replica: Replica) -> None:
     replica.apply(internal(ItemKind.TYPES, blob=pack_types([("map", 1)])))
-    assert replica.executor.machines.types == replica.executor.machines.allowed == []
+    assert replica.executor.machines.types == replica.executor.machines.recorded_capabilities == []
 
 
-def test_types_are_packed_and_read_back() -> None:
+def test_resource_type_list_round_trips() -> None:
     types = [("copycat.map", 1), ("ü", 65535)]
     assert unpack_types(pack_types(types)) == types
     for bad in (pack_types(types)[:-1] + b"\xff", pack_types(types)[:-2], b"\x01"):
@@ -470,7 +468,7 @@ def test_an_operation_registered_twice_or_without_an_id_is_refused() -> None:
         Replica(Without)
 
 
-def test_every_replay_of_a_log_comes_out_the_same(replica: Replica) -> None:
+def test_log_replay_is_deterministic(replica: Replica) -> None:
     session = replica.session()
     replica.apply(commands(session.id, 1, [LATER, 10, 7, "again"], [ADD, 3]))
     replica.apply(commands(session.id, 3, [FAIL, "value"], [20, b"['ann', 5]"]), time=33)
@@ -514,7 +512,7 @@ def run(replica: Replica, *sizes: int) -> list[Any]:
 
 def run_in_parts(replica: Replica, *sizes: int) -> tuple[ServerSession, list[Results]]:
     """The same for a client that takes them in parts, where every member can."""
-    replica.apply(internal(ItemKind.LEVEL, blob=pack_types([(OWN, Level.RESULTS_IN_PARTS)])))
+    replica.apply(internal(ItemKind.LEVEL, blob=pack_types([(CORE_LEVEL_NAME, Level.RESULTS_IN_PARTS)])))
     blob = REGISTER.pack(b"n" * 16, b"s" * 16, 5000) + CLIENT_LEVEL.pack(Level.RESULTS_IN_PARTS)
     (registered,) = replica.apply(internal(ItemKind.REGISTER, blob=blob))
     assert isinstance(registered, Registered)
@@ -527,13 +525,13 @@ def ask(replica: Replica, *sizes: int) -> list[Any] | None:
     return None if data is None else decode_results(data)
 
 
-def test_results_up_to_the_limit_are_sent_as_they_are() -> None:
+def test_results_up_to_the_size_limit_are_returned_unchanged() -> None:
     half = RESULTS_BYTES_MAX // 2 - 16
 
     assert run(Replica(Factory), half, half) == [bytes(half), bytes(half)]
 
 
-def test_of_results_that_are_too_much_together_the_small_ones_are_sent_and_all_commands_applied() -> None:
+def test_oversized_batch_applies_all_commands_but_returns_only_small_results() -> None:
     replica = Replica(Factory)
     large = RESULTS_BYTES_MAX - 1000
 
@@ -546,14 +544,14 @@ def test_of_results_that_are_too_much_together_the_small_ones_are_sent_and_all_c
     assert replica.machine.made == 3
 
 
-def test_one_result_that_is_too_large_is_a_failure() -> None:
+def test_oversized_result_becomes_a_failure() -> None:
     (failure,) = run(Replica(Factory), RESULTS_BYTES_MAX + 1)
 
     assert failure.kind == RESULT_TOO_LARGE
     assert "results in an answer" in failure.message
 
 
-def test_queries_whose_results_are_too_much_together_are_to_be_asked_in_smaller_groups() -> None:
+def test_oversized_query_batch_returns_none_to_request_a_split() -> None:
     replica = Replica(Factory)
     half = RESULTS_BYTES_MAX // 2
 
@@ -566,7 +564,7 @@ def test_queries_whose_results_are_too_much_together_are_to_be_asked_in_smaller_
 # -- in parts ----------------------------------------------------------------------------------------------------------
 
 
-def test_large_results_of_a_batch_are_kept_in_parts_one_after_the_other() -> None:
+def test_large_batch_results_are_cached_in_consecutive_parts() -> None:
     replica, sizes = Replica(Factory), [10, RESULTS_PART_BYTES // 2, RESULTS_PART_BYTES // 2, 10, 1 << 20, 7]
 
     session, runs = run_in_parts(replica, *sizes)
@@ -575,10 +573,10 @@ def test_large_results_of_a_batch_are_kept_in_parts_one_after_the_other() -> Non
     assert [(run.first, run.count) for run in runs] == [(1, 2), (3, 2), (5, 1), (6, 1)]
     assert [run.index for run in runs] == [runs[0].index + further for further in (0, 2, 3, 4)]
     assert all(len(run.data) <= RESULTS_PART_BYTES + 10 or run.count == 1 for run in runs)
-    assert session.runs == session.runs_of(1, len(sizes)) == runs
+    assert session.stored_results == session.stored_results_for(1, len(sizes)) == runs
 
 
-def test_a_batch_that_comes_again_is_answered_with_the_parts_that_were_not_acknowledged() -> None:
+def test_duplicate_batch_returns_only_the_unacknowledged_result_parts() -> None:
     replica = Replica(Factory)
     session, runs = run_in_parts(replica, *[RESULTS_PART_BYTES] * 4)
 
@@ -589,7 +587,7 @@ def test_a_batch_that_comes_again_is_answered_with_the_parts_that_were_not_ackno
     assert replica.machine.made == 4
 
 
-def test_one_result_that_is_too_large_is_the_only_one_that_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_oversized_result_of_a_batch_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "RESULTS_BYTES_MAX", 300_000)
 
     _, runs = run_in_parts(Replica(Factory), 250_000, 300_001, 250_000)
@@ -599,8 +597,8 @@ def test_one_result_that_is_too_large_is_the_only_one_that_is_refused(monkeypatc
     assert failure.kind == RESULT_TOO_LARGE
 
 
-def test_members_keep_a_bounded_amount_for_one_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor, "RESULTS_TOGETHER_MAX", 400_000)
+def test_cached_results_of_a_batch_are_limited_in_total_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(executor, "SPLIT_RESULTS_BYTES_MAX", 400_000)
 
     _, runs = run_in_parts(Replica(Factory), 10, 250_000, 250_000)
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from copycat.raft.machine.executor import Ended, Registered
+from copycat.raft.machine.executor import Registered, SessionTerminated
 from copycat.raft.machine.timers import Timers
-from copycat.raft.protocol.entries import End, ItemKind
+from copycat.raft.protocol.entries import ItemKind, SessionEndReason
 from copycat.raft.protocol.state_machine import Executor, Session, StateMachine
 from tests.raft.machine.replica import Replica, internal, register
 
@@ -16,7 +16,7 @@ def drain(timers: Timers, time: int) -> list[str]:
     return fired
 
 
-def test_timers_of_one_instant_fire_in_the_order_they_were_set() -> None:
+def test_timers_due_at_the_same_time_fire_in_creation_order() -> None:
     timers = Timers()
     for name in ("a", "b", "c"):
         timers.add(1, name, (), due=10, interval_ms=0)
@@ -42,16 +42,16 @@ def test_memory_stays_bounded_when_most_timers_are_cancelled() -> None:
     for target in (1, 2) * 5_000:
         timers.add(target, "x", (), due=9, interval_ms=0).cancel()
     assert len(timers) == 1
-    assert len(timers._schedules[1].heap) + len(timers._next) < 300
+    assert len(timers._schedules[1].heap) + len(timers._schedule_heap) < 300
     assert drain(timers, 10) == [kept.method]
 
 
-def test_a_machine_that_is_gone_takes_its_timers_with_it() -> None:
+def test_dropping_a_machine_removes_its_timers() -> None:
     timers = Timers()
     timers.add(1, "a", (), due=10, interval_ms=5)
     timers.add(2, "b", (), due=10, interval_ms=0)
-    timers.drop(1)
-    timers.drop(1)
+    timers.cancel_all(1)
+    timers.cancel_all(1)
     assert len(timers) == 1
     assert drain(timers, 100) == ["b"]
 
@@ -84,7 +84,7 @@ class Clumsy(StateMachine):
         raise self.error("of the hook")
 
 
-def test_what_a_hook_raises_is_passed_over() -> None:
+def test_exception_in_a_session_hook_is_ignored() -> None:
     machine = Clumsy()
     replica = Replica(lambda: machine)
     (registered,) = replica.apply(register("one"))
@@ -92,12 +92,12 @@ def test_what_a_hook_raises_is_passed_over() -> None:
 
     outcomes = replica.apply(internal(ItemKind.EXPIRE, 1, ack=1 << 60))
 
-    assert outcomes == [Ended(1, End.EXPIRED)]
+    assert outcomes == [SessionTerminated(1, SessionEndReason.EXPIRED)]
     assert machine.called == ["register", "expire", "close"]
     assert replica.apply(internal(ItemKind.TICK)) == []
 
 
-def test_a_hook_that_says_the_process_is_unwell_halts_it() -> None:
+def test_memory_error_in_a_session_hook_halts_the_member() -> None:
     machine = Clumsy()
     machine.error = MemoryError
     with pytest.raises(MemoryError):

@@ -10,9 +10,9 @@ import pytest
 
 from copycat.errors import ConfigurationError, InvariantError, Outcome
 from copycat.io.msgpack import READABLE_DEPTH_MAX
-from copycat.raft.machine.executor import Raised, Registered, Results
+from copycat.raft.machine.executor import LevelsRaised, Registered, Results
 from copycat.raft.machine.sessions import EVENTS_COUNT_MAX
-from copycat.raft.machine.snapshot import Kind, capture, restore
+from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, restore
 from copycat.raft.protocol import levels
 from copycat.raft.protocol.entries import CLIENT_LEVEL, NAME_BYTES_MAX, REGISTER, ItemKind, pack_types
 from copycat.raft.protocol.levels import Level
@@ -27,23 +27,23 @@ from tests.raft.server.cluster import Notebook
 @pytest.fixture(autouse=True)
 def sixth_level(monkeypatch: pytest.MonkeyPatch) -> None:
     """This release knows six levels."""
-    monkeypatch.setattr(levels, "NEWEST", 6)
+    monkeypatch.setattr(levels, "NEWEST_LEVEL", 6)
 
 
-def level(number: int, name: str = levels.OWN) -> tuple[int, bytes]:
+def level(number: int, name: str = levels.CORE_LEVEL_NAME) -> tuple[int, bytes]:
     return internal(ItemKind.LEVEL, blob=pack_types([(name, number)]))
 
 
-def test_a_level_is_raised_once_and_what_is_no_higher_is_void() -> None:
+def test_feature_level_only_increases() -> None:
     replica = Replica(Notebook)
 
     outcomes = replica.apply(level(2), level(2), level(3), level(1))
 
-    assert outcomes == [Raised({levels.OWN: 2}), Raised({levels.OWN: 3})]
-    assert replica.context.levels == {levels.OWN: 3}
+    assert outcomes == [LevelsRaised({levels.CORE_LEVEL_NAME: 2}), LevelsRaised({levels.CORE_LEVEL_NAME: 3})]
+    assert replica.context.levels == {levels.CORE_LEVEL_NAME: 3}
 
 
-def test_a_member_that_knows_less_halts_before_anything_changes() -> None:
+def test_member_halts_on_an_unsupported_feature_level() -> None:
     replica = Replica(Notebook)
 
     with pytest.raises(InvariantError, match=r"from index 2 on: .* level 7 of 'copycat', and this member"):
@@ -62,34 +62,40 @@ def test_a_member_that_knows_less_halts_before_anything_changes() -> None:
         ({}, [], False),  # one that does not say its types may have a bank
     ],
 )
-def test_the_level_of_a_type_counts_for_whoever_may_have_it(
+def test_resource_type_level_is_required_only_of_members_with_that_type(
     levels_known: dict[str, int], types: list[tuple[str, int]], is_fit: bool
 ) -> None:
-    why = levels.why_unfit("c", {"acme.bank": 2}, levels_known, types)
+    why = levels.unsupported_level_reason("c", {"acme.bank": 2}, levels_known, types)
 
     assert why == "" if is_fit else "and c knows 1: start it with the version of that state machine" in why
 
 
-def test_a_snapshot_tells_of_levels_only_where_there_are_some() -> None:
+def test_snapshot_records_feature_levels_only_after_a_raise() -> None:
     replica = Replica(Notebook)
     replica.apply(register("one"))
-    assert [record[:2] for record in capture(replica.executor)][:2] == [[Kind.HEAD, 1], [Kind.SESSION, 1]]
+    assert [record[:2] for record in capture(replica.executor)][:2] == [
+        [SnapshotRecordKind.HEAD, 1],
+        [SnapshotRecordKind.SESSION, 1],
+    ]
 
     replica.apply(level(2))
     records = list(capture(replica.executor))
-    assert [records[0][:2], records[1]] == [[Kind.HEAD, 2], [Kind.LEVELS, [(levels.OWN, 2)]]]
+    assert [records[0][:2], records[1]] == [
+        [SnapshotRecordKind.HEAD, 2],
+        [SnapshotRecordKind.LEVELS, [(levels.CORE_LEVEL_NAME, 2)]],
+    ]
 
     restored = Replica(Notebook)
     restore(restored.executor, records)
-    assert restored.context.levels == {levels.OWN: 2}
+    assert restored.context.levels == {levels.CORE_LEVEL_NAME: 2}
     assert list(capture(restored.executor)) == records
 
 
-def test_a_snapshot_of_a_higher_level_is_not_restored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_with_an_unsupported_feature_level_is_not_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica(Notebook)
     replica.apply(level(3))
     records = list(capture(replica.executor))
-    monkeypatch.setattr(levels, "NEWEST", 2)
+    monkeypatch.setattr(levels, "NEWEST_LEVEL", 2)
 
     with pytest.raises(InvariantError, match="level 3 of 'copycat', and this member knows 2: start it"):
         restore(Replica(Notebook).executor, records)
@@ -98,14 +104,14 @@ def test_a_snapshot_of_a_higher_level_is_not_restored(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize("name", ["", "billing", "größe", "n" * NAME_BYTES_MAX])
 @pytest.mark.parametrize("has_missed", [False, True])
 def test_a_session_keeps_its_name_in_snapshots(name: str, has_missed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(levels, "NEWEST", Level.SESSION_NAMES)
+    monkeypatch.setattr(levels, "NEWEST_LEVEL", Level.SESSION_NAMES)
     replica = Replica(Notebook)
     replica.apply(level(Level.SESSION_NAMES))
     said = CLIENT_LEVEL.pack(Level.SESSION_NAMES) + name.encode()
     (outcome,) = replica.apply(internal(ItemKind.REGISTER, blob=REGISTER.pack(b"n" * 16, b"s" * 16, 5000) + said))
     assert isinstance(outcome, Registered)
     if has_missed:
-        outcome.session.begin_events().miss(replica.executor.applied_index, b"gap")
+        outcome.session.create_event_queue().record_dropped(replica.executor.applied_index, b"gap")
     records = list(capture(replica.executor))
     restored = Replica(Notebook)
     restore(restored.executor, records)
@@ -115,28 +121,28 @@ def test_a_session_keeps_its_name_in_snapshots(name: str, has_missed: bool, monk
     assert list(capture(restored.executor)) == records
 
 
-@pytest.mark.parametrize("in_force", [Level.LEFT_HEAR_NOTHING, Level.SESSIONS_LEARN])
-def test_a_session_that_registers_again_after_an_upgrade_knows_what_its_client_does(
+@pytest.mark.parametrize("in_force", [Level.NO_EVENTS_AFTER_EVICTION, Level.SESSION_LEVEL_UPGRADES])
+def test_session_adopts_its_clients_feature_level_on_registering_again(
     in_force: Level, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also its queue of events, which may hold some: it is the same as that of a member that begins with a snapshot."""
-    monkeypatch.setattr(levels, "NEWEST", Level.SESSIONS_LEARN)
+    monkeypatch.setattr(levels, "NEWEST_LEVEL", Level.SESSION_LEVEL_UPGRADES)
     replica = Replica(Notebook)
     (outcome,) = replica.apply(register("one"))
     assert isinstance(outcome, Registered)
     session = outcome.session
-    events = session.begin_events()
+    events = session.create_event_queue()
     for index in range(1, 4):
         for _ in range(EVENTS_COUNT_MAX // 4):
             events.add(index, b"event")
-    known = CLIENT_LEVEL.pack(Level.SESSIONS_LEARN)
+    known = CLIENT_LEVEL.pack(Level.SESSION_LEVEL_UPGRADES)
     again = internal(ItemKind.REGISTER, blob=REGISTER.pack(session.nonce, session.secret, 5000) + known)
 
     replica.apply(level(in_force), again)
 
-    has_learnt = in_force >= Level.SESSIONS_LEARN
-    assert session.level == (Level.SESSIONS_LEARN if has_learnt else Level.FIRST)
-    assert (events.in_parts, events.has_gaps) == (has_learnt, has_learnt)
+    has_learnt = in_force >= Level.SESSION_LEVEL_UPGRADES
+    assert session.level == (Level.SESSION_LEVEL_UPGRADES if has_learnt else Level.FIRST)
+    assert (events.supports_split_batches, events.supports_gaps) == (has_learnt, has_learnt)
     restored = Replica(Notebook)
     restore(restored.executor, list(capture(replica.executor)))
     (copy,) = restored.executor.sessions
@@ -178,11 +184,11 @@ CASES = (
 
 
 @pytest.mark.parametrize("is_raised", [False, True])
-def test_kept_results_tell_refusals_from_what_was_raised_once_every_member_can(is_raised: bool) -> None:
+def test_cached_results_distinguish_refusals_from_exceptions_at_the_required_level(is_raised: bool) -> None:
     replica = Replica(Till)
     session = replica.session()
     if is_raised:
-        replica.apply(level(Level.REFUSALS_MARKED))
+        replica.apply(level(Level.FAILURE_OUTCOMES))
 
     (outcome,) = replica.apply(commands(session.id, 1, *(operation for operation, _, _ in CASES)))
 
@@ -191,7 +197,7 @@ def test_kept_results_tell_refusals_from_what_was_raised_once_every_member_can(i
     assert [each.kind for each in found] == [kind for _, kind, _ in CASES]
     assert [each.outcome for each in found] == [told if is_raised else Outcome.UNKNOWN for _, _, told in CASES]
     assert outcome.data == encode_results(found, is_raised)
-    assert (replica.machine.taken, session.runs[-1][-1]) == (2, outcome.data)  # type: ignore[attr-defined]  # a Till
+    assert (replica.machine.taken, session.stored_results[-1][-1]) == (2, outcome.data)  # type: ignore[attr-defined]  # a Till
 
 
 class Journal(StateMachine, name="test.journal"):
@@ -208,7 +214,7 @@ class Journal(StateMachine, name="test.journal"):
         return self.lines
 
 
-def test_a_result_is_what_it_was_when_it_was_returned_once_every_member_says_so() -> None:
+def test_results_are_encoded_before_later_mutation_at_the_required_level() -> None:
     for number, first in ((1, ["one", "two"]), (Level.RESULTS_AS_RETURNED, ["one"])):
         replica = Replica(Journal)
         replica.apply(level(number))
@@ -236,7 +242,7 @@ class Crowd(StateMachine, name="test.crowd"):
 
 
 @pytest.mark.parametrize("client", [None, Level.RESULTS_AS_RETURNED, Level.EVENTS_IN_PARTS])
-def test_much_at_one_index_ends_the_sessions_of_clients_that_do_not_take_it_in_parts(client: int | None) -> None:
+def test_event_burst_ends_only_sessions_that_cannot_receive_split_batches(client: int | None) -> None:
     replica = Replica(Crowd)
     replica.apply(level(Level.EVENTS_IN_PARTS))
     said = b"" if client is None else CLIENT_LEVEL.pack(client)
@@ -259,9 +265,7 @@ def test_much_at_one_index_ends_the_sessions_of_clients_that_do_not_take_it_in_p
 
 @pytest.mark.parametrize("others", [[], [[7]]], ids=["alone", "with others"])
 @pytest.mark.parametrize("operation_id", [1, 2, 3])
-def test_what_not_every_python_could_read_is_refused_and_halts_nobody(
-    operation_id: int, others: list[list[Any]]
-) -> None:
+def test_too_deeply_nested_values_fail_without_halting_the_member(operation_id: int, others: list[list[Any]]) -> None:
     replica = Replica(Tree)
     replica.apply(level(Level.DEPTH_LIMITED))
     session = replica.session()

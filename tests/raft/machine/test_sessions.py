@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from copycat.errors import InvariantError
 from copycat.raft.machine import sessions as event_queues
-from copycat.raft.machine.executor import Ended, Registered
+from copycat.raft.machine.executor import Registered, SessionTerminated
 from copycat.raft.machine.sessions import EventQueue, Results, ServerSession, Sessions
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol import levels
-from copycat.raft.protocol.entries import CLIENT_LEVEL, KEEP_ALIVE, REGISTER, End, ItemKind, pack_types
+from copycat.raft.protocol.entries import CLIENT_LEVEL, KEEP_ALIVE, REGISTER, ItemKind, SessionEndReason, pack_types
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.state_machine import GAP, Commit, Executor, StateMachine
 from copycat.raft.protocol.wire import decode_events, encode_events
@@ -28,7 +28,7 @@ events = st.tuples(st.just("publish"), st.just(0))
 
 
 @given(st.lists(batches | acks | events, max_size=30))
-def test_results_are_kept_until_all_of_their_batch_is_acknowledged(steps: list[tuple[str, int]]) -> None:
+def test_results_are_cached_until_their_whole_batch_is_acknowledged(steps: list[tuple[str, int]]) -> None:
     session = ServerSession(1, b"nonce", b"secret", 5000)
     sequence = ack = index = event_index = 0
     kept: list[Results] = []
@@ -36,7 +36,7 @@ def test_results_are_kept_until_all_of_their_batch_is_acknowledged(steps: list[t
         index += number
         if step == "execute":
             run = Results(1, sequence + 1, number, index, event_index, b"%d" % index)
-            assert session.executed(sequence + 1, number, index, run.data) == run
+            assert session.store_results(sequence + 1, number, index, run.data) == run
             kept.append(run)
             sequence += number
             assert session.activity_index == index
@@ -45,19 +45,19 @@ def test_results_are_kept_until_all_of_their_batch_is_acknowledged(steps: list[t
             ack = max(ack, min(number, sequence))
             kept = [run for run in kept if run.first + run.count - 1 > ack]
         else:
-            (session.events or session.begin_events()).add(index, b"event")
+            (session.events or session.create_event_queue()).add(index, b"event")
             event_index = index
         assert (session.sequence, session.ack, session.event_index) == (sequence, ack, event_index)
-        assert [*session.runs] == kept
-        assert [session.runs_of(run.first, run.count) for run in kept] == [[run] for run in kept]
+        assert [*session.stored_results] == kept
+        assert [session.stored_results_for(run.first, run.count) for run in kept] == [[run] for run in kept]
 
 
 @pytest.mark.parametrize("first", [1, 3])
-def test_a_batch_out_of_its_turn_breaks_an_invariant(first: int) -> None:
+def test_out_of_order_batch_raises_invariant_error(first: int) -> None:
     session = ServerSession(1, b"nonce", b"secret", 5000)
-    session.executed(1, 1, 5, b"")
+    session.store_results(1, 1, 5, b"")
     with pytest.raises(InvariantError, match="sequences are executed in order"):
-        session.executed(first, 1, 6, b"")
+        session.store_results(first, 1, 6, b"")
     assert session.sequence == 1
 
 
@@ -88,10 +88,10 @@ def queue(*indices: int) -> EventQueue:
 
 def seen(events: EventQueue, after: int = 0, size_max: int = ALL) -> list[tuple[int, int, list[bytes]]]:
     """(index, the one before, events) of each batch."""
-    return [(batch.index, batch.previous, batch.events) for batch in events.after(after, size_max)]
+    return [(batch.index, batch.previous, batch.events) for batch in events.batches_after(after, size_max)]
 
 
-def test_the_events_of_an_index_are_one_batch_that_names_the_one_before() -> None:
+def test_events_are_batched_by_index_and_linked_to_the_previous_batch() -> None:
     assert seen(queue(3, 3, 7)) == [(3, 0, [b"3", b"3"]), (7, 3, [b"7"])]
     assert seen(queue(3, 3, 7), after=3) == [(7, 3, [b"7"])]
     assert seen(queue(3, 3, 7), after=5) == [(7, 3, [b"7"])]
@@ -99,7 +99,7 @@ def test_the_events_of_an_index_are_one_batch_that_names_the_one_before() -> Non
     assert seen(EventQueue()) == []
 
 
-def test_acknowledged_events_are_forgotten_and_the_rest_remembers_what_was_before() -> None:
+def test_acknowledged_events_are_dropped_and_the_link_to_them_is_kept() -> None:
     events = queue(3, 5, 5, 9)
     events.acknowledge(5)
 
@@ -107,7 +107,7 @@ def test_acknowledged_events_are_forgotten_and_the_rest_remembers_what_was_befor
     assert (events.count, events.size, events.ack, events.index) == (1, 1, 5, 9)
 
 
-def test_acknowledged_events_take_no_memory_while_others_wait() -> None:
+def test_acknowledged_events_are_freed_while_other_events_are_pending() -> None:
     events, event = EventQueue(), bytes(100)
     references = sys.getrefcount(event)
     for index in range(1, 100):
@@ -117,7 +117,7 @@ def test_acknowledged_events_take_no_memory_while_others_wait() -> None:
     assert sys.getrefcount(event) == references + 1
 
 
-def test_acknowledging_again_or_less_forgets_nothing_more() -> None:
+def test_repeated_or_lower_event_acknowledgement_has_no_effect() -> None:
     events = queue(3, 5, 9)
     for ack in (5, 5, 3, 0):
         events.acknowledge(ack)
@@ -126,7 +126,7 @@ def test_acknowledging_again_or_less_forgets_nothing_more() -> None:
     assert events.ack == 5
 
 
-def test_what_was_never_published_cannot_be_acknowledged() -> None:
+def test_event_acknowledgement_is_capped_at_the_last_published_index() -> None:
     events = queue(3)
     events.acknowledge(1 << 60)
     assert events.ack == 3
@@ -135,7 +135,7 @@ def test_what_was_never_published_cannot_be_acknowledged() -> None:
     assert seen(events) == [(4, 3, [b"4"])]
 
 
-def test_a_queue_goes_on_after_everything_was_acknowledged() -> None:
+def test_event_queue_accepts_new_events_after_being_fully_acknowledged() -> None:
     events = queue(3)
     events.acknowledge(3)
     events.add(8, b"8")
@@ -143,7 +143,7 @@ def test_a_queue_goes_on_after_everything_was_acknowledged() -> None:
     assert seen(events, after=events.ack) == [(8, 3, [b"8"])]
 
 
-def test_a_frame_holds_about_so_much_and_one_batch_at_least() -> None:
+def test_event_read_respects_the_size_limit_but_returns_at_least_one_batch() -> None:
     events = queue(10, 11, 12)
 
     assert [len(seen(events, size_max=size)) for size in (0, 1, 2, 3, 4, 5, 6)] == [1, 1, 1, 1, 2, 2, 3]
@@ -152,7 +152,9 @@ def test_a_frame_holds_about_so_much_and_one_batch_at_least() -> None:
 @pytest.mark.parametrize(
     ("limit", "value", "fit"), [("EVENTS_COUNT_MAX", 3, 3), ("EVENTS_BYTES_MAX", 3, 3), ("BATCH_BYTES_MAX", 1, 9)]
 )
-def test_a_queue_overflows_beyond_its_limits(monkeypatch: pytest.MonkeyPatch, limit: str, value: int, fit: int) -> None:
+def test_event_queue_overflows_beyond_its_count_or_byte_limit(
+    monkeypatch: pytest.MonkeyPatch, limit: str, value: int, fit: int
+) -> None:
     monkeypatch.setattr(event_queues, limit, value)
     events = queue()
     overflows = [events.overflows]
@@ -165,14 +167,14 @@ def test_a_queue_overflows_beyond_its_limits(monkeypatch: pytest.MonkeyPatch, li
     assert (events.overflows, seen(events)) == (False, [])
 
 
-def test_what_one_index_publishes_does_not_overflow_a_queue_that_leaves_in_parts(
+def test_one_large_event_batch_does_not_overflow_a_queue_that_supports_splitting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 16)
     monkeypatch.setattr(event_queues, "EVENTS_BYTES_MAX", 160)
     for size in (1, 100):  # too many, and too large
         events = EventQueue(Level.EVENTS_IN_PARTS)
-        for index in range(1, event_queues.SHARES + 1):
+        for index in range(1, event_queues.GUARANTEED_BATCH_COUNT + 1):
             for _ in range(50):
                 events.add(index, bytes(size))
                 assert not events.overflows
@@ -183,7 +185,7 @@ def test_what_one_index_publishes_does_not_overflow_a_queue_that_leaves_in_parts
         assert not events.overflows
 
 
-def test_small_batches_fill_a_queue_that_leaves_in_parts_as_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_event_batches_overflow_the_queue_even_with_splitting_enabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 16)
     events = EventQueue(Level.EVENTS_IN_PARTS)
     overflows = []
@@ -194,7 +196,9 @@ def test_small_batches_fill_a_queue_that_leaves_in_parts_as_any_other(monkeypatc
     assert overflows == [False] * 16 + [True]
 
 
-def test_an_event_that_no_frame_holds_overflows_a_queue_that_leaves_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_larger_than_a_frame_overflows_the_queue_even_with_splitting_enabled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(event_queues, "BATCH_BYTES_MAX", 10)
     events = EventQueue(Level.EVENTS_IN_PARTS)
     overflows = []
@@ -215,12 +219,12 @@ def test_an_event_that_no_frame_holds_overflows_a_queue_that_leaves_in_parts(mon
     ),
     st.booleans(),
 )
-def test_a_queue_is_the_list_it_seems_to_be(steps: list[tuple[str, int]], in_parts: bool) -> None:
+def test_event_queue_matches_a_list_model(steps: list[tuple[str, int]], in_parts: bool) -> None:
     level = Level.EVENTS_IN_PARTS if in_parts else Level.FIRST
     model: list[tuple[int, bytes]] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(event_queues, "EVENTS_COUNT_MAX", 2 * event_queues.SHARES)
-        patch.setattr(event_queues, "EVENTS_BYTES_MAX", 3 * event_queues.SHARES)
+        patch.setattr(event_queues, "EVENTS_COUNT_MAX", 2 * event_queues.GUARANTEED_BATCH_COUNT)
+        patch.setattr(event_queues, "EVENTS_BYTES_MAX", 3 * event_queues.GUARANTEED_BATCH_COUNT)
         events, index, ack = EventQueue(level), 0, 0
         for number, (verb, argument) in enumerate(steps):
             if verb == "add":
@@ -234,7 +238,7 @@ def test_a_queue_is_the_list_it_seems_to_be(steps: list[tuple[str, int]], in_par
                 ack = max(ack, min(argument, index))
                 model = [(at, each) for at, each in model if at > ack]
                 events.acknowledge(argument)
-            found = events.after(0, ALL)
+            found = events.batches_after(0, ALL)
             assert [(batch.index, event) for batch in found for event in batch.events] == model
             counts = [len(batch.events) for batch in found]
             sizes = [sum(map(len, batch.events)) for batch in found]
@@ -242,14 +246,14 @@ def test_a_queue_is_the_list_it_seems_to_be(steps: list[tuple[str, int]], in_par
                 counts, sizes = [min(2, count) for count in counts], [min(3, size) for size in sizes]
             assert (events.count, events.size) == (sum(counts), sum(sizes))
             again = EventQueue(level)
-            for batch in events.waiting():
-                again.put_back(batch.index, batch.previous, batch.events)
+            for batch in events.unacknowledged_batches():
+                again.restore_batch(batch.index, batch.previous, batch.events)
             assert (again.count, again.size) == (events.count, events.size)
             assert events.ack == ack
             assert all(after.previous == before.index for before, after in pairwise(found))
             assert not found or found[0].previous <= ack or found[0].previous == 0
             for after in range(index + 2):
-                behind = [batch.index for batch in events.after(after, ALL)]
+                behind = [batch.index for batch in events.batches_after(after, ALL)]
                 assert behind == [batch.index for batch in found if batch.index > after]
 
 
@@ -278,9 +282,9 @@ class Crier(StateMachine, name="test.crier"):
 class Log:
     """What the first session's client is told of: `tell` and `keep_alive` are entries, `read` looks at its queue."""
 
-    def __init__(self, client: int = Level.GAPS_TOLD, in_force: int = Level.GAPS_TOLD) -> None:
+    def __init__(self, client: int = Level.GAP_EVENTS, in_force: int = Level.GAP_EVENTS) -> None:
         self.replica = Replica(Crier)
-        self.replica.apply(internal(ItemKind.LEVEL, blob=pack_types([(levels.OWN, in_force)])))
+        self.replica.apply(internal(ItemKind.LEVEL, blob=pack_types([(levels.CORE_LEVEL_NAME, in_force)])))
         self.listener, self.crier = self._register(b"l", min(client, in_force)), self._register(b"c", in_force)
         self._sequence = 0
         self.index = 0  # up to which the client has read
@@ -306,7 +310,7 @@ class Log:
         """What the client hears now."""
         session = self.replica.executor.sessions.get(self.listener.id)
         assert session is not None
-        batches = [] if session.events is None else session.events.after(self.index, size_max)
+        batches = [] if session.events is None else session.events.batches_after(self.index, size_max)
         known = len(self.heard)
         for self.index, *events in decode_events(encode_events(1, 0, batches)):
             for _, instance, event, *words in events:
@@ -326,7 +330,7 @@ def few(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", COUNT_MAX)
 
 
-def test_what_finds_no_room_is_missed_and_that_is_told_once_when_half_is_free() -> None:
+def test_full_queue_drops_events_and_reports_one_gap_when_half_empty() -> None:
     log = Log()
     for word in range(30):
         log.tell(word)
@@ -344,7 +348,7 @@ def test_what_finds_no_room_is_missed_and_that_is_told_once_when_half_is_free() 
     assert log.read() == []
 
 
-def test_who_is_told_of_a_gap_has_seen_all_that_was_missed() -> None:
+def test_gap_notice_has_a_later_index_than_all_dropped_events() -> None:
     """So what it reads then is no older; and answers wait for the word of the gap, as for any event before them."""
     log = Log()
     for word in range(20):
@@ -360,7 +364,7 @@ def test_who_is_told_of_a_gap_has_seen_all_that_was_missed() -> None:
     assert log.listener.event_index == log.index
 
 
-def test_what_must_be_told_finds_room_behind_the_word_of_the_gap() -> None:
+def test_mandatory_event_is_queued_after_the_gap_notice_in_a_full_queue() -> None:
     log = Log()
     for word in range(20):
         log.tell(word)
@@ -372,37 +376,37 @@ def test_what_must_be_told_finds_room_behind_the_word_of_the_gap() -> None:
     assert log.read() == [(0, GAP)]
 
 
-def test_too_much_that_must_be_told_ends_the_session() -> None:
+def test_too_many_mandatory_events_end_the_session() -> None:
     log = Log()
     for word in range(COUNT_MAX * 2):
         assert [type(each) for each in log.tell(word, may_miss=False)] == [Results]
 
-    assert Ended(log.listener.id, End.OVERFLOWED) in log.tell("one more", may_miss=False)
+    assert SessionTerminated(log.listener.id, SessionEndReason.OVERFLOWED) in log.tell("one more", may_miss=False)
 
 
-def test_an_event_that_no_frame_holds_is_missed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_larger_than_a_frame_is_replaced_by_a_gap_notice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_queues, "BATCH_BYTES_MAX", 100)
     log = Log()
     log.tell("a", "b" * 100, "c")
 
     assert log.read() == [(0, "a"), (0, GAP), (0, "c")]
-    assert Ended(log.listener.id, End.OVERFLOWED) in log.tell("d" * 100, may_miss=False)
+    assert SessionTerminated(log.listener.id, SessionEndReason.OVERFLOWED) in log.tell("d" * 100, may_miss=False)
 
 
 @pytest.mark.parametrize(
-    ("client", "in_force"), [(Level.EVENTS_IN_PARTS, Level.GAPS_TOLD), (Level.GAPS_TOLD, Level.EVENTS_IN_PARTS)]
+    ("client", "in_force"), [(Level.EVENTS_IN_PARTS, Level.GAP_EVENTS), (Level.GAP_EVENTS, Level.EVENTS_IN_PARTS)]
 )
-def test_a_session_of_an_earlier_level_ends_instead(client: int, in_force: int) -> None:
+def test_event_overflow_ends_a_session_of_an_older_feature_level(client: int, in_force: int) -> None:
     log = Log(client, in_force)
     for word in range(COUNT_MAX):
         log.tell(word)
 
-    assert Ended(log.listener.id, End.OVERFLOWED) in log.tell("one more")
+    assert SessionTerminated(log.listener.id, SessionEndReason.OVERFLOWED) in log.tell("one more")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_happens_each_handle_hears_all_in_order_but_for_gaps_that_are_told(seed: int) -> None:
+def test_each_handle_receives_all_events_in_order_except_for_reported_gaps(seed: int) -> None:
     random = Random(seed)
     log, word = Log(), 0
     told: dict[int, deque[tuple[int, int, bool]]] = {0: deque(), 1: deque()}  # index, word, whether it may be missed

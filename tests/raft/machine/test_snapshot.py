@@ -7,7 +7,7 @@ import pytest
 
 from copycat.errors import InvariantError, SnapshotError
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.snapshot import Kind, capture, restore
+from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, restore
 from copycat.raft.protocol.entries import BlockKind, ItemKind
 from copycat.raft.protocol.state_machine import Commit, Executor, StateMachine
 from copycat.raft.protocol.wire import encode_operations
@@ -85,7 +85,7 @@ class Driven:
 # -- records -----------------------------------------------------------------------------------------------------------
 
 
-def test_the_records_of_a_replica_are_these() -> None:
+def test_snapshot_records_have_the_expected_format() -> None:
     driven = Driven()
     driven.command(TELL, "hello")
     driven.command(REPEAT, 500)
@@ -93,15 +93,17 @@ def test_the_records_of_a_replica_are_these() -> None:
     encode = Serializer().encode_state
 
     head, session, first, second, events, timer, machine, *parts, end = driven.records()
-    assert head == [Kind.HEAD, 1, 3, 1_000, 0, 1, 1, 1, 1]
-    assert session == [Kind.SESSION, 1, nonce, bytes(16), 5_000, 2, 0, 3, 2, 0, 2, 1]
-    assert first == [Kind.RUN, 1, 1, 2, 2, b"\x91\xc0"]
-    assert second == [Kind.RUN, 2, 1, 3, 2, b"\x91\xc0"]
-    assert events == [Kind.EVENTS, 2, 0, [encode([0, 0, 1, "hello"])]]
-    assert timer == [Kind.TIMER, 1, 0, "fire", 1_500, 500, encode([WHAT_IS_REPEATED])]
-    assert machine == [Kind.MACHINE, 0, "test.diary", 3]
-    assert parts == [[Kind.PART, encode([name, encode(value)])] for name, value in (("fired", []), ("repeating", 1))]
-    assert end == [Kind.END]
+    assert head == [SnapshotRecordKind.HEAD, 1, 3, 1_000, 0, 1, 1, 1, 1]
+    assert session == [SnapshotRecordKind.SESSION, 1, nonce, bytes(16), 5_000, 2, 0, 3, 2, 0, 2, 1]
+    assert first == [SnapshotRecordKind.RUN, 1, 1, 2, 2, b"\x91\xc0"]
+    assert second == [SnapshotRecordKind.RUN, 2, 1, 3, 2, b"\x91\xc0"]
+    assert events == [SnapshotRecordKind.EVENTS, 2, 0, [encode([0, 0, 1, "hello"])]]
+    assert timer == [SnapshotRecordKind.TIMER, 1, 0, "fire", 1_500, 500, encode([WHAT_IS_REPEATED])]
+    assert machine == [SnapshotRecordKind.MACHINE, 0, "test.diary", 3]
+    assert parts == [
+        [SnapshotRecordKind.PART, encode([name, encode(value)])] for name, value in (("fired", []), ("repeating", 1))
+    ]
+    assert end == [SnapshotRecordKind.END]
 
 
 def test_a_restored_replica_fires_the_same_timers_at_the_same_times() -> None:
@@ -131,7 +133,7 @@ def test_a_snapshot_holds_timers_as_they_were_when_it_was_taken() -> None:
     assert list(later) == expected
 
 
-def test_a_timer_that_cannot_be_encoded_names_its_machine() -> None:
+def test_error_for_an_unencodable_timer_names_its_machine() -> None:
     class Surrogate(Diary, name="test.surrogate"):
         def once(self, commit: Commit, delay: int) -> None:
             self.executor.schedule(delay, self.fire, "\ud800")
@@ -154,7 +156,7 @@ def test_a_restored_machine_finds_its_timer_by_its_id() -> None:
     assert len(fresh.context.timers) == 0
 
 
-def test_events_that_were_acknowledged_are_not_in_a_snapshot_and_the_others_count() -> None:
+def test_snapshot_contains_only_unacknowledged_events() -> None:
     driven = Driven()
     for text in ("a", "b", "c"):
         driven.command(TELL, text)
@@ -165,11 +167,11 @@ def test_events_that_were_acknowledged_are_not_in_a_snapshot_and_the_others_coun
 
     assert fresh is not None
     assert fresh.events is not None
-    assert [batch.index for batch in fresh.events.after(0, 1 << 20)] == [4]
+    assert [batch.index for batch in fresh.events.batches_after(0, 1 << 20)] == [4]
     assert fresh.events.count == 1
 
 
-def test_the_time_of_a_restored_replica_does_not_fall() -> None:
+def test_log_time_does_not_decrease_after_a_restore() -> None:
     driven = Driven()
     driven.log.advance(3)
     fresh = driven.restored()
@@ -178,13 +180,13 @@ def test_the_time_of_a_restored_replica_does_not_fall() -> None:
     assert fresh.context.time == driven.replica.context.time == 4_000
 
 
-def test_a_snapshot_is_restored_into_a_new_executor_only() -> None:
+def test_restore_requires_a_new_executor() -> None:
     driven = Driven()
     with pytest.raises(InvariantError, match="into a new executor"):
         restore(driven.replica.executor, driven.records())
 
 
-def test_a_snapshot_is_taken_between_two_blocks_only() -> None:
+def test_snapshot_cannot_be_taken_while_a_block_is_being_applied() -> None:
     driven = Driven()
     driven.replica.context.applying = True
     with pytest.raises(InvariantError, match="between two blocks"):
@@ -209,14 +211,14 @@ def changed(change: Callable[[list[list[Any]]], object]) -> list[list[Any]]:
 
 
 @pytest.mark.parametrize("at", range(9))
-def test_a_record_of_a_kind_nobody_knows_is_never_skipped(at: int) -> None:
+def test_unknown_record_type_raises_invariant_error(at: int) -> None:
     records = changed(lambda records: records.insert(at, [99, "new"]))
     with pytest.raises(InvariantError, match="a newer version wrote it"):
         restore(log_of(Diary).make().executor, records)
 
 
 @pytest.mark.parametrize("at", [0, 1, 2, 3, 4, 5, 6, 9])  # between them are parts, which are the machine's business
-def test_no_record_can_be_missing_unseen(at: int) -> None:
+def test_missing_record_raises_invariant_error(at: int) -> None:
     records = changed(lambda records: records.pop(at))
     with pytest.raises(InvariantError):
         restore(log_of(Diary).make().executor, records)
@@ -225,14 +227,14 @@ def test_no_record_can_be_missing_unseen(at: int) -> None:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda records: records.append([Kind.END]), "continues after its end"),
+        (lambda records: records.append([SnapshotRecordKind.END]), "continues after its end"),
         (lambda records: records.clear(), "ends before its end"),
         (lambda records: records[0].append(1), "of kind .* and 10 fields where HEAD of 9 is due"),
         (lambda records: records[0].__setitem__(1, 99), "has format 99"),
         (lambda records: records[6].__setitem__(1, 5), "a resource 5 that is not in its catalog"),
     ],
 )
-def test_records_that_are_wrong_halt_the_member(change: Callable[[Any], object], message: str) -> None:
+def test_invalid_records_raise_invariant_error(change: Callable[[Any], object], message: str) -> None:
     with pytest.raises(InvariantError, match=message):
         restore(log_of(Diary).make().executor, changed(change))
 
@@ -257,7 +259,7 @@ class Own(StateMachine, name="test.own"):
         type(self).taken(parts)
 
 
-def test_a_list_is_encoded_at_once_and_an_iterator_when_it_is_asked() -> None:
+def test_list_parts_are_encoded_eagerly_and_iterator_parts_lazily() -> None:
     state = [1]
 
     class Listed(Own):
@@ -269,10 +271,13 @@ def test_a_list_is_encoded_at_once_and_an_iterator_when_it_is_asked() -> None:
     views = [capture(log_of(make).make().executor) for make in (Listed, Iterated)]
     state.append(2)
     encode = Serializer().encode_state
-    assert [list(view)[2] for view in views] == [[Kind.PART, encode([1])], [Kind.PART, encode([1, 2])]]
+    assert [list(view)[2] for view in views] == [
+        [SnapshotRecordKind.PART, encode([1])],
+        [SnapshotRecordKind.PART, encode([1, 2])],
+    ]
 
 
-def test_parts_come_back_as_what_they_were() -> None:
+def test_snapshot_parts_round_trip() -> None:
     parts = [("a", 1), {b"k": {1, 2}}, 1 << 80, None, "x" * (2 << 20)]
     seen: list[Any] = []
 
@@ -285,7 +290,7 @@ def test_parts_come_back_as_what_they_were() -> None:
     assert seen == parts
 
 
-def test_a_generator_would_look_too_late_and_is_refused() -> None:
+def test_generator_snapshot_method_is_rejected() -> None:
     class Late(Own):
         def snapshot(self) -> Iterator[Any]:
             yield 1
@@ -293,7 +298,7 @@ def test_a_generator_would_look_too_late_and_is_refused() -> None:
     assert "Late.snapshot is a generator, which looks at the state when it has changed" in refusal(Late)
 
 
-def test_what_a_machine_raises_names_it() -> None:
+def test_error_raised_during_a_snapshot_names_the_machine() -> None:
     def fail() -> Iterator[Any]:
         yield 1
         raise RuntimeError("no more")
@@ -305,7 +310,7 @@ def test_what_a_machine_raises_names_it() -> None:
     assert refusal(Failing) == message
 
 
-def test_a_part_that_cannot_be_encoded_names_the_machine() -> None:
+def test_error_for_an_unencodable_part_names_the_machine() -> None:
     class Strange(Own, name="test.strange"):
         parts = staticmethod(lambda: iter([[NotImplemented]]))
 
@@ -313,7 +318,7 @@ def test_a_part_that_cannot_be_encoded_names_the_machine() -> None:
     assert refusal(Strange).startswith(message)
 
 
-def test_a_snapshot_that_runs_out_of_memory_fails_like_any_other() -> None:
+def test_memory_error_during_a_snapshot_becomes_snapshot_error() -> None:
     def no_memory() -> list[Any]:
         raise MemoryError
 
@@ -324,7 +329,7 @@ def test_a_snapshot_that_runs_out_of_memory_fails_like_any_other() -> None:
         capture(log_of(Unwell).make().executor)
 
 
-def test_parts_that_a_machine_leaves_alone_are_an_error() -> None:
+def test_restore_that_leaves_parts_unread_raises_snapshot_error() -> None:
     class Lazy(Own):
         parts = staticmethod(lambda: [1, 2])
         taken = staticmethod(next)

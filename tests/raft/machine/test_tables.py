@@ -10,7 +10,7 @@ from copycat.errors import SnapshotError
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.host import MachineHost, ReplicaContext
 from copycat.raft.machine.sessions import NO_SESSION, ServerSession
-from copycat.raft.machine.snapshot import Kind, capture, restore
+from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, restore
 from copycat.raft.protocol.state_machine import Commit, Derived, Executor, Session, StateMachine
 from copycat.testing.state_dump import dump_replica, replica_differences
 from tests.raft.machine.replica import ReprCodec
@@ -63,7 +63,7 @@ def run(host: MachineHost, operation_id: int, *arguments: int) -> object:
     return host.execute(table, Commit(1, 0, NO_SESSION, 0), [host.target, 0, operation_id, *arguments])
 
 
-def test_machines_of_a_class_share_a_table_and_no_state(context: ReplicaContext) -> None:
+def test_machines_of_a_class_share_an_operation_table_but_not_state(context: ReplicaContext) -> None:
     one, other = host(context, 1, Stock()), host(context, 2, Stock())
 
     run(one, ADD, 3)
@@ -72,7 +72,7 @@ def test_machines_of_a_class_share_a_table_and_no_state(context: ReplicaContext)
     assert (run(one, SHOW), run(other, SHOW)) == (3, 0)
 
 
-def test_an_upgrade_gives_each_machine_the_table_of_its_version(context: ReplicaContext) -> None:
+def test_upgrade_switches_a_machine_to_the_operation_table_of_its_version(context: ReplicaContext) -> None:
     one, other = host(context, 1, Stock()), host(context, 2, Stock())
 
     context.levels = {"test.stock": 2}
@@ -84,13 +84,13 @@ def test_an_upgrade_gives_each_machine_the_table_of_its_version(context: Replica
     assert one.table is other.table
 
 
-def test_functions_of_one_machine_stay_with_it(context: ReplicaContext) -> None:
+def test_per_instance_handlers_are_not_shared_between_machines(context: ReplicaContext) -> None:
     one, other = host(context, 1, Named("a")), host(context, 2, Named("b"))
 
     assert (run(one, SHOW), run(other, SHOW)) == ("a", "b")
 
 
-def test_what_a_machine_registers_later_is_its_own(context: ReplicaContext) -> None:
+def test_handler_registered_later_affects_only_its_own_machine(context: ReplicaContext) -> None:
     one, other = host(context, 1, Stock()), host(context, 2, Stock())
 
     one.register_query(33, one.machine.show)
@@ -130,7 +130,7 @@ class Kept(StateMachine, name="test.kept"):
         self.also = executor
 
 
-def test_annotated_attributes_are_a_snapshot_and_come_back_by_their_annotations() -> None:
+def test_annotated_attributes_round_trip_through_a_snapshot() -> None:
     log = log_of(Kept)
     one, other = log.make(), log.make()
     machine = machine_of(one)
@@ -145,7 +145,7 @@ def test_annotated_attributes_are_a_snapshot_and_come_back_by_their_annotations(
     assert vars(machine_of(other)).keys() == vars(machine).keys()
 
 
-def test_an_attribute_is_encoded_at_once() -> None:
+def test_attributes_are_encoded_at_capture_time() -> None:
     replica = log_of(Kept).make()
     expected, later = list(capture(replica.executor)), capture(replica.executor)
     machine_of(replica).names.add("z")
@@ -205,7 +205,7 @@ class Odd(Kept):
         (Odd, "; it is namespace(text='xxx"),
     ],
 )
-def test_state_that_would_be_forgotten_is_an_error(make: Callable[[], StateMachine], message: str) -> None:
+def test_snapshot_fails_if_it_would_omit_machine_state(make: Callable[[], StateMachine], message: str) -> None:
     assert message in refusal(make)
     assert len(refusal(make)) < 700
 
@@ -217,16 +217,16 @@ def test_state_that_would_be_forgotten_is_an_error(make: Callable[[], StateMachi
         (["count", b"\xa1x"], "attribute 'count' of Kept: the value is not int"),
     ],
 )
-def test_an_attribute_that_does_not_fit_the_class_is_an_error(part: list[Any], message: str) -> None:
+def test_restore_rejects_an_attribute_that_does_not_match_the_class(part: list[Any], message: str) -> None:
     log = log_of(Kept)
     records = list(capture(log.make().executor))
-    records.insert(2, [Kind.PART, Serializer().encode_state(part)])
+    records.insert(2, [SnapshotRecordKind.PART, Serializer().encode_state(part)])
 
     with pytest.raises(SnapshotError, match=message):
         restore(log.make().executor, records)
 
 
-def test_an_override_may_add_to_what_is_annotated() -> None:
+def test_restore_override_can_extend_the_default_restore() -> None:
     class Indexed(Kept):
         by_name: ClassVar[dict[str, int]]
 

@@ -13,7 +13,7 @@ from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.inspection import Inspection, inspect_directory
 from copycat.io.storage.snapshots import BackupFile
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
-from copycat.raft.offline.repair import Salvage, survey, write_backup
+from copycat.raft.offline.repair import RepairPlan, plan_repair, write_backup
 from copycat.raft.offline.restore import read_backup
 from tests.raft.offline.test_restore import machines
 from tests.raft.server.cluster import Cluster, Notebook, add, put
@@ -24,15 +24,15 @@ def found_in(directory: Path, *names: str) -> list[Inspection]:
     return [inspect_directory(ReadOnlyDisk(), str(directory / name)) for name in names]
 
 
-def judged(directory: Path, *names: str) -> Salvage:
-    return survey(ReadOnlyDisk(), found_in(directory, *names))
+def judged(directory: Path, *names: str) -> RepairPlan:
+    return plan_repair(ReadOnlyDisk(), found_in(directory, *names))
 
 
-def saved(salvage: Salvage, path: Path) -> Notebook:
+def saved(salvage: RepairPlan, path: Path) -> Notebook:
     """The state in the backup that is written."""
     target = BackupFile(OsDisk(), str(path), force=False)
     file = write_backup(ReadOnlyDisk(), salvage, machines(), Serializer(), target)
-    assert file.header.index == salvage.best.end.index
+    assert file.header.index == salvage.best.log_end.index
     restored = read_backup(OsDisk(), str(path), machines(), Serializer(), 0)
     machine = restored.executor.machines.hosts[0].machine
     assert isinstance(machine, Notebook)
@@ -60,7 +60,7 @@ def rot(directory: Path, name: str, share: float, *, pattern: str = "*.log") -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("names", ["abc", "ab", "bc"])
-async def test_a_majority_of_whole_directories_loses_nothing(tmp_path: Path, names: str) -> None:
+async def test_repair_from_a_majority_of_intact_directories_loses_nothing(tmp_path: Path, names: str) -> None:
     await written(tmp_path)
 
     salvage = judged(tmp_path, *names)
@@ -69,13 +69,13 @@ async def test_a_majority_of_whole_directories_loses_nothing(tmp_path: Path, nam
     assert saved(salvage, tmp_path / "backup").total == 10
 
 
-async def test_one_of_three_may_lack_what_the_others_acknowledged(tmp_path: Path) -> None:
+async def test_repair_from_one_of_three_directories_warns_of_possible_loss(tmp_path: Path) -> None:
     await written(tmp_path)
 
     salvage = judged(tmp_path, "b")
 
     assert "2 whole directories of theirs are needed" in salvage.losses[0]
-    assert f"after index {salvage.best.end.index} is lost" in salvage.losses[0]
+    assert f"after index {salvage.best.log_end.index} is lost" in salvage.losses[0]
     assert saved(salvage, tmp_path / "backup").total == 10
     twice = judged(tmp_path, "b", "b")
     assert len(twice.losses) == 1  # a copy is no second vote
@@ -94,7 +94,7 @@ def found_to_differ(directory: Path, name: str, *, by_file_only: bool = False) -
 
 
 @pytest.mark.parametrize("by_file_only", [False, True])
-async def test_the_state_of_a_member_that_differed_is_taken_only_alone_and_never_without_a_word(
+async def test_state_of_a_diverged_member_is_used_only_as_a_last_resort_with_a_warning(
     tmp_path: Path, by_file_only: bool
 ) -> None:
     await written(tmp_path)
@@ -112,7 +112,7 @@ async def test_the_state_of_a_member_that_differed_is_taken_only_alone_and_never
     assert "name the one that is right alone" in judged(tmp_path, *"abc").losses[0]
 
 
-async def test_what_only_a_member_that_differed_has_acknowledged_is_named(tmp_path: Path) -> None:
+async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
         assert await add(client, 1) == 1
@@ -131,7 +131,7 @@ async def test_what_only_a_member_that_differed_has_acknowledged_is_named(tmp_pa
     assert "may have been acknowledged" in loss
 
 
-async def test_the_directory_with_the_most_is_taken_wherever_it_stands(tmp_path: Path) -> None:
+async def test_most_up_to_date_directory_is_chosen_regardless_of_argument_order(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
         assert await add(client, 1) == 1
@@ -151,23 +151,21 @@ async def test_the_directory_with_the_most_is_taken_wherever_it_stands(tmp_path:
 
 
 @pytest.mark.parametrize("share", [0.3, 0.5, 0.8])
-async def test_of_a_single_member_with_a_hole_all_before_it_is_saved_and_the_rest_named(
-    tmp_path: Path, share: float
-) -> None:
+async def test_repair_saves_the_log_before_a_corrupt_range_and_reports_the_rest(tmp_path: Path, share: float) -> None:
     await written(tmp_path, 1, 40)
     rot(tmp_path, "a", share)
 
     salvage = judged(tmp_path, "a")
 
-    fault = salvage.best.found.faulty_from
+    fault = salvage.best.inspection.faulty_from
     assert fault is not None
-    assert salvage.best.end.index == fault - 1
+    assert salvage.best.log_end.index == fault - 1
     (loss,) = salvage.losses
     assert f"indices {fault} to " in loss
     assert 0 <= saved(salvage, tmp_path / "backup").total < 40
 
 
-async def test_a_hole_in_one_of_three_costs_nothing_while_two_are_whole(tmp_path: Path) -> None:
+async def test_corrupt_log_in_one_of_three_directories_loses_nothing(tmp_path: Path) -> None:
     await written(tmp_path, 3, 40)
     rot(tmp_path, "a", 0.4)
 
@@ -178,7 +176,7 @@ async def test_a_hole_in_one_of_three_costs_nothing_while_two_are_whole(tmp_path
     assert saved(partial, tmp_path / "backup").total == 40
 
 
-async def test_a_snapshot_and_the_log_behind_it_are_saved(tmp_path: Path) -> None:
+async def test_repair_saves_the_snapshot_and_the_log_after_it(tmp_path: Path) -> None:
     async with Cluster(1, tmp_path) as cluster:
         client = await cluster.client()
         await put(client, "k", "v")
@@ -189,7 +187,7 @@ async def test_a_snapshot_and_the_log_behind_it_are_saved(tmp_path: Path) -> Non
     assert (notebook.total, notebook.values) == (7, {"k": "v"})
 
 
-async def test_a_single_member_whose_metadata_has_rotted_is_saved(tmp_path: Path) -> None:
+async def test_repair_saves_a_single_member_with_corrupt_metadata(tmp_path: Path) -> None:
     await written(tmp_path, 1)
     for name in ("metadata-a", "metadata-b"):
         rot(tmp_path, "a", 0.5, pattern=name)
@@ -200,7 +198,7 @@ async def test_a_single_member_whose_metadata_has_rotted_is_saved(tmp_path: Path
     assert saved(salvage, tmp_path / "backup").total == 10
 
 
-async def test_a_rotten_snapshot_that_went_further_than_the_rest_makes_a_directory_less_than_whole(
+async def test_corrupt_snapshot_newer_than_the_log_is_reported_as_a_loss(
     tmp_path: Path,
 ) -> None:
     await written(tmp_path, 1)
@@ -213,7 +211,7 @@ async def test_a_rotten_snapshot_that_went_further_than_the_rest_makes_a_directo
     assert saved(salvage, tmp_path / "backup").total == 10
 
 
-async def test_where_nothing_is_left_it_says_so(tmp_path: Path) -> None:
+async def test_repair_raises_log_error_when_nothing_can_be_saved(tmp_path: Path) -> None:
     await written(tmp_path, 1)
     rot(tmp_path, "a", 0.0)
     with pytest.raises(LogError, match="nothing can be saved"):
@@ -226,11 +224,11 @@ async def test_directories_of_two_clusters_are_not_mixed(tmp_path: Path) -> None
     await written(tmp_path / "one", 1)
     await written(tmp_path / "other", 1)
     with pytest.raises(ConfigurationError, match="several clusters"):
-        survey(ReadOnlyDisk(), [*found_in(tmp_path / "one", "a"), *found_in(tmp_path / "other", "a")])
+        plan_repair(ReadOnlyDisk(), [*found_in(tmp_path / "one", "a"), *found_in(tmp_path / "other", "a")])
 
 
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
-async def test_what_was_acknowledged_is_in_whatever_majority_is_left_after_crashes(tmp_path: Path, seed: int) -> None:
+async def test_any_majority_of_directories_contains_all_acknowledged_writes(tmp_path: Path, seed: int) -> None:
     """Members stop at different times; any two directories of three have all that was acknowledged."""
     chooser = random.Random(seed)
     acknowledged = 0

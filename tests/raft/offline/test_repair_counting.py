@@ -65,7 +65,7 @@ def lose_metadata(directory: Path) -> None:
         path.write_bytes(b"damaged")
 
 
-def test_a_learner_does_not_count_even_if_its_metadata_is_lost(tmp_path: Path) -> None:
+def test_learner_does_not_count_toward_the_quorum_even_without_metadata(tmp_path: Path) -> None:
     play(lambda cluster: join(cluster, "b", vote=False), 1, tmp_path)
 
     assert "b has no vote" in losses(tmp_path, "b")
@@ -75,14 +75,14 @@ def test_a_learner_does_not_count_even_if_its_metadata_is_lost(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("kind", "why"), [(Change.DEMOTE, "b has no vote"), (Change.REMOVE, "b was removed")])
-def test_a_former_voter_does_not_count(tmp_path: Path, kind: Change, why: str) -> None:
+def test_former_voter_does_not_count_toward_the_quorum(tmp_path: Path, kind: Change, why: str) -> None:
     play(lambda cluster: change(cluster, kind, "b"), 2, tmp_path)
 
     assert why in losses(tmp_path, "b")
     assert losses(tmp_path, "b", "a") == ""
 
 
-def test_a_promoted_learner_counts(tmp_path: Path) -> None:
+def test_promoted_learner_counts_toward_the_quorum(tmp_path: Path) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await join(cluster, "c", vote=False)
         await change(cluster, Change.PROMOTE, "c")
@@ -107,7 +107,7 @@ def test_the_uncommitted_configuration_of_a_deposed_leader_is_not_used(tmp_path:
         writes = [values.put("x", number) for number in range(20)]
         await asyncio.sleep(0.02)
         raft = server.driver.raft
-        server.driver.post(ChangeProposed(decode_configuration(raft.membership.body).demoted(fourth).encode()))
+        server.driver.post(ChangeProposed(decode_configuration(raft.membership.body).with_demoted(fourth).encode()))
         await asyncio.sleep(0.1)
         assert len(raft.voters) == 3
         cluster.crash(leader, "writer")
@@ -124,7 +124,7 @@ def test_the_uncommitted_configuration_of_a_deposed_leader_is_not_used(tmp_path:
 
 
 @pytest.mark.parametrize("failed_starts", [0, 1, 5])
-def test_a_copy_does_not_count_if_another_directory_knows_a_later_start(tmp_path: Path, failed_starts: int) -> None:
+def test_stale_copy_does_not_count_if_a_peer_recorded_a_later_start(tmp_path: Path, failed_starts: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.crash("b")
         files = cluster.nodes["b"].copy()
@@ -141,7 +141,7 @@ def test_a_copy_does_not_count_if_another_directory_knows_a_later_start(tmp_path
     assert "here are" in losses(tmp_path, "b", "original")
 
 
-def test_a_copy_does_not_count_if_it_lacks_what_it_acknowledged(tmp_path: Path) -> None:
+def test_stale_copy_does_not_count_if_it_lacks_acknowledged_entries(tmp_path: Path) -> None:
     names: list[str] = []
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -158,7 +158,7 @@ def test_a_copy_does_not_count_if_it_lacks_what_it_acknowledged(tmp_path: Path) 
     assert "has acknowledged index" in losses(tmp_path, *names)
 
 
-def test_a_copy_from_when_the_member_was_alone_is_not_taken_although_its_term_is_higher(tmp_path: Path) -> None:
+def test_copy_from_before_peers_joined_is_not_chosen_despite_a_higher_term(tmp_path: Path) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for name in "bc":
             await join(cluster, name, vote=True)
@@ -179,7 +179,9 @@ def test_a_copy_from_when_the_member_was_alone_is_not_taken_although_its_term_is
 @pytest.mark.parametrize(
     ("changes", "why"), [({"outdated": True}, "has not caught up"), ({"incarnation": bytes(16)}, "another directory")]
 )
-async def test_metadata_can_disqualify_a_directory(tmp_path: Path, changes: dict[str, object], why: str) -> None:
+async def test_repair_does_not_count_a_directory_whose_metadata_marks_it_unreliable(
+    tmp_path: Path, changes: dict[str, object], why: str
+) -> None:
     await written(tmp_path)
     keeper = Storage(tmp_path / "b").open_metadata()
     metadata = keeper.load()
@@ -191,7 +193,7 @@ async def test_metadata_can_disqualify_a_directory(tmp_path: Path, changes: dict
     assert ("older copy" in "".join(found_in(tmp_path, "b")[0].notes)) is ("outdated" in changes)
 
 
-async def test_a_log_that_contradicts_its_snapshot_is_damaged(tmp_path: Path) -> None:
+async def test_log_that_contradicts_its_snapshot_is_reported_as_damaged(tmp_path: Path) -> None:
     for name in ("one", "other"):
         async with Cluster(1, tmp_path / name) as cluster:
             await add(await cluster.client(), 1)
@@ -202,7 +204,7 @@ async def test_a_log_that_contradicts_its_snapshot_is_damaged(tmp_path: Path) ->
     assert "damaged or missing" in losses(tmp_path / "one", "a")
 
 
-async def test_a_restored_directory_is_not_mixed_with_those_of_the_old_cluster(tmp_path: Path) -> None:
+async def test_restored_directory_cannot_be_combined_with_directories_of_the_old_cluster(tmp_path: Path) -> None:
     await written(tmp_path)
     saved(judged(tmp_path, "a", "b"), tmp_path / "backup")
     restored = read_backup(OsDisk(), str(tmp_path / "backup"), machines(), Serializer(), 0)
@@ -215,7 +217,7 @@ async def test_a_restored_directory_is_not_mixed_with_those_of_the_old_cluster(t
     assert losses(tmp_path, "new-a", "new-b") == ""
 
 
-def test_a_learner_shows_that_a_copy_is_from_when_the_member_was_alone(tmp_path: Path) -> None:
+def test_learner_reveals_that_a_copy_predates_its_joining(tmp_path: Path) -> None:
     (tmp_path / "alone").mkdir()
     play(lambda cluster: join(cluster, "b", vote=False), 1, tmp_path)
     play(lambda cluster: restart(cluster, "a", 3), 1, tmp_path / "alone")  # the same seed gives the same cluster
@@ -225,9 +227,7 @@ def test_a_learner_shows_that_a_copy_is_from_when_the_member_was_alone(tmp_path:
 
 
 @pytest.mark.parametrize("writes", [1, 30], ids=["shorter", "longer"])
-def test_writes_of_the_only_voter_are_reported_as_lost_if_its_copy_has_a_higher_term(
-    tmp_path: Path, writes: int
-) -> None:
+def test_repair_reports_lost_writes_if_a_copy_of_the_only_voter_has_a_higher_term(tmp_path: Path, writes: int) -> None:
     async def write(cluster: SimulatedCluster) -> None:
         values = await numbers(cluster, "writer")
         for number in range(writes):

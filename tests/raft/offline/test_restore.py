@@ -20,19 +20,19 @@ from copycat.errors import (
 from copycat.io.serializer import Serializer
 from copycat.io.storage.base import LogBase
 from copycat.io.storage.disk import OsDisk
-from copycat.io.storage.metadata import read_copies
+from copycat.io.storage.metadata import read_metadata_copies
 from copycat.io.storage.record import BODY_BYTES_MAX, Block, decode_record, verify_record
 from copycat.io.storage.storage import Storage
 from copycat.raft.machine.single import SingleMachine
 from copycat.raft.offline.restore import (
     DAY_MS,
-    FIRST_MS,
-    TERMS,
-    Gap,
-    Restored,
-    gap_behind,
-    index_of_state,
+    EPOCH_MS,
+    GAP_TERMS,
+    IndexGap,
+    RestoredState,
+    make_index_gap,
     read_backup,
+    restored_state_index,
     write_directory,
 )
 from copycat.raft.protocol.members import Member
@@ -52,7 +52,7 @@ def machines(kind: type[StateMachine] = Notebook) -> MakeMachines:
     return lambda context, codec: SingleMachine(kind(), context, codec)
 
 
-def read(path: Path, kind: type[StateMachine] = Notebook, *, now_ms: int = FIRST_MS) -> Restored:
+def read(path: Path, kind: type[StateMachine] = Notebook, *, now_ms: int = EPOCH_MS) -> RestoredState:
     return read_backup(OsDisk(), str(path), machines(kind), Serializer(), now_ms)
 
 
@@ -69,7 +69,7 @@ async def backed_up(path: Path, *, total: int = 3) -> int:
         return cluster.status(await cluster.elected()).last_index
 
 
-def restored_cluster(restored: Restored, size: int = 3, *, names: str = "abc") -> Cluster:
+def restored_cluster(restored: RestoredState, size: int = 3, *, names: str = "abc") -> Cluster:
     cluster = Cluster(size, faulty=True)
     for name in names:
         write_directory(cluster.storage(name), restored, cluster.members[name], list(cluster.members.values()), CHANCE)
@@ -79,7 +79,7 @@ def restored_cluster(restored: Restored, size: int = 3, *, names: str = "abc") -
 # -- what it has -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_restored_cluster_has_the_state_and_another_id(tmp_path: Path) -> None:
+async def test_restored_cluster_keeps_the_state_and_gets_a_new_cluster_id(tmp_path: Path) -> None:
     last = await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
 
@@ -96,7 +96,7 @@ async def test_a_restored_cluster_has_the_state_and_another_id(tmp_path: Path) -
         assert all(each.values == notebooks[0].values and each.ended == notebooks[0].ended for each in notebooks)
 
 
-async def test_sessions_of_the_old_cluster_ended_and_timers_wait(tmp_path: Path) -> None:
+async def test_restore_expires_old_sessions_and_keeps_timers_pending(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
 
@@ -110,7 +110,7 @@ async def test_sessions_of_the_old_cluster_ended_and_timers_wait(tmp_path: Path)
     assert restored.executor.context.time == restored.base.time
 
 
-async def test_the_same_backup_makes_the_same_beginning_and_another_another(tmp_path: Path) -> None:
+async def test_restored_state_digest_depends_only_on_the_backup(tmp_path: Path) -> None:
     await backed_up(tmp_path / "one")
     await backed_up(tmp_path / "other", total=4)
 
@@ -118,7 +118,7 @@ async def test_the_same_backup_makes_the_same_beginning_and_another_another(tmp_
     assert read(tmp_path / "one").digest != read(tmp_path / "other").digest
 
 
-async def test_a_restored_cluster_restarts_and_takes_snapshots_like_any_other(tmp_path: Path) -> None:
+async def test_restored_cluster_can_take_snapshots_and_restart(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     async with restored_cluster(read(tmp_path / "backup")) as cluster:
         client = await cluster.client()
@@ -134,7 +134,7 @@ async def test_a_restored_cluster_restarts_and_takes_snapshots_like_any_other(tm
         assert len(cluster_ids) == 1
 
 
-async def test_a_restored_cluster_loses_power_and_nothing_else(tmp_path: Path) -> None:
+async def test_restored_cluster_survives_a_power_loss(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     async with restored_cluster(read(tmp_path / "backup")) as cluster:
         client = await cluster.client()
@@ -144,7 +144,7 @@ async def test_a_restored_cluster_loses_power_and_nothing_else(tmp_path: Path) -
         assert await add(client, 1) == 5
 
 
-async def test_a_backup_of_a_restored_cluster_is_restored_again(tmp_path: Path) -> None:
+async def test_backup_of_a_restored_cluster_can_be_restored(tmp_path: Path) -> None:
     await backed_up(tmp_path / "first")
     first = read(tmp_path / "first")
     async with restored_cluster(first) as cluster:
@@ -159,13 +159,13 @@ async def test_a_backup_of_a_restored_cluster_is_restored_again(tmp_path: Path) 
         assert (await get(client, "k"), await get(client, "again")) == ("v", 1)
 
 
-async def test_a_cluster_of_one_is_restored_from_one_of_three(tmp_path: Path) -> None:
+async def test_backup_of_three_members_restores_to_a_single_member(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     async with restored_cluster(read(tmp_path / "backup"), 1, names="a") as cluster:
         assert await add(await cluster.client(), 1) == 4
 
 
-async def joined(cluster: Cluster, name: str, restored: Restored) -> None:
+async def joined(cluster: Cluster, name: str, restored: RestoredState) -> None:
     """It has the state, and began with the snapshot that the cluster was restored with: there is no other."""
     await wait_until(lambda: name in cluster.status("a").members)
     await cluster.level()
@@ -176,9 +176,7 @@ async def joined(cluster: Cluster, name: str, restored: Restored) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("size", [1, 3])
-async def test_a_member_joins_right_after_a_restore_and_begins_with_the_restored_snapshot(
-    size: int, tmp_path: Path
-) -> None:
+async def test_member_joining_after_a_restore_receives_the_restored_snapshot(size: int, tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
     async with restored_cluster(restored, size, names="abc"[:size]) as cluster:
@@ -199,7 +197,7 @@ async def test_a_member_joins_right_after_a_restore_and_begins_with_the_restored
         assert await add(await cluster.client(), 1) == 5
 
 
-async def test_a_member_that_loses_power_as_soon_as_it_has_the_restored_snapshot_joins_after_all(
+async def test_joining_member_survives_a_power_loss_after_receiving_the_restored_snapshot(
     tmp_path: Path,
 ) -> None:
     await backed_up(tmp_path / "backup")
@@ -221,7 +219,7 @@ async def test_a_member_that_loses_power_as_soon_as_it_has_the_restored_snapshot
 # -- indices that never come again -------------------------------------------------------------------------------------
 
 
-async def used(restored: dict[str, Restored], path: Path | None = None) -> tuple[int, int]:
+async def used(restored: dict[str, RestoredState], path: Path | None = None) -> tuple[int, int]:
     """The first and the last index that this new cluster hands out. Of each member, what it is restored from."""
     cluster = Cluster(len(restored), faulty=True)
     for name, each in restored.items():
@@ -240,7 +238,7 @@ async def used(restored: dict[str, Restored], path: Path | None = None) -> tuple
 
 @pytest.mark.long
 @pytest.mark.parametrize("days", [0, 1, 400])
-async def test_a_backup_that_is_restored_again_gives_no_index_of_the_clusters_before(tmp_path: Path, days: int) -> None:
+async def test_restoring_a_backup_again_never_reuses_log_indexes(tmp_path: Path, days: int) -> None:
     """Members are restored at their own moments; in one of the clusters on hosts whose clocks differ by hours."""
     await backed_up(tmp_path / "backup")
     now_ms = read(tmp_path / "backup").executor.context.wall_ms + days * 86_400_000
@@ -256,7 +254,7 @@ async def test_a_backup_that_is_restored_again_gives_no_index_of_the_clusters_be
         last = newest
 
 
-async def test_an_older_backup_gives_no_index_of_a_cluster_restored_from_a_newer_one(tmp_path: Path) -> None:
+async def test_restoring_an_older_backup_does_not_reuse_indexes_of_a_newer_restore(tmp_path: Path) -> None:
     await backed_up(tmp_path / "monday")
     monday_ms = read(tmp_path / "monday").executor.context.wall_ms
     await used({"a": read(tmp_path / "monday", now_ms=monday_ms + 1000)}, tmp_path / "tuesday")
@@ -267,15 +265,15 @@ async def test_an_older_backup_gives_no_index_of_a_cluster_restored_from_a_newer
     assert first > last
 
 
-async def test_a_host_whose_clock_is_behind_restores_and_one_far_ahead_is_named(tmp_path: Path) -> None:
+async def test_restore_tolerates_a_slow_clock_and_rejects_a_clock_far_ahead(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     behind = read(tmp_path / "backup", now_ms=0)
     _, last = await used({"a": behind}, tmp_path / "again")
-    assert behind.gap.is_unsure
+    assert behind.gap.is_clock_behind
     assert (await used({"a": read(tmp_path / "again", now_ms=0)}))[0] > last + 10**7
 
     with pytest.raises(ConfigurationError, match=r"the clock of this host is \d+ years ahead: set it"):
-        read(tmp_path / "backup", now_ms=FIRST_MS * 4)
+        read(tmp_path / "backup", now_ms=EPOCH_MS * 4)
 
 
 # -- what it refuses ---------------------------------------------------------------------------------------------------
@@ -291,7 +289,7 @@ async def refused(cluster: Cluster) -> str:
     return " | ".join(map(str, outcomes))
 
 
-async def test_members_that_begin_otherwise_do_not_form(tmp_path: Path) -> None:
+async def test_members_with_different_restored_states_do_not_form_a_cluster(tmp_path: Path) -> None:
     await backed_up(tmp_path / "one")
     await backed_up(tmp_path / "other", total=4)
     one, other = read(tmp_path / "one"), read(tmp_path / "other")
@@ -307,7 +305,7 @@ async def test_members_that_begin_otherwise_do_not_form(tmp_path: Path) -> None:
     assert f"c begins with the restored state {other.digest.hex()[:8]}, but a with" in reasons
 
 
-async def test_members_are_started_with_the_list_they_were_restored_for(tmp_path: Path) -> None:
+async def test_restored_member_must_start_with_the_same_member_list(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     cluster = restored_cluster(read(tmp_path / "backup"))
     server = cluster.new_server("a", members=[cluster.members["a"], cluster.members["b"]])
@@ -318,7 +316,7 @@ async def test_members_are_started_with_the_list_they_were_restored_for(tmp_path
 
 @pytest.mark.long
 @pytest.mark.parametrize("share", [0.0, 0.3, 0.9, 1.0])
-async def test_a_backup_that_is_cut_short_or_altered_is_refused(tmp_path: Path, share: float) -> None:
+async def test_truncated_or_corrupt_backup_is_rejected(tmp_path: Path, share: float) -> None:
     path = tmp_path / "backup"
     await backed_up(path)
     content = path.read_bytes()
@@ -340,13 +338,13 @@ class Other(StateMachine, name="test.other"):
         """It does nothing."""
 
 
-async def test_another_state_machine_is_refused(tmp_path: Path) -> None:
+async def test_backup_of_another_state_machine_is_rejected(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     with pytest.raises(SnapshotError, match=r"holds a state machine 'test\.notebook'"):
         read(tmp_path / "backup", Other)
 
 
-async def test_only_a_directory_that_no_cluster_has_used_is_written_to(tmp_path: Path) -> None:
+async def test_restore_writes_only_to_an_unused_directory(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
     directory = tmp_path / "a"
@@ -370,7 +368,7 @@ async def test_only_a_directory_that_no_cluster_has_used_is_written_to(tmp_path:
         write_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
 
 
-async def test_a_disk_that_is_full_leaves_an_empty_directory(tmp_path: Path) -> None:
+async def test_restore_on_a_full_disk_leaves_the_directory_empty(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
     disk = FaultyDisk()
@@ -382,7 +380,7 @@ async def test_a_disk_that_is_full_leaves_an_empty_directory(tmp_path: Path) -> 
     write_directory(Storage("a", disk=disk), restored, MEMBERS[0], MEMBERS, CHANCE)
 
 
-async def test_one_that_was_cut_off_is_never_taken_for_a_member(tmp_path: Path) -> None:
+async def test_interrupted_restore_never_yields_a_partially_restored_member(tmp_path: Path) -> None:
     """At whatever operation the power fails: it is empty, or refused, or whole."""
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
@@ -400,7 +398,7 @@ async def test_one_that_was_cut_off_is_never_taken_for_a_member(tmp_path: Path) 
             pass
         disk.stop_after = None
         disk.crash(random.Random(operation))
-        known = [copy for copy in read_copies(disk, "a").values() if copy is not None]
+        known = [copy for copy in read_metadata_copies(disk, "a").values() if copy is not None]
         try:
             await cluster.new_server("a").open()
         except CorruptionError:
@@ -414,7 +412,7 @@ async def test_one_that_was_cut_off_is_never_taken_for_a_member(tmp_path: Path) 
     pytest.fail("it never came to its end")
 
 
-async def test_a_state_that_has_rotted_before_the_first_start_is_found(tmp_path: Path) -> None:
+async def test_corrupt_restored_state_is_detected_at_the_first_start(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
     for spoil in (_rot, _exchange):
@@ -427,12 +425,12 @@ async def test_a_state_that_has_rotted_before_the_first_start_is_found(tmp_path:
         await cluster.close()
 
 
-def _rot(disk: FaultyDisk, restored: Restored, cluster: Cluster) -> None:
+def _rot(disk: FaultyDisk, restored: RestoredState, cluster: Cluster) -> None:
     (name,) = [name for name in disk.list("a") if name.endswith(".snapshot")]
     disk.flip_bit(f"a/{name}", 300)
 
 
-def _exchange(disk: FaultyDisk, restored: Restored, cluster: Cluster) -> None:
+def _exchange(disk: FaultyDisk, restored: RestoredState, cluster: Cluster) -> None:
     """Metadata of another backup's member."""
     for name in disk.list("a"):
         disk.remove(f"a/{name}")
@@ -445,11 +443,11 @@ def _exchange(disk: FaultyDisk, restored: Restored, cluster: Cluster) -> None:
 # What a restored member's log leaves out: see `copycat.raft.offline.restore`. Protocol §8.8.
 
 
-WRITTEN_MS = FIRST_MS + 50 * DAY_MS + 123
-BASE = LogBase(index_of_state(77, WRITTEN_MS), 9, 1234, 5678)
+WRITTEN_MS = EPOCH_MS + 50 * DAY_MS + 123
+BASE = LogBase(restored_state_index(77, WRITTEN_MS), 9, 1234, 5678)
 
 
-def blocks_of(gap: Gap) -> list[Block]:
+def blocks_of(gap: IndexGap) -> list[Block]:
     offset, found = 0, []
     while offset < len(gap.records):
         found.append(decode_record(gap.records, offset, BODY_BYTES_MAX))
@@ -458,13 +456,13 @@ def blocks_of(gap: Gap) -> list[Block]:
 
 
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
-def test_whoever_restores_later_begins_higher_and_equal_entries_have_equal_logs_before_them(seed: int) -> None:
+def test_later_restore_starts_at_a_higher_index_and_preserves_log_matching(seed: int) -> None:
     chance = random.Random(seed)
     passed = [chance.randrange(1, 10 ** chance.randrange(1, 11)) for _ in range(200)]
     known: dict[tuple[int, int], int] = {}  # the chain tells all that is before
     ends = []
     for passed_ms in sorted({*passed, *(each + 1 for each in passed)}):
-        gap = gap_behind(BASE, WRITTEN_MS + passed_ms)
+        gap = make_index_gap(BASE, WRITTEN_MS + passed_ms)
         blocks = blocks_of(gap)
         for before, block in pairwise(blocks):
             assert (block.first_index, block.chain_before) == (before.last_index + 1, before.chain)
@@ -472,32 +470,32 @@ def test_whoever_restores_later_begins_higher_and_equal_entries_have_equal_logs_
         for block in blocks:
             assert known.setdefault((block.last_index, block.term), block.chain) == block.chain
         assert blocks[-1].last_index == gap.last_index
-        assert gap.term == BASE.term + TERMS
+        assert gap.term == BASE.term + GAP_TERMS
         ends.append(gap.last_index)
     assert all(later - earlier >= 1000 for earlier, later in pairwise(ends))
 
 
-def test_blocks_of_one_term_that_share_an_index_are_one_block() -> None:
+def test_gap_blocks_of_the_same_term_never_partly_overlap() -> None:
     """So no log holds another entry of the same index and term."""
     chance = random.Random(1)
     spans: set[tuple[int, int, int]] = set()
     for _ in range(2000):
-        gap = gap_behind(BASE, WRITTEN_MS + chance.randrange(1, 8_500_000))
+        gap = make_index_gap(BASE, WRITTEN_MS + chance.randrange(1, 8_500_000))
         spans |= {(block.term, block.first_index, block.last_index) for block in blocks_of(gap)}
     for (term, _, last), (next_term, first, _) in pairwise(sorted(spans)):
         assert term != next_term or last < first
 
 
-def test_a_clock_behind_the_backup_is_told_and_one_far_ahead_refused() -> None:
-    behind = gap_behind(BASE, WRITTEN_MS - 1)
-    assert behind.is_unsure
+def test_index_gap_flags_a_slow_clock_and_rejects_a_clock_far_ahead() -> None:
+    behind = make_index_gap(BASE, WRITTEN_MS - 1)
+    assert behind.is_clock_behind
     assert behind.last_index > BASE.index
-    assert not gap_behind(BASE, WRITTEN_MS + 1).is_unsure
+    assert not make_index_gap(BASE, WRITTEN_MS + 1).is_clock_behind
     with pytest.raises(ConfigurationError, match="years ahead: set it, and restore again"):
-        gap_behind(BASE, FIRST_MS * 4)
+        make_index_gap(BASE, EPOCH_MS * 4)
 
 
-def test_a_state_that_is_beyond_its_time_goes_on_behind_its_index() -> None:
-    assert index_of_state(10**17, WRITTEN_MS) == 10**17 + 1
-    assert index_of_state(5, 0) == 6
-    assert index_of_state(5, 10**18) < 2**53
+def test_restore_index_exceeds_the_state_index_and_stays_below_the_safe_integer_limit() -> None:
+    assert restored_state_index(10**17, WRITTEN_MS) == 10**17 + 1
+    assert restored_state_index(5, 0) == 6
+    assert restored_state_index(5, 10**18) < 2**53

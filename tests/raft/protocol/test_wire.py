@@ -7,24 +7,33 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from copycat.errors import ProtocolError
-from copycat.raft.protocol.wire import CHUNK_BYTES, PIECE, PIECE_BYTES, decode_chunks, encode_chunks, encode_msgpack
+from copycat.raft.protocol.wire import (
+    CHUNK_BYTES,
+    FRAGMENT_BYTES,
+    FRAGMENT_KIND,
+    decode_chunks,
+    encode_chunks,
+    encode_msgpack,
+)
 
 HEAD_BYTES = 16  # of a piece and of a chunk
 
-sizes = st.sampled_from([0, 1, 5_000, CHUNK_BYTES - 8, CHUNK_BYTES, PIECE_BYTES - 8, PIECE_BYTES, 2 * PIECE_BYTES + 3])
+sizes = st.sampled_from(
+    [0, 1, 5_000, CHUNK_BYTES - 8, CHUNK_BYTES, FRAGMENT_BYTES - 8, FRAGMENT_BYTES, 2 * FRAGMENT_BYTES + 3]
+)
 
 
 @given(st.lists(sizes, max_size=8))
-def test_records_of_any_size_come_back_from_chunks_of_bounded_size(lengths: list[int]) -> None:
+def test_records_of_any_size_round_trip_through_bounded_chunks(lengths: list[int]) -> None:
     records: list[list[Any]] = [[number + 1, bytes(length), "text"] for number, length in enumerate(lengths)]
     chunks = list(encode_chunks(records))
 
     assert list(decode_chunks(chunks)) == records
     assert all(len(chunk) >= CHUNK_BYTES for chunk in chunks[:-1])
-    assert all(0 < len(chunk) < CHUNK_BYTES + PIECE_BYTES + HEAD_BYTES for chunk in chunks)
+    assert all(0 < len(chunk) < CHUNK_BYTES + FRAGMENT_BYTES + HEAD_BYTES for chunk in chunks)
 
 
-def test_a_chunk_is_made_when_it_is_asked_for() -> None:
+def test_chunks_are_encoded_lazily() -> None:
     made: list[int] = []
 
     def records() -> Any:
@@ -38,7 +47,7 @@ def test_a_chunk_is_made_when_it_is_asked_for() -> None:
     assert len(made) == CHUNK_BYTES // 1000 + 1
 
 
-def test_a_chunk_can_be_read_without_those_before_it() -> None:
+def test_chunk_can_be_decoded_without_earlier_chunks() -> None:
     chunks = list(encode_chunks([number, bytes(1000)] for number in range(1, 200)))
 
     (first, _), *_ = decode_chunks(chunks[1:])
@@ -48,22 +57,22 @@ def test_a_chunk_can_be_read_without_those_before_it() -> None:
 @pytest.mark.parametrize(
     "records",
     [
-        [[PIECE, b"\x91", True]],
-        [[PIECE, b"\x91", True], [1, 2]],
-        [[PIECE, b"\xc1", False]],
-        [[PIECE, "text", False]],
-        [[PIECE, b"\x90"]],
+        [[FRAGMENT_KIND, b"\x91", True]],
+        [[FRAGMENT_KIND, b"\x91", True], [1, 2]],
+        [[FRAGMENT_KIND, b"\xc1", False]],
+        [[FRAGMENT_KIND, "text", False]],
+        [[FRAGMENT_KIND, b"\x90"]],
         [1],
         {"a": 1},
     ],
 )
-def test_chunks_that_cannot_be_read_are_protocol_errors(records: Any) -> None:
+def test_malformed_chunks_raise_protocol_error(records: Any) -> None:
     with pytest.raises(ProtocolError):
         list(decode_chunks([encode_msgpack(records)]))
 
 
 @given(st.binary(max_size=50))
-def test_any_bytes_are_records_or_a_protocol_error(data: bytes) -> None:
+def test_arbitrary_bytes_decode_to_records_or_raise_protocol_error(data: bytes) -> None:
     try:
         records = list(decode_chunks([data]))
     except ProtocolError:

@@ -7,7 +7,7 @@ from copycat.raft.protocol.wire import (
     HEADER_KEEP_ALIVE,
     HEADER_REGISTER,
     HEADER_REGISTERED,
-    KEPT_ALIVE,
+    KEEP_ALIVE_ENTRY,
     Tag,
     encode_operations,
 )
@@ -64,4 +64,4 @@ def batch(session: int, first: int, amount: int = 1) -> bytes:
 
 
 def keep_alive(session: int, secret: bytes) -> bytes:
-    return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 1) + KEPT_ALIVE.pack(session, secret, 0, 0, 0)
+    return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 1) + KEEP_ALIVE_ENTRY.pack(session, secret, 0, 0, 0)

@@ -15,7 +15,7 @@ from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.state_machine import Commit, Executor, Session, StateMachine
 from copycat.raft.protocol.wire import Tag
-from copycat.raft.server.disk import SLOW_FLUSHES
+from copycat.raft.server.disk import BACKGROUND_FLUSHES_AFTER_STALL
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import Status
 from copycat.testing.processes import free_ports
@@ -180,7 +180,7 @@ class Cluster:
         """Let the first election come as soon as the members' promises allow it, to save the tests' time."""
         await wait_until(lambda: all(server.driver is not None for server in self.servers.values()))
         drivers = [server.driver for server in self.servers.values() if server.driver is not None]
-        allowed_ms = max(driver.raft.promised_until for driver in drivers) + self.config.heartbeat_ms
+        allowed_ms = max(driver.raft.vote_lockout_until_ms for driver in drivers) + self.config.heartbeat_ms
         role = drivers[0].raft.role
         if isinstance(role, Follower):
             role.deadline_ms = min(role.deadline_ms, allowed_ms)
@@ -202,7 +202,7 @@ class Cluster:
             self.disks[name].hold_syncs()
             driver = self.servers[name].driver
             assert driver is not None
-            driver.flusher._beside = SLOW_FLUSHES
+            driver.flusher._background_flushes_left = BACKGROUND_FLUSHES_AFTER_STALL
 
     async def crash(self, *names: str, chooser: random.Random, kept: float | None = None) -> None:
         """These members' machines lose power: what was not synced is gone, or part of it."""

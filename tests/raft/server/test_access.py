@@ -26,10 +26,10 @@ from copycat.errors import (
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.client.options import ClientState
 from copycat.raft.machine.access import AccessMachine
-from copycat.raft.protocol.entries import End
-from copycat.raft.protocol.levels import OWN, Level
+from copycat.raft.protocol.entries import SessionEndReason
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.operations import ConsistencyLevel
-from copycat.raft.protocol.rights import LATER_RIGHTS, Act, Caller, names_of
+from copycat.raft.protocol.rights import REQUIRED_LEVEL_BY_RIGHT, AdminCommand, Caller, format_rights
 from copycat.raft.protocol.wire import HEADER_ENDED, Tag
 from copycat.raft.server.incoming import caller_of
 from tests.io.transport.support import wait_until
@@ -54,7 +54,7 @@ def access_of(cluster: ClusterOfUsers, name: str) -> AccessMachine:
     return driver.executor.access
 
 
-async def test_nothing_is_kept_and_nobody_refused_before_the_first_act(cluster: ClusterOfUsers, tmp_path: Path) -> None:
+async def test_access_control_is_inactive_before_first_admin_command(cluster: ClusterOfUsers, tmp_path: Path) -> None:
     for cc in (await cluster.user("ann"), await cluster.user("plain", is_plain=True)):
         users = await cc.create("users", DistributedMap[str, int])
         await users.put("k", 1)
@@ -68,7 +68,7 @@ async def test_nothing_is_kept_and_nobody_refused_before_the_first_act(cluster: 
 
 
 @pytest.mark.parametrize("place", ["leader", "follower"])
-async def test_a_session_that_sends_no_keep_alive_gets_its_owner_with_the_first_act(
+async def test_first_admin_command_records_owner_of_session_that_sends_no_keep_alives(
     cluster: ClusterOfUsers, place: str
 ) -> None:
     """As that of a client which writes all the time. It had kept permissions from being turned on."""
@@ -84,7 +84,7 @@ async def test_a_session_that_sends_no_keep_alive_gets_its_owner_with_the_first_
     assert access_of(cluster, leader).owners[session] == Caller("user/ann", "a")
 
 
-async def test_permissions_wait_for_sessions_without_an_owner_and_the_log_says_so_once(
+async def test_enabling_permissions_is_refused_while_a_session_has_no_owner(
     cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "copycat.audit")
@@ -102,14 +102,14 @@ async def test_permissions_wait_for_sessions_without_an_owner_and_the_log_says_s
     await admin.access.set_mode("on")
 
 
-async def test_strangers_administer_nothing_and_are_told_who_may(cluster: ClusterOfUsers) -> None:
+async def test_non_admin_cannot_grant_rights_and_error_names_allowed_users(cluster: ClusterOfUsers) -> None:
     for cc in (await cluster.user("plain", is_plain=True), await cluster.user("ann")):
         with pytest.raises(PermissionDeniedError, match="members, user admin, and who has the right to administer may"):
             await cc.access.grant("ann", "", Right.ADMINISTER)
     assert not access_of(cluster, "a").is_used
 
 
-async def test_a_revoked_certificate_loses_its_connections_and_gets_no_others(cluster: ClusterOfUsers) -> None:
+async def test_revoking_certificate_closes_its_connections_and_refuses_new_handshakes(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     callers = []
     for name in cluster.members:
@@ -133,7 +133,7 @@ async def call_as(cluster: ClusterOfUsers, user: str, member: str) -> caller.Cal
     return await caller.call(cluster, member)
 
 
-async def test_a_removed_member_is_no_client_either_unless_it_came_back_under_another_id(
+async def test_certificate_of_removed_member_is_refused_for_client_connections(
     cluster: ClusterOfUsers,
 ) -> None:
     admin = await cluster.user("admin")
@@ -151,7 +151,7 @@ async def test_a_removed_member_is_no_client_either_unless_it_came_back_under_an
     assert (await admin.status())["leader"] == leader
 
 
-async def test_a_lock_passes_on_only_after_its_holder_has_noticed(cluster: ClusterOfUsers) -> None:
+async def test_lock_passes_to_next_waiter_only_after_revoked_holder_notices_the_loss(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     await admin.access.grant("ann", "job", Right.LOCK | Right.CREATE)
     mine, theirs = await ann.create("job", DistributedLock), await admin.create("job", DistributedLock)
@@ -181,7 +181,7 @@ async def test_a_lock_passes_on_only_after_its_holder_has_noticed(cluster: Clust
         await mine.lock()
 
 
-async def test_who_lost_a_right_learns_why_with_the_next_call(cluster: ClusterOfUsers) -> None:
+async def test_call_after_right_is_revoked_raises_permission_denied_error(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.access.grant("ann", "users", Right.READ | Right.WRITE | Right.CREATE)
     await admin.access.set_mode("on")
@@ -200,7 +200,7 @@ async def test_who_lost_a_right_learns_why_with_the_next_call(cluster: ClusterOf
     assert await cluster.elected() == leader
 
 
-async def test_a_new_leader_tells_those_whom_the_old_one_had_no_time_to_tell(cluster: ClusterOfUsers) -> None:
+async def test_new_leader_reports_why_session_ended_after_right_was_revoked(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.access.set_mode("on")
     leader = await cluster.elected()
@@ -216,10 +216,10 @@ async def test_a_new_leader_tells_those_whom_the_old_one_had_no_time_to_tell(clu
     await wait_until(lambda: cluster.leader() not in (None, leader))
     ann.send(caller.keep_alive(session, secret))
     why = b"user/ann has lost a right, or permissions were turned on"
-    assert await ann.answer(Tag.ENDED) == HEADER_ENDED.pack(Tag.ENDED, session, End.UNKNOWN) + why
+    assert await ann.answer(Tag.ENDED) == HEADER_ENDED.pack(Tag.ENDED, session, SessionEndReason.UNKNOWN) + why
 
 
-async def test_the_right_to_read_metrics_shows_no_resource_and_administers_nothing(cluster: ClusterOfUsers) -> None:
+async def test_metrics_right_grants_no_access_to_resources_or_administration(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.create("users", DistributedMap)
     await admin.access.grant("prometheus", "", Right.METRICS)
@@ -237,19 +237,21 @@ async def test_the_right_to_read_metrics_shows_no_resource_and_administers_nothi
         await admin.access.grant("prometheus", "users", Right.METRICS)
 
 
-@pytest.mark.parametrize("right", LATER_RIGHTS)
-async def test_a_later_right_cannot_be_granted_until_every_member_knows_it(right: Right) -> None:
-    for level, may in ((LATER_RIGHTS[right] - 1, False), (LATER_RIGHTS[right], True)):
-        assert (Users(levels={OWN: level}).administer(Act.GRANT, "ann", "", right).refusal is None) is may
-    async with ClusterOfUsers(1, level_max=LATER_RIGHTS[right] - 1) as cluster:
+@pytest.mark.parametrize("right", REQUIRED_LEVEL_BY_RIGHT)
+async def test_newer_right_cannot_be_granted_until_all_members_support_it(right: Right) -> None:
+    for level, may in ((REQUIRED_LEVEL_BY_RIGHT[right] - 1, False), (REQUIRED_LEVEL_BY_RIGHT[right], True)):
+        assert (
+            Users(levels={CORE_LEVEL_NAME: level}).administer(AdminCommand.GRANT, "ann", "", right).refusal is None
+        ) is may
+    async with ClusterOfUsers(1, level_max=REQUIRED_LEVEL_BY_RIGHT[right] - 1) as cluster:
         admin = await cluster.user("admin")
-        with pytest.raises(ConfigurationError, match=f"not every member knows the right {names_of(right)} yet"):
+        with pytest.raises(ConfigurationError, match=f"not every member knows the right {format_rights(right)} yet"):
             await admin.access.grant("ann", "", right | Right.READ)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
-async def test_no_member_lets_clients_of_etcd_in_when_the_last_right_there_is_gone(way: str, tmp_path: Path) -> None:
+async def test_etcd_access_stays_closed_after_last_etcd_right_is_revoked(way: str, tmp_path: Path) -> None:
     async with ClusterOfUsers(3, directory=tmp_path) as cluster:
 
         def let_in() -> set[tuple[str, str]]:
@@ -259,8 +261,8 @@ async def test_no_member_lets_clients_of_etcd_in_when_the_last_right_there_is_go
                 principal = Principal(Role.USER, user, "1")
                 for name in cluster.members:
                     rights = access_of(cluster, name).rights_of(caller_of(principal))
-                    may = rights is None or any(rights.has(right, "etcd") for right in (Right.READ, Right.WRITE))
-                    if may or cluster.server(name).judge.acts_for(principal):
+                    may = rights is None or any(rights.has_rights(right, "etcd") for right in (Right.READ, Right.WRITE))
+                    if may or cluster.server(name).authorizer.runs_etcd_calls_as_member(principal):
                         found.add((user, name))
             return found
 
@@ -286,15 +288,15 @@ async def test_no_member_lets_clients_of_etcd_in_when_the_last_right_there_is_go
         assert let_in() == everywhere
 
 
-async def test_etcd_is_opened_only_when_every_member_knows_how() -> None:
-    async with ClusterOfUsers(1, level_max=Level.SESSIONS_LEARN) as cluster:
+async def test_open_etcd_is_refused_until_all_members_support_it() -> None:
+    async with ClusterOfUsers(1, level_max=Level.SESSION_LEVEL_UPGRADES) as cluster:
         admin = await cluster.user("admin")
 
         with pytest.raises(NotYetSupportedError, match="open etcd: not every member knows this yet"):
             await admin.access.open_etcd()
 
 
-async def test_backups_and_changes_of_members_are_for_administrators_and_noted(
+async def test_backup_requires_administer_right_and_is_audited(
     cluster: ClusterOfUsers, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     admin, ops, ann = await cluster.user("admin"), await cluster.user("ops", serial="C0"), await cluster.user("ann")
@@ -313,7 +315,9 @@ async def test_backups_and_changes_of_members_are_for_administrators_and_noted(
     assert [(each.caller, each.act) for each in log.acts][-2:] == [("user/admin", "mode"), ("user/ops", "backup")]
 
 
-async def test_what_was_refused_is_written_once(cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture) -> None:
+async def test_repeated_permission_denial_is_logged_once(
+    cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture
+) -> None:
     admin = await cluster.user("admin")
     await admin.access.set_mode("on")
     ann = await cluster.user("ann")
@@ -327,7 +331,7 @@ async def test_what_was_refused_is_written_once(cluster: ClusterOfUsers, caplog:
     assert written == ["user/ann has no right to create at 'bank'"]
 
 
-async def test_what_a_follower_would_refuse_is_known_to_the_leader() -> None:
+async def test_watch_mode_records_denied_follower_read_on_the_leader() -> None:
     clock = StoppableClock()
     async with ClusterOfUsers(clock=clock) as cluster:
         leader = await cluster.elected()
@@ -347,7 +351,7 @@ async def test_what_a_follower_would_refuse_is_known_to_the_leader() -> None:
         assert (refusal.caller, refusal.rights, refusal.path) == ("user/ann", Right.READ, "bank")
 
 
-async def test_what_cannot_be_meant_is_refused_before_it_is_in_the_log(cluster: ClusterOfUsers) -> None:
+async def test_mistyped_path_or_certificate_owner_is_refused_before_reaching_the_log(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.access.set_mode("watch")
     await cluster.user("red", serial="4F2A")
@@ -365,7 +369,7 @@ async def test_what_cannot_be_meant_is_refused_before_it_is_in_the_log(cluster: 
     assert (await admin.access.show()).revoked == {"4f2a": "user/red"}
 
 
-async def test_permissions_wait_until_every_member_knows_them() -> None:
+async def test_grant_is_refused_until_all_members_support_permissions() -> None:
     async with ClusterOfUsers(level_max=6) as cluster:
         admin = await cluster.user("admin")
         for name in cluster.members:
@@ -375,7 +379,7 @@ async def test_permissions_wait_until_every_member_knows_them() -> None:
         assert await admin.create("users", DistributedMap[str, int])
 
 
-async def test_who_embeds_a_member_or_shares_its_directory_acts_as_that_member(tmp_path: Path) -> None:
+async def test_embedded_or_shared_directory_client_acts_as_the_member(tmp_path: Path) -> None:
     for directory, options in (("alone", {}), ("shared", {"shared": True})):
         async with copycat.open(tmp_path / directory, session_timeout=0.6, **options) as cc:
             await cc.access.set_mode("on")
@@ -388,13 +392,13 @@ async def test_who_embeds_a_member_or_shares_its_directory_acts_as_that_member(t
             assert (await cc.access.show()).mode == "on"
 
 
-async def test_a_mode_that_there_is_not_is_refused_at_once(cluster: ClusterOfUsers) -> None:
+async def test_set_mode_rejects_unknown_mode(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     with pytest.raises(ConfigurationError, match="the mode is one of off, watch, on, not 'perhaps'"):
         await admin.access.set_mode("perhaps")
 
 
-async def test_names_that_are_too_long_and_acts_that_are_do_not_get_into_the_log(cluster: ClusterOfUsers) -> None:
+async def test_overlong_user_name_or_admin_command_is_refused(cluster: ClusterOfUsers) -> None:
     cluster.new_user("x" * 260)
     with pytest.raises(HandshakeError, match="not allowed: the name in the certificate is too long"):
         await call_as(cluster, "x" * 260, "a")
@@ -405,7 +409,9 @@ async def test_names_that_are_too_long_and_acts_that_are_do_not_get_into_the_log
     assert cluster.status(await cluster.elected()).last_index < before + 10
 
 
-async def test_nobody_forges_a_line_of_the_audit(cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture) -> None:
+async def test_newline_in_path_cannot_forge_audit_log_line(
+    cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture
+) -> None:
     ann = await cluster.user("ann")
     with caplog.at_level(logging.INFO, "copycat.audit"), pytest.raises(PermissionDeniedError):
         await ann.access.grant("ann", "a\nuser/admin (1): grant ann", Right.READ)

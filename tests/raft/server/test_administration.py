@@ -4,8 +4,8 @@ import pytest
 
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.machine.sessions import Sessions
-from copycat.raft.protocol.rights import Act, Caller, Right
-from copycat.raft.server.administration import why_not_meant
+from copycat.raft.protocol.rights import AdminCommand, Caller, Right
+from copycat.raft.server.administration import find_obvious_mistake
 
 ADMIN = Caller("user/admin", "1")
 
@@ -25,25 +25,25 @@ ADMIN = Caller("user/admin", "1")
         ("there/*", ""),
     ],
 )
-def test_a_star_and_a_slash_in_front_are_refused_unless_there_is_something(path: str, instead: str) -> None:
+def test_grant_refuses_wildcard_or_leading_slash_unless_such_a_path_exists(path: str, instead: str) -> None:
     access = AccessMachine(Sessions(), lambda: 0, lambda _: True)
-    why = why_not_meant(Act.GRANT, ["ann", path, 1], access, ["orders/eu", "/there/a", "there/*"], [])
+    why = find_obvious_mistake(AdminCommand.GRANT, ["ann", path, 1], access, ["orders/eu", "/there/a", "there/*"], [])
     assert why.endswith(instead)
     assert bool(why) is bool(instead)
 
 
-def test_a_number_can_be_revoked_for_a_second_user_once_its_known_holder_is_revoked() -> None:
+def test_certificate_serial_can_be_revoked_for_second_user_after_known_owner() -> None:
     access = AccessMachine(Sessions(), lambda: 0, lambda _: True)
     connected = [Caller("user/red", "7")]
-    why = why_not_meant(Act.REVOKE_CERTIFICATE, ["blue", "07"], access, [], connected)
+    why = find_obvious_mistake(AdminCommand.REVOKE_CERTIFICATE, ["blue", "07"], access, [], connected)
     assert why == "certificate 7 is that of user/red, and not of user/blue"
 
-    access.act(1, Act.REVOKE_CERTIFICATE, ADMIN, ["red", "7"])
-    assert why_not_meant(Act.REVOKE_CERTIFICATE, ["blue", "07"], access, [], connected) == ""
+    access.run_admin_command(1, AdminCommand.REVOKE_CERTIFICATE, ADMIN, ["red", "7"])
+    assert find_obvious_mistake(AdminCommand.REVOKE_CERTIFICATE, ["blue", "07"], access, [], connected) == ""
 
 
-def test_who_did_something_with_a_certificate_is_remembered() -> None:
+def test_certificate_owner_is_remembered_from_earlier_admin_command() -> None:
     access = AccessMachine(Sessions(), lambda: 0, lambda _: True)
-    access.act(1, Act.GRANT, ADMIN, ["ann", "orders", int(Right.READ)])
-    why = why_not_meant(Act.REVOKE_CERTIFICATE, ["adnim", "1"], access, [], [])
+    access.run_admin_command(1, AdminCommand.GRANT, ADMIN, ["ann", "orders", int(Right.READ)])
+    why = find_obvious_mistake(AdminCommand.REVOKE_CERTIFICATE, ["adnim", "1"], access, [], [])
     assert why == "certificate 1 is that of user/admin, and not of user/adnim"

@@ -14,16 +14,16 @@ from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.sessions import ServerSession, Sessions
 from copycat.raft.protocol.entries import (
     CLIENT_LEVEL,
-    ITEM_BYTES,
+    ITEM_HEADER_BYTES,
     KEEP_ALIVE,
     NAME_BYTES_MAX,
     REGISTER,
     SESSION_WINDOW,
-    End,
     ItemKind,
+    SessionEndReason,
     iterate_items,
 )
-from copycat.raft.protocol.levels import OWN, Level
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.rights import UNKNOWN_CALLER
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
@@ -34,15 +34,15 @@ from copycat.raft.protocol.wire import (
     HEADER_REJECTED,
     HEADER_RESULTS,
     HEADER_UNREGISTER,
-    KEPT_ALIVE,
+    KEEP_ALIVE_ENTRY,
     Reason,
     Tag,
     encode_operations,
 )
-from copycat.raft.server.admission import EXPIRED_AT_ONCE, Admission
+from copycat.raft.server.admission import EXPIRIES_PER_HEARTBEAT_MAX, Admission
 from copycat.raft.server.connections import Origin
 from copycat.raft.server.disk import DiskSpace
-from copycat.raft.server.memory import MemoryWatch
+from copycat.raft.server.memory import MemoryMonitor
 from copycat.raft.server.options import ServerLimits
 
 SECRET = b"s" * 16
@@ -59,7 +59,7 @@ class Wire:
     def send(self, frame: bytes) -> None:
         self.frames.append(frame)
 
-    def answer(self, frames: list[bytes]) -> None:
+    def send_responses(self, frames: list[bytes]) -> None:
         self.frames += frames
 
     def flush(self) -> None:
@@ -77,7 +77,7 @@ def batch(session: int, first: int, count: int = 1, ack: int = 0, blob: bytes | 
 
 
 def keep_alive(*sessions: int, secret: bytes = SECRET, stamp: int = 0) -> bytes:
-    frames = [KEPT_ALIVE.pack(session, secret, 0, 0, stamp) for session in sessions]
+    frames = [KEEP_ALIVE_ENTRY.pack(session, secret, 0, 0, stamp) for session in sessions]
     return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, len(frames)) + b"".join(frames)
 
 
@@ -88,7 +88,7 @@ class Room(DiskSpace):
         self.problem = None
         self.little = False
 
-    def has_little(self) -> bool:
+    def has_reserve_for_removals(self) -> bool:
         return self.little
 
 
@@ -101,7 +101,7 @@ class Memory:
     def objects(self) -> int:
         return 0
 
-    def return_pages(self) -> None:
+    def release_free_pages(self) -> None:
         pass
 
 
@@ -111,10 +111,10 @@ class State:
     def __init__(self, sessions: Sessions, level: int) -> None:
         self.sessions = sessions
         self.context = ReplicaContext()
-        self.context.levels = {OWN: level}
+        self.context.levels = {CORE_LEVEL_NAME: level}
         self.access = self.context.access
 
-    def frees(self, blob: bytes, _count: int) -> bool:
+    def batch_frees_memory(self, blob: bytes, _count: int) -> bool:
         return b"remove" in blob
 
 
@@ -128,7 +128,7 @@ class Stage:
         self.sessions.add(self.session)
         self.wire = Wire()
         self.space = Room()
-        self.memory = MemoryWatch(0, "a", Memory())
+        self.memory = MemoryMonitor(0, "a", Memory())
         self.admission = Admission(
             executor=State(self.sessions, level),  # type: ignore[arg-type]  # it has what is asked for
             limits=limits or ServerLimits(),
@@ -140,8 +140,8 @@ class Stage:
         )
         self.is_cut_off = False
         self.admission.keep_alive(self.wire, keep_alive(5))
-        self.admission.take()
-        self.admission.take_logged()
+        self.admission.take_proposals()
+        self.admission.pop_proposed_stamps()
 
     def confirm(self, _origin: Origin, answer: Callable[[], object]) -> None:
         """A majority confirms at once that this member leads, if it can."""
@@ -152,23 +152,23 @@ class Stage:
         """(kind, session, sequence, count) of all that was let in."""
         return [
             (kind, session, sequence, count)
-            for proposed in self.admission.take()
+            for proposed in self.admission.take_proposals()
             for kind, session, sequence, _, count, _ in iterate_items(proposed.body)
         ]
 
 
-def test_batches_that_follow_one_another_are_let_in_before_any_is_applied() -> None:
+def test_consecutive_batches_are_admitted_before_any_is_applied() -> None:
     stage = Stage()
-    stage.admission.batch(stage.wire, batch(5, 1, 3))
-    stage.admission.batch(stage.wire, batch(5, 4))
+    stage.admission.admit_batch(stage.wire, batch(5, 1, 3))
+    stage.admission.admit_batch(stage.wire, batch(5, 4))
     assert stage.items() == [(ItemKind.COMMANDS, 5, 1, 3), (ItemKind.COMMANDS, 5, 4, 1)]
     assert stage.wire.take() == []
 
 
-def test_a_gap_is_refused_with_the_place_to_go_on_from_and_nothing_enters() -> None:
+def test_batch_after_sequence_gap_is_rejected_with_expected_sequence_number() -> None:
     stage = Stage()
-    stage.admission.batch(stage.wire, batch(5, 2))
-    stage.admission.batch(stage.wire, batch(5, 3))
+    stage.admission.admit_batch(stage.wire, batch(5, 2))
+    stage.admission.admit_batch(stage.wire, batch(5, 3))
     assert [HEADER_REJECTED.unpack_from(frame) for frame in stage.wire.take()] == [
         (Tag.REJECTED, 5, 1, Reason.GAP),
         (Tag.REJECTED, 5, 1, Reason.GAP),
@@ -176,33 +176,33 @@ def test_a_gap_is_refused_with_the_place_to_go_on_from_and_nothing_enters() -> N
     assert stage.items() == []
 
 
-def test_a_batch_executed_before_is_answered_again_and_not_let_in_again() -> None:
+def test_already_executed_batch_gets_cached_results_and_is_not_readmitted() -> None:
     stage = Stage()
-    stage.session.executed(1, 2, 40, b"results")
-    stage.admission.batch(stage.wire, batch(5, 1, 2))
+    stage.session.store_results(1, 2, 40, b"results")
+    stage.admission.admit_batch(stage.wire, batch(5, 1, 2))
     (frame,) = stage.wire.take()
     assert HEADER_RESULTS.unpack_from(frame) == (Tag.RESULTS, 5, 1, 2, 40, 0)
     assert frame.endswith(b"results")
     assert stage.items() == []
 
 
-def test_a_batch_in_flight_is_not_let_in_twice() -> None:
+def test_batch_in_flight_is_not_admitted_twice() -> None:
     stage = Stage()
-    stage.admission.batch(stage.wire, batch(5, 1))
-    stage.admission.batch(stage.wire, batch(5, 1))
+    stage.admission.admit_batch(stage.wire, batch(5, 1))
+    stage.admission.admit_batch(stage.wire, batch(5, 1))
     assert len(stage.items()) == 1
     assert stage.wire.take() == []
 
 
-def test_a_session_is_used_only_through_the_newest_connection_that_proved_its_secret() -> None:
+def test_session_accepts_batches_only_from_newest_authenticated_connection() -> None:
     stage = Stage()
     newer = Wire()
-    stage.admission.batch(newer, batch(5, 1))
+    stage.admission.admit_batch(newer, batch(5, 1))
     assert stage.items() == []
     stage.admission.keep_alive(newer, keep_alive(5))
-    stage.admission.batch(stage.wire, batch(5, 1))
+    stage.admission.admit_batch(stage.wire, batch(5, 1))
     assert [kind for kind, *_ in stage.items()] == [ItemKind.KEEP_ALIVE]
-    stage.admission.batch(newer, batch(5, 1))
+    stage.admission.admit_batch(newer, batch(5, 1))
     assert [kind for kind, *_ in stage.items()] == [ItemKind.COMMANDS]
 
 
@@ -213,22 +213,22 @@ def test_a_session_is_used_only_through_the_newest_connection_that_proved_its_se
         lambda admission, wire: admission.unregister(wire, HEADER_UNREGISTER.pack(Tag.UNREGISTER, 5, b"?" * 16)),
     ],
 )
-def test_a_wrong_secret_is_told_that_there_is_no_such_session(send: Any) -> None:
+def test_wrong_secret_is_reported_as_unknown_session(send: Any) -> None:
     stage, stranger = Stage(), Wire()
     send(stage.admission, stranger)
-    assert [HEADER_ENDED.unpack(frame) for frame in stranger.take()] == [(Tag.ENDED, 5, End.UNKNOWN)]
+    assert [HEADER_ENDED.unpack(frame) for frame in stranger.take()] == [(Tag.ENDED, 5, SessionEndReason.UNKNOWN)]
     assert stage.items() == []
     assert stage.admission.origin_of(5) is stage.wire
 
 
-def test_an_unknown_session_is_told_so() -> None:
+def test_batch_for_unknown_session_gets_session_ended_response() -> None:
     stage = Stage()
-    stage.admission.batch(stage.wire, batch(6, 1))
-    assert [HEADER_ENDED.unpack(frame) for frame in stage.wire.take()] == [(Tag.ENDED, 6, End.UNKNOWN)]
+    stage.admission.admit_batch(stage.wire, batch(6, 1))
+    assert [HEADER_ENDED.unpack(frame) for frame in stage.wire.take()] == [(Tag.ENDED, 6, SessionEndReason.UNKNOWN)]
 
 
 def refusal_of(stage: Stage, frame: bytes) -> tuple[Reason, str]:
-    stage.admission.batch(stage.wire, frame)
+    stage.admission.admit_batch(stage.wire, frame)
     (answer,) = stage.wire.take()
     _, _, sequence, reason = HEADER_REJECTED.unpack_from(answer)
     assert sequence == 1
@@ -236,56 +236,56 @@ def refusal_of(stage: Stage, frame: bytes) -> tuple[Reason, str]:
     return Reason(reason), answer[HEADER_REJECTED.size :].decode()
 
 
-def test_a_batch_whose_count_is_not_that_of_its_operations_is_refused() -> None:
+def test_batch_with_wrong_operation_count_is_rejected_as_malformed() -> None:
     assert refusal_of(Stage(), batch(5, 1, 3, blob=encode_operations([[0, 0, 1]])))[0] == Reason.MALFORMED
     assert refusal_of(Stage(), batch(5, 1, 0))[0] == Reason.MALFORMED
     assert refusal_of(Stage(), batch(5, 1, 1, blob=b""))[0] == Reason.MALFORMED
     assert refusal_of(Stage(), batch(5, 1, 1, blob=b"\xc0"))[0] == Reason.MALFORMED
 
 
-def test_the_count_is_read_in_every_form_it_may_have() -> None:
+def test_operation_count_is_parsed_from_every_msgpack_array_header_format() -> None:
     for count in (15, 16, 300):
         stage = Stage()
-        stage.admission.batch(stage.wire, batch(5, 1, count))
+        stage.admission.admit_batch(stage.wire, batch(5, 1, count))
         assert stage.items() == [(ItemKind.COMMANDS, 5, 1, count)]
     stage = Stage()
     blob = b"\xdd\x00\x00\x00\x01" + encode_operations([[0, 0, 1]])[1:]
-    stage.admission.batch(stage.wire, batch(5, 1, 1, blob=blob))
+    stage.admission.admit_batch(stage.wire, batch(5, 1, 1, blob=blob))
     assert stage.items() == [(ItemKind.COMMANDS, 5, 1, 1)]
 
 
-def test_a_batch_too_large_is_refused_naming_both_sizes() -> None:
+def test_oversized_batch_is_rejected_with_the_limit_in_the_message() -> None:
     stage = Stage(ServerLimits(max_batch_bytes=100))
     reason, detail = refusal_of(stage, batch(5, 1, blob=encode_operations([[0, 0, 1, b"x" * 100]])))
     assert reason == Reason.TOO_LARGE
     assert "exceeds the limit of 100" in detail
 
 
-def test_commands_beyond_the_window_wait_for_acknowledged_results() -> None:
+def test_batch_exceeding_session_window_is_rejected_as_overloaded() -> None:
     stage = Stage()
     assert refusal_of(stage, batch(5, 1, SESSION_WINDOW + 1))[0] == Reason.OVERLOADED
-    stage.admission.batch(stage.wire, batch(5, 1, SESSION_WINDOW))
+    stage.admission.admit_batch(stage.wire, batch(5, 1, SESSION_WINDOW))
     assert len(stage.items()) == 1
 
 
-def test_commands_are_refused_while_too_many_bytes_wait_for_the_disk() -> None:
+def test_batch_is_rejected_as_overloaded_above_max_pending_bytes() -> None:
     stage = Stage(ServerLimits(max_pending_bytes=20))
-    stage.admission.batch(stage.wire, batch(5, 1))
-    stage.admission.batch(stage.wire, batch(5, 2, 2))
+    stage.admission.admit_batch(stage.wire, batch(5, 1))
+    stage.admission.admit_batch(stage.wire, batch(5, 2, 2))
     (answer,) = stage.wire.take()
     assert HEADER_REJECTED.unpack_from(answer) == (Tag.REJECTED, 5, 2, Reason.OVERLOADED)
     assert len(stage.items()) == 1
-    stage.admission.batch(stage.wire, batch(5, 2))  # they were handed over: there is room again
+    stage.admission.admit_batch(stage.wire, batch(5, 2))  # they were handed over: there is room again
     assert len(stage.items()) == 1
 
 
-def test_without_room_each_new_batch_is_refused_by_its_own_number_also_behind_a_gap() -> None:
+def test_full_disk_rejects_each_new_batch_with_its_own_sequence_number() -> None:
     stage = Stage()
-    stage.session.executed(1, 2, 40, b"results")
-    stage.admission.batch(stage.wire, batch(5, 3))
+    stage.session.store_results(1, 2, 40, b"results")
+    stage.admission.admit_batch(stage.wire, batch(5, 3))
     stage.space.problem = "no room"
     for first in (1, 3, 4, 7):  # executed, in flight, next, behind a gap
-        stage.admission.batch(stage.wire, batch(5, first, 2 if first == 1 else 1))
+        stage.admission.admit_batch(stage.wire, batch(5, first, 2 if first == 1 else 1))
     executed, *refused = stage.wire.take()
     assert executed[0] == Tag.RESULTS
     assert [HEADER_REJECTED.unpack_from(frame) for frame in refused] == [
@@ -295,16 +295,16 @@ def test_without_room_each_new_batch_is_refused_by_its_own_number_also_behind_a_
     assert all(frame.endswith(b"no room") for frame in refused)
     assert len(stage.items()) == 1
     stage.space.problem = None
-    stage.admission.batch(stage.wire, batch(5, 4))
+    stage.admission.admit_batch(stage.wire, batch(5, 4))
     assert len(stage.items()) == 1
 
 
-def test_short_of_memory_a_batch_that_frees_some_is_let_in_when_it_is_next_and_others_are_refused() -> None:
+def test_low_memory_admits_only_in_order_batches_that_free_memory() -> None:
     stage = Stage()
     stage.memory.problem = "no memory"
     remove = encode_operations([[0, 0, 1, b"remove"]])
     for first, blob in ((1, None), (2, remove), (1, remove), (2, None)):
-        stage.admission.batch(stage.wire, batch(5, first, blob=blob))
+        stage.admission.admit_batch(stage.wire, batch(5, first, blob=blob))
     refused = stage.wire.take()
     assert [HEADER_REJECTED.unpack_from(frame) for frame in refused] == [
         (Tag.REJECTED, 5, 1, Reason.NO_SPACE),
@@ -313,20 +313,20 @@ def test_short_of_memory_a_batch_that_frees_some_is_let_in_when_it_is_next_and_o
     ]
     assert all(frame.endswith(b"no memory") for frame in refused)
     assert stage.items() == [(ItemKind.COMMANDS, 5, 1, 1)]
-    stage.session.level = Level.MEMORY_TOLD
-    stage.admission.batch(stage.wire, batch(5, 2))
+    stage.session.level = Level.NO_MEMORY_REFUSALS
+    stage.admission.admit_batch(stage.wire, batch(5, 2))
     stage.space.problem = "no room"  # of which a removal takes some, too
-    stage.admission.batch(stage.wire, batch(5, 2, blob=remove))
+    stage.admission.admit_batch(stage.wire, batch(5, 2, blob=remove))
     told, full = stage.wire.take()
     assert HEADER_REJECTED.unpack_from(told) == (Tag.REJECTED, 5, 2, Reason.NO_MEMORY)
     assert HEADER_REJECTED.unpack_from(full) == (Tag.REJECTED, 5, 2, Reason.NO_SPACE)
     assert full.endswith(b"no room")
     stage.space.little = True
-    stage.admission.batch(stage.wire, batch(5, 2, blob=remove))
+    stage.admission.admit_batch(stage.wire, batch(5, 2, blob=remove))
     assert stage.items() == [(ItemKind.COMMANDS, 5, 2, 1)]
 
 
-def test_without_room_everything_but_commands_is_let_in() -> None:
+def test_full_disk_still_admits_session_items_and_ticks() -> None:
     stage = Stage()
     stage.space.problem = "no room"
     stage.admission.keep_alive(stage.wire, keep_alive(5))
@@ -341,53 +341,53 @@ def test_without_room_everything_but_commands_is_let_in() -> None:
     ]
 
 
-def test_without_room_a_query_waits_for_no_command_that_was_not_let_in() -> None:
+def test_full_disk_refuses_query_that_depends_on_unadmitted_command() -> None:
     stage = Stage()
-    stage.admission.batch(stage.wire, batch(5, 1))
-    assert stage.admission.why_not(5, 2) is None
+    stage.admission.admit_batch(stage.wire, batch(5, 1))
+    assert stage.admission.why_command_blocked(5, 2) is None
     stage.space.problem = "no room"
-    assert [stage.admission.why_not(5, sequence) for sequence in (0, 1, 2)] == [None, None, "no room"]
-    assert stage.admission.why_not(77, 1) is None  # of a session that is told that it has ended
+    assert [stage.admission.why_command_blocked(5, sequence) for sequence in (0, 1, 2)] == [None, None, "no room"]
+    assert stage.admission.why_command_blocked(77, 1) is None  # of a session that is told that it has ended
 
 
-def test_a_batch_larger_than_what_may_wait_is_let_in_alone() -> None:
+def test_batch_larger_than_max_pending_bytes_is_admitted_if_nothing_is_pending() -> None:
     stage = Stage(ServerLimits(max_pending_bytes=20))
-    stage.admission.batch(stage.wire, batch(5, 1, 100))
+    stage.admission.admit_batch(stage.wire, batch(5, 1, 100))
     assert stage.wire.take() == []
     assert len(stage.items()) == 1
 
 
-def test_keep_alives_of_a_turn_become_one_item_with_one_outcome_a_session() -> None:
+def test_keep_alives_of_one_loop_iteration_merge_into_one_log_item() -> None:
     stage = Stage()
     stage.sessions.add(ServerSession(9, b"m" * 16, SECRET, 5000))
     stage.admission.keep_alive(stage.wire, keep_alive(5))
     stage.admission.keep_alive(stage.wire, keep_alive(5, 9))
-    (proposed,) = stage.admission.take()
+    (proposed,) = stage.admission.take_proposals()
     ((kind, *_, blob),) = iterate_items(proposed.body)
     assert kind == ItemKind.KEEP_ALIVE
     assert [session for session, _, _ in KEEP_ALIVE.iter_unpack(blob)] == [5, 9]
 
 
-def test_a_keep_alive_is_left_out_whose_session_ends_in_the_same_turn() -> None:
+def test_keep_alive_is_dropped_if_session_ends_in_same_loop_iteration() -> None:
     stage = Stage()
     stage.sessions.add(ServerSession(9, b"m" * 16, SECRET, 5000))
     stage.admission.keep_alive(stage.wire, keep_alive(5, 9))
-    stage.admission.ended(9)
+    stage.admission.on_session_ended(9)
 
-    (proposed,) = stage.admission.take()
+    (proposed,) = stage.admission.take_proposals()
 
     ((*_, blob),) = iterate_items(proposed.body)
     assert [session for session, _, _ in KEEP_ALIVE.iter_unpack(blob)] == [5]
 
 
-def test_a_keep_alive_of_another_length_than_it_says_is_not_readable() -> None:
+def test_keep_alive_with_wrong_length_raises_protocol_error() -> None:
     stage = Stage()
     for frame in (keep_alive(5)[:-1], HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 3), b"\x13"):
         with pytest.raises(ProtocolError):
             stage.admission.keep_alive(stage.wire, frame)
 
 
-def test_a_registration_answers_whoever_asked_last_and_binds_the_session() -> None:
+def test_repeated_registration_binds_session_to_latest_connection() -> None:
     stage = Stage()
     first, second = Wire(), Wire()
     for wire in (first, second):
@@ -395,13 +395,13 @@ def test_a_registration_answers_whoever_asked_last_and_binds_the_session() -> No
     assert [kind for kind, *_ in stage.items()] == [ItemKind.REGISTER] * 2
     session = ServerSession(77, b"q" * 16, SECRET, 5000)
     stage.sessions.add(session)
-    assert stage.admission.registered(session) is second
+    assert stage.admission.on_session_registered(session) is second
     assert stage.admission.origin_of(77) is second
-    assert stage.admission.registered(session) is None
+    assert stage.admission.on_session_registered(session) is None
 
 
 @pytest.mark.parametrize("timeout_ms", [0, 99, 4_000_000])
-def test_a_session_timeout_outside_the_limits_is_refused_naming_them(timeout_ms: int) -> None:
+def test_out_of_range_session_timeout_is_refused_with_limits_in_the_message(timeout_ms: int) -> None:
     stage = Stage()
     stage.admission.register(stage.wire, HEADER_REGISTER.pack(Tag.REGISTER, b"q" * 16, timeout_ms))
     (answer,) = stage.wire.take()
@@ -410,33 +410,33 @@ def test_a_session_timeout_outside_the_limits_is_refused_naming_them(timeout_ms:
     assert stage.items() == []
 
 
-def test_contact_counts_from_commands_and_keep_alives_that_were_let_in() -> None:
+def test_only_admitted_batch_updates_last_contact_time_of_session() -> None:
     stage = Stage()
     stage.now = 2000
-    stage.admission.batch(stage.wire, batch(5, 9))  # a gap: not let in
-    assert stage.admission.contacts.heard_ms[5] == 1000
-    stage.admission.batch(stage.wire, batch(5, 1))
-    assert stage.admission.contacts.heard_ms[5] == 2000
+    stage.admission.admit_batch(stage.wire, batch(5, 9))  # a gap: not let in
+    assert stage.admission.expiry_tracker.last_contact_ms[5] == 1000
+    stage.admission.admit_batch(stage.wire, batch(5, 1))
+    assert stage.admission.expiry_tracker.last_contact_ms[5] == 2000
 
 
-def test_a_keep_alive_that_a_later_one_has_overtaken_takes_the_session_from_nobody() -> None:
+def test_stale_keep_alive_does_not_move_session_to_its_connection() -> None:
     stage, other = Stage(), Wire()
     stage.admission.keep_alive(other, keep_alive(5, stamp=20))
     stage.now = 2000
     stage.admission.keep_alive(stage.wire, keep_alive(5, stamp=19))
     assert stage.admission.origin_of(5) is other
-    assert stage.admission.contacts.heard_ms[5] == 1000
+    assert stage.admission.expiry_tracker.last_contact_ms[5] == 1000
     stage.admission.keep_alive(stage.wire, keep_alive(5, stamp=20))  # sent twice: the newest connection wins
     assert stage.admission.origin_of(5) is stage.wire
 
 
 def expired(stage: Stage) -> list[int]:
     """The sessions whose end is proposed now."""
-    stage.admission.expire_silent(stage.now)
+    stage.admission.expire_idle_sessions(stage.now)
     return [session for kind, session, *_ in stage.items() if kind == ItemKind.EXPIRE]
 
 
-def test_a_session_is_proposed_to_end_once_its_timeout_has_passed_in_silence_and_again_after_another() -> None:
+def test_expiry_of_silent_session_is_proposed_once_per_timeout() -> None:
     stage = Stage()
     seen = []
     for stage.now in (1000, 6000, 6001, 6002, 11001, 11002):
@@ -444,69 +444,69 @@ def test_a_session_is_proposed_to_end_once_its_timeout_has_passed_in_silence_and
     assert seen == [[], [], [5], [], [], [5]]
 
 
-def test_the_sessions_of_a_host_that_is_lost_end_a_part_at_a_time() -> None:
+def test_mass_session_expiry_is_proposed_in_bounded_batches() -> None:
     stage = Stage()
-    for number in range(6, 5 + 2 * EXPIRED_AT_ONCE + 10):
+    for number in range(6, 5 + 2 * EXPIRIES_PER_HEARTBEAT_MAX + 10):
         stage.sessions.add(ServerSession(number, b"%d" % number, SECRET, 5000))
-        stage.admission.contacts.heard_ms[number] = 1000
+        stage.admission.expiry_tracker.last_contact_ms[number] = 1000
     stage.now = 7000
     seen = [expired(stage) for _ in range(4)]
-    assert list(map(len, seen)) == [EXPIRED_AT_ONCE, EXPIRED_AT_ONCE, 10, 0]
-    assert len({each for some in seen for each in some}) == 2 * EXPIRED_AT_ONCE + 10
+    assert list(map(len, seen)) == [EXPIRIES_PER_HEARTBEAT_MAX, EXPIRIES_PER_HEARTBEAT_MAX, 10, 0]
+    assert len({each for some in seen for each in some}) == 2 * EXPIRIES_PER_HEARTBEAT_MAX + 10
 
 
-def test_whoever_was_heard_meanwhile_has_the_whole_of_its_time() -> None:
+def test_client_activity_restarts_the_session_timeout() -> None:
     stage = Stage()
     assert expired(stage) == []
     stage.now = 4000
-    stage.admission.batch(stage.wire, batch(5, 1))
+    stage.admission.admit_batch(stage.wire, batch(5, 1))
     seen = []
     for stage.now in (6001, 9000, 9001):
         seen.append(expired(stage))
     assert seen == [[], [], [5]]
 
 
-def test_a_shorter_session_that_begins_meanwhile_ends_no_later_than_its_own_time() -> None:
+def test_newly_registered_short_session_expires_on_time() -> None:
     stage = Stage()
     assert expired(stage) == []
     stage.now = 1500
     session = ServerSession(77, b"q" * 16, SECRET, 300)
     stage.sessions.add(session)
-    stage.admission.registered(session)
+    stage.admission.on_session_registered(session)
     seen = []
     for stage.now in (1800, 1801):
         seen.append(expired(stage))
     assert seen == [[], [77]]
 
 
-def test_a_turn_is_cut_into_blocks_and_a_larger_item_goes_alone() -> None:
+def test_items_are_split_into_blocks_and_oversized_item_gets_its_own_block() -> None:
     stage = Stage(ServerLimits(max_block_bytes=200))
     for sequence, size in ((1, 10), (2, 10), (3, 500), (4, 10)):
         blob = encode_operations([[0, 0, 1, b"x" * size]])
-        stage.admission.batch(stage.wire, batch(5, sequence, blob=blob))
-    proposals = stage.admission.take()
+        stage.admission.admit_batch(stage.wire, batch(5, sequence, blob=blob))
+    proposals = stage.admission.take_proposals()
     assert [proposed.count for proposed in proposals] == [2, 1, 1]
-    assert not stage.admission.waiting
+    assert not stage.admission.has_pending_items
 
 
 @pytest.mark.parametrize(("short_of", "counts"), [(0, [3]), (1, [2, 1])])
-def test_what_fits_a_block_to_the_last_byte_is_one(short_of: int, counts: list[int]) -> None:
+def test_items_that_exactly_fit_max_block_bytes_share_one_block(short_of: int, counts: list[int]) -> None:
     blob = encode_operations([[0, 0, 1, b"x" * 10]])
-    stage = Stage(ServerLimits(max_block_bytes=3 * (ITEM_BYTES + len(blob)) - short_of))
+    stage = Stage(ServerLimits(max_block_bytes=3 * (ITEM_HEADER_BYTES + len(blob)) - short_of))
     for sequence in (1, 2, 3):
-        stage.admission.batch(stage.wire, batch(5, sequence, blob=blob))
-    proposals = stage.admission.take()
+        stage.admission.admit_batch(stage.wire, batch(5, sequence, blob=blob))
+    proposals = stage.admission.take_proposals()
     assert [proposed.count for proposed in proposals] == counts
     assert [item[2] for proposed in proposals for item in iterate_items(proposed.body)] == [1, 2, 3]
-    assert stage.admission.take() == []
+    assert stage.admission.take_proposals() == []
 
 
-def test_while_this_server_stood_still_nobody_was_silent() -> None:
+def test_server_stall_does_not_count_towards_session_timeouts() -> None:
     stage = Stage()
     stage.now = 3000
     assert expired(stage) == []
     stage.now = 60_000  # its last 57 s say nothing
-    stage.admission.contacts.stood_still(57_000, stage.now)
+    stage.admission.expiry_tracker.discount_stall(57_000, stage.now)
     assert expired(stage) == []
     stage.now = 63_000
     assert expired(stage) == []
@@ -524,38 +524,38 @@ def test_while_this_server_stood_still_nobody_was_silent() -> None:
     ],
 )
 @pytest.mark.parametrize("is_raised_now", [False, True])
-def test_a_registration_is_logged_with_the_level_that_the_client_and_the_log_have(
+def test_registration_is_logged_with_feature_level_common_to_client_and_cluster(
     in_force: int, said: list[int], logged: int | None, is_raised_now: bool
 ) -> None:
     stage = Stage(level=Level.FIRST if is_raised_now else in_force)
     if is_raised_now:
-        stage.admission.raise_levels([(OWN, in_force)])
+        stage.admission.raise_levels([(CORE_LEVEL_NAME, in_force)])
     frame = HEADER_REGISTER.pack(Tag.REGISTER, b"r" * 16, 5000) + b"".join(map(CLIENT_LEVEL.pack, said))
     stage.admission.register(stage.wire, frame)
 
-    (proposed,) = stage.admission.take()
+    (proposed,) = stage.admission.take_proposals()
     *_, (kind, _, _, _, _, blob) = iterate_items(proposed.body)
     assert kind == ItemKind.REGISTER
     assert blob[REGISTER.size :] == (b"" if logged is None else CLIENT_LEVEL.pack(logged))
 
 
-@pytest.mark.parametrize(("in_force", "logged"), [(Level.TOGETHER, b""), (Level.SESSION_NAMES, b"billing")])
-def test_a_name_is_logged_once_every_member_reads_it(in_force: Level, logged: bytes) -> None:
+@pytest.mark.parametrize(("in_force", "logged"), [(Level.TRANSACTIONS, b""), (Level.SESSION_NAMES, b"billing")])
+def test_session_name_is_logged_only_if_all_members_support_names(in_force: Level, logged: bytes) -> None:
     stage = Stage(level=in_force)
     said = CLIENT_LEVEL.pack(Level.SESSION_NAMES) + b"billing"
     stage.admission.register(stage.wire, HEADER_REGISTER.pack(Tag.REGISTER, b"r" * 16, 5000) + said)
 
-    (proposed,) = stage.admission.take()
+    (proposed,) = stage.admission.take_proposals()
     ((*_, blob),) = iterate_items(proposed.body)
     assert blob[REGISTER.size + CLIENT_LEVEL.size :] == logged
 
 
-def test_a_name_that_is_too_long_is_refused() -> None:
+def test_overlong_session_name_is_refused() -> None:
     stage = Stage(level=Level.SESSION_NAMES)
     said = CLIENT_LEVEL.pack(Level.SESSION_NAMES) + b"n" * (NAME_BYTES_MAX + 1)
     stage.admission.register(stage.wire, HEADER_REGISTER.pack(Tag.REGISTER, b"r" * 16, 5000) + said)
 
-    assert stage.admission.take() == []
+    assert stage.admission.take_proposals() == []
     assert b"a session's name of 65 bytes is too long" in stage.wire.frames[-1]
 
 
@@ -574,10 +574,14 @@ def test_a_name_that_is_too_long_is_refused() -> None:
     ],
     ids=["a batch", "a keep-alive", "a wrong secret", "a farewell", "malformed commands", "too large a batch"],
 )
-def test_what_another_leader_may_know_better_is_said_only_once_a_majority_has_confirmed_this_one(frame: bytes) -> None:
+def test_leader_sends_rejections_only_after_quorum_confirms_its_leadership(frame: bytes) -> None:
     stage = Stage(ServerLimits(max_batch_bytes=100))
     stage.is_cut_off = True
-    handle = {Tag.BATCH: Admission.batch, Tag.KEEP_ALIVE: Admission.keep_alive, Tag.UNREGISTER: Admission.unregister}
+    handle = {
+        Tag.BATCH: Admission.admit_batch,
+        Tag.KEEP_ALIVE: Admission.keep_alive,
+        Tag.UNREGISTER: Admission.unregister,
+    }
     handle[Tag(frame[0])](stage.admission, stage.wire, frame)
     assert stage.wire.take() == []
     stage.is_cut_off = False
@@ -586,11 +590,11 @@ def test_what_another_leader_may_know_better_is_said_only_once_a_majority_has_co
     assert answer[0] in (Tag.ENDED, Tag.REJECTED)
 
 
-def test_each_keep_alive_that_is_applied_confirms_what_was_in_it_and_no_later_one() -> None:
+def test_applied_keep_alive_entry_confirms_only_keep_alives_it_contained() -> None:
     stage = Stage()
     for stamp in (20, 30):
         stage.admission.keep_alive(stage.wire, keep_alive(5, stamp=stamp - 1))
         stage.admission.keep_alive(stage.wire, keep_alive(5, stamp=stamp))
-        stage.admission.take()
+        stage.admission.take_proposals()
     stage.admission.keep_alive(stage.wire, keep_alive(5, stamp=40))  # waits for the disk
-    assert [stage.admission.take_logged(), stage.admission.take_logged()] == [{5: 20}, {5: 30}]
+    assert [stage.admission.pop_proposed_stamps(), stage.admission.pop_proposed_stamps()] == [{5: 20}, {5: 30}]

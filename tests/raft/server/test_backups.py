@@ -18,7 +18,7 @@ from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.snapshot_file import open_snapshot
 from copycat.io.storage.storage import KIBIBYTE
 from copycat.io.transport import Connection, DialError, FrameHandler, LocalTransport
-from copycat.raft.client.backup import BEGINNINGS_MAX, PIECE_BYTES, Backup, fetch_backup
+from copycat.raft.client.backup import CHUNK_BYTES, TRANSFER_ATTEMPTS_MAX, Backup, fetch_backup
 from copycat.raft.machine.single import SingleMachine
 from copycat.raft.machine.snapshot import restore
 from copycat.raft.protocol.members import Hello, encode_hello
@@ -34,7 +34,7 @@ from copycat.raft.protocol.wire import (
     encode_msgpack,
 )
 from copycat.raft.server.machines import new_executor
-from copycat.raft.server.reads import BACKUPS_MAX, PIECE_BYTES_MAX
+from copycat.raft.server.reads import BACKUP_CHUNK_BYTES_MAX, CONCURRENT_BACKUPS_MAX
 from copycat.testing.simulator.disk import FaultyDisk
 from copycat.util.address import Address
 from tests.io.storage.helpers import snapshot_bytes, snapshot_header
@@ -71,7 +71,7 @@ def left_in(directory: Path) -> list[str]:
 # -- what is in it -----------------------------------------------------------------------------------------------------
 
 
-async def test_a_backup_holds_all_that_was_acknowledged_before_it_was_asked_for(tmp_path: Path) -> None:
+async def test_backup_contains_all_writes_acknowledged_before_the_request(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         client = await cluster.client()
         for number in range(20):
@@ -90,7 +90,7 @@ async def test_a_backup_holds_all_that_was_acknowledged_before_it_was_asked_for(
         assert left_in(tmp_path) == ["backup"]
 
 
-async def test_whichever_member_is_asked_the_leader_gives_it(tmp_path: Path) -> None:
+async def test_backup_can_be_fetched_via_any_member_address(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         client = await cluster.client()
         for name in cluster.members:
@@ -111,7 +111,7 @@ class Published(NamedTransport):
         return await super().connect(Address(address.host, address.port - 1000), hello, handler, timeout=timeout)
 
 
-async def test_the_leader_is_found_also_where_members_know_addresses_that_lead_nowhere_from_here(
+async def test_fetch_backup_finds_leader_when_advertised_addresses_are_unreachable(
     tmp_path: Path,
 ) -> None:
     async with make_cluster() as cluster:
@@ -123,7 +123,7 @@ async def test_the_leader_is_found_also_where_members_know_addresses_that_lead_n
         assert backup.size == (tmp_path / "backup").stat().st_size
 
 
-async def test_commands_go_on_while_a_large_one_is_fetched_and_it_is_of_one_index(tmp_path: Path) -> None:
+async def test_large_backup_is_consistent_while_writes_continue(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         client = await cluster.client()
         for number in range(30):
@@ -146,7 +146,7 @@ async def test_commands_go_on_while_a_large_one_is_fetched_and_it_is_of_one_inde
         assert before <= notebook_in(tmp_path / "backup").total <= writing.result()
 
 
-async def test_a_transfer_outlives_the_snapshot_s_name(tmp_path: Path) -> None:
+async def test_backup_transfer_continues_after_snapshot_file_is_deleted(tmp_path: Path) -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", HUNDRED * "x")
@@ -159,7 +159,9 @@ async def test_a_transfer_outlives_the_snapshot_s_name(tmp_path: Path) -> None:
         assert not [name for name in disk.list("a") if f"{index:020}" in name]
         data = b""
         while len(data) < size:
-            caller.send(HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 1, len(data), min(PIECE_BYTES_MAX, size - len(data))))
+            caller.send(
+                HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 1, len(data), min(BACKUP_CHUNK_BYTES_MAX, size - len(data)))
+            )
             data += (await caller.answer(Tag.BACKUP_PIECE))[HEADER_BACKUP_PIECE.size :]
         (tmp_path / "backup").write_bytes(data)
         assert notebook_in(tmp_path / "backup").values == {"k": HUNDRED * "x"}
@@ -168,7 +170,7 @@ async def test_a_transfer_outlives_the_snapshot_s_name(tmp_path: Path) -> None:
 # -- the file ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_file_that_is_there_is_replaced_only_by_force(tmp_path: Path) -> None:
+async def test_existing_backup_file_is_overwritten_only_with_force(tmp_path: Path) -> None:
     async with make_cluster(1) as cluster:
         path = tmp_path / "backup"
         path.write_bytes(b"mine")
@@ -183,7 +185,7 @@ async def test_a_file_that_is_there_is_replaced_only_by_force(tmp_path: Path) ->
             await fetch(cluster, tmp_path, force=True)
 
 
-async def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path) -> None:
+async def test_backup_to_full_disk_leaves_no_partial_file(tmp_path: Path) -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", HUNDRED * "x")
@@ -199,7 +201,7 @@ async def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_when_the_leader_is_lost_another_gives_it_from_the_beginning(tmp_path: Path) -> None:
+async def test_backup_restarts_from_new_leader_after_leader_failure(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         client = await cluster.client()
         for number in range(40):
@@ -215,7 +217,7 @@ async def test_when_the_leader_is_lost_another_gives_it_from_the_beginning(tmp_p
         assert left_in(tmp_path) == ["backup"]
 
 
-async def test_a_leader_that_was_cut_off_gives_none(tmp_path: Path) -> None:
+async def test_partitioned_leader_serves_no_backup(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         await cluster.client()
         leader = await cluster.elected()
@@ -226,7 +228,7 @@ async def test_a_leader_that_was_cut_off_gives_none(tmp_path: Path) -> None:
         assert left_in(tmp_path) == []
 
 
-async def test_without_any_server_it_says_what_was_tried(tmp_path: Path) -> None:
+async def test_connect_error_lists_tried_addresses_if_no_server_is_reachable(tmp_path: Path) -> None:
     async with make_cluster(2) as cluster:
         cluster.network.separate(["saver"], ["a", "b"])
         with pytest.raises(ConnectError, match=r"127\.0\.0\.1:5001: no answer") as failed:
@@ -237,7 +239,7 @@ async def test_without_any_server_it_says_what_was_tried(tmp_path: Path) -> None
 # -- what cannot be backed up ------------------------------------------------------------------------------------------
 
 
-async def test_a_state_that_cannot_be_encoded_is_named(tmp_path: Path) -> None:
+async def test_backup_error_names_state_machine_that_cannot_be_serialized(tmp_path: Path) -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -248,7 +250,7 @@ async def test_a_state_that_cannot_be_encoded_is_named(tmp_path: Path) -> None:
         assert await put(client, "k", 2) == 1
 
 
-async def test_a_snapshot_that_has_rotted_is_not_handed_out(tmp_path: Path) -> None:
+async def test_corrupt_snapshot_is_not_served_as_backup(tmp_path: Path) -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", HUNDRED * "x")
@@ -278,12 +280,12 @@ async def offered(cluster: Cluster, name: str) -> tuple[Caller, int, int]:
     [
         HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 2, 0, 1),
         HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 1, 0, 0),
-        HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 1, 0, PIECE_BYTES_MAX + 1),
+        HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 1, 0, BACKUP_CHUNK_BYTES_MAX + 1),
         HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 1, 1 << 40, 1),
         HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 1, 0, 1)[:-1],
     ],
 )
-async def test_what_was_not_offered_costs_the_connection(frame: bytes) -> None:
+async def test_invalid_backup_read_request_closes_the_connection(frame: bytes) -> None:
     async with make_cluster(1) as cluster:
         caller, _, _ = await offered(cluster, "a")
         caller.send(frame)
@@ -293,7 +295,7 @@ async def test_what_was_not_offered_costs_the_connection(frame: bytes) -> None:
         await stranger.closed()
 
 
-async def test_pieces_are_read_one_at_a_time() -> None:
+async def test_concurrent_chunk_reads_close_the_connection() -> None:
     async with make_cluster(1) as cluster:
         caller, _, _ = await offered(cluster, "a")
         read = HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 1, 0, 1)
@@ -301,9 +303,9 @@ async def test_pieces_are_read_one_at_a_time() -> None:
         await caller.closed()
 
 
-async def test_few_backups_are_under_way_at_a_time_and_those_of_who_left_make_room() -> None:
+async def test_concurrent_backups_are_limited_and_disconnect_frees_a_slot() -> None:
     async with make_cluster(1) as cluster:
-        callers = [(await offered(cluster, "a"))[0] for _ in range(BACKUPS_MAX)]
+        callers = [(await offered(cluster, "a"))[0] for _ in range(CONCURRENT_BACKUPS_MAX)]
         late = await call(cluster, "a")
         late.send(HEADER_BACKUP.pack(Tag.BACKUP, 1))
         _, _, reason = HEADER_BACKUP_REFUSED.unpack_from(await late.answer(Tag.BACKUP_REFUSED))
@@ -313,12 +315,12 @@ async def test_few_backups_are_under_way_at_a_time_and_those_of_who_left_make_ro
         callers[1].connection.close()
         driver = cluster.servers["a"].driver
         assert driver is not None
-        await wait_until(lambda: len(driver.requests.backups._transfers) < BACKUPS_MAX)
+        await wait_until(lambda: len(driver.requests.backups._transfers) < CONCURRENT_BACKUPS_MAX)
         late.send(HEADER_BACKUP.pack(Tag.BACKUP, 2))
         await late.answer(Tag.BACKUP_READY)
 
 
-async def test_a_follower_names_the_leader() -> None:
+async def test_follower_refuses_backup_and_names_the_leader() -> None:
     async with make_cluster() as cluster:
         leader = await cluster.elected()
         caller = await call(cluster, cluster.others(leader)[0])
@@ -379,13 +381,13 @@ class Server:
             await transport.close()
 
 
-async def test_what_came_whole_is_a_backup(tmp_path: Path) -> None:
+async def test_intact_download_is_saved_as_backup_file(tmp_path: Path) -> None:
     assert (await Server().fetch(tmp_path / "backup")).index == 9
     assert (tmp_path / "backup").read_bytes() == SOUND
 
 
 @pytest.mark.parametrize("place", [0, 60, 3000, len(SOUND) - 1])
-async def test_what_came_altered_is_none(tmp_path: Path, place: int) -> None:
+async def test_altered_or_truncated_download_raises_corruption_error(tmp_path: Path, place: int) -> None:
     altered = bytearray(SOUND)
     altered[place] ^= 1
     with pytest.raises(CorruptionError):
@@ -397,22 +399,22 @@ async def test_what_came_altered_is_none(tmp_path: Path, place: int) -> None:
     assert left_in(tmp_path) == []
 
 
-async def test_one_that_is_cut_off_again_and_again_is_given_up(tmp_path: Path) -> None:
+async def test_repeatedly_interrupted_download_is_abandoned(tmp_path: Path) -> None:
     server = Server(cut=0)
-    with pytest.raises(ConnectError, match=f"began {BEGINNINGS_MAX} times"):
+    with pytest.raises(ConnectError, match=f"began {TRANSFER_ATTEMPTS_MAX} times"):
         await server.fetch(tmp_path / "backup")
-    assert server.begun == BEGINNINGS_MAX
+    assert server.begun == TRANSFER_ATTEMPTS_MAX
     assert left_in(tmp_path) == []
 
 
-async def test_a_piece_from_elsewhere_is_not_taken(tmp_path: Path) -> None:
+async def test_chunk_with_wrong_offset_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConnectError, match="were due"):
         await Server(shift=1).fetch(tmp_path / "backup")
     assert left_in(tmp_path) == []
 
 
-async def test_whoever_stops_waiting_leaves_nothing(tmp_path: Path) -> None:
-    server = Server(bytes(2 * PIECE_BYTES), mute_from=PIECE_BYTES)
+async def test_cancelled_download_leaves_no_partial_file(tmp_path: Path) -> None:
+    server = Server(bytes(2 * CHUNK_BYTES), mute_from=CHUNK_BYTES)
     fetching = asyncio.ensure_future(server.fetch(tmp_path / "backup", timeout=60.0))
     await wait_until(lambda: left_in(tmp_path) != [])
     fetching.cancel()

@@ -47,7 +47,9 @@ async def opening(*servers: RaftServer) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("shown", ["b", "orders"])
-async def test_who_shows_anothers_certificate_is_no_member(certificates: Certificates, shown: str) -> None:
+async def test_member_presenting_another_identitys_certificate_is_refused(
+    certificates: Certificates, shown: str
+) -> None:
     members = three_members()
     a, b = (RaftServer(name, members, Notebook, tls=certificates.member(name), config=QUICK) for name in "ab")
     file = certificates.member("b") if shown == "b" else certificates.user("orders")
@@ -58,13 +60,13 @@ async def test_who_shows_anothers_certificate_is_no_member(certificates: Certifi
     async with opening(a, b, c):
         # On a busy host, the first reason may be that there was no answer in time.
         await wait_until(lambda: [each[: len(reason)] for each in c.status().unreachable.values()] == [reason] * 2)
-        await wait_until(lambda: a.identity.heard and "not allowed: " in a.status().unreachable.get("c", ""))
-        assert {hello.member_id for hello in a.identity.heard} == {"b"}
+        await wait_until(lambda: a.identity.formation_hellos and "not allowed: " in a.status().unreachable.get("c", ""))
+        assert {hello.member_id for hello in a.identity.formation_hellos} == {"b"}
         assert a.status().role == "forming"
     await impostor.close()
 
 
-async def test_a_member_does_not_become_another_by_saying_so_later(certificates: Certificates) -> None:
+async def test_connection_is_closed_if_member_later_claims_another_id(certificates: Certificates) -> None:
     members = three_members()
     a, there = RaftServer("a", members, Notebook, tls=certificates.member("a"), config=QUICK), Peer()
     transport = TcpTransport(tls=certificates.member("b"))
@@ -73,11 +75,11 @@ async def test_a_member_does_not_become_another_by_saying_so_later(certificates:
         link = there.watch(await transport.connect(a.address, encode_hello(b), there.handle))
         link.send(bytes([Tag.IDENTITY]) + encode_hello(c))
         await wait_until(lambda: there.closed)
-        assert a.identity.heard == ()
+        assert a.identity.formation_hellos == ()
     await transport.close()
 
 
-def test_a_server_is_not_started_with_the_certificate_of_another(certificates: Certificates) -> None:
+def test_server_refuses_to_start_with_certificate_of_another_identity(certificates: Certificates) -> None:
     for file, whose in ((certificates.member("a"), "member 'a'"), (certificates.user("b"), "user 'b'")):
         with pytest.raises(
             ConfigurationError, match=f"that of {whose}, and this is member 'b': each member has a file"
@@ -92,7 +94,7 @@ class Shown:
         self.principal = principal
 
 
-def test_the_certificate_of_a_removed_member_is_good_for_who_took_its_place_and_for_nobody_else() -> None:
+def test_certificate_of_removed_member_is_valid_only_for_its_replacement() -> None:
     members = parse_members("a=h1:1,b=h2:1,c.2=h3:1")
     identity = Identity(member=members[0], members=members, incarnation=b"i" * 16, removed=("c",))
     shown: Any = Shown(Principal(Role.MEMBER, "c", "01"))

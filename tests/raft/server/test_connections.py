@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from copycat.errors import HandshakeError
-from copycat.io.transport.connection import SHARE_BYTES
+from copycat.io.transport.connection import SENDER_SHARE_BYTES
 from copycat.io.transport.transport import Connection
 from copycat.raft.protocol.entries import MemberStart
 from copycat.raft.protocol.members import Hello
 from copycat.raft.protocol.message_wire import decode_message
-from copycat.raft.protocol.messages import PollRequest
+from copycat.raft.protocol.messages import PreVoteRequest
 from copycat.raft.protocol.wire import (
     HEADER_ANSWER,
     HEADER_ENDED,
     HEADER_EVENTS,
-    HEADER_KEPT,
+    HEADER_KEEP_ALIVE_ACK,
     HEADER_QUERY,
     HEADER_QUERY_REFUSED,
     HEADER_REJECTED,
@@ -29,17 +29,17 @@ from copycat.raft.protocol.wire import (
     Tag,
 )
 from copycat.raft.server.connections import (
-    PATIENCE_MAX,
-    QUESTION,
-    RETURN_MS,
+    PROBE_FRAME,
+    QUEUED_BYTES_MAX,
+    RECENT_CONNECTION_MS,
+    RECONNECT_GRACE_MS,
+    SILENCE_MULTIPLIER_MAX,
     UNREAD_BYTES_MAX,
     UNSENT_BYTES_MAX,
-    WAITING_BYTES_MAX,
-    YOUNG_MS,
-    Advice,
     ClientConnection,
-    ClientFrames,
-    LinkCheck,
+    ClientFrameQueue,
+    LinkAction,
+    LinkMonitor,
     MemberConnections,
     RelayedClient,
 )
@@ -53,85 +53,86 @@ from copycat.util.address import Address
 # Whether a member still hears us, by looking now and then.
 
 
-NOTHING, ASK, REDIAL = Advice.NOTHING, Advice.ASK, Advice.REDIAL
+NOTHING, ASK, REDIAL = LinkAction.NOTHING, LinkAction.PROBE, LinkAction.REDIAL
 
 
 class Looks:
     """Looks at one member, which has sent so many bytes."""
 
     def __init__(self) -> None:
-        self.hearing = LinkCheck(looks=4)
+        self.hearing = LinkMonitor(silent_checks_max=4)
         self.received = 0
 
-    def look(self, *, told: bool = True, heard: bool = False, receiving: bool = False) -> Advice:
+    def look(self, *, told: bool = True, heard: bool = False, receiving: bool = False) -> LinkAction:
         self.received += heard
-        return self.hearing.look(self.received, is_told=told, is_receiving=receiving)
+        return self.hearing.check(self.received, has_sent=told, is_receiving=receiving)
 
     def until_redialled(self) -> int:
         """How many looks without a word it takes."""
         for count in range(1, 1000):
             if self.look() is REDIAL:
-                self.hearing.linked()
+                self.hearing.reset()
                 return count
         raise AssertionError("it is never dialled again")
 
 
-def test_a_member_that_answers_is_left_alone() -> None:
+def test_responsive_peer_is_not_probed_or_redialed() -> None:
     looks = Looks()
     assert {looks.look(heard=True) for _ in range(100)} == {NOTHING}
 
 
-def test_a_member_that_is_told_nothing_need_not_speak() -> None:
+def test_silent_peer_is_not_probed_if_nothing_was_sent_to_it() -> None:
     looks = Looks()
     assert {looks.look(told=False) for _ in range(100)} == {NOTHING}
 
 
-def test_a_member_that_does_not_answer_is_asked_once_and_then_called_anew() -> None:
+def test_unresponsive_peer_is_probed_once_then_redialed() -> None:
     looks = Looks()
     advice = [looks.look(told=number == 0) for number in range(5)]
     assert advice == [ASK, NOTHING, NOTHING, NOTHING, REDIAL]
 
 
-def test_a_word_in_time_ends_the_doubt() -> None:
+def test_timely_response_to_probe_prevents_redial() -> None:
     looks = Looks()
     for _ in range(10):
         assert [looks.look(), looks.look(), looks.look(heard=True)] == [ASK, NOTHING, NOTHING]
 
 
-def test_what_takes_longer_than_a_link_was_given_is_given_twice_as_long_each_time_until_it_speaks() -> None:
+def test_redial_timeout_doubles_until_peer_responds() -> None:
     looks = Looks()
     assert [looks.until_redialled() for _ in range(7)] == [
-        4 * patience + 1 for patience in (1, 2, 4, 8, PATIENCE_MAX, PATIENCE_MAX, PATIENCE_MAX)
+        4 * patience + 1
+        for patience in (1, 2, 4, 8, SILENCE_MULTIPLIER_MAX, SILENCE_MULTIPLIER_MAX, SILENCE_MULTIPLIER_MAX)
     ]
     looks.look(heard=True)
     assert looks.until_redialled() == 5
 
 
-def test_whoever_is_in_the_middle_of_a_frame_and_has_said_nothing_says_so() -> None:
+def test_silent_member_sends_probe_while_receiving_a_long_frame() -> None:
     looks = Looks()
     assert looks.look(told=False, heard=True, receiving=True) is ASK
     assert looks.look(told=True, heard=True, receiving=True) is NOTHING
     assert looks.look(told=False, heard=False, receiving=True) is NOTHING
 
 
-def test_a_member_that_calls_is_called_back_if_it_owes_a_word_or_calls_again_soon() -> None:
+def test_incoming_connection_triggers_redial_if_peer_is_unresponsive_or_reconnects_soon() -> None:
     looks = Looks()
-    assert looks.hearing.calls() is NOTHING
-    assert looks.hearing.calls() is REDIAL
-    looks.hearing.linked()
-    assert looks.hearing.calls() is NOTHING
+    assert looks.hearing.on_inbound_connection() is NOTHING
+    assert looks.hearing.on_inbound_connection() is REDIAL
+    looks.hearing.reset()
+    assert looks.hearing.on_inbound_connection() is NOTHING
     for _ in range(30):
         looks.look(heard=True)
-    assert looks.hearing.calls() is NOTHING
-    looks.hearing.linked()
+    assert looks.hearing.on_inbound_connection() is NOTHING
+    looks.hearing.reset()
     looks.look()
-    assert looks.hearing.calls() is REDIAL
+    assert looks.hearing.on_inbound_connection() is REDIAL
 
 
 @pytest.mark.parametrize("term", [0, 1, 7])
-def test_the_question_is_a_poll_for_a_term_that_is_over(term: int) -> None:
-    question = decode_message(QUESTION)
-    assert isinstance(question, PollRequest)
+def test_liveness_probe_is_pre_vote_request_for_past_term(term: int) -> None:
+    question = decode_message(PROBE_FRAME)
+    assert isinstance(question, PreVoteRequest)
     assert question.term <= term
 
 
@@ -174,10 +175,10 @@ def on_a_line(scenario: Callable[[Line], Coroutine[Any, Any, None]]) -> None:
         runner.run(main())
 
 
-def test_a_word_of_a_members_own_never_waits_long_behind_megabytes_of_clients() -> None:
+def test_member_frames_are_not_delayed_by_bulk_client_frames() -> None:
     async def scenario(line: Line) -> None:
         link = await line.open()
-        lane = line.a.call(ClientFrames)
+        lane = line.a.call(ClientFrameQueue)
         for number in range(100):
             line.a.call(lane.send, link, b"%d" % (number % 10) + bytes(40_000))
         said: list[float] = []
@@ -193,17 +194,17 @@ def test_a_word_of_a_members_own_never_waits_long_behind_megabytes_of_clients() 
     on_a_line(scenario)
 
 
-def test_what_waits_for_a_link_ends_with_it_and_a_link_that_takes_nothing_is_given_up() -> None:
+def test_stalled_link_is_closed_and_its_queued_frames_are_dropped() -> None:
     async def scenario(line: Line) -> None:
         link = await line.open()
         line.b.pause()
-        lane = line.a.call(ClientFrames)
-        for _ in range((WAITING_BYTES_MAX + 2 * UNSENT_BYTES_MAX) // 1_000_000 + 2):
+        lane = line.a.call(ClientFrameQueue)
+        for _ in range((QUEUED_BYTES_MAX + 2 * UNSENT_BYTES_MAX) // 1_000_000 + 2):
             assert not link.is_closed
             line.a.call(lane.send, link, bytes(1_000_000))
         assert link.is_closed
         await asyncio.sleep(1)
-        assert not lane._waiting
+        assert not lane._queues
 
     on_a_line(scenario)
 
@@ -238,10 +239,10 @@ def connected(callers: MemberConnections, life: MemberStart = FIRST, now_ms: int
 
 def check(callers: MemberConnections, life: MemberStart, now_ms: int) -> None:
     """As one that goes by the first."""
-    callers.check_only_one(hello(life), FIRST, now_ms)
+    callers.reject_duplicate_process(hello(life), FIRST, now_ms)
 
 
-def test_whoever_is_alone_is_let_in_and_so_is_the_same_process_again() -> None:
+def test_first_process_of_a_member_is_accepted_and_may_reconnect() -> None:
     callers = MemberConnections()
     check(callers, TWIN, 0)
     connected(callers)
@@ -249,61 +250,61 @@ def test_whoever_is_alone_is_let_in_and_so_is_the_same_process_again() -> None:
     check(callers, MemberStart(9, FIRST.mark), 1)  # it counts itself past a start that it has heard of
 
 
-def test_a_young_connection_proves_that_its_process_lives() -> None:
+def test_duplicate_process_is_refused_while_first_connection_is_recent() -> None:
     callers = MemberConnections()
     connection = connected(callers)
     with pytest.raises(HandshakeError, match=TOLD):
-        check(callers, TWIN, YOUNG_MS - 1)
+        check(callers, TWIN, RECENT_CONNECTION_MS - 1)
     assert not connection.is_closed
 
 
-def test_an_old_connection_is_hung_up_on_and_whoever_lives_calls_again() -> None:
+def test_duplicate_process_closes_old_connection_but_first_process_can_reconnect() -> None:
     callers = MemberConnections()
     connection = connected(callers)
     with pytest.raises(HandshakeError, match=TOLD):
-        check(callers, TWIN, YOUNG_MS)
+        check(callers, TWIN, RECENT_CONNECTION_MS)
     assert connection.is_closed
-    check(callers, FIRST, YOUNG_MS + 1)
-    again = connected(callers, now_ms=YOUNG_MS + 1)
-    for now_ms in (YOUNG_MS + 2, YOUNG_MS + RETURN_MS + 1):
+    check(callers, FIRST, RECENT_CONNECTION_MS + 1)
+    again = connected(callers, now_ms=RECENT_CONNECTION_MS + 1)
+    for now_ms in (RECENT_CONNECTION_MS + 2, RECENT_CONNECTION_MS + RECONNECT_GRACE_MS + 1):
         with pytest.raises(HandshakeError, match=TOLD):
             check(callers, TWIN, now_ms)
     assert not again.is_closed
 
 
-def test_who_does_not_call_again_makes_room_though_the_end_of_its_connection_is_never_heard_of() -> None:
+def test_duplicate_process_is_accepted_if_first_process_does_not_reconnect_in_time() -> None:
     callers = MemberConnections()
     connected(callers)
     with pytest.raises(HandshakeError, match=TOLD):
-        check(callers, TWIN, YOUNG_MS)
+        check(callers, TWIN, RECENT_CONNECTION_MS)
     with pytest.raises(HandshakeError, match=TOLD):
-        check(callers, TWIN, YOUNG_MS + RETURN_MS - 1)
-    check(callers, TWIN, YOUNG_MS + RETURN_MS)
+        check(callers, TWIN, RECENT_CONNECTION_MS + RECONNECT_GRACE_MS - 1)
+    check(callers, TWIN, RECENT_CONNECTION_MS + RECONNECT_GRACE_MS)
 
 
-def test_a_connection_that_had_ended_when_it_said_hello_keeps_nobody_out() -> None:
+def test_connection_closed_before_handshake_does_not_block_another_process() -> None:
     callers = MemberConnections()
     connection: Any = Call()
     connection.close()
     callers.add(connection, hello(FIRST), 0)
-    check(callers, TWIN, YOUNG_MS - 1)
+    check(callers, TWIN, RECENT_CONNECTION_MS - 1)
 
 
-def test_other_members_are_no_twins() -> None:
+def test_different_member_is_not_treated_as_duplicate_process() -> None:
     callers = MemberConnections()
     connected(callers)
-    callers.check_only_one(Hello(role="member", member_id="c", lives={"c": TWIN}), None, 1)
+    callers.reject_duplicate_process(Hello(role="member", member_id="c", lives={"c": TWIN}), None, 1)
 
 
-def test_those_of_whom_a_later_start_is_known_are_to_say_hello_again() -> None:
+def test_connections_from_earlier_starts_of_a_member_are_closed() -> None:
     callers = MemberConnections()
     earlier, renewed = connected(callers), connected(callers, MemberStart(2, TWIN.mark))
-    callers.hang_up_on_earlier({"b": TWIN})
+    callers.disconnect_superseded({"b": TWIN})
     assert earlier.is_closed
     assert not renewed.is_closed  # it is that very process
 
 
-def test_a_start_is_counted_from_the_latest_and_marked_anew() -> None:
+def test_next_start_increments_counter_and_draws_new_random_mark() -> None:
     chance = random.Random(1)
     first = next_start(None, chance)
     second = next_start(first, chance)
@@ -359,11 +360,11 @@ class Pipes:
         self.flushed += 1
 
 
-def results(session: int, size: int = SHARE_BYTES) -> bytes:
+def results(session: int, size: int = SENDER_SHARE_BYTES) -> bytes:
     return HEADER_RESULTS.pack(Tag.RESULTS, session, 1, 1, 1, 0) + bytes(size)
 
 
-def answer(client: int, size: int = SHARE_BYTES) -> bytes:
+def answer(client: int, size: int = SENDER_SHARE_BYTES) -> bytes:
     return HEADER_ANSWER.pack(Tag.ANSWER, (client << REQUEST_BITS) + 1, 1, 0) + bytes(size)
 
 
@@ -372,8 +373,8 @@ def full() -> tuple[ClientConnection, Any]:
     pipe: Any = Pipe()
     client = ClientConnection(1, pipe)
     for number, session in enumerate((5, 6)):
-        client.delivered[session] = -1
-        client.asked(HEADER_QUERY.pack(Tag.QUERY, (number << REQUEST_BITS) + 1, session, 0, 0, 0, 1))
+        client.event_sessions[session] = -1
+        client.record_query(HEADER_QUERY.pack(Tag.QUERY, (number << REQUEST_BITS) + 1, session, 0, 0, 0, 1))
     client.send(results(9))
     assert not pipe.writable
     pipe.frames.clear()
@@ -383,67 +384,67 @@ def full() -> tuple[ClientConnection, Any]:
 def drain(client: ClientConnection, pipe: Any) -> list[bytes]:
     """Everything that waits, in the order in which it leaves."""
     sent = pipe.take()
-    while client.queue.lines:
+    while client.queue.sender_queues:
         client.queue.send_waiting()
         sent += pipe.take()
     return [*sent]
 
 
-def test_clients_take_turns_and_each_hears_in_order() -> None:
+def test_relayed_clients_are_served_round_robin_in_per_client_order() -> None:
     client, pipe = full()
     first = [answer(0), results(5), answer(0), HEADER_ENDED.pack(Tag.ENDED, 5, 0)]
     second = [results(6), answer(1)]
-    client.answer(first)
-    client.answer(second)
+    client.send_responses(first)
+    client.send_responses(second)
     sent = drain(client, pipe)
     assert [each for each in sent if each in first] == first
     assert [each for each in sent if each in second] == second
     assert sent.index(second[0]) < sent.index(first[1])
 
 
-def test_small_answers_and_word_of_sessions_kept_alive_go_first() -> None:
+def test_small_responses_and_keep_alive_acks_bypass_the_queue() -> None:
     client, pipe = full()
-    client.answer([answer(0)] * 3)
-    small = [answer(1, 10), HEADER_KEPT.pack(Tag.KEPT, 0)]
-    client.answer(small)
+    client.send_responses([answer(0)] * 3)
+    small = [answer(1, 10), HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 0)]
+    client.send_responses(small)
     assert pipe.frames == small
 
 
-def test_who_has_more_than_its_share_waiting_is_told_to_ask_again_later_and_others_are_not() -> None:
+def test_only_client_over_its_queue_share_is_refused_as_overloaded() -> None:
     client, pipe = full()
-    for _ in range(UNREAD_BYTES_MAX // SHARE_BYTES + 1):
+    for _ in range(UNREAD_BYTES_MAX // SENDER_SHARE_BYTES + 1):
         client.send(answer(0))
     client.send(results(5))
     client.send(answer(1))
     sent = drain(client, pipe)
-    assert not client.has_missed
-    assert sum(map(len, sent)) <= UNREAD_BYTES_MAX + 2 * SHARE_BYTES
+    assert not client.has_dropped_responses
+    assert sum(map(len, sent)) <= UNREAD_BYTES_MAX + 2 * SENDER_SHARE_BYTES
     refused, rejected = dict.fromkeys(frame for frame in sent if len(frame) < 100)
     assert HEADER_QUERY_REFUSED.unpack(refused) == (Tag.QUERY_REFUSED, 1, Reason.OVERLOADED)
     assert HEADER_REJECTED.unpack(rejected) == (Tag.REJECTED, 5, 1, Reason.OVERLOADED)
     assert sent.count(answer(1)) == 1
 
 
-def test_who_reads_nothing_at_all_misses_frames_in_the_end() -> None:
+def test_frames_are_dropped_for_client_that_never_reads() -> None:
     client, pipe = full()
-    large = HEADER_EVENTS.pack(Tag.EVENTS, 5, 0) + bytes(SHARE_BYTES)
-    for _ in range(UNREAD_BYTES_MAX // SHARE_BYTES + 1):
+    large = HEADER_EVENTS.pack(Tag.EVENTS, 5, 0) + bytes(SENDER_SHARE_BYTES)
+    for _ in range(UNREAD_BYTES_MAX // SENDER_SHARE_BYTES + 1):
         client.send(large)
-    assert client.has_missed
-    assert len(drain(client, pipe)) <= UNREAD_BYTES_MAX // SHARE_BYTES
+    assert client.has_dropped_responses
+    assert len(drain(client, pipe)) <= UNREAD_BYTES_MAX // SENDER_SHARE_BYTES
 
 
-def test_what_waits_for_a_session_that_moved_is_not_sent_here() -> None:
+def test_queued_results_are_dropped_when_session_moves_to_another_connection() -> None:
     client, pipe = full()
-    client.answer([answer(0), results(5), answer(1)])
-    client.moved(5)
+    client.send_responses([answer(0), results(5), answer(1)])
+    client.drop_queued_frames(5)
     assert drain(client, pipe) == [answer(1)]
 
 
-def test_answers_for_clients_of_one_follower_leave_together() -> None:
+def test_responses_for_clients_of_same_follower_are_flushed_together() -> None:
     peers: Any = Pipes()
     for route in (1, 2):
-        RelayedClient("b", route, peers).answer([answer(0, 1), answer(1, 1)])
+        RelayedClient("b", route, peers).send_responses([answer(0, 1), answer(1, 1)])
     assert (peers.sent, peers.flushed) == (["b"] * 4, 0)
     RelayedClient("b", 1, peers).flush()
     assert peers.flushed == 1

@@ -12,7 +12,7 @@ import pytest
 from copycat.errors import NoLeaderError
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.message_wire import decode_message
-from copycat.raft.protocol.messages import PollResponse, VoteResponse
+from copycat.raft.protocol.messages import PreVoteResponse, VoteResponse
 from copycat.raft.protocol.wire import Tag
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, get, put
@@ -29,9 +29,9 @@ class Grants:
         inner = Link.send
 
         def send(link: Link, frame: bytes) -> None:
-            if frame[0] in (Tag.VOTE_RESPONSE, Tag.POLL_RESPONSE):
+            if frame[0] in (Tag.VOTE_RESPONSE, Tag.PRE_VOTE_RESPONSE):
                 message = decode_message(frame)
-                if isinstance(message, VoteResponse | PollResponse) and message.granted:
+                if isinstance(message, VoteResponse | PreVoteResponse) and message.granted:
                     self.seen.append(link.source)
             inner(link, frame)
 
@@ -53,7 +53,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("while_running", [False, True])
-async def test_an_older_copy_is_told_so_grants_no_vote_until_it_is_refilled_and_then_counts_again(
+async def test_rolled_back_member_grants_no_vote_until_it_has_caught_up(
     while_running: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grants = Grants(monkeypatch)
@@ -91,7 +91,7 @@ async def test_an_older_copy_is_told_so_grants_no_vote_until_it_is_refilled_and_
         assert await put(client, "k", 20) == 19
 
 
-async def test_an_older_copy_elects_nobody_with_those_who_know_it(
+async def test_rolled_back_member_does_not_help_elect_a_leader(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grants = Grants(monkeypatch)
@@ -123,7 +123,7 @@ async def test_an_older_copy_elects_nobody_with_those_who_know_it(
         assert cluster.machines["c"].values == {"k": 1}
 
 
-async def test_a_leaders_directory_put_back_makes_it_follow_and_be_refilled(tmp_path: Path) -> None:
+async def test_rolled_back_leader_rejoins_as_follower_and_catches_up(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
@@ -141,10 +141,10 @@ async def test_a_leaders_directory_put_back_makes_it_follow_and_be_refilled(tmp_
         assert await get(client, "k") == 19
 
 
-async def test_of_two_processes_that_are_one_member_the_second_is_refused_and_the_first_goes_on(
+async def test_second_process_with_same_member_id_is_refused_while_first_keeps_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("copycat.raft.server.connections.YOUNG_MS", 500)
+    monkeypatch.setattr("copycat.raft.server.connections.RECENT_CONNECTION_MS", 500)
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
@@ -166,7 +166,7 @@ async def test_of_two_processes_that_are_one_member_the_second_is_refused_and_th
         assert machine.values == {"k": 4}
 
 
-async def test_a_start_that_did_not_get_to_speak_is_counted_and_harmless(
+async def test_start_without_peer_contact_is_counted_and_causes_no_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Cluster(3, tmp_path) as cluster:

@@ -71,7 +71,7 @@ def form(identity: Identity, directory: Directory, told: Told) -> None:
     told.incarnation = identity.incarnation
     if not identity.is_formed:
         ready = cluster_id_of({"a": identity.incarnation, "b": b"b" * 16})
-        identity.heard = [Hello(role="member", member_id="b", incarnation=b"b" * 16, would_form=ready)]
+        identity.formation_hellos = [Hello(role="member", member_id="b", incarnation=b"b" * 16, would_form=ready)]
         assert identity.form_if_all_agree()
         directory.save_formed(identity)
     told.cluster_id = identity.cluster_id
@@ -101,7 +101,7 @@ def flush(log: Log, told: Told) -> None:
     job = log.take_flush()
     assert job is not None
     job.run()
-    log.flushed(job)
+    log.complete_flush(job)
     told.log = told.contents[-1]
     told.kept, told.contents = len(told.log), [told.log]
 
@@ -110,7 +110,7 @@ def prewrite(log: Log) -> None:
     job = log.take_prewrite()
     if job is not None:
         job.run()
-        log.prewritten(job)
+        log.complete_prewrite(job)
 
 
 def check_identity(identity: Identity, directory: Directory, told: Told) -> None:
@@ -158,7 +158,7 @@ def lives(kept: float | None) -> Iterator[tuple[int, random.Random]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kept", [0.0, 1.0, None], ids=["nothing unsynced is kept", "all is", "some is"])
-def test_a_member_that_loses_power_at_any_operation_has_all_it_could_acknowledge(kept: float | None) -> None:
+def test_acknowledged_state_survives_power_loss_at_any_disk_operation(kept: float | None) -> None:
     for stop_after, chooser in lives(kept):
         disk, told = FaultyDisk(), Told()
         assert crash(disk, told, stop_after, chooser, kept), f"operation {stop_after} of another life"
@@ -166,7 +166,7 @@ def test_a_member_that_loses_power_at_any_operation_has_all_it_could_acknowledge
         live(disk, told)
 
 
-def test_a_life_is_long_enough_to_say_something() -> None:
+def test_crash_workload_covers_every_type_of_disk_operation() -> None:
     """Every kind of operation that a member does, some of them often."""
     disk = FaultyDisk()
     kinds: list[str] = []

@@ -11,7 +11,7 @@ from copycat.coordination import DistributedLock
 from copycat.io.transport import Connection
 from copycat.raft.protocol.members import Change, ChangeRequest, Hello, encode_hello
 from copycat.raft.protocol.operations import ConsistencyLevel
-from copycat.raft.protocol.rights import Act, Right
+from copycat.raft.protocol.rights import AdminCommand, Right
 from copycat.raft.protocol.status import AccessRequest
 from copycat.raft.protocol.wire import (
     HEADER_ACCESS,
@@ -37,7 +37,7 @@ SELF = "@"  # in a question: the member that is asked
 
 def leads(cluster: SimulatedCluster, name: str) -> bool:
     server = cluster.nodes[name].server
-    return server is not None and server.driver is not None and server.driver.raft.is_ready
+    return server is not None and server.driver is not None and server.driver.raft.is_ready_leader
 
 
 async def replace_leader(cluster: SimulatedCluster) -> tuple[str, str]:
@@ -73,7 +73,7 @@ def change(kind: Change, member: str) -> bytes:
     return HEADER_CHANGE.pack(Tag.CHANGE_MEMBERS, 1) + encode_msgpack(ChangeRequest(kind, member))
 
 
-def act(kind: Act, *arguments: str | int) -> bytes:
+def act(kind: AdminCommand, *arguments: str | int) -> bytes:
     return HEADER_ACCESS.pack(Tag.ACCESS, 1) + encode_msgpack(AccessRequest(kind, [*arguments]))
 
 
@@ -84,7 +84,7 @@ QUESTIONS = {
     "a transfer to who leads": (change(Change.TRANSFER, SELF), Tag.MEMBERS_CHANGED),
     "a transfer to another": (change(Change.TRANSFER, ""), Tag.MEMBERS_CHANGED),
     "a transfer to who has no vote": (change(Change.TRANSFER, "nobody"), Tag.MEMBERS_CHANGED),
-    "a right where nothing is": (act(Act.GRANT, "ann", "/orders", int(Right.READ)), Tag.ACCESS_ANSWER),
+    "a right where nothing is": (act(AdminCommand.GRANT, "ann", "/orders", int(Right.READ)), Tag.ACCESS_ANSWER),
     "commands of a session": (HEADER_BATCH.pack(Tag.BATCH, LATER, 1, 0, 1) + OPERATIONS, Tag.ENDED),
     "a keep-alive": (keep_alive(LATER, SECRET), Tag.ENDED),
     "a farewell": (HEADER_UNREGISTER.pack(Tag.UNREGISTER, LATER, SECRET), Tag.ENDED),
@@ -99,7 +99,7 @@ QUESTIONS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("question", QUESTIONS)
-def test_it_says_nothing_of_what_a_later_leader_may_know_better(question: str) -> None:
+def test_deposed_partitioned_leader_sends_no_stale_responses(question: str) -> None:
     frame, answer = QUESTIONS[question]
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -115,7 +115,7 @@ def test_it_says_nothing_of_what_a_later_leader_may_know_better(question: str) -
 
 
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
-def test_a_client_that_turns_to_it_keeps_the_session_and_the_lock_that_the_cluster_has_given_it(seed: int) -> None:
+def test_client_keeps_session_and_lock_when_it_contacts_deposed_leader(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old, _ = await replace_leader(cluster)
         others = [name for name in cluster.nodes if name != old]

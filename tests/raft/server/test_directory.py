@@ -30,21 +30,21 @@ class Reader:
         self.threads: list[threading.Thread] = []
         self.began, self.may = threading.Event(), threading.Event()
 
-    def __call__(self, *arguments: Any) -> beginning.Beginning:
+    def __call__(self, *arguments: Any) -> beginning.InitialState:
         self.threads.append(threading.current_thread())
         self.began.set()
         self.may.wait(10)
-        return beginning.read_beginning(*arguments)
+        return beginning.load_initial_state(*arguments)
 
 
 @pytest.fixture
 def reader(monkeypatch: pytest.MonkeyPatch) -> Reader:
     reader = Reader()
-    monkeypatch.setattr(server, "read_beginning", reader)
+    monkeypatch.setattr(server, "load_initial_state", reader)
     return reader
 
 
-async def test_the_loop_runs_while_a_large_state_is_read(data: Path, reader: Reader) -> None:
+async def test_event_loop_keeps_running_while_large_state_is_loaded(data: Path, reader: Reader) -> None:
     asyncio.get_running_loop().call_soon(reader.may.set)  # never called, if the loop waited
     async with copycat.open(data) as cc:
         assert await (await cc.create("users", DistributedMap[str, int])).get("ann") == 41
@@ -52,7 +52,7 @@ async def test_the_loop_runs_while_a_large_state_is_read(data: Path, reader: Rea
     assert threading.current_thread() not in reader.threads
 
 
-async def test_a_start_that_is_given_up_leaves_the_directory_free(data: Path, reader: Reader) -> None:
+async def test_cancelled_open_releases_the_data_directory(data: Path, reader: Reader) -> None:
     opening = asyncio.create_task(copycat.open(data).__aenter__())
     await asyncio.to_thread(reader.began.wait)
     opening.cancel()
@@ -64,11 +64,11 @@ async def test_a_start_that_is_given_up_leaves_the_directory_free(data: Path, re
         assert await (await cc.create("users", DistributedMap[str, int])).get("ann") == 41
 
 
-async def test_a_state_that_cannot_be_read_ends_the_start(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_fails_if_state_cannot_be_read(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: Any) -> None:
         raise ValueError("unreadable")
 
-    monkeypatch.setattr(server, "read_beginning", fail)
+    monkeypatch.setattr(server, "load_initial_state", fail)
     with pytest.raises(ValueError, match="unreadable"):
         async with copycat.open(data):
             pass

@@ -15,16 +15,16 @@ from copycat.io.storage.log import Log
 from copycat.io.storage.memory import MemoryDisk
 from copycat.io.storage.record import Block
 from copycat.io.storage.storage import KIBIBYTE, MEBIBYTE, Storage, StorageLevel
-from copycat.raft.core.events import Event, Flushed, RoomChanged
+from copycat.raft.core.events import DiskSpaceChanged, Event, Flushed
 from copycat.raft.protocol.operations import PersistenceMode
 from copycat.raft.server.disk import (
-    AVERAGED,
+    BACKGROUND_FLUSHES_AFTER_STALL,
+    FLUSH_AVERAGE_WINDOW,
     INLINE_BYTES_MAX,
     INLINE_SECONDS_MAX,
-    SLOW_FLUSHES,
     STALL_SECONDS,
     DiskSpace,
-    Done,
+    DoneCallback,
     Flusher,
     Job,
 )
@@ -32,7 +32,7 @@ from copycat.raft.server.status import Status
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.disk import FaultyDisk
 from copycat.testing.simulator.loop import SimulatedClock, VirtualLoop
-from copycat.util.waiting import BEAT_SECONDS
+from copycat.util.waiting import TICK_SECONDS
 from tests.seeds import seeds
 
 # -- flusher -----------------------------------------------------------------------------------------------------------
@@ -49,7 +49,7 @@ class Beside:
     def __init__(self) -> None:
         self.count = 0
 
-    def submit(self, job: Job, done: Done) -> None:
+    def submit(self, job: Job, done: DoneCallback) -> None:
         self.count += 1
         job()
         done(None)
@@ -75,20 +75,20 @@ class Stage:
 
     def _take_time(self, operation: str) -> None:
         if operation == "sync":
-            self.clock.be_busy(self.seconds)
+            self.clock.add_busy_time(self.seconds)
 
     def flush(self, size: int = 100, *, alone: bool = True) -> bool:
         """Append a block and flush it; whether that was done beside the loop."""
         before, body = self.beside.count, bytes(size)
         chain = crc32(body, self.log.last_chain)
         self.log.append(Block(self.log.last_index + 1, 1, 1, 2, 0, 0, self.log.last_chain, chain, body))
-        self.flusher.kick(beside=self.flusher.goes_beside(alone=alone))
+        self.flusher.start_flush(in_background=self.flusher.should_flush_in_background(is_loop_idle=alone))
         assert self.posted[-1] == Flushed(self.log.last_index, 1)
         return self.beside.count > before
 
     def warm_up(self) -> None:
         """Flush until it is done on the loop."""
-        assert [self.flush() for _ in range(SLOW_FLUSHES)] == [True] * SLOW_FLUSHES
+        assert [self.flush() for _ in range(BACKGROUND_FLUSHES_AFTER_STALL)] == [True] * BACKGROUND_FLUSHES_AFTER_STALL
         assert not self.flush()
 
 
@@ -101,13 +101,13 @@ def _fail(error: BaseException) -> None:
     raise error
 
 
-async def test_the_first_flushes_go_beside_the_loop_and_those_of_a_fast_disk_then_on_it(stage: Stage) -> None:
+async def test_fast_disk_flushes_on_event_loop_after_warm_up_on_thread(stage: Stage) -> None:
     stage.warm_up()
 
-    assert not any(stage.flush() for _ in range(3 * SLOW_FLUSHES))
+    assert not any(stage.flush() for _ in range(3 * BACKGROUND_FLUSHES_AFTER_STALL))
 
 
-async def test_what_is_large_or_not_alone_goes_beside_the_loop(stage: Stage) -> None:
+async def test_large_flush_or_flush_with_other_work_pending_runs_on_thread(stage: Stage) -> None:
     stage.warm_up()
 
     assert stage.flush(INLINE_BYTES_MAX)
@@ -115,9 +115,9 @@ async def test_what_is_large_or_not_alone_goes_beside_the_loop(stage: Stage) -> 
     assert not stage.flush(INLINE_BYTES_MAX // 2)
 
 
-async def test_a_single_flush_that_took_long_sends_no_others_beside_the_loop(stage: Stage) -> None:
+async def test_single_slow_flush_does_not_move_later_flushes_to_thread(stage: Stage) -> None:
     stage.warm_up()
-    for _ in range(4 * AVERAGED):
+    for _ in range(4 * FLUSH_AVERAGE_WINDOW):
         stage.flush()
 
     stage.seconds = 2 * INLINE_SECONDS_MAX
@@ -127,21 +127,23 @@ async def test_a_single_flush_that_took_long_sends_no_others_beside_the_loop(sta
     assert not stage.flush()
 
 
-async def test_a_disk_that_is_slow_on_average_is_left_to_the_thread(stage: Stage) -> None:
+async def test_flushes_run_on_thread_if_disk_is_slow_on_average(stage: Stage) -> None:
     stage.warm_up()
 
     stage.seconds = 2 * INLINE_SECONDS_MAX
     on_loop = next(number for number in range(100) if stage.flush())
 
-    assert on_loop <= AVERAGED
-    assert [stage.flush() for _ in range(SLOW_FLUSHES - 1)] == [True] * (SLOW_FLUSHES - 1)
+    assert on_loop <= FLUSH_AVERAGE_WINDOW
+    assert [stage.flush() for _ in range(BACKGROUND_FLUSHES_AFTER_STALL - 1)] == [True] * (
+        BACKGROUND_FLUSHES_AFTER_STALL - 1
+    )
     assert not stage.flush(), "tried once more, to see whether it still is"
     assert stage.flush(), "it is"
 
 
-async def test_one_flush_that_stalls_is_enough(stage: Stage) -> None:
+async def test_single_stalled_flush_moves_next_flush_to_thread(stage: Stage) -> None:
     stage.warm_up()
-    for _ in range(4 * AVERAGED):
+    for _ in range(4 * FLUSH_AVERAGE_WINDOW):
         stage.flush()
 
     stage.seconds = 1.1 * STALL_SECONDS
@@ -157,7 +159,7 @@ async def test_one_flush_that_stalls_is_enough(stage: Stage) -> None:
 
 
 MARK = MEBIBYTE
-A_LOOK = 2 * BEAT_SECONDS
+A_LOOK = 2 * TICK_SECONDS
 STORAGE = {"free_space_min": MARK}
 
 
@@ -184,7 +186,7 @@ async def opened(cluster: SimulatedCluster, **options: Any) -> tuple[CopycatClie
     return client, await client.create("users", DistributedMap[str, int])
 
 
-def test_a_leader_without_room_refuses_commands_with_certainty_and_says_what_to_do() -> None:
+def test_leader_low_on_disk_space_refuses_commands_but_serves_reads() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster)
         await users.put("ann", 41)
@@ -208,7 +210,7 @@ def test_a_leader_without_room_refuses_commands_with_certainty_and_says_what_to_
     simulate(scenario, storage=STORAGE, seed=3)
 
 
-def test_with_some_room_left_what_is_there_is_found_and_can_be_removed() -> None:
+def test_low_disk_space_still_allows_opening_resources_and_removing_keys() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client, users = await opened(cluster)
         await users.put("ann", 41)
@@ -228,7 +230,7 @@ def test_with_some_room_left_what_is_there_is_found_and_can_be_removed() -> None
     simulate(scenario, storage=STORAGE, seed=12)
 
 
-def test_a_command_waits_for_room_within_its_time_and_is_then_executed_once() -> None:
+def test_command_waits_for_disk_space_and_then_executes_once() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster)
         fill(cluster)
@@ -248,7 +250,7 @@ def test_a_command_waits_for_room_within_its_time_and_is_then_executed_once() ->
 @pytest.mark.long
 @pytest.mark.parametrize("left", [MARK // 2, 0], ids=["below the mark", "no byte"])
 @pytest.mark.parametrize("seconds", [5.0, 5.2, 5.4, 5.6, 5.8])
-def test_commands_are_served_within_a_second_when_there_is_room_again(left: int, seconds: float) -> None:
+def test_commands_resume_within_a_second_after_disk_space_is_freed(left: int, seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster)
         fill(cluster, left=left)
@@ -265,7 +267,7 @@ def test_commands_are_served_within_a_second_when_there_is_room_again(left: int,
 
 
 @pytest.mark.long
-def test_sessions_live_begin_and_end_without_room_and_timers_fire() -> None:
+def test_sessions_and_timers_keep_working_while_disk_space_is_low() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster, session_timeout=2.0)
         await users.put("brief", 1, ttl=10)
@@ -291,7 +293,7 @@ def test_sessions_live_begin_and_end_without_room_and_timers_fire() -> None:
     simulate(scenario, storage=STORAGE, seed=5)
 
 
-def test_members_change_and_leaders_too_without_room() -> None:
+def test_membership_changes_and_elections_work_while_disk_space_is_low() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster)
         await users.put("ann", 41)
@@ -309,7 +311,7 @@ def test_members_change_and_leaders_too_without_room() -> None:
     simulate(scenario, storage=STORAGE, seed=7)
 
 
-def test_a_follower_without_room_goes_on_and_a_leader_without_it_may_be_replaced() -> None:
+def test_low_disk_space_blocks_writes_only_on_the_leader() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster)
         leader = cluster.leader()
@@ -333,7 +335,7 @@ def test_a_follower_without_room_goes_on_and_a_leader_without_it_may_be_replaced
 
 
 @pytest.mark.long
-def test_a_follower_that_is_full_takes_nothing_stays_and_catches_up_when_there_is_room(
+def test_full_follower_stops_appending_and_catches_up_when_space_is_freed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -365,7 +367,7 @@ def test_a_follower_that_is_full_takes_nothing_stays_and_catches_up_when_there_i
     simulate(scenario, storage=STORAGE, seed=8)
 
 
-def test_a_leader_that_can_commit_nothing_for_want_of_others_room_refuses_commands_and_names_them() -> None:
+def test_leader_refuses_commands_and_names_full_followers_that_block_quorum() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster, session_timeout=120.0)
         await users.put("ann", 41)
@@ -387,7 +389,7 @@ def test_a_leader_that_can_commit_nothing_for_want_of_others_room_refuses_comman
 
 
 @pytest.mark.long
-def test_on_equal_disks_clients_are_refused_before_any_follower_stops() -> None:
+def test_with_equal_disks_leader_refuses_writes_before_any_follower_is_full() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         users = await client.create("users", DistributedMap[str, str])
@@ -401,14 +403,18 @@ def test_on_equal_disks_clients_are_refused_before_any_follower_stops() -> None:
             await write_on()
         for _ in range(5):  # sessions begin and end, with what is left
             await (await cluster.client()).close()
-        full = [node.server.driver.raft.full for node in cluster.nodes.values() if node.server and node.server.driver]
+        full = [
+            node.server.driver.raft.full_disk_members
+            for node in cluster.nodes.values()
+            if node.server and node.server.driver
+        ]
         assert full == [set()] * 3
 
     simulate(scenario, storage=STORAGE, seed=10)
 
 
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
-def test_a_cluster_that_is_written_full_stays_alive_and_recovers_by_itself(seed: int) -> None:
+def test_cluster_survives_filling_its_disks_and_recovers_when_space_is_freed(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         users = await client.create("users", DistributedMap[str, str])
@@ -463,7 +469,7 @@ def watch_for(seconds: float, storage: Storage, step: Callable[[DiskSpace, int],
 
     async def run() -> None:
         watch = DiskSpace(storage, "a", Worker(), lambda: snapshot, lambda _event: None)
-        watch.look()
+        watch.start_polling()
         await asyncio.sleep(0.5)
         for second in range(round(seconds)):
             step(watch, second)
@@ -474,7 +480,7 @@ def watch_for(seconds: float, storage: Storage, step: Callable[[DiskSpace, int],
         runner.run(run())
 
 
-def test_a_little_more_room_than_was_missing_must_come_back() -> None:
+def test_low_space_problem_clears_only_with_margin_above_threshold() -> None:
     disk = FaultyDisk()
     room = [2.0, 1.0, 0.99, 0.5, 1.0, 1.1, 1.13, 1.0, 0.9]
     seen = []
@@ -490,7 +496,7 @@ def test_a_little_more_room_than_was_missing_must_come_back() -> None:
 
 
 @pytest.mark.parametrize("left", [MARK // 2, MARK // 8, 0])
-def test_what_is_said_of_a_full_disk_suits_a_member_that_is_alone(left: int) -> None:
+def test_low_space_message_states_free_and_reserved_space_and_remedy(left: int) -> None:
     disk = FaultyDisk()
     disk.free_bytes = left
     said: list[str | None] = []
@@ -502,14 +508,14 @@ def test_what_is_said_of_a_full_disk_suits_a_member_that_is_alone(left: int) -> 
     ]
 
 
-def test_a_large_disk_is_told_in_gibibytes() -> None:
+def test_low_space_message_uses_gibibytes_for_large_sizes() -> None:
     disk, said = FaultyDisk(), list[str | None]()
     disk.free_bytes = 71 << 30
     watch_for(1, Storage("a", disk=disk, free_space_min=73 << 30), lambda watch, _second: said.append(watch.problem))
     assert "has 71.0 GiB free on its disk in a, and keeps 73.0 GiB" in str(said)
 
 
-def test_what_is_written_between_two_looks_counts_at_once() -> None:
+def test_bytes_written_between_polls_reduce_free_space_immediately() -> None:
     disk = FaultyDisk()
     disk.free_bytes = 3 * MARK
     seen = []
@@ -517,12 +523,12 @@ def test_what_is_written_between_two_looks_counts_at_once() -> None:
 
     def write(watch: DiskSpace, _second: int) -> None:
         for _ in range(12):
-            watch.wrote(MARK // 4)
+            watch.record_write(MARK // 4)
             seen.append((watch.problem is not None, watch.is_full))
 
     async def run() -> None:
         watch = DiskSpace(Storage("a", disk=disk, free_space_min=MARK), "a", Worker(), lambda: 0, told.append)
-        watch.look()
+        watch.start_polling()
         write(watch, 0)
         await asyncio.sleep(1.5)  # the disk itself has lost nothing
         seen.append((watch.problem is not None, watch.is_full))
@@ -531,11 +537,11 @@ def test_what_is_written_between_two_looks_counts_at_once() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(run())
     assert seen == [(False, False)] * 8 + [(True, False)] * 3 + [(True, True), (False, False)]
-    assert told == [RoomChanged(False), RoomChanged(True)]
+    assert told == [DiskSpaceChanged(False), DiskSpaceChanged(True)]
 
 
 @pytest.mark.parametrize("looks", [True, False], ids=["looked after", "not looked after"])
-def test_a_follower_whose_disk_others_have_filled_to_its_end_says_so_and_the_leader_hears_of_it(looks: bool) -> None:
+def test_follower_reports_externally_filled_disk_to_leader(looks: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster, session_timeout=120.0)
         leader = cluster.leader()
@@ -555,7 +561,7 @@ def test_a_follower_whose_disk_others_have_filled_to_its_end_says_so_and_the_lea
     simulate(scenario, storage=STORAGE if looks else {}, seed=11)
 
 
-def test_the_snapshot_that_is_next_must_find_room_too() -> None:
+def test_required_free_space_includes_size_of_next_snapshot() -> None:
     disk = FaultyDisk()
     disk.free_bytes = 5 * MARK
     problems = []
@@ -571,7 +577,7 @@ def test_the_snapshot_that_is_next_must_find_room_too() -> None:
     [Storage("a", disk=FaultyDisk(), free_space_min=0), Storage(level=StorageLevel.MEMORY)],
     ids=["switched off", "in memory"],
 )
-def test_nobody_looks_where_it_is_switched_off_or_nothing_is_kept(storage: Storage) -> None:
+def test_free_space_is_not_polled_if_disabled_or_storage_is_in_memory(storage: Storage) -> None:
     if isinstance(storage.disk, FaultyDisk):
         storage.disk.free_bytes = 0
     seen = []
@@ -579,7 +585,7 @@ def test_nobody_looks_where_it_is_switched_off_or_nothing_is_kept(storage: Stora
     assert seen == [(None, None)] * 2
 
 
-def test_a_disk_that_cannot_tell_stops_nothing_and_is_asked_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_free_space_query_is_logged_and_retried(caplog: pytest.LogCaptureFixture) -> None:
     answers: list[int | None] = [None, None, *[KIBIBYTE] * 4, None]  # one that is full is asked more often
 
     class Silent(FaultyDisk):
@@ -596,5 +602,5 @@ def test_a_disk_that_cannot_tell_stops_nothing_and_is_asked_again(caplog: pytest
     assert sum("cannot tell" in record.getMessage() for record in caplog.records) == 2
 
 
-def test_memory_has_room() -> None:
+def test_memory_disk_reports_ample_free_space() -> None:
     assert MemoryDisk().free_space(".") > 1024 * MARK

@@ -18,7 +18,7 @@ from copycat.raft.protocol.messages import AppendResponse
 from copycat.raft.protocol.wire import Tag
 from copycat.raft.server import driver
 from copycat.raft.server.connections import Origin
-from copycat.raft.server.driver import QUICK_PASSES, Driver, Observer, RecentBlocks
+from copycat.raft.server.driver import FAST_APPLY_PASSES_MIN, Driver, Observer, UnappliedBlockCache
 from tests.io.storage.helpers import next_block
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, put
@@ -37,7 +37,7 @@ class Turns(Observer):
 
     def __init__(self, driver: Driver) -> None:
         self.turns: list[list[Any]] = []
-        turn, tell, answer = driver._turn, driver._peers.tell, driver.requests._answer
+        turn, tell, answer = driver._run_turn, driver._peers.send_now, driver.requests._send_responses
 
         def turning() -> None:
             self.turns.append([])
@@ -54,9 +54,9 @@ class Turns(Observer):
             answer(answers)
 
         driver.observer = self
-        driver._turn = turning  # type: ignore[method-assign]  # as are all below: this one driver is watched
-        driver._peers.tell = telling  # type: ignore[method-assign]  # watched
-        driver.requests._answer = replying  # type: ignore[method-assign]  # watched
+        driver._run_turn = turning  # type: ignore[method-assign]  # as are all below: this one driver is watched
+        driver._peers.send_now = telling  # type: ignore[method-assign]  # watched
+        driver.requests._send_responses = replying  # type: ignore[method-assign]  # watched
 
     def stepping(self, driver: Driver, events: Sequence[Event]) -> None:
         if self.turns:  # the turn under way when this began is nobody's
@@ -76,10 +76,12 @@ async def watched(cluster: Cluster) -> tuple[list[list[Any]], list[list[Any]]]:
         drivers = [driver for name in (leader, follower) if (driver := cluster.servers[name].driver) is not None]
         term = drivers[0].raft.term
         # As at first, when the disk is not known; a member whose flush goes on beside may miss all of what is watched.
-        while any(driver.flusher.goes_beside(alone=True) or driver.log.flushing for driver in drivers):
+        while any(
+            driver.flusher.should_flush_in_background(is_loop_idle=True) or driver.log.is_flushing for driver in drivers
+        ):
             await put(client, "before", 0)
         for driver in drivers:
-            driver._quick_passes = QUICK_PASSES  # as after many commands, none of which took long
+            driver._fast_apply_passes = FAST_APPLY_PASSES_MIN  # as after many commands, none of which took long
         turns = [Turns(driver) for driver in drivers]
         for number in range(PUTS):
             await put(client, "key", number)
@@ -89,7 +91,7 @@ async def watched(cluster: Cluster) -> tuple[list[list[Any]], list[list[Any]]]:
         await client.close()
 
 
-async def test_what_a_leader_has_just_sent_and_flushed_is_taken_in_with_the_first_answer() -> None:
+async def test_leader_processes_own_flush_together_with_first_follower_response() -> None:
     async with Cluster(faulty=True) as cluster:
         leader, _ = await watched(cluster)
 
@@ -101,7 +103,7 @@ async def test_what_a_leader_has_just_sent_and_flushed_is_taken_in_with_the_firs
     assert any(type(event) is Received for events in answered for event in events)
 
 
-async def test_an_answer_nobody_waits_for_takes_no_turn_of_its_own_and_is_not_lost() -> None:
+async def test_non_urgent_append_response_is_deferred_to_next_driver_wakeup() -> None:
     async with Cluster(faulty=True) as cluster:
         leader = await cluster.elected()
         client = await cluster.client(to=[leader])
@@ -113,18 +115,20 @@ async def test_an_answer_nobody_waits_for_takes_no_turn_of_its_own_and_is_not_lo
         member = cluster.others(leader)[0]
         level = role.members[member]
         await wait_until(
-            lambda: level.match_index == driver.raft.log.last_index and not driver._inbox and not driver._is_woken
+            lambda: (
+                level.match_index == driver.raft.log.last_index and not driver._inbox and not driver._is_turn_scheduled
+            )
         )
 
         late = AppendResponse(term=role.term, round=0, accepted=True, match_index=1, hint_index=0, sent_ms=0)
         watch = Turns(driver)
         driver.receive(member, late)
-        assert not driver._is_woken
+        assert not driver._is_turn_scheduled
         taken = Received(member, late)
         await wait_until(lambda: any(taken in events for turn in watch.turns for events in turn))  # within a heartbeat
 
 
-async def test_a_follower_says_what_is_on_its_disk_before_it_applies_what_came_before() -> None:
+async def test_follower_acknowledges_append_before_applying_committed_entries() -> None:
     async with Cluster(faulty=True, config=PATIENT) as cluster:
         _, follower = await watched(cluster)
 
@@ -133,7 +137,7 @@ async def test_a_follower_says_what_is_on_its_disk_before_it_applies_what_came_b
     assert [turn for turn in both if turn.index("answer") > turn.index("apply")] == []
 
 
-async def test_clients_hear_of_what_is_applied_in_the_same_turn() -> None:
+async def test_leader_replies_to_clients_in_same_loop_iteration_as_apply() -> None:
     async with Cluster(faulty=True) as cluster:
         leader, _ = await watched(cluster)
 
@@ -155,7 +159,7 @@ class Stage:
 
     def __init__(self) -> None:
         self.log = MemoryLog()
-        self.recent = RecentBlocks(self.log)
+        self.recent = UnappliedBlockCache(self.log)
         self.reads = 0
         read = self.log.read
 
@@ -175,7 +179,7 @@ class Stage:
         return [block.first_index for block in self.recent.take(first, last, max_bytes)]
 
 
-def test_what_was_appended_is_taken_once_up_to_the_last_whole_block() -> None:
+def test_recent_blocks_are_served_from_memory_up_to_last_whole_block() -> None:
     stage = Stage()
     stage.append(1, 2, 3, 1)
     assert stage.take(1, 5) == [1, 2]
@@ -183,19 +187,19 @@ def test_what_was_appended_is_taken_once_up_to_the_last_whole_block() -> None:
     assert stage.reads == 0
 
 
-def test_no_more_is_taken_than_asked_for_but_one_block() -> None:
+def test_recent_block_cache_respects_max_bytes_but_returns_at_least_one_block() -> None:
     stage = Stage()
     stage.append(1, 1, 1, body=b"x" * 10)
     assert stage.take(1, 3, max_bytes=11) == [1, 2]
     assert stage.take(3, 3, max_bytes=1) == [3]
 
 
-def test_blocks_from_before_and_those_there_was_no_room_for_are_read_and_the_others_are_not(
+def test_only_uncached_blocks_are_read_from_the_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stage = Stage()
     stage.log.append(next_block(stage.log))  # by an earlier start
-    monkeypatch.setattr(driver, "RECENT_BYTES_MAX", 25)
+    monkeypatch.setattr(driver, "BLOCK_CACHE_BYTES_MAX", 25)
     stage.append(1, 1, 1, body=b"x" * 10)
     assert stage.take(1, 4) == [1, 2]
     assert stage.reads == 1
@@ -203,7 +207,7 @@ def test_blocks_from_before_and_those_there_was_no_room_for_are_read_and_the_oth
     assert stage.reads == 1
 
 
-def test_what_was_truncated_is_not_at_hand_any_more() -> None:
+def test_truncation_removes_blocks_from_recent_block_cache() -> None:
     stage = Stage()
     stage.append(1, 2, 1)
     stage.log.truncate_after(1)
@@ -213,7 +217,7 @@ def test_what_was_truncated_is_not_at_hand_any_more() -> None:
     assert stage.reads == 0
 
 
-def test_after_a_new_beginning_nothing_is_at_hand() -> None:
+def test_blocks_are_read_from_log_after_cache_is_cleared() -> None:
     stage = Stage()
     stage.append(1, 1)
     stage.recent.clear()

@@ -25,7 +25,7 @@ SYNC_SECONDS = 0.3
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leaders hand over sooner when their disk hangs: else each costs six seconds."""
-    monkeypatch.setattr("copycat.raft.core.leader.DISK_PATIENCE", 4)
+    monkeypatch.setattr("copycat.raft.core.leader.DISK_HANG_ELECTION_TIMEOUTS", 4)
 
 
 async def followers_of(cluster: Cluster) -> tuple[str, str, str]:
@@ -38,7 +38,7 @@ async def followers_of(cluster: Cluster) -> tuple[str, str, str]:
 # -- slow and held syncs -----------------------------------------------------------------------------------------------
 
 
-async def test_a_put_is_answered_when_a_majority_has_it_on_disk_and_not_before() -> None:
+async def test_put_is_acknowledged_only_when_durable_on_a_majority() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -57,7 +57,7 @@ async def test_a_put_is_answered_when_a_majority_has_it_on_disk_and_not_before()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_leader_slow", [False, True], ids=["both followers", "leader and one follower"])
-async def test_with_two_of_three_disks_slow_every_put_takes_a_sync(is_leader_slow: bool) -> None:
+async def test_put_waits_for_sync_if_two_of_three_disks_are_slow(is_leader_slow: bool) -> None:
     async with Cluster(3, faulty=True, config=PATIENT) as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
@@ -70,7 +70,7 @@ async def test_with_two_of_three_disks_slow_every_put_takes_a_sync(is_leader_slo
             assert time.monotonic() - started >= SYNC_SECONDS
 
 
-async def test_a_put_does_not_wait_for_the_slowest_of_three_disks() -> None:
+async def test_put_does_not_wait_for_slowest_of_three_disks() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
@@ -85,7 +85,7 @@ async def test_a_put_does_not_wait_for_the_slowest_of_three_disks() -> None:
         await cluster.level()
 
 
-async def test_a_put_may_be_committed_by_two_followers_before_its_own_leader_has_it_on_disk() -> None:
+async def test_two_followers_can_commit_put_before_leader_has_synced_it() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
@@ -99,7 +99,7 @@ async def test_a_put_may_be_committed_by_two_followers_before_its_own_leader_has
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("impatient")
-async def test_a_leader_whose_flush_hangs_for_an_election_timeout_lets_another_lead() -> None:
+async def test_leader_is_replaced_if_its_flush_hangs_for_an_election_timeout() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
@@ -133,7 +133,7 @@ def fill(disk: SpoiltDisk) -> None:
     [(fail_syncs, errno.EIO, "leader"), (fail_syncs, errno.EIO, "follower")],
     ids=["leader-EIO", "follower-EIO"],
 )
-async def test_a_member_whose_disk_fails_halts_the_others_go_on_and_a_restart_brings_it_back(
+async def test_member_halts_on_disk_failure_and_recovers_after_restart(
     spoil: Callable[[SpoiltDisk], None], number: int, hurt: str
 ) -> None:
     async with Cluster(3, faulty=True) as cluster:
@@ -170,7 +170,7 @@ def open_nothing(disk: SpoiltDisk) -> None:
 
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("trouble", [fill, open_nothing])
-async def test_a_leader_in_trouble_that_passes_lets_another_lead_and_comes_back_by_itself(
+async def test_leader_with_transient_disk_error_is_replaced_and_recovers_without_restart(
     trouble: Callable[[SpoiltDisk], None],
 ) -> None:
     """It cannot even write down its vote, and so gives none."""
@@ -192,7 +192,7 @@ async def test_a_leader_in_trouble_that_passes_lets_another_lead_and_comes_back_
         assert not cluster.fatal[leader]
 
 
-async def test_a_leader_that_cannot_read_its_log_for_a_moment_brings_a_follower_up_to_date_later() -> None:
+async def test_leader_catches_up_follower_after_transient_log_read_error() -> None:
     async with Cluster(3, faulty=True) as cluster:
         await cluster.stop()
         cluster.storage_options = {"cache_size": 1 << 20}
@@ -207,7 +207,7 @@ async def test_a_leader_that_cannot_read_its_log_for_a_moment_brings_a_follower_
         assert driver is not None
         open_nothing(cluster.disks[leader])
         await cluster.start(behind)
-        await wait_until(lambda: driver._cannot_read)
+        await wait_until(lambda: driver._is_log_unreadable)
         cluster.disks[leader].heal()
         await cluster.level()
         assert len(cluster.machines[behind].values) == 30
@@ -215,7 +215,7 @@ async def test_a_leader_that_cannot_read_its_log_for_a_moment_brings_a_follower_
 
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.EACCES, errno.ENOENT])
-async def test_a_single_member_that_can_open_no_file_for_a_while_keeps_what_was_acknowledged_and_goes_on(
+async def test_single_member_survives_being_temporarily_unable_to_open_files(
     number: int,
 ) -> None:
     value = "x" * 100_000
@@ -229,7 +229,7 @@ async def test_a_single_member_that_can_open_no_file_for_a_while_keeps_what_was_
         futures = [put(client, key, value) for key in range(1, 30)]
         driver = cluster.servers["a"].driver
         assert driver is not None
-        await wait_until(lambda: driver.flusher.is_stopped)
+        await wait_until(lambda: driver.flusher.is_blocked)
         assert "cannot be written" in (cluster.status("a").space_problem or "")
         assert not futures[-1].done()
         assert await get(reader, 0) == value
@@ -241,7 +241,7 @@ async def test_a_single_member_that_can_open_no_file_for_a_while_keeps_what_was_
         assert len(cluster.machines["a"].values) == 30
 
 
-async def test_a_follower_whose_disk_is_filled_by_others_stays_and_catches_up_when_there_is_room() -> None:
+async def test_follower_with_externally_filled_disk_catches_up_when_space_is_freed() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
@@ -254,13 +254,13 @@ async def test_a_follower_whose_disk_is_filled_by_others_stays_and_catches_up_wh
             assert await put(client, "k", value) == value - 1
         driver = cluster.servers[hurt].driver
         assert driver is not None
-        await wait_until(lambda: driver.flusher.is_stopped)
+        await wait_until(lambda: driver.flusher.is_blocked)
         durable = cluster.status(hurt).durable_index
         assert durable < cluster.status(hurt).last_index
         assert not cluster.fatal[hurt]
         cluster.disks[hurt].heal()
         await wait_until(lambda: cluster.status(hurt).durable_index == cluster.status(hurt).last_index)
-        assert not driver.flusher.is_stopped
+        assert not driver.flusher.is_blocked
         await cluster.level()
         await cluster.stop(hurt)
         await cluster.start(hurt)
@@ -268,7 +268,7 @@ async def test_a_follower_whose_disk_is_filled_by_others_stays_and_catches_up_wh
         assert cluster.machines[hurt].values == {"k": 19}
 
 
-async def test_when_every_disk_is_full_nothing_is_acknowledged_until_there_is_room() -> None:
+async def test_no_write_is_acknowledged_while_all_disks_are_full() -> None:
     async with Cluster(3, faulty=True, config=PATIENT) as cluster:  # whose votes would find no room either
         client = await cluster.client(session_timeout=60.0)
         await put(client, "k", 0)
@@ -277,7 +277,7 @@ async def test_when_every_disk_is_full_nothing_is_acknowledged_until_there_is_ro
             fill(disk)
         future = put(client, "k", 1)
         drivers = [server.driver for server in cluster.servers.values() if server.driver is not None]
-        await wait_until(lambda: sum(driver.flusher.is_stopped for driver in drivers) >= 2)
+        await wait_until(lambda: sum(driver.flusher.is_blocked for driver in drivers) >= 2)
         assert not future.done()
         for disk in cluster.disks.values():
             disk.heal()
@@ -285,7 +285,7 @@ async def test_when_every_disk_is_full_nothing_is_acknowledged_until_there_is_ro
         assert not any(cluster.fatal.values())
 
 
-async def test_when_every_disk_fails_nothing_is_acknowledged_until_they_are_sound() -> None:
+async def test_no_write_is_acknowledged_while_all_disks_fail_to_sync() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client(session_timeout=60.0)
         await put(client, "k", 0)
@@ -306,7 +306,7 @@ async def test_when_every_disk_fails_nothing_is_acknowledged_until_they_are_soun
 
 
 @pytest.mark.slow
-async def test_a_member_that_cannot_write_down_its_vote_gives_none() -> None:
+async def test_member_grants_no_vote_if_it_cannot_persist_the_vote() -> None:
     async with Cluster(3, faulty=True) as cluster:
         leader, hurt, whole = await followers_of(cluster)
         before = cluster.network.sent(Tag.VOTE_RESPONSE, source=hurt, target=whole)  # of the election that was
@@ -328,7 +328,7 @@ PUTS = 300
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
-async def test_when_every_member_loses_power_nothing_acknowledged_is_lost_and_nothing_happens_twice(seed: int) -> None:
+async def test_cluster_wide_power_loss_neither_loses_nor_repeats_acknowledged_writes(seed: int) -> None:
     """One key, each put saying which value it replaced: a lost or a repeated one breaks the chain."""
     chooser = random.Random(seed)
     async with Cluster(3, faulty=True) as cluster:
@@ -356,7 +356,7 @@ async def test_when_every_member_loses_power_nothing_acknowledged_is_lost_and_no
         assert {repr(machine.values) for machine in cluster.machines.values()} == {repr({"k": PUTS - 1})}
 
 
-async def test_a_minority_that_loses_power_and_what_it_had_not_synced_catches_up() -> None:
+async def test_follower_catches_up_after_losing_unsynced_entries_in_power_loss() -> None:
     chooser = random.Random(1)
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()

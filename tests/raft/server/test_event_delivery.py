@@ -13,13 +13,13 @@ from copycat.raft.machine.sessions import ServerSession, Sessions
 from copycat.raft.protocol.entries import ItemKind, iterate_items
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.wire import (
+    COMBINED_FRAME_BYTES_MAX,
     HEADER_EVENTS,
     HEADER_KEEP_ALIVE,
-    HEADER_KEPT,
+    HEADER_KEEP_ALIVE_ACK,
     HEADER_MANY,
-    KEPT_ALIVE,
-    KEPT_SESSION,
-    MANY_BYTES_MAX,
+    KEEP_ALIVE_ACK_ENTRY,
+    KEEP_ALIVE_ENTRY,
     Tag,
     decode_events,
     decode_events_part,
@@ -29,15 +29,15 @@ from copycat.raft.protocol.wire import (
     unpack,
 )
 from copycat.raft.server import event_delivery
-from copycat.raft.server.connections import UNKNOWN, ClientConnection
+from copycat.raft.server.connections import UNKNOWN_CLIENT, ClientConnection
 from copycat.raft.server.event_delivery import (
-    GATHERING_SECONDS,
-    TIMEOUT_MS_MIN,
-    TOGETHER_MAX,
+    BATCHED_SESSION_TIMEOUT_MS_MIN,
+    KEEP_ALIVE_DELAY_SECONDS,
+    SESSIONS_PER_KEEP_ALIVE_MAX,
     EventDelivery,
-    KeepAlives,
+    KeepAliveBatcher,
 )
-from copycat.raft.server.reads import Reads
+from copycat.raft.server.reads import ReadIndexQueue
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.raft.client.loops import virtual
 from tests.raft.server.caller import call
@@ -89,8 +89,8 @@ class Stage:
 
     def publish(self, session: ServerSession, *indices: int) -> None:
         for index in indices:
-            (session.events or session.begin_events()).add(index, encode_msgpack([0, 0, index]))
-        self.delivery.published([session.id])
+            (session.events or session.create_event_queue()).add(index, encode_msgpack([0, 0, index]))
+        self.delivery.send_published([session.id])
 
 
 def sent(pipe: Pipe) -> list[tuple[int, list[int]]]:
@@ -117,7 +117,7 @@ def stage() -> Stage:
     return Stage()
 
 
-def test_events_go_down_the_connection_of_their_session_once(stage: Stage) -> None:
+def test_events_are_sent_once_on_the_connection_of_their_session(stage: Stage) -> None:
     session = stage.session()
     client, pipe = stage.client()
     stage.delivery.bind(1, client)
@@ -128,7 +128,7 @@ def test_events_go_down_the_connection_of_their_session_once(stage: Stage) -> No
     assert sent(pipe) == [(0, [3, 5]), (5, [8])]
 
 
-def test_a_connection_new_to_the_session_is_sent_everything_unacknowledged(stage: Stage) -> None:
+def test_new_connection_receives_all_unacknowledged_events(stage: Stage) -> None:
     session = stage.session()
     old, old_pipe = stage.client()
     new, new_pipe = stage.client()
@@ -140,10 +140,10 @@ def test_a_connection_new_to_the_session_is_sent_everything_unacknowledged(stage
 
     assert sent(old_pipe) == [(0, [3, 5])]
     assert sent(new_pipe) == [(3, [5]), (5, [8])]
-    assert (list(old.delivered), list(new.delivered)) == ([], [1])
+    assert (list(old.event_sessions), list(new.event_sessions)) == ([], [1])
 
 
-def test_sessions_that_are_not_connected_here_are_another_server_s(stage: Stage) -> None:
+def test_events_are_not_sent_for_sessions_connected_elsewhere(stage: Stage) -> None:
     stage.publish(stage.session(), 3)
     other, pipe = stage.client()
     stage.session(2)
@@ -152,7 +152,7 @@ def test_sessions_that_are_not_connected_here_are_another_server_s(stage: Stage)
     assert sent(pipe) == []
 
 
-def test_a_session_bound_before_this_server_has_applied_its_beginning_is_sent_its_events_later(stage: Stage) -> None:
+def test_session_bound_before_its_registration_is_applied_still_receives_events(stage: Stage) -> None:
     client, pipe = stage.client()
     stage.delivery.bind(1, client)
     stage.publish(stage.session(), 3)
@@ -160,21 +160,21 @@ def test_a_session_bound_before_this_server_has_applied_its_beginning_is_sent_it
     assert sent(pipe) == [(0, [3])]
 
 
-def test_a_client_that_misses_something_is_sent_it_again(stage: Stage) -> None:
+def test_send_after_method_resends_events_following_given_index(stage: Stage) -> None:
     session = stage.session()
     client, pipe = stage.client()
     stage.delivery.bind(1, client)
     stage.publish(session, 3, 5, 8)
     sent(pipe)
-    stage.delivery.send_after(1, client, 3)
-    stage.delivery.send_after(1, client, 8)
-    stage.delivery.send_after(1, client, 1 << 60)  # beyond all there is: nothing is skipped for it
+    stage.delivery.resend_after(1, client, 3)
+    stage.delivery.resend_after(1, client, 8)
+    stage.delivery.resend_after(1, client, 1 << 60)  # beyond all there is: nothing is skipped for it
     stage.publish(session, 9)
 
     assert sent(pipe) == [(3, [5, 8]), (8, [9])]
 
 
-def test_whose_connections_were_written_to_is_told(stage: Stage) -> None:
+def test_published_method_returns_clients_that_were_sent_events(stage: Stage) -> None:
     client, _ = stage.client()
     other, _ = stage.client()
     for session_id, owner in ((1, client), (2, other)):
@@ -182,24 +182,24 @@ def test_whose_connections_were_written_to_is_told(stage: Stage) -> None:
         stage.delivery.bind(session_id, owner)
     stage.session(3)
 
-    assert stage.delivery.published([2, 3]) == [other]
-    assert stage.delivery.published([3]) == []
+    assert stage.delivery.send_published([2, 3]) == [other]
+    assert stage.delivery.send_published([3]) == []
 
 
-def test_nobody_asks_for_another_s_events(stage: Stage) -> None:
+def test_client_cannot_request_events_of_another_session(stage: Stage) -> None:
     session = stage.session()
     client, pipe = stage.client()
     stranger, strange_pipe = stage.client()
     stage.delivery.bind(1, client)
     stage.publish(session, 3)
     sent(pipe)
-    stage.delivery.send_after(1, stranger, 0)
-    stage.delivery.send_after(7, stranger, 0)
+    stage.delivery.resend_after(1, stranger, 0)
+    stage.delivery.resend_after(7, stranger, 0)
 
     assert sent(pipe) == sent(strange_pipe) == []
 
 
-def test_a_client_that_does_not_read_waits_and_goes_on_where_it_was(
+def test_delivery_pauses_for_slow_client_and_resumes_at_same_position(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 1)  # one batch a frame
@@ -214,11 +214,11 @@ def test_a_client_that_does_not_read_waits_and_goes_on_where_it_was(
     stage.publish(session, 10)
     assert sent(pipe) == []
     pipe.room = 10
-    stage.delivery.has_read(client)
+    stage.delivery.on_writable(client)
     assert sent(pipe) == [(5, [8]), (8, [9]), (9, [10])]
 
 
-def test_what_was_acknowledged_meanwhile_is_not_sent(stage: Stage) -> None:
+def test_events_acknowledged_while_delivery_is_paused_are_not_sent(stage: Stage) -> None:
     session = stage.session()
     client, pipe = stage.client()
     pipe.room = 0
@@ -226,43 +226,43 @@ def test_what_was_acknowledged_meanwhile_is_not_sent(stage: Stage) -> None:
     stage.publish(session, 3, 5)
     session.acknowledge_events(3)  # by way of another connection
     pipe.room = 1
-    stage.delivery.has_read(client)
+    stage.delivery.on_writable(client)
 
     assert sent(pipe) == [(3, [5])]
 
 
-def test_a_connection_that_is_gone_takes_its_sessions_with_it(stage: Stage) -> None:
+def test_disconnect_unbinds_all_sessions_of_the_connection(stage: Stage) -> None:
     first, second = stage.session(1), stage.session(2)
     client, pipe = stage.client()
     stage.delivery.bind(1, client)
     stage.delivery.bind(2, client)
-    stage.delivery.disconnected(client)
+    stage.delivery.on_disconnected(client)
     stage.publish(first, 3)
     stage.publish(second, 3)
-    stage.delivery.has_read(client)
+    stage.delivery.on_writable(client)
 
     assert sent(pipe) == []
-    assert (client.delivered, stage.delivery._cursors) == ({}, {})
+    assert (client.event_sessions, stage.delivery._cursors) == ({}, {})
 
 
-def test_a_session_that_has_ended_is_sent_nothing(stage: Stage) -> None:
+def test_ended_session_receives_no_events(stage: Stage) -> None:
     session = stage.session()
     client, pipe = stage.client()
     stage.delivery.bind(1, client)
     stage.publish(session, 3)
     sent(pipe)
     stage.sessions.remove(session, expired=True)
-    stage.delivery.has_read(client)  # before this server told delivery
-    stage.delivery.send_after(1, client, 0)
-    stage.delivery.ended(1)
-    stage.delivery.ended(1)
-    stage.delivery.send_after(1, client, 0)
+    stage.delivery.on_writable(client)  # before this server told delivery
+    stage.delivery.resend_after(1, client, 0)
+    stage.delivery.unbind(1)
+    stage.delivery.unbind(1)
+    stage.delivery.resend_after(1, client, 0)
 
     assert sent(pipe) == []
-    assert client.delivered == {}
+    assert client.event_sessions == {}
 
 
-def test_a_large_batch_leaves_in_parts_for_a_client_that_takes_them(
+def test_large_event_batch_is_split_into_parts_if_client_supports_parts(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 10)  # two events, each of four bytes
@@ -274,9 +274,7 @@ def test_a_large_batch_leaves_in_parts_for_a_client_that_takes_them(
     assert sent_in_parts(pipe) == [(3,), (5, 0, 2, False), (5, 2, 2, False), (5, 4, 1, True), (8, 9)]
 
 
-def test_a_client_that_reads_slowly_is_sent_the_rest_of_a_batch_later(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_client_receives_remaining_parts_of_batch_later(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 4)
     session = stage.session(level=Level.EVENTS_IN_PARTS)
     client, pipe = stage.client()
@@ -285,7 +283,7 @@ def test_a_client_that_reads_slowly_is_sent_the_rest_of_a_batch_later(
     stage.publish(session, 5, 5, 5)
     assert sent_in_parts(pipe) == [(5, 0, 1, False), (5, 1, 1, False)]
     pipe.room = 1
-    stage.delivery.has_read(client)
+    stage.delivery.on_writable(client)
     assert sent_in_parts(pipe) == [(5, 2, 1, True)]
 
     pipe.room = 1
@@ -297,7 +295,7 @@ def test_a_client_that_reads_slowly_is_sent_the_rest_of_a_batch_later(
     assert sent_in_parts(pipe) == [(7, 0, 1, False), (7, 1, 1, True)]
 
 
-def test_whoever_misses_a_part_is_sent_it_again_and_a_new_connection_all_of_the_batch(
+def test_missed_part_is_resent_and_new_connection_receives_whole_batch(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 4)
@@ -308,10 +306,10 @@ def test_whoever_misses_a_part_is_sent_it_again_and_a_new_connection_all_of_the_
     stage.publish(session, 5, 5, 5)
     sent_in_parts(pipe)
     pipe.room = 9
-    stage.delivery.send_after(1, client, 0, 1)
+    stage.delivery.resend_after(1, client, 0, 1)
     assert sent_in_parts(pipe) == [(5, 1, 1, False), (5, 2, 1, True)]
     for has, first in ((0, 0), (2, 2), (99, 2)):  # more than there is: the last one
-        stage.delivery.send_after(1, client, 0, has)
+        stage.delivery.resend_after(1, client, 0, has)
         assert sent_in_parts(pipe) == [(5, at, 1, at == 2) for at in range(first, 3)]
 
     another, its_pipe = stage.client()
@@ -319,28 +317,28 @@ def test_whoever_misses_a_part_is_sent_it_again_and_a_new_connection_all_of_the_
     assert sent_in_parts(its_pipe) == [(5, 0, 1, False), (5, 1, 1, False), (5, 2, 1, True)]
 
 
-@pytest.mark.parametrize("limit", ["STRETCH_COUNT", "STRETCH_BYTES"])
-def test_a_client_that_may_miss_events_is_sent_more_when_it_has_acknowledged_some(
+@pytest.mark.parametrize("limit", ["WINDOW_EVENTS", "WINDOW_BYTES"])
+def test_delivery_window_advances_when_client_acknowledges_events(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     """Else what tells it that its session lives would come behind megabytes."""
-    monkeypatch.setattr(event_delivery, limit, 3 if limit == "STRETCH_COUNT" else 12)  # an event has four bytes
+    monkeypatch.setattr(event_delivery, limit, 3 if limit == "WINDOW_EVENTS" else 12)  # an event has four bytes
     monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 4)
-    session, earlier = stage.session(1, Level.GAPS_TOLD), stage.session(2, Level.EVENTS_IN_PARTS)
+    session, earlier = stage.session(1, Level.GAP_EVENTS), stage.session(2, Level.EVENTS_IN_PARTS)
     client, pipe = stage.client()
     stage.delivery.bind(1, client)
     stage.publish(session, *range(1, 11))
     assert [indices for _, indices in sent(pipe)] == [[index] for index in range(1, 7)]
 
-    stage.delivery.send_after(1, client, 2)  # some was lost on the way
+    stage.delivery.resend_after(1, client, 2)  # some was lost on the way
     assert sent(pipe) == []
     session.acknowledge_events(2)
-    stage.delivery.published([1])
+    stage.delivery.send_published([1])
     assert [index for _, indices in sent(pipe) for index in indices] == [3, 4, 5, 6, 7, 8]
 
     for ack, more in ((4, []), (5, [9, 10]), (10, [])):
         session.acknowledge_events(ack)
-        stage.delivery.published([1])
+        stage.delivery.send_published([1])
         assert [index for _, indices in sent(pipe) for index in indices] == more
 
     another, its_pipe = stage.client()
@@ -349,23 +347,21 @@ def test_a_client_that_may_miss_events_is_sent_more_when_it_has_acknowledged_som
     assert len(sent(its_pipe)) == 10
 
 
-def test_a_large_batch_leaves_whole_though_none_of_it_can_be_acknowledged_before(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(event_delivery, "STRETCH_COUNT", 3)
+def test_batch_larger_than_delivery_window_is_sent_completely(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(event_delivery, "WINDOW_EVENTS", 3)
     monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 4)
-    session = stage.session(1, Level.GAPS_TOLD)
+    session = stage.session(1, Level.GAP_EVENTS)
     client, pipe = stage.client()
     stage.delivery.bind(1, client)
     stage.publish(session, *[5] * 20, *[6] * 20, 7)
 
     assert len(sent_in_parts(pipe)) == 40
     session.acknowledge_events(5)
-    stage.delivery.published([1])
+    stage.delivery.send_published([1])
     assert sent_in_parts(pipe) == [(7,)]
 
 
-def test_much_for_one_session_does_not_keep_the_others_of_its_connection_from_hearing(
+def test_sessions_sharing_a_connection_receive_events_round_robin(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 1)  # one batch a frame
@@ -378,7 +374,7 @@ def test_much_for_one_session_does_not_keep_the_others_of_its_connection_from_he
     order = []
     for room in (1, 1, 1, 2, 2, 2):
         pipe.room = room
-        stage.delivery.has_read(client)
+        stage.delivery.on_writable(client)
         order += [unpack(HEADER_EVENTS, frame)[1] for frame in pipe.frames]
         pipe.frames.clear()
 
@@ -391,7 +387,7 @@ def test_much_for_one_session_does_not_keep_the_others_of_its_connection_from_he
 
 
 def keep_alive(*sessions: int, event_ack: int = 0, stamp: int = 0) -> bytes:
-    kept = b"".join(KEPT_ALIVE.pack(session, b"s" * 16, 0, event_ack, stamp) for session in sessions)
+    kept = b"".join(KEEP_ALIVE_ENTRY.pack(session, b"s" * 16, 0, event_ack, stamp) for session in sessions)
     return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, len(sessions)) + kept
 
 
@@ -403,13 +399,13 @@ class Gate:
         self.sessions = Sessions()
         self.executor: Any = self  # whose sessions are these
         self.clients = [self.client(session) for session in (1, 2, 3)]
-        self.keep_alives = KeepAlives(self, self.pass_on)
+        self.keep_alives = KeepAliveBatcher(self, self.pass_on)
 
     def pass_on(self, waiting: list[tuple[ClientConnection, bytes]]) -> None:
         self.passed += [(client.route, frame) for client, frame in waiting]
 
     def waits(self, client: ClientConnection, frame: bytes) -> bool:
-        return self.keep_alives.take(client, frame) is None
+        return self.keep_alives.buffer_non_urgent(client, frame) is None
 
     def client(self, session_id: int, timeout_ms: int = 5000) -> ClientConnection:
         nothing: Any = None
@@ -419,29 +415,29 @@ class Gate:
 
     def settle(self, client: ClientConnection, session_id: int, timeout_ms: int = 5000) -> None:
         self.sessions.add(ServerSession(session_id, session_id.to_bytes(16, "big"), b"s" * 16, timeout_ms))
-        client.delivered[session_id] = UNKNOWN
-        client.settled.add(session_id)
+        client.event_sessions[session_id] = UNKNOWN_CLIENT
+        client.confirmed_sessions.add(session_id)
 
 
-async def elapse(seconds: float = GATHERING_SECONDS) -> None:
+async def elapse(seconds: float = KEEP_ALIVE_DELAY_SECONDS) -> None:
     await asyncio.sleep(seconds + 0.001)
 
 
 @virtual
-async def test_those_of_many_sessions_are_passed_on_together_in_the_order_in_which_they_came() -> None:
+async def test_gathered_keep_alives_are_forwarded_together_in_arrival_order() -> None:
     gate = Gate()
     for client in reversed(gate.clients):
         assert gate.waits(client, keep_alive(client.route))
-        await asyncio.sleep(GATHERING_SECONDS / 4)
+        await asyncio.sleep(KEEP_ALIVE_DELAY_SECONDS / 4)
     assert gate.passed == []
-    await elapse(GATHERING_SECONDS / 4)
+    await elapse(KEEP_ALIVE_DELAY_SECONDS / 4)
     assert gate.passed == [(route, keep_alive(route)) for route in (3, 2, 1)]
     await elapse()
     assert len(gate.passed) == 3
 
 
 @virtual
-async def test_the_newest_of_a_connection_stands_for_those_before() -> None:
+async def test_newer_keep_alive_replaces_pending_keep_alive_of_same_session() -> None:
     gate = Gate()
     assert gate.waits(gate.clients[0], keep_alive(1, stamp=5))
     assert gate.waits(gate.clients[0], keep_alive(1, stamp=6))
@@ -450,14 +446,14 @@ async def test_the_newest_of_a_connection_stands_for_those_before() -> None:
 
 
 @virtual
-async def test_those_of_one_connections_sessions_become_one_and_leave_together() -> None:
+async def test_keep_alives_of_one_connection_are_merged_into_one_frame() -> None:
     gate = Gate()
     first, second, _ = gate.clients
     gate.settle(first, 7)
     for session, stamp in ((7, 1), (1, 2), (7, 3)):
         assert gate.waits(first, keep_alive(session, stamp=stamp))
     assert gate.waits(second, keep_alive(2))
-    gate.keep_alives.release(first)
+    gate.keep_alives.flush_client(first)
     said = keep_alive(7, stamp=3) + keep_alive(1, stamp=2)[HEADER_KEEP_ALIVE.size :]
     assert gate.passed == [(1, HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 2) + said[HEADER_KEEP_ALIVE.size :])]
     await elapse()
@@ -465,50 +461,50 @@ async def test_those_of_one_connections_sessions_become_one_and_leave_together()
 
 
 @virtual
-async def test_very_many_of_one_connection_are_told_in_several_frames() -> None:
+async def test_many_keep_alives_of_one_connection_are_split_across_frames() -> None:
     gate = Gate()
     client = gate.clients[0]
-    for session in range(10, 10 + TOGETHER_MAX):
+    for session in range(10, 10 + SESSIONS_PER_KEEP_ALIVE_MAX):
         gate.settle(client, session)
         assert gate.waits(client, keep_alive(session))
     assert gate.waits(client, keep_alive(1))
     await elapse()
-    assert gate.passed == [(1, keep_alive(*range(10, 10 + TOGETHER_MAX))), (1, keep_alive(1))]
+    assert gate.passed == [(1, keep_alive(*range(10, 10 + SESSIONS_PER_KEEP_ALIVE_MAX))), (1, keep_alive(1))]
 
 
 @virtual
-async def test_what_a_client_says_next_does_not_overtake_the_one_that_waits() -> None:
+async def test_releasing_a_client_forwards_only_its_pending_keep_alive() -> None:
     gate = Gate()
     first, second, _ = gate.clients
     for client in (first, second):
         assert gate.waits(client, keep_alive(client.route))
-    gate.keep_alives.release(first)
+    gate.keep_alives.flush_client(first)
     assert gate.passed == [(1, keep_alive(1))]
     await elapse()
     assert gate.passed == [(1, keep_alive(1)), (2, keep_alive(2))]
 
 
 @virtual
-async def test_one_whose_connection_is_gone_is_forgotten() -> None:
+async def test_pending_keep_alive_is_dropped_when_its_connection_closes() -> None:
     gate = Gate()
     assert gate.waits(gate.clients[0], keep_alive(1))
-    gate.keep_alives.forget(gate.clients[0])
+    gate.keep_alives.drop_client(gate.clients[0])
     await elapse()
     assert gate.passed == []
 
 
 @virtual
-async def test_the_first_since_a_notice_of_a_leader_does_not_wait() -> None:
+async def test_first_keep_alive_after_leader_change_is_not_delayed() -> None:
     gate = Gate()
-    gate.clients[0].settled.clear()
+    gate.clients[0].confirmed_sessions.clear()
     assert not gate.waits(gate.clients[0], keep_alive(1))
 
 
 @virtual
-async def test_one_of_a_session_that_lives_on_another_connection_or_is_unknown_does_not_wait() -> None:
+async def test_keep_alive_of_unknown_or_moved_session_is_not_delayed() -> None:
     gate = Gate()
     assert not gate.waits(gate.clients[0], keep_alive(2))
-    gate.clients[0].settled.add(2)
+    gate.clients[0].confirmed_sessions.add(2)
     assert not gate.waits(gate.clients[0], keep_alive(2))
     gate.settle(gate.clients[0], 9)
     del gate.sessions._sessions[9]
@@ -516,47 +512,47 @@ async def test_one_of_a_session_that_lives_on_another_connection_or_is_unknown_d
 
 
 @virtual
-async def test_one_that_acknowledges_events_does_not_wait_and_one_that_repeats_it_does() -> None:
+async def test_keep_alive_that_acknowledges_new_events_is_not_delayed() -> None:
     gate = Gate()
     session = gate.sessions.get(1)
     assert session is not None
-    (session.events or session.begin_events()).add(7, b"event")
+    (session.events or session.create_event_queue()).add(7, b"event")
     assert not gate.waits(gate.clients[0], keep_alive(1, event_ack=7))
     session.acknowledge_events(7)
     assert gate.waits(gate.clients[0], keep_alive(1, event_ack=7))
 
 
 @virtual
-async def test_a_short_session_has_no_time_to_wait() -> None:
+async def test_keep_alive_of_session_with_short_timeout_is_not_delayed() -> None:
     gate = Gate()
-    assert not gate.waits(gate.client(4, TIMEOUT_MS_MIN - 1), keep_alive(4))
-    assert gate.waits(gate.client(5, TIMEOUT_MS_MIN), keep_alive(5))
+    assert not gate.waits(gate.client(4, BATCHED_SESSION_TIMEOUT_MS_MIN - 1), keep_alive(4))
+    assert gate.waits(gate.client(5, BATCHED_SESSION_TIMEOUT_MS_MIN), keep_alive(5))
 
 
 @virtual
-async def test_of_one_that_speaks_of_several_sessions_only_those_with_news_do_not_wait() -> None:
+async def test_multi_session_keep_alive_is_split_into_urgent_and_delayed_parts() -> None:
     gate = Gate()
     first = gate.clients[0]
     for session in (7, 8):
         gate.settle(first, session)
     newest = gate.sessions.get(7)
     assert newest is not None
-    (newest.events or newest.begin_events()).add(9, b"event")
+    (newest.events or newest.create_event_queue()).add(9, b"event")
     said = keep_alive(1, 7, 2, 8, event_ack=9)
-    assert gate.keep_alives.take(first, said) == keep_alive(7, 2, event_ack=9)
+    assert gate.keep_alives.buffer_non_urgent(first, said) == keep_alive(7, 2, event_ack=9)
     await elapse()
     assert gate.passed == [(1, keep_alive(1, 8, event_ack=9))]
 
 
 @virtual
-async def test_one_of_another_length_than_it_says_costs_the_connection() -> None:
+async def test_keep_alive_with_wrong_length_raises_protocol_error() -> None:
     gate = Gate()
     for nonsense in (keep_alive(1)[:-1], keep_alive(1) + b"?", bytes([Tag.KEEP_ALIVE])):
         with pytest.raises(ProtocolError):
-            gate.keep_alives.take(gate.clients[0], nonsense)
+            gate.keep_alives.buffer_non_urgent(gate.clients[0], nonsense)
 
 
-async def test_those_of_a_followers_clients_go_to_the_leader_together_and_are_answered_together() -> None:
+async def test_keep_alives_and_their_responses_are_batched_between_follower_and_leader() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.elected()
         follower = cluster.others(leader)[0]
@@ -569,7 +565,9 @@ async def test_those_of_a_followers_clients_go_to_the_leader_together_and_are_an
         for caller, session in zip(callers, sessions, strict=True):
             caller.send(one_keep_alive(*session))
         for caller, (session_id, _) in zip(callers, sessions, strict=True):
-            assert await caller.answer(Tag.KEPT) == HEADER_KEPT.pack(Tag.KEPT, 1) + KEPT_SESSION.pack(session_id, 0)
+            assert await caller.answer(Tag.KEPT) == HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 1) + KEEP_ALIVE_ACK_ENTRY.pack(
+                session_id, 0
+            )
 
         assert (sent(Tag.FORWARD, source=follower), sent(Tag.RELAY, source=leader)) == before
         assert 1 <= sent(Tag.FORWARD_MANY, source=follower, target=leader) < len(callers)
@@ -578,7 +576,7 @@ async def test_those_of_a_followers_clients_go_to_the_leader_together_and_are_an
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
-def test_idle_sessions_of_all_servers_share_entries_and_none_of_them_ends(seed: int) -> None:
+def test_idle_sessions_stay_alive_and_share_keep_alive_log_entries(seed: int) -> None:
     sessions, seconds = 60, 10.0
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -598,7 +596,7 @@ def test_idle_sessions_of_all_servers_share_entries_and_none_of_them_ends(seed: 
         ]
         entries, words = len(kept), sum(len(blob) // 24 for blob in kept)
         assert words > sessions * 5  # a third of 5 s each
-        assert entries < seconds / GATHERING_SECONDS * 3  # each server passes on once in so long
+        assert entries < seconds / KEEP_ALIVE_DELAY_SECONDS * 3  # each server passes on once in so long
         assert entries < words / 2
         assert leader.server.status().sessions == sessions
         assert {client.state for client in clients} == {ClientState.CONNECTED}
@@ -606,16 +604,16 @@ def test_idle_sessions_of_all_servers_share_entries_and_none_of_them_ends(seed: 
     simulate(scenario, seed=seed)
 
 
-def test_frames_of_many_clients_travel_by_size_and_in_bounded_pieces() -> None:
+def test_encode_many_groups_frames_by_size_into_bounded_messages() -> None:
     frames = [(route, bytes([route % 251]) * (70_000 if route % 3 else 5)) for route in range(20)]
-    frames.append((99, b"x" * (MANY_BYTES_MAX + 1)))
+    frames.append((99, b"x" * (COMBINED_FRAME_BYTES_MAX + 1)))
     many = encode_many(Tag.RELAY_MANY, frames)
     assert sorted((route, bytes(frame)) for each in many for route, frame in decode_many(each)) == sorted(frames)
     assert max(len(list(decode_many(each))) for each in many) == 7  # the short ones, as one
-    assert sum(len(each) > MANY_BYTES_MAX + HEADER_MANY.size for each in many) == 1  # the one that is larger
+    assert sum(len(each) > COMBINED_FRAME_BYTES_MAX + HEADER_MANY.size for each in many) == 1  # the one that is larger
 
 
-def test_keep_alives_of_others_do_not_hold_up_a_read_of_a_lone_member(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_keep_alives_do_not_delay_read_on_single_member(monkeypatch: pytest.MonkeyPatch) -> None:
     """With some dozens of idle workers, one waits at any moment."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -624,11 +622,11 @@ def test_keep_alives_of_others_do_not_hold_up_a_read_of_a_lone_member(monkeypatc
         await values.put("a", 1)
         await cluster.client("idle", session_timeout=10)
         keep_alives = cluster.nodes["a"].server.driver.requests._keep_alives
-        await cluster.until(lambda: keep_alives.waiting, 20, "a keep-alive that waits")
+        await cluster.until(lambda: keep_alives.pending, 20, "a keep-alive that waits")
 
         with monkeypatch.context() as patch:
-            patch.delattr(Reads, "confirm_first")  # by a turn of the core
+            patch.delattr(ReadIndexQueue, "answer_after_read_index")  # by a turn of the core
             assert await values.get("a") == 1
-        assert keep_alives.waiting
+        assert keep_alives.pending
 
     simulate(scenario, members=1)

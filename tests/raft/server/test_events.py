@@ -98,26 +98,26 @@ async def ears(cluster: Cluster, *names: str, **options: Any) -> list[Ear]:
 
 
 @pytest.mark.usefixtures("disk_is_never_slow")
-async def test_events_leave_with_the_answers_before_the_disk_is_waited_for() -> None:
+async def test_events_and_responses_are_sent_together_before_disk_flush() -> None:
     async with Cluster(3, make=make) as cluster:
         leader = await cluster.elected()
         mouth, one, two = await ears(cluster, "mouth", "one", "two", to=[leader])
         driver = cluster.servers[leader].driver
         assert driver is not None
         turns: list[str] = []
-        flush, kick = driver.requests.flush, driver.flusher.kick
+        flush, kick = driver.requests.flush, driver.flusher.start_flush
 
         def flushing() -> None:
-            turns.append(f"{len(driver.requests.unflushed)} told")
+            turns.append(f"{len(driver.requests.unflushed_origins)} told")
             flush()
 
         def kicking(*, beside: bool) -> None:
             if not beside:
                 turns.append("disk")
-            kick(beside=beside)
+            kick(in_background=beside)
 
         driver.requests.flush = flushing  # type: ignore[method-assign]  # as below: this one driver is watched
-        driver.flusher.kick = kicking  # type: ignore[method-assign]  # watched
+        driver.flusher.start_flush = kicking  # type: ignore[method-assign]  # watched
         for word in range(20):
             await mouth.cry(word)
         await wait_until(lambda: len(one.heard) == len(two.heard) == 20)
@@ -180,7 +180,7 @@ async def break_the_members_links(cluster: Cluster, leader: str, chooser: random
     ],
     ids=lambda fault: fault.__name__,
 )
-async def test_every_event_is_heard_once_and_in_order_across(fault: Fault, seed: int) -> None:
+async def test_events_are_delivered_once_and_in_order_despite_faults(fault: Fault, seed: int) -> None:
     chooser = random.Random(seed)
     async with Cluster(3, faulty=True, make=make) as cluster:
         leader = await cluster.elected()
@@ -207,7 +207,7 @@ async def test_every_event_is_heard_once_and_in_order_across(fault: Fault, seed:
 # -- what the servers keep ---------------------------------------------------------------------------------------------
 
 
-async def test_events_are_kept_by_every_member_until_the_client_s_acknowledgement_is_in_the_log() -> None:
+async def test_members_retain_events_until_client_acknowledgement_is_logged() -> None:
     async with Cluster(3, make=make) as cluster:
         (ear,) = await ears(cluster, "ear", session_timeout=0.9)  # a keep-alive every 0.3 s
         await asyncio.gather(*(ear.cry(number) for number in range(50)))
@@ -221,7 +221,7 @@ async def test_events_are_kept_by_every_member_until_the_client_s_acknowledgemen
         assert ear.heard == list(range(50))
 
 
-async def test_whoever_asks_for_events_again_gets_them_on_the_connection_it_asked_on() -> None:
+async def test_requested_events_are_resent_on_the_requesting_connection() -> None:
     async with Cluster(3, make=make) as cluster:
         leader = await cluster.elected()
         for name in (leader, cluster.others(leader)[0]):
@@ -238,8 +238,8 @@ async def test_whoever_asks_for_events_again_gets_them_on_the_connection_it_aske
             assert not caller.connection.is_closed
 
 
-async def test_many_events_are_acknowledged_out_of_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_events, "UNACKNOWLEDGED_MAX", 20)
+async def test_client_acknowledges_early_when_many_events_are_unacknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_events, "UNACKNOWLEDGED_EVENTS_MAX", 20)
     async with Cluster(3, make=make) as cluster:
         (ear,) = await ears(cluster, "ear")  # no keep-alive is due for twenty seconds
         session = ear.client.session_id
@@ -250,7 +250,7 @@ async def test_many_events_are_acknowledged_out_of_turn(monkeypatch: pytest.Monk
 
 
 @pytest.mark.long
-async def test_a_client_that_reads_slowly_holds_up_nothing_and_hears_everything_in_the_end() -> None:
+async def test_slow_reader_blocks_no_other_client_and_eventually_receives_all_events() -> None:
     async with Cluster(3, make=make) as cluster:
         await cluster.elected()
         slow, mouth = await ears(cluster, "slow", "mouth")
@@ -266,18 +266,18 @@ async def test_a_client_that_reads_slowly_holds_up_nothing_and_hears_everything_
         driver = cluster.servers[server].driver
         assert driver is not None
         cursor = driver.requests.delivery._cursors[slow.client.session_id]
-        assert cursor.sent < queue(cluster, server, slow.client.session_id).index  # it waits for the reader
+        assert cursor.sent_index < queue(cluster, server, slow.client.session_id).index  # it waits for the reader
         link.resume_reading()
 
         await wait_until(lambda: len(slow.heard) == len(words))
         assert slow.heard == words
 
 
-async def test_a_session_with_too_many_events_ends_at_one_index_on_every_member(
+async def test_event_queue_overflow_ends_session_at_same_index_on_all_members(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 100)
-    monkeypatch.setattr(client_events, "UNACKNOWLEDGED_MAX", 20)
+    monkeypatch.setattr(client_events, "UNACKNOWLEDGED_EVENTS_MAX", 20)
     async with Cluster(3, make=make) as cluster:
         deaf, mouth = await ears(cluster, "deaf", "mouth")
         first = deaf.client.session_id
@@ -303,7 +303,7 @@ async def test_a_session_with_too_many_events_ends_at_one_index_on_every_member(
         await wait_until(lambda: "again" in deaf.heard)
 
 
-async def test_the_events_of_one_index_that_no_frame_holds_end_the_session_and_no_server(
+async def test_oversized_event_batch_ends_session_without_halting_any_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 1 << 20)
@@ -323,7 +323,7 @@ async def test_the_events_of_one_index_that_no_frame_holds_end_the_session_and_n
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_closed", [True, False])
-async def test_much_that_one_index_publishes_is_heard_by_all_whatever_becomes_of_the_connection(
+async def test_large_event_batch_is_delivered_completely_despite_connection_faults(
     is_closed: bool,
 ) -> None:
     async with Cluster(3, make=make) as cluster:

@@ -21,11 +21,11 @@ from copycat.raft.machine.executor import Results
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.members import Change, ChangeRequest, Configuration
 from copycat.raft.protocol.operations import OperationFailure
-from copycat.raft.protocol.rights import Act
+from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import AccessRequest
 from copycat.raft.protocol.wire import HEADER_BATCH, Tag, decode_results, encode_msgpack
 from copycat.raft.server import driver
-from copycat.raft.server.membership import changed
+from copycat.raft.server.membership import apply_change
 from copycat.resource import StateMachine, command, query
 from copycat.resource.loading import machines_of
 from copycat.resource.operations import CATALOG, CREATE
@@ -91,7 +91,7 @@ def transport_of(cluster: SimulatedCluster) -> Transport:
 
 
 @pytest.mark.parametrize("error", Fragile.ERRORS)
-def test_whatever_a_query_raises_is_its_result(error: str) -> None:
+def test_any_exception_in_query_is_returned_as_application_error(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         resource = await spoiled(cluster, error)
 
@@ -105,7 +105,7 @@ def test_whatever_a_query_raises_is_its_result(error: str) -> None:
 
 
 @pytest.mark.parametrize("error", Fragile.ERRORS)
-def test_a_backup_of_a_state_that_cannot_be_taken_fails_and_a_later_snapshot_succeeds(error: str) -> None:
+def test_backup_of_unserializable_state_fails_without_breaking_later_snapshots(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         resource = await spoiled(cluster, error)
         addresses = [member.address for member in cluster.members]
@@ -122,7 +122,7 @@ def test_a_backup_of_a_state_that_cannot_be_taken_fails_and_a_later_snapshot_suc
 
 
 @pytest.mark.parametrize("error", Fragile.ERRORS)
-def test_a_state_check_leaves_out_a_state_that_cannot_be_taken(error: str) -> None:
+def test_state_check_skips_unserializable_resource(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await spoiled(cluster, error)
         servers = [node.server for node in cluster.nodes.values() if node.server is not None]
@@ -135,12 +135,12 @@ def test_a_state_check_leaves_out_a_state_that_cannot_be_taken(error: str) -> No
 
 @pytest.mark.long
 @pytest.mark.parametrize("error", Fragile.ERRORS)
-def test_a_quota_leaves_out_a_state_that_cannot_be_counted(error: str) -> None:
+def test_quota_skips_resource_whose_size_cannot_be_measured(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         resource = await spoiled(cluster, error)
         addresses = [member.endpoint for member in cluster.members]
 
-        quota = AccessRequest(Act.QUOTA, ["path", "fragile", 1000, 100_000, 0, 0])
+        quota = AccessRequest(AdminCommand.QUOTA, ["path", "fragile", 1000, 100_000, 0, 0])
         await administer(transport_of(cluster), addresses, quota, 10)
         await asyncio.sleep(3)
 
@@ -161,7 +161,7 @@ def test_a_quota_leaves_out_a_state_that_cannot_be_counted(error: str) -> None:
     ],
     ids=["empty when read again", "another when read again", "long host", "long port", "long incarnation"],
 )
-def test_a_member_that_the_others_could_not_store_is_not_added(member: str, incarnation_bytes: int) -> None:
+def test_adding_member_with_unusable_id_or_address_is_refused(member: str, incarnation_bytes: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.client("client")
         server = cluster.nodes["a"].server
@@ -174,20 +174,20 @@ def test_a_member_that_the_others_could_not_store_is_not_added(member: str, inca
     simulate(scenario)
 
 
-def test_the_list_of_members_cannot_outgrow_the_metadata() -> None:
+def test_adding_member_is_refused_if_configuration_would_outgrow_metadata() -> None:
     learners = [f"m{number}={'h' * 250}:{number}" for number in range(1, 600)]
     configuration = Configuration(cluster_id=bytes(16), members=["a=host:1"], passive=learners)
 
     with pytest.raises(ConfigurationError, match="remove members first"):
-        changed(configuration, ChangeRequest(Change.ADD, "d=host:2", bytes(16)))
+        apply_change(configuration, ChangeRequest(Change.ADD, "d=host:2", bytes(16)))
 
 
 @pytest.mark.parametrize("operation", [[], [0], [[], 0, 0], [0, 0, {}]], ids=str)
-async def test_a_malformed_command_in_a_slow_block_halts_no_member(
+async def test_malformed_command_in_slow_block_halts_no_member(
     operation: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log names the commands of a slow block, which it decodes once more for that."""
-    monkeypatch.setattr(driver, "SLOW_MS", 0)
+    monkeypatch.setattr(driver, "SLOW_OPERATION_MS", 0)
     async with Cluster() as cluster:
         caller = await call(cluster, await cluster.elected())
         session, _ = await caller.register()
@@ -202,7 +202,7 @@ async def test_a_malformed_command_in_a_slow_block_halts_no_member(
 
 
 @pytest.mark.parametrize("number", [1 << 40, 1 << 62])
-def test_a_number_in_the_place_of_the_arguments_of_a_command_is_not_allocated(number: int) -> None:
+def test_integer_in_place_of_command_arguments_fails_without_allocating_memory(number: int) -> None:
     log = ReplicatedLog(lambda: ResourceReplica(machines_of([Fragile]), {}), count=1)
     session = log.register()
     log.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types([("test.fragile", 1)]))
@@ -219,7 +219,7 @@ def test_a_number_in_the_place_of_the_arguments_of_a_command_is_not_allocated(nu
 
 
 @pytest.mark.parametrize("number", [2, 1000])
-def test_a_number_is_refused_in_the_words_of_earlier_releases_which_decoded_so_many_zero_bytes(number: Any) -> None:
+def test_decoding_integer_raises_same_error_as_decoding_that_many_zero_bytes(number: Any) -> None:
     with pytest.raises(DecodeError) as of_zeros:
         Serializer().decode_value(bytes(number))
     with pytest.raises(DecodeError) as of_number:

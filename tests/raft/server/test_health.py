@@ -15,23 +15,23 @@ import pytest
 from msgspec.structs import replace
 
 from copycat.access import Right
-from copycat.cli.etcd import why_etcd_open
+from copycat.cli.etcd import check_etcd_left_open
 from copycat.collections import DistributedMap
 from copycat.errors import OverloadedError
 from copycat.handle import Copycat
-from copycat.io.transport.tls import Contexts
+from copycat.io.transport.tls import TlsContexts
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.client.client import RaftClient
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.health import Health
 from copycat.raft.protocol.members import Change
-from copycat.raft.protocol.status import Details
+from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.server import health as health_checks
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
 from copycat.testing.simulator.network import LinkRule
-from copycat.testing.simulator.node import DISK_SECONDS
+from copycat.testing.simulator.node import DISK_JOB_SECONDS
 
 MIB = 1 << 20
 MEMORY_LIMIT = 100 * MIB
@@ -97,7 +97,7 @@ async def slow_disk(cluster: SimulatedCluster, leader: str) -> AsyncIterator[Non
     cluster.nodes[leader].disk_seconds = (0.15, 0.2)
     await write(cluster, 30)
     yield
-    cluster.nodes[leader].disk_seconds = DISK_SECONDS
+    cluster.nodes[leader].disk_seconds = DISK_JOB_SECONDS
     await write(cluster, 300, pause=0.1)
 
 
@@ -162,7 +162,7 @@ async def greedy_team(cluster: SimulatedCluster, _leader: str) -> AsyncIterator[
 
 @asynccontextmanager
 async def doubtful_states(cluster: SimulatedCluster, leader: str) -> AsyncIterator[None]:
-    checks = server_of(cluster, leader).driver.requests.checks  # type: ignore[union-attr]  # it runs
+    checks = server_of(cluster, leader).driver.requests.state_checks  # type: ignore[union-attr]  # it runs
     checks.problem = "states differ at index 7"
     yield
     checks.problem = None
@@ -195,7 +195,7 @@ async def opened_etcd(cluster: SimulatedCluster, leader: str) -> AsyncIterator[N
 async def lose_the_last_right_at_etcd(cluster: SimulatedCluster, client: Copycat) -> None:
     """As it was below the level at which the state keeps that there was one."""
     for name in cluster.nodes:
-        server_of(cluster, name).health.checks["etcd_open"] = why_etcd_open
+        server_of(cluster, name).health.checks["etcd_open"] = check_etcd_left_open
     await client.access.grant("patroni", "etcd", Right.READ)
     await client.access.revoke("patroni", "etcd")
     await client.access.set_mode("on")
@@ -211,7 +211,9 @@ async def old_certificate(cluster: SimulatedCluster, leader: str) -> AsyncIterat
 
     def good_for(days: int) -> Any:
         ends_at = server.health.now_ms() // 1000 + days * 86_400
-        return SimpleNamespace(contexts=Contexts(dialling=context, listening=context, principal=owner, ends_at=ends_at))
+        return SimpleNamespace(
+            contexts=TlsContexts(client_context=context, server_context=context, principal=owner, expires_at=ends_at)
+        )
 
     server._credentials = good_for(days=20)
     yield
@@ -260,19 +262,19 @@ FAULTS: dict[str, Fault] = {
 QUICK = {"no_leader", "etcd_open", "no_backup", "low_memory", "certificate_ends", "wrong_clock"}
 
 
-def test_every_problem_is_provoked() -> None:
+def test_every_health_problem_type_has_a_fault_that_triggers_it() -> None:
     assert {*FAULTS, "halted"} == set(KINDS)
 
 
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in FAULTS]
 )
-def test_a_problem_begins_and_ends_once_for_log_metrics_health_and_console(
+def test_problem_start_and_end_are_each_reported_once(
     name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(health_checks, "LACKING_MAX", 50)
-    monkeypatch.setattr(health_checks, "CHANGES_S", 60.0)
-    monkeypatch.setitem(KINDS, "not_replaced", replace(KINDS["not_replaced"], begins_after=10.0))
+    monkeypatch.setattr(health_checks, "LAG_ENTRIES_MAX", 50)
+    monkeypatch.setattr(health_checks, "LEADER_CHANGES_WINDOW_SECONDS", 60.0)
+    monkeypatch.setitem(KINDS, "not_replaced", replace(KINDS["not_replaced"], report_after_seconds=10.0))
     told: list[str] = []
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -300,7 +302,7 @@ def test_a_problem_begins_and_ends_once_for_log_metrics_health_and_console(
 
 
 @pytest.mark.long
-def test_a_link_that_fails_all_the_time_makes_a_few_lines(caplog: pytest.LogCaptureFixture) -> None:
+def test_flapping_link_logs_only_a_few_warnings(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         for _ in range(60):
@@ -315,7 +317,7 @@ def test_a_link_that_fails_all_the_time_makes_a_few_lines(caplog: pytest.LogCapt
     assert {name: told.count(name) for name in told if told.count(name) > 4} == {}
 
 
-def test_leaders_that_change_because_somebody_asked_for_it_are_no_problem() -> None:
+def test_requested_leadership_transfers_are_not_reported_as_problem() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         for _ in range(5):
@@ -329,7 +331,7 @@ def test_leaders_that_change_because_somebody_asked_for_it_are_no_problem() -> N
 
 
 @pytest.mark.long
-def test_nothing_is_over_while_two_of_three_members_are_left() -> None:
+def test_no_spare_member_warning_persists_until_lost_member_is_replaced() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         lost, other = followers(cluster, leader)
@@ -352,7 +354,7 @@ def test_nothing_is_over_while_two_of_three_members_are_left() -> None:
     simulate(scenario)
 
 
-def test_without_a_majority_nobody_says_that_a_member_may_be_lost() -> None:
+def test_quorum_loss_reports_only_the_no_leader_problem() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         server = server_of(cluster, leader)
@@ -370,7 +372,7 @@ def test_without_a_majority_nobody_says_that_a_member_may_be_lost() -> None:
     simulate(scenario)
 
 
-def test_certificates_of_other_ports_are_watched_too() -> None:
+def test_expiry_of_etcd_certificate_is_reported_as_problem() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         server = server_of(cluster, await cluster.elected())
         health, day = server.health, 86_400
@@ -379,7 +381,7 @@ def test_certificates_of_other_ports_are_watched_too() -> None:
         await asyncio.sleep(1)
         (problem,) = server.status().problems
         assert problem.text.startswith("certificate: that of --etcd-tls ends on 20")
-        assert health.certificate_end == ends_at
+        assert health.earliest_certificate_expiry == ends_at
         ends_at -= 21 * day
         await asyncio.sleep(1)
         (problem,) = server.status().problems
@@ -392,7 +394,7 @@ def test_certificates_of_other_ports_are_watched_too() -> None:
     simulate(scenario)
 
 
-def test_a_member_whose_certificate_has_ended_is_not_ready_and_says_why() -> None:
+def test_member_with_expired_certificate_reports_why_it_is_not_ready() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         server = server_of(cluster, leader)
@@ -401,7 +403,7 @@ def test_a_member_whose_certificate_has_ended_is_not_ready_and_says_why() -> Non
             cluster.skew(leader, jump=21 * 86_400)
             ended = "its certificate ended on 20"
             assert ended in str(server.status().why_not_ready)
-            server.health.look()
+            server.health.run_checks()
             assert ended in next(each.text for each in server.status().problems if each.name == "certificate_ends")
         assert server.status().why_not_ready is None
 
@@ -409,7 +411,7 @@ def test_a_member_whose_certificate_has_ended_is_not_ready_and_says_why() -> Non
 
 
 @pytest.mark.parametrize("hours", [3, -30])
-def test_only_the_member_whose_clock_is_wrong_says_so_also_if_it_starts_like_that(hours: int) -> None:
+def test_only_member_started_with_skewed_clock_reports_wrong_clock(hours: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         cluster.crash("c")
@@ -423,7 +425,7 @@ def test_only_the_member_whose_clock_is_wrong_says_so_also_if_it_starts_like_tha
     simulate(scenario)
 
 
-def test_of_two_whose_clocks_differ_both_say_so_until_one_is_set() -> None:
+def test_both_members_of_a_pair_report_clock_skew_until_it_is_corrected() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         cluster.skew("b", jump=7200)
@@ -436,7 +438,7 @@ def test_of_two_whose_clocks_differ_both_say_so_until_one_is_set() -> None:
 
 
 @pytest.mark.long
-def test_members_that_are_far_apart_are_told_which_election_timeout_fits() -> None:
+def test_high_latency_problem_recommends_longer_election_timeout() -> None:
     async def scenario(cluster: SimulatedCluster) -> str:
         server = server_of(cluster, cluster.leader())
         await cluster.until(lambda: server.status().problems, 60, "the leader to notice")
@@ -451,10 +453,10 @@ def test_members_that_are_far_apart_are_told_which_election_timeout_fits() -> No
 @pytest.mark.parametrize(
     ("seconds", "told"), [(4, "for 4.0 of 10 s"), (90, "for 90 s"), (969.9, "for 16 min")], ids=str
 )
-def test_a_process_that_was_suspended_says_for_how_long(seconds: float, told: str) -> None:
+def test_slow_event_loop_problem_reports_stall_duration(seconds: float, told: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         server = server_of(cluster, await cluster.elected())
-        server.health.look(seconds)
+        server.health.run_checks(seconds)
         (problem,) = server.status().problems
         assert problem.text == f"slow event loop: it stood still {told}"
 
@@ -462,7 +464,7 @@ def test_a_process_that_was_suspended_says_for_how_long(seconds: float, told: st
 
 
 @pytest.mark.long
-def test_a_restart_is_no_loss_of_the_sessions_that_expired_long_before() -> None:
+def test_restart_does_not_report_previously_expired_sessions_as_lost() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         async with killed_clients(cluster, ""):
@@ -475,25 +477,25 @@ def test_a_restart_is_no_loss_of_the_sessions_that_expired_long_before() -> None
         for name in members:
             server = server_of(cluster, name)
             assert server.driver is not None
-            assert server.driver.requests.expired == 0
+            assert server.driver.requests.expired_session_count == 0
             assert "sessions_lost" not in [each.name for each in server.status().incidents]
 
     simulate(scenario)
 
 
-def test_who_only_asks_how_a_member_is_counts_as_no_client() -> None:
+def test_status_requests_are_not_counted_as_clients() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         client = await cluster.client()
         assert isinstance(client._client, RaftClient)
         for _ in range(2):
-            answers = await client._client.statuses(1, Details())
+            answers = await client._client.statuses(1, StatusDetailsRequest())
             assert sorted(answer["clients"] for answer in answers.values()) == [0, 0, 1]
 
     simulate(scenario)
 
 
-def test_a_halted_member_has_no_other_problem() -> None:
+def test_halted_member_reports_only_the_halted_problem() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         server = server_of(cluster, await cluster.elected())
         server.failure = RuntimeError("an invariant is broken")
@@ -506,7 +508,7 @@ def test_a_halted_member_has_no_other_problem() -> None:
     simulate(scenario)
 
 
-def test_a_cluster_that_is_well_says_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_healthy_cluster_reports_no_problems_or_warnings(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         await write(cluster, 50, pause=0.2)

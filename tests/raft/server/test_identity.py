@@ -16,10 +16,17 @@ from copycat.errors import ForeignDirectoryError, HandshakeError
 from copycat.raft.core.events import ChangeProposed, Event
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.entries import MemberStart
-from copycat.raft.protocol.members import FORMER_MAX, Configuration, Hello, Member, encode_hello, parse_members
+from copycat.raft.protocol.members import (
+    FORMER_ADDRESSES_MAX,
+    Configuration,
+    Hello,
+    Member,
+    encode_hello,
+    parse_members,
+)
 from copycat.raft.server.directory import read_membership
-from copycat.raft.server.duties import propose_moves
 from copycat.raft.server.identity import Identity, MemberAddresses, cluster_id_of
+from copycat.raft.server.leader_tasks import propose_address_changes
 from copycat.util.address import Address
 from tests.io.transport.support import wait_until
 from tests.raft.server.caller import call
@@ -45,9 +52,9 @@ def formed() -> dict[str, Identity]:
 def listen(one: Identity, *hellos: Hello) -> bool:
     """These are what others have said last, on connections that stand. Returns whether `one` belongs to a cluster."""
     for hello in hellos:
-        one.hear(hello)
+        one.process_hello(hello)
     if not one.is_formed:
-        one.heard = hellos
+        one.formation_hellos = hellos
         one.form_if_all_agree()
     return one.is_formed
 
@@ -67,7 +74,7 @@ def talk(*members: Identity, apart: Sequence[set[str]] = ()) -> None:
             )
 
 
-def test_a_cluster_forms_when_all_listed_members_hear_one_another_and_each_computes_the_same_id() -> None:
+def test_cluster_forms_with_same_id_once_all_members_have_exchanged_hellos() -> None:
     a, b, c = fresh("a"), fresh("b"), fresh("c")
     talk(a, b)
     assert not a.is_formed
@@ -76,7 +83,7 @@ def test_a_cluster_forms_when_all_listed_members_hear_one_another_and_each_compu
     assert list(a.incarnations) == ["a", "b", "c"]
 
 
-def test_a_directory_that_is_gone_is_nobodys_though_its_connection_stands() -> None:
+def test_stale_hello_from_wiped_directory_does_not_form_cluster() -> None:
     a, gone, b, c = fresh("a"), fresh("b"), fresh("b", life=2), fresh("c")
     talk(a, gone)
     last = gone.hello()
@@ -89,20 +96,20 @@ def test_a_directory_that_is_gone_is_nobodys_though_its_connection_stands() -> N
     assert a.incarnations["b"] == b.incarnation
 
 
-def test_one_that_reaches_every_other_is_enough() -> None:
+def test_cluster_forms_if_one_member_reaches_all_others() -> None:
     a, b, c = fresh("a"), fresh("b"), fresh("c")
     talk(a, b, c, apart=[{"a", "c"}])
     assert a.cluster_id == b.cluster_id == c.cluster_id != b""
 
 
-def test_where_nobody_reaches_every_other_no_cluster_forms() -> None:
+def test_cluster_does_not_form_if_no_member_reaches_all_others() -> None:
     list_of_four = parse_members("a=h1:5001,b=h2:5001,c=h3:5001,d=h4:5001")
     members = [Identity(member=each, members=list_of_four, incarnation=each.id.encode() * 16) for each in list_of_four]
     talk(*members, apart=[{"a", "c"}, {"b", "d"}])
     assert not any(member.is_formed for member in members)
 
 
-def test_members_of_an_earlier_release_form_by_themselves_and_are_followed() -> None:
+def test_members_adopt_cluster_id_formed_by_member_of_earlier_release() -> None:
     """They form when they have heard everybody once, and name no cluster that they would form."""
     a, c = fresh("a"), fresh("c")
     b = msgspec.structs.replace(fresh("b").hello(), incarnations={}, would_form=b"")
@@ -116,109 +123,109 @@ def test_members_of_an_earlier_release_form_by_themselves_and_are_followed() -> 
     assert a.cluster_id == c.cluster_id == formed.cluster_id
 
 
-def test_a_list_of_one_forms_alone_at_once() -> None:
+def test_single_member_forms_cluster_immediately() -> None:
     (member,) = parse_members("a=h1:5001")
     alone = Identity(member=member, members=[member], incarnation=b"i" * 16)
     assert alone.form_if_all_agree()
     assert not alone.form_if_all_agree()
 
 
-def test_a_hello_does_not_grow_with_the_members_that_have_left() -> None:
+def test_hello_size_does_not_grow_with_removed_members() -> None:
     a = formed()["a"]
     before = len(encode_hello(a.hello(to="b")))
-    a.announced["old-7"] = (("map", 1),)
-    a.note_removed([f"old-{number}" for number in range(5000)])
+    a.announced_types["old-7"] = (("map", 1),)
+    a.record_removals([f"old-{number}" for number in range(5000)])
     assert len(encode_hello(a.hello(to="b"))) == before
     assert a.hello(to="old-7").removed == ("old-7",)
     assert a.hello().removed == a.hello(to="b").removed == ()
-    assert "old-7" not in a.announced
+    assert "old-7" not in a.announced_types
 
 
-def test_who_is_told_that_it_was_removed_stops_whether_only_it_is_named_or_all_that_have_left() -> None:
+def test_member_stops_when_hello_lists_it_as_removed() -> None:
     members = formed()
-    members["a"].note_removed(["b", "old"])
+    members["a"].record_removals(["b", "old"])
     hello = members["a"].hello(to="b")
     for removed in (hello.removed, ("b", "old")):
         with pytest.raises(ForeignDirectoryError, match="b was removed from cluster"):
-            members["b"].hear(msgspec.structs.replace(hello, removed=removed))
+            members["b"].process_hello(msgspec.structs.replace(hello, removed=removed))
 
 
-def test_members_started_with_different_lists_do_not_form_a_cluster() -> None:
+def test_members_with_different_member_lists_do_not_form_cluster() -> None:
     two = parse_members("a=h1:5001,b=h2:5001")
     b = Identity(member=two[1], members=two, incarnation=b"b" * 16)
     with pytest.raises(HandshakeError, match="b was started with members a, b, but a with a, b, c: start every member"):
-        fresh("a").hear(b.hello())
+        fresh("a").process_hello(b.hello())
 
 
-def test_a_wiped_member_is_refused_by_those_who_know_its_earlier_life() -> None:
+def test_wiped_member_is_refused_by_peers_that_know_its_old_incarnation() -> None:
     members = formed()
     with pytest.raises(
         HandshakeError,
         match=r"b's directory is new, but cluster \w{8} knows another b: remove b, then join",
     ):
-        members["a"].hear(fresh("b", life=2).hello())
+        members["a"].process_hello(fresh("b", life=2).hello())
 
 
-def test_a_wiped_member_that_meets_its_old_cluster_stops() -> None:
+def test_wiped_member_stops_when_it_contacts_its_old_cluster() -> None:
     with pytest.raises(ForeignDirectoryError, match=r"b's directory is new, but cluster .* knows another b"):
-        fresh("b", life=2).hear(formed()["a"].hello())
+        fresh("b", life=2).process_hello(formed()["a"].hello())
 
 
-def test_a_restored_member_and_the_old_cluster_name_one_another() -> None:
+def test_restored_member_and_old_cluster_refuse_each_other() -> None:
     old, restored = formed()["a"], fresh("b", life=2)
-    restored.begins_with = b"monday"
+    restored.restored_digest = b"monday"
     with pytest.raises(ForeignDirectoryError, match=r"b was restored from a backup .*: stop a if it is one of"):
-        restored.hear(old.hello())
+        restored.process_hello(old.hello())
     with pytest.raises(HandshakeError, match=r"b was restored from a backup .*: stop the members that are left"):
-        old.hear(restored.hello())
+        old.process_hello(restored.hello())
 
 
-def test_a_member_restored_again_for_the_cluster_that_began_with_that_state_joins_as_any_wiped_one() -> None:
+def test_member_restored_again_from_same_backup_is_treated_as_wiped() -> None:
     members = {name: fresh(name) for name in "abc"}
     again = fresh("b", life=2)
     for each in (*members.values(), again):
-        each.begins_with = b"monday"
+        each.restored_digest = b"monday"
     late = members["c"].hello()
     talk(*members.values())
-    members["a"].hear(late)  # it has not heard yet that the cluster was formed
+    members["a"].process_hello(late)  # it has not heard yet that the cluster was formed
     with pytest.raises(HandshakeError, match="remove b, then join under a new id"):
-        members["a"].hear(again.hello())
+        members["a"].process_hello(again.hello())
     with pytest.raises(ForeignDirectoryError, match="remove b, then join under a new id"):
-        again.hear(members["a"].hello())
+        again.process_hello(members["a"].hello())
 
 
-def test_a_member_the_cluster_never_listed_stops() -> None:
+def test_unlisted_member_stops_when_it_contacts_cluster() -> None:
     members = parse_members("a=h1:5001,b=h2:5001,c=h3:5001,d=h4:5001")
     d = Identity(member=members[3], members=members, incarnation=b"d" * 16)
     with pytest.raises(ForeignDirectoryError, match="does not list d: to add it, start it with join=True"):
-        d.hear(formed()["a"].hello())
+        d.process_hello(formed()["a"].hello())
 
 
-def test_another_cluster_is_refused_by_name() -> None:
+def test_member_of_another_cluster_is_refused_with_both_cluster_ids() -> None:
     other = formed()["b"]
     other.cluster_id = b"x" * 16
     with pytest.raises(HandshakeError, match=r"b belongs to cluster 78787878, a to cluster .*: check addresses"):
-        formed()["a"].hear(other.hello())
+        formed()["a"].process_hello(other.hello())
 
 
-def test_two_processes_with_one_id_are_told_apart() -> None:
+def test_hello_with_own_member_id_is_refused() -> None:
     with pytest.raises(HandshakeError, match="two members call themselves 'a'"):
-        fresh("a").hear(fresh("a", life=2).hello())
+        fresh("a").process_hello(fresh("a", life=2).hello())
 
 
-def test_versions_without_overlap_are_refused_naming_both() -> None:
+def test_incompatible_protocol_versions_are_refused_with_both_ranges() -> None:
     hello = msgspec.structs.replace(fresh("b").hello(), versions=(7, 9))
     with pytest.raises(HandshakeError, match="this side speaks 1 to 1, the other 7 to 9"):
-        fresh("a").hear(hello)
+        fresh("a").process_hello(hello)
 
 
-def test_types_are_common_only_when_every_member_has_announced_its_own() -> None:
+def test_common_types_are_unknown_until_all_members_announce_their_types() -> None:
     a, b, c = fresh("a"), fresh("b"), fresh("c")
     a.types = b.types = (("map", 1), ("bank", 1))
     c.types = (("map", 1),)
-    a.hear(b.hello())
+    a.process_hello(b.hello())
     assert a.common_types() is None
-    a.hear(c.hello())
+    a.process_hello(c.hello())
     assert a.common_types() == [("map", 1)]
 
 
@@ -245,80 +252,80 @@ THREE = configured(A, B, C)
 # -- what is recorded --------------------------------------------------------------------------------------------------
 
 
-def test_a_member_that_has_moved_is_recorded_where_it_is_with_where_it_was() -> None:
-    moved = THREE.moved({"c": C2, "b": B})
+def test_moving_a_member_records_its_new_and_former_address() -> None:
+    moved = THREE.with_addresses({"c": C2, "b": B})
     assert moved.all_members == [A, B, C2]
     assert moved.former == {"c": ["hc:1"]}
-    assert moved.moved({"c": C}).former == {"c": ["hc:2"]}
+    assert moved.with_addresses({"c": C}).former == {"c": ["hc:2"]}
     assert moved.without("c").former == {}
-    assert moved.promoted("a").former == moved.former
+    assert moved.with_promoted("a").former == moved.former
 
 
-def test_nothing_is_recorded_of_who_has_not_moved_or_is_no_member() -> None:
-    assert THREE.moved({"c": C, "d": Member("d", "hd", 1)}) is THREE
+def test_move_of_non_member_or_to_same_address_changes_nothing() -> None:
+    assert THREE.with_addresses({"c": C, "d": Member("d", "hd", 1)}) is THREE
 
 
-def test_members_may_change_places_but_never_be_at_one() -> None:
-    assert THREE.moved({"c": Member("c", "hb", 1)}) is THREE
-    changed = THREE.moved({"c": Member("c", "hb", 1), "b": Member("b", "hc", 1)})
+def test_members_can_swap_addresses_but_cannot_share_an_address() -> None:
+    assert THREE.with_addresses({"c": Member("c", "hb", 1)}) is THREE
+    changed = THREE.with_addresses({"c": Member("c", "hb", 1), "b": Member("b", "hc", 1)})
     assert [str(member) for member in changed.all_members] == ["a=ha:1", "b=hc:1", "c=hb:1"]
 
 
-def test_of_the_addresses_a_member_has_left_the_latest_are_kept() -> None:
+def test_only_most_recent_former_addresses_are_retained() -> None:
     configuration = THREE
-    for port in range(2, 2 + 2 * FORMER_MAX):
-        configuration = configuration.moved({"c": Member("c", "hc", port)})
-    assert len(configuration.former["c"]) == FORMER_MAX
-    assert configuration.former["c"][-1] == f"hc:{2 * FORMER_MAX}"
+    for port in range(2, 2 + 2 * FORMER_ADDRESSES_MAX):
+        configuration = configuration.with_addresses({"c": Member("c", "hc", port)})
+    assert len(configuration.former["c"]) == FORMER_ADDRESSES_MAX
+    assert configuration.former["c"][-1] == f"hc:{2 * FORMER_ADDRESSES_MAX}"
 
 
-def test_a_member_without_a_vote_moves_as_others_do() -> None:
-    moved = THREE.demoted("c").moved({"c": C2})
-    assert (moved.active_members, moved.passive_members) == ([A, B], [C2])
+def test_learner_address_can_change_like_voter_address() -> None:
+    moved = THREE.with_demoted("c").with_addresses({"c": C2})
+    assert (moved.voter_members, moved.learner_members) == ([A, B], [C2])
 
 
 # -- where members are dialled -----------------------------------------------------------------------------------------
 
 
 def dialled(addresses: MemberAddresses) -> Member:
-    return addresses.to_dial(A)[-1]
+    return addresses.members_to_dial(A)[-1]
 
 
-def test_arguments_come_before_the_log_but_not_if_the_member_has_left_there() -> None:
+def test_argument_address_overrides_log_unless_it_is_a_former_address() -> None:
     addresses = MemberAddresses()
-    addresses.record(THREE, [])
+    addresses.update_from_configuration(THREE, [])
     assert dialled(addresses) == C
-    addresses.record(THREE, [C3])
+    addresses.update_from_configuration(THREE, [C3])
     assert dialled(addresses) == C3
-    addresses.record(configured(A, B, C3).moved({"c": C2}), [C3])
+    addresses.update_from_configuration(configured(A, B, C3).with_addresses({"c": C2}), [C3])
     assert dialled(addresses) == C2
 
 
-def test_what_a_member_says_comes_first_if_it_says_more_than_the_log_knows() -> None:
+def test_announced_address_takes_priority_if_it_differs_from_logged_address() -> None:
     addresses = MemberAddresses()
-    addresses.record(THREE, [C3])  # by which this one reaches it
-    assert addresses.announce("c", "hc:1")
-    assert not addresses.announce("c", "hc:1")
+    addresses.update_from_configuration(THREE, [C3])  # by which this one reaches it
+    assert addresses.record_announcement("c", "hc:1")
+    assert not addresses.record_announcement("c", "hc:1")
     assert dialled(addresses) == C3
-    assert addresses.announce("c", "hc:2")
+    assert addresses.record_announcement("c", "hc:2")
     assert dialled(addresses) == C2
-    addresses.record(THREE.moved({"c": C2}), [C])
+    addresses.update_from_configuration(THREE.with_addresses({"c": C2}), [C])
     assert dialled(addresses) == C2
 
 
-def test_what_a_member_said_does_not_count_any_more_once_the_log_says_that_it_has_left_there() -> None:
+def test_announced_address_is_dropped_once_log_lists_it_as_former() -> None:
     addresses = MemberAddresses()
-    addresses.record(THREE, [])
-    addresses.announce("c", "hc:2")
-    addresses.record(THREE.moved({"c": C2}).moved({"c": C3}), [])
+    addresses.update_from_configuration(THREE, [])
+    addresses.record_announcement("c", "hc:2")
+    addresses.update_from_configuration(THREE.with_addresses({"c": C2}).with_addresses({"c": C3}), [])
     assert dialled(addresses) == C3
     assert addresses.announced == {}
 
 
-def test_what_is_no_address_is_not_believed() -> None:
+def test_invalid_announced_address_is_ignored() -> None:
     addresses = MemberAddresses()
-    assert not addresses.announce("c", None)
-    assert not addresses.announce("c", "nowhere")
+    assert not addresses.record_announcement("c", None)
+    assert not addresses.record_announcement("c", "nowhere")
 
 
 # -- in a cluster ------------------------------------------------------------------------------------------------------
@@ -343,7 +350,7 @@ async def recorded(cluster: Cluster, **ports: int) -> None:
     await wait_until(is_so)
 
 
-async def test_a_member_that_starts_elsewhere_is_found_by_the_others_and_by_clients_and_recorded(
+async def test_member_restarted_at_new_address_is_found_by_peers_and_clients(
     tmp_path: Path,
 ) -> None:
     async with Cluster(3, tmp_path) as cluster:
@@ -370,7 +377,7 @@ async def test_a_member_that_starts_elsewhere_is_found_by_the_others_and_by_clie
         assert await get(reader, "k") == 1
 
 
-async def test_a_leader_that_has_moved_records_that_itself_and_two_may_change_places(tmp_path: Path) -> None:
+async def test_new_addresses_are_recorded_when_all_members_move_or_swap(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         await cluster.stop()
         move(cluster, "a", 6001)
@@ -383,7 +390,7 @@ async def test_a_leader_that_has_moved_records_that_itself_and_two_may_change_pl
         await cluster.level()
 
 
-async def test_all_may_move_away_together_and_back_to_where_the_log_says_that_they_are_no_more(tmp_path: Path) -> None:
+async def test_all_members_can_move_together_and_return_to_former_addresses(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         for ports in ({"a": 6001, "b": 6002, "c": 6003}, {"a": 5001, "b": 5002, "c": 5003}):
             await cluster.stop()
@@ -395,22 +402,24 @@ async def test_all_may_move_away_together_and_back_to_where_the_log_says_that_th
         await put(client, "k", 1)
 
 
-def test_a_new_address_waits_until_no_other_change_is_under_way() -> None:
+def test_address_change_waits_for_pending_configuration_to_commit() -> None:
     identity = Identity(member=A, members=[A, B, C], incarnation=b"a")
-    identity.addresses.announce("c", "hc:2")
+    identity.addresses.record_announcement("c", "hc:2")
     posted: list[Event] = []
     raft = cast(Raft, SimpleNamespace(membership=read_membership(7, THREE.encode()), commit_index=6))
-    propose_moves(raft, identity, posted.append)
+    propose_address_changes(raft, identity, posted.append)
     assert posted == []
     raft.commit_index = 7
-    propose_moves(raft, identity, posted.append)
-    assert posted == [ChangeProposed(THREE.moved({"c": C2}).encode())]
-    raft = cast(Raft, SimpleNamespace(membership=read_membership(8, THREE.moved({"c": C2}).encode()), commit_index=8))
-    propose_moves(raft, identity, posted.append)
+    propose_address_changes(raft, identity, posted.append)
+    assert posted == [ChangeProposed(THREE.with_addresses({"c": C2}).encode())]
+    raft = cast(
+        Raft, SimpleNamespace(membership=read_membership(8, THREE.with_addresses({"c": C2}).encode()), commit_index=8)
+    )
+    propose_address_changes(raft, identity, posted.append)
     assert len(posted) == 1
 
 
-async def test_one_with_another_incarnation_or_an_older_start_moves_nobody(tmp_path: Path) -> None:
+async def test_hello_with_wrong_incarnation_or_older_start_does_not_change_address(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         await cluster.elected()
         identity = cluster.servers["a"].identity

@@ -64,7 +64,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 # -- clients -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_client_that_talks_nonsense_to_the_leader_is_dropped_and_counted(cluster: Cluster) -> None:
+async def test_leader_drops_and_counts_client_that_sends_malformed_frames(cluster: Cluster) -> None:
     leader = await cluster.elected()
     other = await call(cluster, leader)
     for count, (what, words) in enumerate({**ALWAYS, **AT_THE_LEADER}.items(), 1):
@@ -75,7 +75,7 @@ async def test_a_client_that_talks_nonsense_to_the_leader_is_dropped_and_counted
     await other.register()  # unaffected
 
 
-async def test_a_client_that_talks_nonsense_to_a_follower_is_dropped_and_counted(cluster: Cluster) -> None:
+async def test_follower_drops_and_counts_client_that_sends_malformed_frames(cluster: Cluster) -> None:
     follower = cluster.others(await cluster.elected())[0]
     other = await call(cluster, follower)
     for count, (what, words) in enumerate(ALWAYS.items(), 1):
@@ -86,7 +86,7 @@ async def test_a_client_that_talks_nonsense_to_a_follower_is_dropped_and_counted
     await other.register()
 
 
-async def test_nonsense_that_a_follower_passes_on_unread_costs_no_link_between_members(
+async def test_forwarded_malformed_client_frame_does_not_close_member_link(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.elected()
@@ -101,7 +101,7 @@ async def test_nonsense_that_a_follower_passes_on_unread_costs_no_link_between_m
     assert errors(cluster, leader) == 0
 
 
-async def test_an_offence_that_is_repeated_is_counted_each_time_and_logged_once(
+async def test_repeated_protocol_error_is_counted_each_time_but_logged_once(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.elected()
@@ -125,7 +125,7 @@ async def test_an_offence_that_is_repeated_is_counted_each_time_and_logged_once(
         (encode_hello(msgspec.structs.replace(CLIENT, versions=(7, 9))), "this side speaks 1 to 1, the other 7 to 9"),
     ],
 )
-async def test_a_hello_that_cannot_be_is_refused_in_words(cluster: Cluster, hello: bytes, reason: str) -> None:
+async def test_invalid_hello_is_refused_with_a_reason(cluster: Cluster, hello: bytes, reason: str) -> None:
     with pytest.raises(HandshakeError, match=reason):
         await call(cluster, "a", hello)
 
@@ -170,7 +170,7 @@ MEMBER_NONSENSE = {
 
 
 @pytest.mark.parametrize("at_leader", [True, False], ids=["leader", "follower"])
-async def test_a_member_that_talks_nonsense_is_dropped_and_counted(cluster: Cluster, at_leader: bool) -> None:
+async def test_member_that_sends_malformed_frames_is_dropped_and_counted(cluster: Cluster, at_leader: bool) -> None:
     leader = await cluster.elected()
     follower, other = cluster.others(leader)
     callee = leader if at_leader else follower
@@ -181,7 +181,7 @@ async def test_a_member_that_talks_nonsense_is_dropped_and_counted(cluster: Clus
         assert errors(cluster, callee) == count, what
 
 
-async def test_a_member_that_passes_on_what_no_client_sends_keeps_its_link(
+async def test_member_that_forwards_invalid_client_frames_keeps_its_link(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.elected()
@@ -204,7 +204,7 @@ async def test_a_member_that_passes_on_what_no_client_sends_keeps_its_link(
     ],
     ids=["another cluster", "another incarnation", "the callee's own id", "another version"],
 )
-async def test_who_cannot_be_a_member_is_refused_in_words(
+async def test_invalid_member_hello_is_refused_with_a_reason(
     cluster: Cluster, changes: dict[str, object], reason: str
 ) -> None:
     with pytest.raises(HandshakeError, match=reason):

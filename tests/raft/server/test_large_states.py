@@ -18,13 +18,13 @@ from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedQueue
 from copycat.errors import SerializationError
 from copycat.io import serializer
-from copycat.io.serializer import STEP_BYTES, Serializer
+from copycat.io.serializer import CHUNK_TARGET_BYTES, Serializer
 from copycat.io.transport import LocalTransport
 from copycat.raft.machine import host, timers
-from copycat.raft.machine.snapshot import Kind
-from copycat.raft.machine.tables import at_once
-from copycat.raft.protocol.entries import Pieces
-from copycat.raft.protocol.wire import PIECE_BYTES, decode_chunks, encode_chunks, encode_msgpack
+from copycat.raft.machine.snapshot import SnapshotRecordKind
+from copycat.raft.machine.tables import run_to_completion
+from copycat.raft.protocol.entries import FragmentedPart
+from copycat.raft.protocol.wire import FRAGMENT_BYTES, decode_chunks, encode_chunks, encode_msgpack
 from copycat.raft.server import driver, snapshots
 from copycat.resource import StateMachine, command, query
 
@@ -57,11 +57,11 @@ class Jobs(StateMachine, name="test.many jobs"):
         return sorted({job.turns for job in self.jobs.values()})
 
 
-async def test_commands_wait_until_a_snapshot_has_seen_all_and_the_loop_does_not(
+async def test_snapshot_capture_delays_commands_without_blocking_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "LOOK_SECONDS", 0)  # one step in each turn
-    monkeypatch.setattr(serializer, "COPY_COUNT_MAX", 64)
+    monkeypatch.setattr(driver, "SCAN_SECONDS_PER_TURN", 0)  # one step in each turn
+    monkeypatch.setattr(serializer, "SNAPSHOT_CHUNK_ITEMS_MAX", 64)
 
     def replica() -> CopycatReplica:
         storage = Storage(tmp_path)
@@ -73,12 +73,12 @@ async def test_commands_wait_until_a_snapshot_has_seen_all_and_the_loop_does_not
         server = cc.server
         assert server.driver is not None
         taken = asyncio.ensure_future(server.take_snapshot())
-        while not server.driver._looks:  # noqa: ASYNC110  # it changes in some turn
+        while not server.driver._pending_scans:  # noqa: ASYNC110  # it changes in some turn
             await asyncio.sleep(0)
         applied = server.driver.executor.applied_index
         turning = [asyncio.ensure_future(jobs.turn()) for _ in range(5)]
         turns = 0
-        while server.driver._looks:
+        while server.driver._pending_scans:
             assert server.driver.executor.applied_index == applied
             await asyncio.sleep(0)
             turns += 1
@@ -94,22 +94,22 @@ async def test_commands_wait_until_a_snapshot_has_seen_all_and_the_loop_does_not
 @pytest.mark.long
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize("kind", [DistributedMap, DistributedSet, DistributedCache, DistributedQueue])
-async def test_no_turn_copies_a_whole_large_resource(
+async def test_large_resource_is_copied_over_many_event_loop_iterations(
     kind: Any, is_written: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither when it is its turn to be written, nor when a command comes before that."""
     for module in (timers, host):
-        monkeypatch.setattr(module, "COPIED_AT_ONCE", 10)
-    monkeypatch.setattr(driver, "LOOK_SECONDS", 0)
-    monkeypatch.setattr(snapshots, "MAKING_SECONDS", 0)
-    make, steps, turn = timers.Copies.make, Counter[int](), 0
+        monkeypatch.setattr(module, "ENTRIES_COPIED_PER_STEP", 10)
+    monkeypatch.setattr(driver, "SCAN_SECONDS_PER_TURN", 0)
+    monkeypatch.setattr(snapshots, "ENCODE_SECONDS_PER_JOB", 0)
+    make, steps, turn = timers.IncrementalCopier.run_steps, Counter[int](), 0
 
-    def counted(copies: timers.Copies) -> Iterator[None]:
+    def counted(copies: timers.IncrementalCopier) -> Iterator[None]:
         for _ in make(copies):
             steps[turn] += 1
             yield None
 
-    monkeypatch.setattr(timers.Copies, "make", counted)
+    monkeypatch.setattr(timers.IncrementalCopier, "run_steps", counted)
     async with CopycatReplica("a", "a=a:1", storage=Storage(tmp_path), transport=LocalTransport(), thread=False) as cc:
         much = await cc.create("much", kind)
         add = getattr(much, "put", None) or much.add
@@ -128,13 +128,13 @@ async def test_no_turn_copies_a_whole_large_resource(
 
 @pytest.mark.long
 @pytest.mark.parametrize("to_compare", [False, True])
-def test_each_step_is_small_and_together_they_are_the_whole(to_compare: bool) -> None:
+def test_incremental_encoding_takes_small_steps_and_matches_full_encoding(to_compare: bool) -> None:
     encode, whole = Serializer().encode_attribute, Serializer().encode_state
     for value in ({number: Job(number) for number in range(50_000)}, [b"x" * 10_000] * 1000, {"a": 1}, [], "text"):
         count = sum(1 for _ in encode(value, to_compare=to_compare))
-        data = at_once(encode(value, to_compare=to_compare))
+        data = run_to_completion(encode(value, to_compare=to_compare))
 
-        assert count >= len(data) // (4 * STEP_BYTES)
+        assert count >= len(data) // (4 * CHUNK_TARGET_BYTES)
         if not to_compare:
             assert data == whole(value)
 
@@ -181,11 +181,11 @@ def large() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", large())
-def test_what_is_copied_for_a_snapshot_is_as_it_was_whatever_changes_then(name: str) -> None:
+def test_snapshot_copy_is_unaffected_by_later_mutations(name: str) -> None:
     value, serializer = large()[name], Serializer().register(Color, id=2000)
     expected = serializer.encode_state(value)
 
-    pieces = at_once(serializer.copy_attribute(value))
+    pieces = run_to_completion(serializer.copy_attribute(value))
     for each in [*(value.values() if isinstance(value, dict) else value)]:
         if isinstance(each, Job | Sorts):
             vars(each).update(dict.fromkeys(vars(each), -1))
@@ -198,9 +198,9 @@ def test_what_is_copied_for_a_snapshot_is_as_it_was_whatever_changes_then(name: 
     assert b"".join(pieces) == expected
 
 
-def test_a_field_that_can_change_and_is_annotated_otherwise_is_refused_by_name() -> None:
+def test_mutable_value_in_field_annotated_as_immutable_raises_serialization_error() -> None:
     strange: Any = ["a list"]
-    pieces = at_once(Serializer().copy_attribute([Mistaken(strange) for _ in range(100)]))
+    pieces = run_to_completion(Serializer().copy_attribute([Mistaken(strange) for _ in range(100)]))
 
     with pytest.raises(SerializationError, match="a field of Mistaken holds a list"):
         b"".join(pieces)
@@ -215,12 +215,12 @@ def test_a_field_that_can_change_and_is_annotated_otherwise_is_refused_by_name()
         ((1,) * 200, list[int]),  # another kind than it was encoded of
     ],
 )
-def test_a_large_attribute_is_read_in_parts_as_it_would_be_at_once(
+def test_large_attribute_decodes_incrementally_to_original_value(
     value: Any, kind: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(serializer, "STEP_BYTES", 100)
-    monkeypatch.setattr(serializer, "COPY_COUNT_MAX", 64)
-    data = at_once(Serializer().encode_attribute(value))
+    monkeypatch.setattr(serializer, "CHUNK_TARGET_BYTES", 100)
+    monkeypatch.setattr(serializer, "SNAPSHOT_CHUNK_ITEMS_MAX", 64)
+    data = run_to_completion(Serializer().encode_attribute(value))
 
     found: Any = Serializer().decode_state(data, kind)
 
@@ -228,21 +228,21 @@ def test_a_large_attribute_is_read_in_parts_as_it_would_be_at_once(
     assert type(found) is get_origin(kind)
 
 
-def test_a_part_in_pieces_is_written_as_the_whole() -> None:
-    for sizes in ([], [1, 2], [300] * 3, [70_000], [PIECE_BYTES, 0, 5], [PIECE_BYTES * 2 - 7, 9]):
+def test_snapshot_part_encodes_identically_from_pieces_or_whole() -> None:
+    for sizes in ([], [1, 2], [300] * 3, [70_000], [FRAGMENT_BYTES, 0, 5], [FRAGMENT_BYTES * 2 - 7, 9]):
         pieces = [bytes([number]) * size for number, size in enumerate(sizes)]
-        whole = [Kind.PART, encode_msgpack(["name", b"".join(pieces)])]
+        whole = [SnapshotRecordKind.PART, encode_msgpack(["name", b"".join(pieces)])]
 
-        chunks = [*encode_chunks([[Kind.PART, Pieces("name", pieces)]])]
+        chunks = [*encode_chunks([[SnapshotRecordKind.PART, FragmentedPart("name", pieces)]])]
 
         assert chunks == [*encode_chunks([whole])]
         assert [*decode_chunks(chunks)] == [whole]
 
 
-async def test_what_holds_up_a_member_has_a_name_in_the_log(
+async def test_slow_command_and_slow_snapshot_are_logged_with_resource_name(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "SLOW_MS", 0)  # everything counts as slow
+    monkeypatch.setattr(driver, "SLOW_OPERATION_MS", 0)  # everything counts as slow
 
     async with CopycatReplica("a", "a=a:1", transport=LocalTransport(), thread=False, resources=[Jobs]) as cc:
         jobs: Any = await cc.create("jobs", Jobs)

@@ -11,16 +11,16 @@ import pytest
 from copycat.errors import ConfigurationError, ForeignDirectoryError, HandshakeError
 from copycat.raft.machine.single import SingleMachine
 from copycat.raft.protocol.entries import ItemKind, MemberStart, unpack_types
-from copycat.raft.protocol.levels import OWN
-from copycat.raft.protocol.members import ALONE, Hello, parse_members
-from copycat.raft.server.duties import QUIET_MS, LevelRaises, propose_types
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME
+from copycat.raft.protocol.members import STANDALONE_MEMBER, Hello, parse_members
 from copycat.raft.server.identity import Identity
+from copycat.raft.server.leader_tasks import LEVEL_RAISE_DELAY_MS, FeatureLevelRaiser, propose_types
 from copycat.util.clock import SystemClock
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, Notebook
 
 MEMBERS = parse_members("a=h:1,b=h:2,c=h:3")
-OLD = QUIET_MS  # the log time of a cluster that is no new one
+OLD = LEVEL_RAISE_DELAY_MS  # the log time of a cluster that is no new one
 
 
 class Able(SingleMachine):
@@ -30,7 +30,7 @@ class Able(SingleMachine):
 
     @property
     def levels(self) -> dict[str, int]:
-        return {OWN: self.level}
+        return {CORE_LEVEL_NAME: self.level}
 
 
 def knowing(level: int, **options: Any) -> dict[str, Any]:
@@ -56,14 +56,14 @@ class Leader:
         self.identity = Identity(member=MEMBERS[0], members=MEMBERS, incarnation=b"a" * 16, levels=levels)
         self.identity.cluster_id = b"x"
         self.down: set[str] = set()
-        self.rising = LevelRaises(self.identity, lambda name: name not in self.down)
+        self.rising = FeatureLevelRaiser(self.identity, lambda name: name not in self.down)
         self.admission: Any = Asked()
         self.now_ms = 1_000
 
     def hear(self, name: str, *, level_max: int = 0, start: int = 1, **levels: int) -> None:
         self.identity.starts[name] = MemberStart(start, b"")
         hello = Hello(role="member", member_id=name, levels=levels, level_max=level_max)
-        self.identity.hear(hello)
+        self.identity.process_hello(hello)
 
     def asks(self, seconds: float, log_time: int = OLD, **in_force: int) -> list[list[tuple[str, int]]]:
         """What it has asked for so far when so much time has passed."""
@@ -73,7 +73,7 @@ class Leader:
         return found
 
 
-def test_a_level_that_all_know_rises_after_ten_quiet_minutes_and_is_asked_for_once() -> None:
+def test_common_feature_level_is_proposed_once_after_ten_stable_minutes() -> None:
     leader = Leader(copycat=3)
     leader.hear("b", copycat=2)
     assert leader.asks(0) == leader.asks(700) == []  # nobody knows yet what c can do
@@ -85,7 +85,7 @@ def test_a_level_that_all_know_rises_after_ten_quiet_minutes_and_is_asked_for_on
 
 
 @pytest.mark.parametrize("change", ["another start", "a link that fails", "another level"])
-def test_whatever_changes_begins_the_ten_minutes_anew(change: str) -> None:
+def test_member_restart_level_change_or_link_failure_resets_feature_level_delay(change: str) -> None:
     leader = Leader(copycat=2)
     leader.hear("b", copycat=2)
     leader.hear("c", copycat=2)
@@ -100,7 +100,7 @@ def test_whatever_changes_begins_the_ten_minutes_anew(change: str) -> None:
     assert leader.asks(600) == [[("copycat", 2)]]
 
 
-def test_a_young_cluster_waits_too_when_a_member_was_started_again() -> None:
+def test_new_cluster_also_delays_feature_level_rise_after_a_member_restart() -> None:
     leader = Leader(copycat=2)
     leader.hear("b", copycat=2)
     leader.hear("c", copycat=2, start=2)
@@ -118,7 +118,7 @@ class WallClock(SystemClock):
         return self.minutes * 60_000
 
 
-async def test_a_member_alone_may_go_back_for_ten_minutes_however_often_it_starts_meanwhile() -> None:
+async def test_single_member_can_downgrade_for_ten_minutes_across_restarts() -> None:
     clock = WallClock()
     async with Cluster(1, faulty=True, clock=clock, **knowing(1)) as cluster:
         seen: list[int] = []
@@ -128,7 +128,7 @@ async def test_a_member_alone_may_go_back_for_ten_minutes_however_often_it_start
             await cluster.stop("a")
             await cluster.start("a", **knowing(level))
             await (await cluster.client()).close()
-            seen.append(cluster.status("a").levels[OWN])
+            seen.append(cluster.status("a").levels[CORE_LEVEL_NAME])
         assert seen == [1, 1, 1, 1, 1, 1, 2, 2, 2, 2]
 
         await cluster.stop("a")
@@ -136,7 +136,7 @@ async def test_a_member_alone_may_go_back_for_ten_minutes_however_often_it_start
             await cluster.new_server("a", **knowing(1)).open()
 
 
-async def test_a_clock_that_was_set_back_begins_the_ten_minutes_anew() -> None:
+async def test_backward_clock_jump_resets_feature_level_delay() -> None:
     clock = WallClock()
     async with Cluster(1, faulty=True, clock=clock, **knowing(1)) as cluster:
         seen: list[int] = []
@@ -145,22 +145,22 @@ async def test_a_clock_that_was_set_back_begins_the_ten_minutes_anew() -> None:
             await cluster.stop("a")
             await cluster.start("a", **knowing(2))
             await (await cluster.client()).close()
-            seen.append(cluster.status("a").levels[OWN])
+            seen.append(cluster.status("a").levels[CORE_LEVEL_NAME])
 
         assert seen == [1, 1, 1, 2]
 
 
-async def test_a_new_directory_has_nothing_to_go_back_to_though_its_first_process_died_young() -> None:
+async def test_never_used_directory_raises_feature_level_without_delay() -> None:
     async with Cluster(1, faulty=True, **knowing(2, level_max=1)) as cluster:
-        assert cluster.status("a").levels[OWN] == 1
+        assert cluster.status("a").levels[CORE_LEVEL_NAME] == 1
         await cluster.stop("a")
         await cluster.start("a", **knowing(2, level_max=None))
         await (await cluster.client()).close()
 
-        assert cluster.status("a").levels[OWN] == 2
+        assert cluster.status("a").levels[CORE_LEVEL_NAME] == 2
 
 
-def test_one_member_that_wants_no_more_holds_all_back() -> None:
+def test_level_max_of_one_member_caps_cluster_feature_level() -> None:
     leader = Leader(copycat=4)
     leader.hear("b", copycat=4)
     leader.hear("c", copycat=4, level_max=2)
@@ -169,16 +169,16 @@ def test_one_member_that_wants_no_more_holds_all_back() -> None:
     assert leader.asks(1000, copycat=2) == [[("copycat", 2)]]
 
 
-def test_a_member_that_was_away_and_knows_less_is_not_heard(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_below_cluster_feature_level_is_refused_at_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Leader(copycat=2)
-    monkeypatch.setattr(type(leader.identity), "in_force", {"copycat": 2})
+    monkeypatch.setattr(type(leader.identity), "active_levels", {"copycat": 2})
 
     with pytest.raises(HandshakeError, match="the cluster is at level 2 of 'copycat', and b knows 1"):
         leader.hear("b")
     leader.hear("b", copycat=3, level_max=1)
 
 
-def test_the_level_of_copycat_rises_first_and_those_of_types_right_behind_it() -> None:
+def test_copycat_feature_level_is_raised_before_resource_type_levels() -> None:
     leader = Leader(**{"acme.bank": 2, "copycat": 2})
     for name in "bc":
         leader.hear(name, **{"acme.bank": 2, "copycat": 2})
@@ -187,30 +187,32 @@ def test_the_level_of_copycat_rises_first_and_those_of_types_right_behind_it() -
     assert leader.asks(0, log_time=0, copycat=2) == [[("copycat", 2)], [("acme.bank", 2)]]
 
 
-async def test_a_new_cluster_is_at_the_highest_level_before_its_first_session() -> None:
+async def test_new_cluster_reaches_highest_feature_level_before_first_session() -> None:
     async with Cluster(faulty=True, **knowing(2)) as cluster:
         client = await cluster.client()
         await cluster.level()
 
-        assert {cluster.status(name).levels[OWN] for name in "abc"} == {2}
+        assert {cluster.status(name).levels[CORE_LEVEL_NAME] for name in "abc"} == {2}
         assert client.session_id > 2  # its index: behind the first leader's entry, and the level
 
 
-async def test_whoever_knows_less_is_refused_before_any_harm() -> None:
+async def test_member_below_feature_level_of_its_directory_refuses_to_start() -> None:
     async with Cluster(faulty=True, **knowing(2)) as cluster:
         await cluster.level()
-        await wait_until(lambda: all(server.status().levels[OWN] == 2 for server in cluster.servers.values()))
+        await wait_until(
+            lambda: all(server.status().levels[CORE_LEVEL_NAME] == 2 for server in cluster.servers.values())
+        )
         await cluster.stop("c")
 
         with pytest.raises(ForeignDirectoryError, match="is at level 2 of 'copycat', and c knows 1: start it with the"):
             await cluster.new_server("c", **knowing(1)).open()
         await cluster.start("c", **knowing(3, level_max=1))
-        assert cluster.status("c").levels == {OWN: 2}
+        assert cluster.status("c").levels == {CORE_LEVEL_NAME: 2}
 
 
-async def test_a_newcomer_that_knows_less_is_not_let_in() -> None:
+async def test_joining_member_below_cluster_feature_level_is_refused() -> None:
     async with Cluster(2, faulty=True, **knowing(2)) as cluster:
-        await wait_until(lambda: cluster.status("a").levels[OWN] == 2)
+        await wait_until(lambda: cluster.status("a").levels[CORE_LEVEL_NAME] == 2)
         cluster.members["c"] = parse_members("c=127.0.0.1:5003")[0]
         cluster.fatal["c"] = []
 
@@ -220,7 +222,7 @@ async def test_a_newcomer_that_knows_less_is_not_let_in() -> None:
         assert list(cluster.status("a").members) == ["a", "b"]
 
 
-def test_a_level_max_below_one_is_refused() -> None:
+def test_level_max_below_one_is_refused() -> None:
     with pytest.raises(ConfigurationError, match="level_max is 0; it must be 1 or more"):
         Cluster(1).new_server("a", level_max=0)
 
@@ -232,7 +234,7 @@ class Recorder:
         self.level = level
         self.recorded: list[list[tuple[str, int]]] = []
 
-    def knows(self, level: int) -> bool:
+    def has_feature_level(self, level: int) -> bool:
         return self.level >= level
 
     def add(self, _kind: ItemKind, *, blob: bytes) -> None:
@@ -243,19 +245,25 @@ OLD_TYPES, QUEUE, BANK = [("copycat.map", 1)], ("copycat.queue", 1), ("shop.bank
 
 
 @pytest.mark.parametrize(
-    ("level", "allowed", "recorded"),
+    ("level", "recorded_capabilities", "recorded"),
     [
         pytest.param(1, OLD_TYPES, [*OLD_TYPES, BANK], id="going back is possible: only types of one's own are new"),
         pytest.param(2, OLD_TYPES, [*OLD_TYPES, QUEUE, BANK], id="levels have risen"),
         pytest.param(1, [], [*OLD_TYPES, QUEUE, BANK], id="a new cluster has nothing to go back to"),
     ],
 )
-def test_types_that_the_release_before_does_not_have_wait_as_levels_do(
+def test_new_builtin_resource_types_are_enabled_only_after_feature_level_rises(
     level: int, allowed: list[tuple[str, int]], recorded: list[tuple[str, int]]
 ) -> None:
     types = [*OLD_TYPES, QUEUE, BANK]
-    identity = Identity(member=ALONE, members=(ALONE,), incarnation=b"a" * 16, levels={OWN: 2}, types=types)
+    identity = Identity(
+        member=STANDALONE_MEMBER,
+        members=(STANDALONE_MEMBER,),
+        incarnation=b"a" * 16,
+        levels={CORE_LEVEL_NAME: 2},
+        types=types,
+    )
     admission: Any = Recorder(level)
-    machines: Any = SimpleNamespace(allowed=allowed)
+    machines: Any = SimpleNamespace(recorded_capabilities=allowed)
     propose_types(admission, machines, identity)
     assert admission.recorded == [recorded]

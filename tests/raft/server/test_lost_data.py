@@ -37,7 +37,7 @@ def without_last_record(files: dict[str, bytes]) -> dict[str, bytes]:
 @pytest.mark.parametrize("loss", ["an older copy", "a rotten last record"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("seconds", [0.0, NOTED_SECONDS], ids=["at once", "later"])
-def test_no_acknowledged_write_is_lost_with_what_one_member_has_lost(
+def test_acknowledged_write_survives_data_loss_on_one_member(
     seconds: float, role: str, loss: str, all_stop: bool, seed: int
 ) -> None:
     """It and a member that was down have the majority, and both lack the write. The third one has it. If the loser
@@ -102,7 +102,7 @@ async def move_to_another_port(cluster: SimulatedCluster, name: str, reach: Call
         *[(move_to_another_port, missed) for missed in ("its move", "only a write")],
     ],
 )
-def test_a_copy_that_does_not_dial_the_only_witness_is_greeted_by_it_before_it_may_vote(
+def test_peer_unknown_to_rolled_back_member_contacts_it_before_it_can_vote(
     change: Callable[..., Awaitable[str]], missed: str, machine: str, seed: int
 ) -> None:
     """The witness has joined or moved since the copy was made. The copy would elect the member that was cut off,
@@ -138,8 +138,10 @@ def test_a_copy_that_does_not_dial_the_only_witness_is_greeted_by_it_before_it_m
         copy = cluster.nodes[loser].server
         await cluster.until(lambda: copy.driver, 10, "its start")
         raft, peers = copy.driver.raft, copy.links.peers
-        await cluster.until(lambda: raft.put_back or (not raft.promised and peers.is_up(absent)), 10, "either")
-        assert raft.put_back
+        await cluster.until(
+            lambda: raft.is_rolled_back or (not raft.in_vote_lockout and peers.is_up(absent)), 10, "either"
+        )
+        assert raft.is_rolled_back
         cluster.heal()
         await cluster.elected()
         return await (await numbers(cluster, "reader")).get("x")
@@ -147,7 +149,7 @@ def test_a_copy_that_does_not_dial_the_only_witness_is_greeted_by_it_before_it_m
     assert simulate(scenario, seed=seed) == 2
 
 
-def test_a_member_that_closes_dials_no_more_when_it_hears_of_a_start() -> None:
+def test_redial_does_nothing_after_peer_links_are_closed() -> None:
     """Its links close before its listeners, so a hello may still come."""
 
     async def scenario(cluster: SimulatedCluster) -> list[str]:
@@ -155,16 +157,14 @@ def test_a_member_that_closes_dials_no_more_when_it_hears_of_a_start() -> None:
         await cluster.nodes["a"].host.start(peers.close(), name="a-close")
         peers.redial(["b"])
         await asyncio.sleep(1)
-        return peers.up
+        return peers.connected_ids
 
     assert simulate(scenario) == []
 
 
 @pytest.mark.parametrize("seed", seeds(6, quick=2))
 @pytest.mark.parametrize("spared", ["leader", "follower"])
-def test_of_a_majority_that_was_put_back_while_all_were_down_no_write_is_lost_without_a_word(
-    spared: str, seed: int
-) -> None:
+def test_rollback_of_a_majority_never_silently_loses_a_write(spared: str, seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> tuple[str, int | None]:
         leader = await cluster.elected()
         names = [*cluster.nodes]
@@ -191,9 +191,7 @@ def test_of_a_majority_that_was_put_back_while_all_were_down_no_write_is_lost_wi
 
 @pytest.mark.long
 @pytest.mark.parametrize(("founders", "joining"), [(1, "bc"), (2, "cde")])
-def test_founders_with_new_disks_whose_arguments_name_no_other_member_stop_when_their_cluster_greets_them(
-    founders: int, joining: str
-) -> None:
+def test_wiped_founding_members_stop_when_contacted_by_their_old_cluster(founders: int, joining: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> int | None:
         first = [*cluster.nodes]
         values = await numbers(cluster, "writer")
@@ -204,7 +202,7 @@ def test_founders_with_new_disks_whose_arguments_name_no_other_member_stop_when_
         await asyncio.sleep(3)
         await values.put("x", 3, timeout=20)
         for name in first:
-            cluster.nodes[name].renew()
+            cluster.nodes[name].replace_disk()
         cluster.start(*first)
         await asyncio.sleep(5)
         failures = [cluster.nodes[name].failure for name in first]
@@ -221,7 +219,7 @@ def test_founders_with_new_disks_whose_arguments_name_no_other_member_stop_when_
 @pytest.mark.long
 @pytest.mark.parametrize("opened", ["before", "after"])
 @pytest.mark.parametrize("late_seconds", [0.0, 3.0], ids=["at once", "while it waits at a member"])
-def test_a_client_stays_out_of_the_cluster_that_forms_when_all_disks_are_new(opened: str, late_seconds: float) -> None:
+def test_client_refuses_new_cluster_formed_after_all_disks_are_wiped(opened: str, late_seconds: float) -> None:
     """opened: before or after its own cluster had formed. In the new one its numbers stand for other resources."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -246,7 +244,7 @@ def test_a_client_stays_out_of_the_cluster_that_forms_when_all_disks_are_new(ope
 @pytest.mark.long
 @pytest.mark.parametrize("arguments", ["name the others", "name no other"])
 @pytest.mark.parametrize(("elections", "starts"), [(0, 0), (2, 0), (0, 3)], ids=["same term", "earlier", "later"])
-def test_a_copy_from_when_a_member_was_alone_stops_and_disturbs_no_other(
+def test_member_rolled_back_to_single_member_state_stops_without_disturbing_cluster(
     elections: int, starts: int, arguments: str
 ) -> None:
     """elections: in the cluster, meanwhile. starts: of the copy, while no other member reaches it."""
@@ -292,7 +290,7 @@ def test_a_copy_from_when_a_member_was_alone_stops_and_disturbs_no_other(
 
 @pytest.mark.long
 @pytest.mark.parametrize("place", [0.0, 0.1, 0.2])
-def test_a_log_that_is_damaged_from_when_its_member_was_alone_is_refilled_and_taken_for_no_copy(place: float) -> None:
+def test_founder_with_corrupt_log_catches_up_and_is_not_treated_as_rolled_back(place: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         values = await numbers(cluster, "writer")
         for number in range(100):
@@ -311,7 +309,7 @@ def test_a_log_that_is_damaged_from_when_its_member_was_alone_is_refilled_and_ta
     simulate(scenario, members=1)
 
 
-def test_a_member_knows_the_levels_of_a_leader_that_has_joined_while_it_was_away() -> None:
+def test_feature_levels_are_recorded_for_member_that_joined_during_downtime() -> None:
     """They decide whether it says who calls, when it passes on a frame. Else every caller lacks a certificate there."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -320,9 +318,11 @@ def test_a_member_knows_the_levels_of_a_leader_that_has_joined_while_it_was_away
         assert newcomer is not None
         identity = server.identity
 
-        identity.hear(replace(newcomer.identity.hello("c"), member_id="d", incarnation=bytes(16), log_end=(0, 0)))
+        identity.process_hello(
+            replace(newcomer.identity.hello("c"), member_id="d", incarnation=bytes(16), log_end=(0, 0))
+        )
         assert identity.announced_levels["d"] == identity.announced_levels["a"]
-        identity.note_removed(["d"])
+        identity.record_removals(["d"])
         assert "d" not in identity.announced_levels
 
     simulate(scenario)

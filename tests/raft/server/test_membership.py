@@ -17,9 +17,9 @@ from copycat.io.storage.storage import KIBIBYTE, MEBIBYTE
 from copycat.raft.client.client import RaftClient
 from copycat.raft.core.events import ChangeProposed
 from copycat.raft.inquiry import change_members
-from copycat.raft.protocol.levels import NEWEST, OWN
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
 from copycat.raft.protocol.members import (
-    REMOVED_MAX,
+    REMOVED_IDS_MAX,
     Change,
     ChangeOutcome,
     ChangeRequest,
@@ -62,7 +62,7 @@ class Growing(Cluster):
 
     async def ask(self, change: Change, name: str, *, timeout: float = 5.0, incarnation: bytes = b"") -> ChangeOutcome:
         addresses = [Address(self.members[each].host, self.members[each].port) for each in self.servers]
-        asked = ChangeRequest(change, name, incarnation, {OWN: NEWEST})
+        asked = ChangeRequest(change, name, incarnation, {CORE_LEVEL_NAME: NEWEST_LEVEL})
         return await change_members(self.network.transport("operator"), addresses, asked, timeout)
 
     def roles(self) -> dict[str, str]:
@@ -85,7 +85,7 @@ def terms(cluster: Cluster) -> int:
 # -- joining -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_member_joins_is_brought_level_and_has_a_vote() -> None:
+async def test_joining_member_catches_up_and_becomes_voter() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         for number in range(50):
@@ -101,7 +101,7 @@ async def test_a_member_joins_is_brought_level_and_has_a_vote() -> None:
         assert await put(client, "k", 50) == 49
 
 
-async def test_who_cannot_join_says_whom_it_asked_and_why_in_vain() -> None:
+async def test_failed_join_error_lists_addresses_tried() -> None:
     async with Growing() as cluster:
         nobody = Member("a", "127.0.0.1", 1)
         lost = cluster.new_server("d", members=[nobody, cluster.members["d"]], join=True)
@@ -109,7 +109,7 @@ async def test_who_cannot_join_says_whom_it_asked_and_why_in_vain() -> None:
             await lost.open(timeout=1)
 
 
-async def test_a_member_that_joined_under_an_address_where_nobody_finds_it_is_told_of_it() -> None:
+async def test_join_error_names_unreachable_advertised_address() -> None:
     async with Growing() as cluster:
         there = cluster.members["d"]
         cluster.members["d"] = Member("d", "127.0.0.1", 1)
@@ -119,7 +119,7 @@ async def test_a_member_that_joined_under_an_address_where_nobody_finds_it_is_to
             await lost.open(timeout=2)
 
 
-async def test_clients_learn_of_members_that_joined() -> None:
+async def test_clients_discover_newly_joined_members() -> None:
     async with Growing(1) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -131,7 +131,7 @@ async def test_clients_learn_of_members_that_joined() -> None:
         assert await put(client, "k", 2) == 1
 
 
-async def test_a_member_without_a_vote_has_the_state_and_answers_serializable_reads() -> None:
+async def test_learner_replicates_state_and_serves_serializable_reads() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -153,7 +153,7 @@ async def test_a_member_without_a_vote_has_the_state_and_answers_serializable_re
         await cluster.voting("a", "b", "c")
 
 
-async def test_a_member_joins_where_the_log_no_longer_reaches_back_to_the_beginning() -> None:
+async def test_member_joins_via_snapshot_after_log_compaction() -> None:
     cluster = Growing()
     cluster.storage_options = {"snapshot_log_size": 64 * KIBIBYTE, "max_segment_size": MEBIBYTE}
     async with cluster:
@@ -170,11 +170,11 @@ async def test_a_member_joins_where_the_log_no_longer_reaches_back_to_the_beginn
         assert cluster.roles()["d"] in ("follower", "leader")
 
 
-async def test_a_member_that_stops_before_it_has_the_vote_it_joined_for_gets_it_after_its_next_start() -> None:
+async def test_joining_member_that_crashes_before_promotion_is_promoted_after_restart() -> None:
     async with Growing() as cluster:
         server = cluster.new_server("d", members=[cluster.members[each] for each in "abcd"], join=True)
         opening = asyncio.ensure_future(server.open())
-        await wait_until(lambda: server.identity.awaits_vote if server.driver is not None else False)
+        await wait_until(lambda: server.identity.awaits_promotion if server.driver is not None else False)
         await cluster.crash("d", chooser=random.Random(1))
         await asyncio.wait([opening])
         await cluster.voting("a", "b", "c")
@@ -189,7 +189,7 @@ async def test_a_member_that_stops_before_it_has_the_vote_it_joined_for_gets_it_
         await cluster.voting("a", "b", "c")  # whose vote was taken does not ask for another
 
 
-async def test_a_member_is_not_promoted_before_it_is_level() -> None:
+async def test_learner_is_not_promoted_before_it_has_caught_up() -> None:
     async with Growing() as cluster:
         await cluster.join("d", vote=False)
         await cluster.stop("d")
@@ -199,7 +199,7 @@ async def test_a_member_is_not_promoted_before_it_is_level() -> None:
 
 
 @pytest.mark.parametrize("problem", ["another incarnation", "an address that is taken"])
-async def test_what_cannot_join_is_told_why_and_what_to_do(problem: str) -> None:
+async def test_join_with_id_or_address_in_use_is_refused_with_explanation(problem: str) -> None:
     async with Growing() as cluster:
         if problem == "another incarnation":
             with pytest.raises(ConfigurationError, match="knows another a: remove it, then join under another id"):
@@ -211,7 +211,7 @@ async def test_what_cannot_join_is_told_why_and_what_to_do(problem: str) -> None
         assert len(cluster.status("a").members) == 3
 
 
-async def test_a_used_id_never_returns() -> None:
+async def test_id_of_removed_member_cannot_be_reused() -> None:
     async with Growing() as cluster:
         await cluster.join("d")
         await cluster.voting("a", "b", "c", "d")
@@ -225,7 +225,7 @@ async def test_a_used_id_never_returns() -> None:
         await cluster.stop("d")
 
 
-async def test_a_cluster_that_many_have_left_is_found_by_clients_and_by_its_members_after_a_restart() -> None:
+async def test_cluster_with_thousands_of_removed_members_works_after_restart() -> None:
     async with Growing() as cluster:
         leader = cluster.servers[await cluster.elected()]
         assert leader.driver is not None
@@ -241,14 +241,14 @@ async def test_a_cluster_that_many_have_left_is_found_by_clients_and_by_its_memb
         assert await get(await cluster.client("another"), "k") == 1
         await cluster.ask(Change.REMOVE, cluster.others(await cluster.elected())[0])
         await wait_until(
-            lambda: any(len(server.identity.removed) == REMOVED_MAX for server in cluster.servers.values())
+            lambda: any(len(server.identity.removed) == REMOVED_IDS_MAX for server in cluster.servers.values())
         )
 
 
-async def test_who_returns_after_so_many_others_that_its_id_is_forgotten_is_told_that_it_is_no_member(
+async def test_removed_member_with_forgotten_id_cannot_rejoin_or_disturb_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("copycat.raft.protocol.members.REMOVED_MAX", 1)
+    monkeypatch.setattr("copycat.raft.protocol.members.REMOVED_IDS_MAX", 1)
     async with Growing() as cluster:
         client = await cluster.client()
         leader = await cluster.elected()
@@ -269,7 +269,7 @@ async def test_who_returns_after_so_many_others_that_its_id_is_forgotten_is_told
         assert terms(cluster) == before
 
 
-async def test_a_directory_of_another_cluster_does_not_join() -> None:
+async def test_member_with_directory_of_another_cluster_cannot_join() -> None:
     async with Growing() as cluster:
         await cluster.new_server("d", members=[cluster.members["d"]]).open()
         await cluster.stop("d")
@@ -279,7 +279,7 @@ async def test_a_directory_of_another_cluster_does_not_join() -> None:
         assert len(cluster.status("a").members) == 3
 
 
-async def test_a_member_whose_arguments_name_only_who_has_left_starts_again() -> None:
+async def test_member_restarts_even_if_its_arguments_list_only_departed_peers() -> None:
     async with Growing(1) as cluster:
         await cluster.join("d")
         await cluster.voting("a", "d")
@@ -293,7 +293,7 @@ async def test_a_member_whose_arguments_name_only_who_has_left_starts_again() ->
 # -- leaving -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_member_that_is_removed_is_told_and_ends_and_is_refused_afterwards() -> None:
+async def test_removed_member_halts_and_is_refused_on_restart() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         leader = await cluster.elected()
@@ -313,7 +313,7 @@ async def test_a_member_that_is_removed_is_told_and_ends_and_is_refused_afterwar
         await wait_until(lambda: cluster.fatal[gone] or gone not in cluster.servers)
 
 
-async def test_a_leader_that_is_removed_lets_another_lead_at_once() -> None:
+async def test_removed_leader_is_replaced_by_another_member() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -325,7 +325,7 @@ async def test_a_leader_that_is_removed_lets_another_lead_at_once() -> None:
         assert await cluster.elected() != leader
 
 
-async def test_a_member_leaves_by_itself() -> None:
+async def test_leave_removes_own_member_unless_it_is_the_last_voter() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         leader = await cluster.elected()
@@ -342,7 +342,7 @@ async def test_a_member_leaves_by_itself() -> None:
         assert await put(client, "k", 2) == 1
 
 
-async def test_what_is_so_already_is_done() -> None:
+async def test_repeated_membership_change_is_idempotent() -> None:
     async with Growing() as cluster:
         await cluster.join("d", vote=False)
         first = await cluster.ask(Change.PROMOTE, "d")
@@ -354,7 +354,7 @@ async def test_what_is_so_already_is_done() -> None:
             await cluster.ask(Change.REMOVE, "x")
 
 
-async def test_a_change_without_a_majority_is_not_said_to_have_failed() -> None:
+async def test_membership_change_without_quorum_raises_indeterminate_error() -> None:
     async with Growing() as cluster:
         leader = await cluster.elected()
         await cluster.level()
@@ -367,7 +367,7 @@ async def test_a_change_without_a_majority_is_not_said_to_have_failed() -> None:
 
 
 @pytest.mark.parametrize("hangs_up", [False, True])
-async def test_whoever_was_asked_and_does_not_answer_may_have_done_it(hangs_up: bool) -> None:
+async def test_unanswered_membership_change_request_raises_indeterminate_error(hangs_up: bool) -> None:
     """As when a server ends with the question in its hands. One that was never reached has done nothing."""
     cluster = Growing()
     transport, address = cluster.network.transport("operator"), Address("127.0.0.1", 5001)
@@ -403,7 +403,7 @@ async def pending(cluster: Growing, change: Change) -> AsyncIterator[tuple[str, 
         cluster.disks[name].release_syncs()
 
 
-async def test_a_second_change_is_refused_while_one_is_pending() -> None:
+async def test_second_membership_change_is_refused_while_first_is_uncommitted() -> None:
     async with Growing() as cluster:
         async with pending(cluster, Change.DEMOTE) as (_, other):
             with pytest.raises(NoLeaderError, match=r"the change at index \d+ is not committed yet"):
@@ -411,7 +411,7 @@ async def test_a_second_change_is_refused_while_one_is_pending() -> None:
         await cluster.elected()
 
 
-async def test_a_refusal_that_rests_on_a_change_which_may_be_taken_back_is_not_final() -> None:
+async def test_refusal_based_on_uncommitted_membership_change_is_retryable() -> None:
     async with Growing() as cluster:
         async with pending(cluster, Change.REMOVE) as (one, _):
             with pytest.raises(NoLeaderError, match=f"there is no member {one}"):
@@ -424,7 +424,7 @@ async def test_a_refusal_that_rests_on_a_change_which_may_be_taken_back_is_not_f
 # -- after a restart ---------------------------------------------------------------------------------------------------
 
 
-async def test_members_are_known_at_the_next_start_whatever_it_is_told() -> None:
+async def test_stored_configuration_overrides_member_arguments_on_restart() -> None:
     async with Growing(1) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -443,7 +443,7 @@ async def test_members_are_known_at_the_next_start_whatever_it_is_told() -> None
 # -- handing over ------------------------------------------------------------------------------------------------------
 
 
-async def test_leadership_goes_to_whom_it_is_given() -> None:
+async def test_transfer_leadership_elects_the_named_member() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -460,7 +460,7 @@ async def test_leadership_goes_to_whom_it_is_given() -> None:
             await cluster.servers[successor].transfer_leadership("z")
 
 
-async def test_an_operator_has_leadership_transferred() -> None:
+async def test_transfer_change_request_moves_leadership_to_named_member() -> None:
     async with Growing() as cluster:
         leader = await cluster.elected()
         successor = cluster.others(leader)[0]
@@ -471,7 +471,7 @@ async def test_an_operator_has_leadership_transferred() -> None:
             await cluster.ask(Change.TRANSFER, "x")
 
 
-async def test_a_leader_that_closes_hands_over_and_writes_wait_for_no_election_timeout() -> None:
+async def test_closing_leader_is_replaced_within_one_term() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
@@ -483,7 +483,7 @@ async def test_a_leader_that_closes_hands_over_and_writes_wait_for_no_election_t
         assert await put(client, "k", 1) == 0
 
 
-async def test_a_leader_that_nobody_can_follow_keeps_leading() -> None:
+async def test_transfer_leadership_times_out_if_no_follower_is_reachable() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         leader = await cluster.elected()
@@ -495,7 +495,7 @@ async def test_a_leader_that_nobody_can_follow_keeps_leading() -> None:
         assert await put(client, "k", 1) is None
 
 
-async def test_commands_called_while_leadership_is_handed_over_are_done_once() -> None:
+async def test_commands_during_leadership_transfer_execute_exactly_once() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         calls = [add(client, 1) for _ in range(200)]
@@ -508,7 +508,7 @@ async def test_commands_called_while_leadership_is_handed_over_are_done_once() -
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
-async def test_every_member_is_replaced_under_load_and_nothing_is_lost_or_doubled() -> None:
+async def test_replacing_all_members_under_load_neither_loses_nor_repeats_writes() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
         done: list[int] = []

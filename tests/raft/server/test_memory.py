@@ -21,17 +21,23 @@ from copycat.etcd.messages import DeleteRangeRequest, PutRequest, TxnRequest, en
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.host import MachineHost, ReplicaContext
 from copycat.raft.protocol.levels import Level
-from copycat.raft.server.memory import LOOK_BYTES, MEBIBYTE, RETURN_S, MemoryWatch, usual_limit
+from copycat.raft.server.memory import (
+    MEBIBYTE,
+    POLL_AFTER_COMMAND_BYTES,
+    TRIM_INTERVAL_SECONDS,
+    MemoryMonitor,
+    default_memory_limit,
+)
 from copycat.raft.server.options import MemberOptions
 from copycat.raft.server.status import Status
 from copycat.resource import StateMachine
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.node import SimulatedMemory
-from copycat.util.waiting import BEAT_SECONDS
+from copycat.util.waiting import TICK_SECONDS
 
 LIMIT = 800 * MEBIBYTE
 OPTIONS = {"memory_limit": LIMIT}
-A_LOOK = 2 * BEAT_SECONDS
+A_LOOK = 2 * TICK_SECONDS
 
 
 def fill(cluster: SimulatedCluster, used: int = LIMIT, objects: int = 1000) -> None:
@@ -45,7 +51,7 @@ def status(cluster: SimulatedCluster, name: str) -> Status:
     return server.status()
 
 
-def test_a_leader_short_of_memory_takes_what_removes_and_refuses_the_rest_before_it_is_logged() -> None:
+def test_leader_low_on_memory_accepts_only_commands_that_free_memory() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         users = await client.create("users", DistributedMap[str, int])
@@ -82,7 +88,7 @@ def test_a_leader_short_of_memory_takes_what_removes_and_refuses_the_rest_before
     simulate(scenario, options=OPTIONS, seed=1)
 
 
-def test_what_removes_gets_through_behind_any_number_of_commands_that_do_not() -> None:
+def test_removal_succeeds_behind_many_writes_refused_for_low_memory() -> None:
     """They fail at once: if they waited, so would what was called after them."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -106,7 +112,7 @@ def test_what_removes_gets_through_behind_any_number_of_commands_that_do_not() -
 
 
 @pytest.mark.long
-def test_what_removes_gets_through_behind_what_another_leader_may_have_taken() -> None:
+def test_removal_succeeds_behind_pending_writes_after_leader_change_on_low_memory() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client(session_timeout=20.0)
         users = await client.create("users", DistributedMap[str, int])
@@ -128,7 +134,7 @@ def test_what_removes_gets_through_behind_what_another_leader_may_have_taken() -
     simulate(scenario, options=OPTIONS, seed=5)
 
 
-def test_a_client_of_an_earlier_release_waits_for_memory_within_its_time() -> None:
+def test_commands_wait_for_free_memory_at_older_feature_level() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         count = await client.create("count", DistributedCounter)
@@ -140,10 +146,10 @@ def test_a_client_of_an_earlier_release_waits_for_memory_within_its_time() -> No
         fill(cluster, 0)
         assert [await each for each in waiting] == [*range(1, 101)]
 
-    simulate(scenario, options={**OPTIONS, "level_max": Level.TOGETHER}, seed=2)
+    simulate(scenario, options={**OPTIONS, "level_max": Level.TRANSACTIONS}, seed=2)
 
 
-def test_workers_short_of_memory_go_on_to_empty_their_queue() -> None:
+def test_workers_can_drain_queue_while_memory_is_low() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         jobs = await client.create("jobs", DistributedQueue[str])
@@ -161,15 +167,15 @@ def test_workers_short_of_memory_go_on_to_empty_their_queue() -> None:
     simulate(scenario, options=OPTIONS, seed=4)
 
 
-def test_etcd_takes_deletes_and_what_ends_leases_and_history() -> None:
+def test_etcd_delete_compact_and_revoke_count_as_freeing_memory() -> None:
     host = MachineHost(1, EtcdMachine(), ReplicaContext(), Serializer(), "etcd")
     delete, put = DeleteRangeRequest(b"a"), PutRequest(b"a", b"1")
     unlock, either = TxnRequest(success=(delete,)), TxnRequest(success=(delete,), failure=(TxnRequest(success=(put,)),))
-    taken = [host.frees([1, 0, WRITE, encode_message(each)]) for each in (delete, put, unlock, either)]
+    taken = [host.frees_memory([1, 0, WRITE, encode_message(each)]) for each in (delete, put, unlock, either)]
     assert taken == [True, False, True, False]
-    assert not host.frees([1, 0, WRITE, b"no message"])
-    assert all(host.frees([1, 0, operation, 7]) for operation in (COMPACT, REVOKE, KEEP_ALIVE))
-    assert not host.frees([1, 0, GRANT, 7, 60])
+    assert not host.frees_memory([1, 0, WRITE, b"no message"])
+    assert all(host.frees_memory([1, 0, operation, 7]) for operation in (COMPACT, REVOKE, KEEP_ALIVE))
+    assert not host.frees_memory([1, 0, GRANT, 7, 60])
 
 
 class Attic(StateMachine, name="test.attic"):
@@ -189,7 +195,7 @@ class Attic(StateMachine, name="test.attic"):
         return self.boxes.pop(name, None) is not None
 
 
-def test_a_state_machine_of_ones_own_says_which_of_its_commands_remove() -> None:
+def test_custom_state_machine_can_mark_commands_as_freeing_memory() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         attic: Any = await client.create("attic", Attic, timeout=60)
@@ -206,26 +212,26 @@ def test_a_state_machine_of_ones_own_says_which_of_its_commands_remove() -> None
 def problems(*looks: tuple[int, int], limit: int = LIMIT) -> list[bool]:
     """Whether there is a problem after each look, which finds so many (MiB, objects)."""
     memory = SimulatedMemory()
-    watch = MemoryWatch(limit, "a", memory)
+    watch = MemoryMonitor(limit, "a", memory)
     found = []
     for used, objects in looks:
         memory.used, memory.count = used * MEBIBYTE, objects
-        watch.look()
+        watch.poll()
         found.append(watch.problem is not None)
     return found
 
 
-def test_there_is_memory_again_an_eighth_below_the_limit() -> None:
+def test_memory_problem_clears_one_eighth_below_the_limit() -> None:
     looks = [(799, 100), (800, 100), (799, 100), (701, 100), (699, 100), (799, 100), (800, 100)]
     assert problems(*looks) == [False, True, True, True, False, False, True]
 
 
-def test_it_is_told_how_fast_memory_grows() -> None:
+def test_memory_watch_reports_recent_growth() -> None:
     memory = SimulatedMemory()
-    watch, told = MemoryWatch(LIMIT, "a", memory), []
+    watch, told = MemoryMonitor(LIMIT, "a", memory), []
     for minute in range(30):
         memory.used = (500 + 10 * min(minute, 15)) * MEBIBYTE
-        watch.look(60.0 * minute)
+        watch.poll(60.0 * minute)
         told.append(watch.growth)
     assert (told[0], told[4], told[14], told[29]) == (
         "",
@@ -235,70 +241,70 @@ def test_it_is_told_how_fast_memory_grows() -> None:
     )
 
 
-def test_pages_that_the_allocator_keeps_count_as_free_when_an_eighth_of_the_objects_is_gone() -> None:
+def test_memory_problem_clears_when_object_count_drops_by_an_eighth() -> None:
     looks = [(800, 1000), (800, 900), (800, 870), (800, 999), (800, 1000), (850, 870), (900, 870), (850, 870)]
     assert problems(*looks) == [True, True, False, False, True, False, True, False]
 
 
-def test_what_is_read_from_the_log_after_the_limit_was_reached_counts_like_what_was_there() -> None:
+def test_objects_loaded_after_reaching_memory_limit_raise_the_baseline_count() -> None:
     """A full member that starts takes its limit before it has read all, and what is removed later gives room again."""
     assert problems((800, 600), (800, 1000), (800, 900), (800, 870), (800, 1000)) == [True, True, True, False, True]
 
 
-def test_much_that_comes_at_once_is_noticed_before_the_next_look() -> None:
+def test_large_expected_allocation_triggers_early_memory_check() -> None:
     memory = SimulatedMemory()
-    watch = MemoryWatch(LIMIT, "a", memory)
-    watch.look()
+    watch = MemoryMonitor(LIMIT, "a", memory)
+    watch.poll()
     memory.used = LIMIT
-    watch.expect(LOOK_BYTES - 1)
+    watch.record_admitted_bytes(POLL_AFTER_COMMAND_BYTES - 1)
     assert watch.problem is None
-    watch.expect(1)
+    watch.record_admitted_bytes(1)
     assert watch.problem is not None
 
 
-def test_pages_that_hold_nothing_are_returned_when_only_they_stand_in_the_way() -> None:
+def test_unused_pages_are_returned_to_os_when_they_exceed_the_limit() -> None:
     class Keeping(SimulatedMemory):
         returned = 0
 
-        def return_pages(self) -> None:
+        def release_free_pages(self) -> None:
             self.returned += 1
             self.used = 600 * MEBIBYTE
 
     memory = Keeping()
-    watch = MemoryWatch(LIMIT, "a", memory)
+    watch = MemoryMonitor(LIMIT, "a", memory)
     memory.used, memory.count = 1000 * MEBIBYTE, 1000
-    watch.look(1)
+    watch.poll(1)
     assert (memory.returned, watch.problem is None) == (0, False)
     memory.count = 100
-    watch.look(2)
+    watch.poll(2)
     assert (memory.returned, watch.problem, watch.used_bytes) == (1, None, 600 * MEBIBYTE)
     memory.used, memory.count = 1000 * MEBIBYTE, 1000
-    watch.look(3)
+    watch.poll(3)
     memory.count = 100
-    watch.look(4)
+    watch.poll(4)
     assert (memory.returned, watch.problem is None) == (1, False)  # that takes time, and is not done all the time
-    watch.look(2 + RETURN_S)
+    watch.poll(2 + TRIM_INTERVAL_SECONDS)
     assert (memory.returned, watch.problem) == (2, None)
 
 
-def test_without_a_limit_or_where_the_system_does_not_tell_nobody_looks(caplog: pytest.LogCaptureFixture) -> None:
+def test_memory_watch_is_inactive_without_limit_or_usage_data(caplog: pytest.LogCaptureFixture) -> None:
     class Silent(SimulatedMemory):
         def used_bytes(self) -> Any:
             return None
 
     assert problems((1000, 1), limit=0) == [False]
     assert not caplog.messages
-    watch = MemoryWatch(1, "a", Silent())
-    watch.look()
-    watch.look()
+    watch = MemoryMonitor(1, "a", Silent())
+    watch.poll()
+    watch.poll()
     assert caplog.messages == ["a has a memory limit, and this system does not tell what a process takes"]
     with pytest.raises(ConfigurationError, match="memory_limit is -1"):
         MemberOptions("a", "a=h:1", memory_limit=-1)
 
 
-def test_a_limit_may_name_its_unit_and_one_in_the_wrong_unit_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_memory_limit_accepts_unit_suffixes_and_warns_about_tiny_values(caplog: pytest.LogCaptureFixture) -> None:
     def limit_of(given: int | str) -> int:
-        return MemberOptions("a", "a=h:1", memory_limit=given).watch(SimulatedMemory()).limit_bytes
+        return MemberOptions("a", "a=h:1", memory_limit=given).create_memory_monitor(SimulatedMemory()).limit_bytes
 
     assert [*map(limit_of, ("512MiB", "1.5GiB", "2GB", 1 << 30, 0))] == [512 << 20, 3 << 29, 2 * 10**9, 1 << 30, 0]
     assert not caplog.messages
@@ -309,28 +315,28 @@ def test_a_limit_may_name_its_unit_and_one_in_the_wrong_unit_is_told(caplog: pyt
             limit_of(wrong)
 
 
-def test_the_usual_limit_is_four_fifths_of_the_least_that_the_machine_or_a_control_group_has(tmp_path: Path) -> None:
+def test_default_memory_limit_is_four_fifths_of_machine_or_cgroup_limit(tmp_path: Path) -> None:
     def write(name: str, text: str) -> None:
         file = tmp_path / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
 
-    assert usual_limit(tmp_path) == 0  # no Linux
+    assert default_memory_limit(tmp_path) == 0  # no Linux
     write("proc/meminfo", "MemTotal:       1000 kB\nMemFree:        10 kB\n")
-    assert usual_limit(tmp_path) == 819_200
+    assert default_memory_limit(tmp_path) == 819_200
     write("proc/self/cgroup", "0::/system.slice/copycat.service\n")
     write("sys/fs/cgroup/system.slice/memory.max", "500000\n")
     write("sys/fs/cgroup/system.slice/copycat.service/memory.max", "max\n")
-    assert usual_limit(tmp_path) == 400_000
+    assert default_memory_limit(tmp_path) == 400_000
     write("sys/fs/cgroup/system.slice/copycat.service/memory.high", "300000\n")  # where everything becomes slow
-    assert usual_limit(tmp_path) == 240_000
+    assert default_memory_limit(tmp_path) == 240_000
     write("proc/self/cgroup", "5:cpu:/\n4:memory:/docker/1f\n0::/\n")  # version 1, as seen within a container
     write("sys/fs/cgroup/memory/memory.limit_in_bytes", "100000\n")
-    assert usual_limit(tmp_path) == 80_000
+    assert default_memory_limit(tmp_path) == 80_000
 
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="needs Linux, where a process can ask what it takes")
-def test_a_process_knows_what_it_takes() -> None:
+def test_process_memory_measures_allocations_and_returns_freed_pages() -> None:
     """In a process of its own: one that has done much before may have room for what comes."""
     program = """
 import ctypes
@@ -352,7 +358,7 @@ for _ in range(20_000):
 large.clear()
 del small[::2], small[1:]
 kept = memory.used_bytes()
-memory.return_pages()
+memory.release_free_pages()
 print(kept - memory.used_bytes() > 20 * MEBIBYTE or not hasattr(ctypes.CDLL(None), "malloc_trim"))
 """
     told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -26,7 +26,7 @@ MEMBERS = "a=127.0.0.1:5001,b=127.0.0.1:5002"
         ("a", {"machine": Notebook, "machines": Notebook}, r"give either machine= or machines="),
     ],
 )
-def test_a_server_that_cannot_be_is_refused_when_it_is_made(
+def test_raft_server_constructor_rejects_invalid_arguments(
     member: str, options: dict[str, object], reason: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=reason):
@@ -44,14 +44,14 @@ def test_a_server_that_cannot_be_is_refused_when_it_is_made(
         ("db1.example.org:5001", Address("10.0.0.7", 6001), Address("10.0.0.7", 6001)),
     ],
 )
-def test_it_listens_where_it_is_told_or_at_its_own_address_if_that_is_no_name(
+def test_listen_address_defaults_to_advertised_address_unless_that_is_a_hostname(
     advertised: str, listen: str | Address | None, expected: Address
 ) -> None:
     server = RaftServer("a", f"a={advertised}", Notebook, listen=listen)
-    assert server._listen == expected
+    assert server._listen_address == expected
 
 
-async def test_a_server_opens_once() -> None:
+async def test_server_cannot_be_opened_twice() -> None:
     async with Cluster(1) as cluster:
         server = cluster.servers["a"]
         assert repr(server) == "<RaftServer a=127.0.0.1:5001 open>"
@@ -65,7 +65,7 @@ async def test_a_server_opens_once() -> None:
         assert server.status().last_index > 0
 
 
-def test_a_server_that_was_not_opened_knows_nothing() -> None:
+def test_unopened_server_raises_closed_error_for_status_and_address() -> None:
     server = RaftServer("a", MEMBERS, Notebook)
     with pytest.raises(ClosedError, match=r"server a is not open"):
         server.status()
@@ -81,7 +81,7 @@ def test_a_server_that_was_not_opened_knows_nothing() -> None:
         (UnknownResourceTypeError("started without Bank"), UnknownResourceTypeError, r"started without Bank"),
     ],
 )
-async def test_whoever_waits_for_a_leader_hears_that_the_member_has_halted(
+async def test_wait_for_leader_raises_after_member_has_halted(
     error: Exception, raised: type[Exception], text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Cluster(1) as cluster:
@@ -99,12 +99,12 @@ async def test_whoever_waits_for_a_leader_hears_that_the_member_has_halted(
 @pytest.mark.parametrize(
     ("error", "statuses"), [(OSError(errno.EIO, "no good"), [disk.EXIT_STATUS]), (InvariantError("time fell"), [])]
 )
-def test_a_failed_disk_ends_the_process_and_nothing_else_does(
+def test_end_process_exits_only_for_disk_failures(
     monkeypatch: pytest.MonkeyPatch, error: BaseException, statuses: list[int]
 ) -> None:
     ended: list[int] = []
     monkeypatch.setattr(os, "_exit", ended.append)
-    disk.end_process(error)
+    disk.exit_on_disk_failure(error)
     assert ended == statuses
 
 
@@ -136,20 +136,20 @@ class Stalled(io.StringIO):
     [Refusing(OSError(errno.ENOSPC, "no room")), Refusing(ValueError("I/O operation on closed file")), None, Stalled()],
     ids=["full", "closed", "none", "stalled"],
 )
-def test_a_failed_disk_ends_the_process_whatever_becomes_of_its_last_words(
+def test_disk_failure_exits_process_even_if_output_streams_are_broken(
     monkeypatch: pytest.MonkeyPatch, name: str, stream: io.StringIO | None
 ) -> None:
     ended: list[int] = []
     monkeypatch.setattr(os, "_exit", ended.append)
-    monkeypatch.setattr(disk, "TELLING_S", 0.01)
+    monkeypatch.setattr(disk, "FINAL_LOG_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(sys, name, stream)
-    disk.end_process(OSError(errno.EIO, "no good"))
+    disk.exit_on_disk_failure(OSError(errno.EIO, "no good"))
     assert ended == [disk.EXIT_STATUS]
     if isinstance(stream, Stalled):
         stream.is_over.set()
 
 
-def test_a_failed_disk_ends_the_process_though_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_failure_exits_process_even_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -163,4 +163,4 @@ def test_a_failed_disk_ends_the_process_though_no_thread_can_be_started(monkeypa
     monkeypatch.setattr(threading.Thread, "start", refuse)
     monkeypatch.setattr(os, "_exit", end)
     with pytest.raises(Ended):
-        disk.end_process(OSError(errno.EIO, "no good"))
+        disk.exit_on_disk_failure(OSError(errno.EIO, "no good"))

@@ -6,7 +6,7 @@ import pytest
 
 from copycat.collections import DistributedMap
 from copycat.io.storage.record import Block
-from copycat.raft.core.effects import Effect, InstallSnapshot, Store
+from copycat.raft.core.effects import AppendToLog, Effect, InstallSnapshot
 from copycat.raft.core.events import Event, Proposed
 from copycat.raft.machine.executor import Outcome
 from copycat.raft.server.driver import Driver, Observer
@@ -30,7 +30,7 @@ class Notes(Observer):
 
     def stepped(self, driver: Driver, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Store):
+            if isinstance(effect, AppendToLog):
                 assert driver.log.last_index < effect.first_index, "it is not in the log yet"
                 self.seen.append(f"stored {effect.first_index}")
             elif isinstance(effect, InstallSnapshot):
@@ -47,7 +47,7 @@ class Notes(Observer):
         self.seen.append(f"answered by {ConsistencyLevel(consistency).name}")
 
 
-def test_a_command_is_proposed_stored_and_applied_in_order() -> None:
+def test_observer_sees_command_proposed_stored_and_applied_in_order() -> None:
     notes = Notes()
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -64,7 +64,7 @@ def test_a_command_is_proposed_stored_and_applied_in_order() -> None:
     assert [proposed, applied, answered] == ["proposed", f"applied {index}", "answered by LINEARIZABLE_LEASE"]
 
 
-def test_a_start_and_each_snapshot_are_seen_with_the_state_that_they_have() -> None:
+def test_observer_sees_state_at_startup_and_at_each_snapshot() -> None:
     notes = Notes()
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -83,7 +83,7 @@ def test_a_start_and_each_snapshot_are_seen_with_the_state_that_they_have() -> N
     assert began[1].removeprefix("began ") in captured
 
 
-def test_an_error_that_it_raises_halts_the_member() -> None:
+def test_exception_in_observer_halts_the_member() -> None:
     class Refusing(Observer):
         def applied(self, driver: Driver, block: Block, outcomes: Sequence[Outcome]) -> None:
             raise ValueError("a rule is broken")

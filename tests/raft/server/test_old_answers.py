@@ -56,7 +56,7 @@ async def watching(
     engine = engine_of(reader)
     assert engine is not None
     server = await cluster.until(
-        lambda: engine.connector.member if (engine.connector.member == cluster.leader()) is near_leader else None,
+        lambda: engine.connector.member_id if (engine.connector.member_id == cluster.leader()) is near_leader else None,
         60.0,
         "a reader at the server it wishes for",
     )
@@ -66,7 +66,7 @@ async def watching(
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
-def test_a_leader_that_stood_still_answers_nothing_older_than_an_election_and_two_heartbeats(seed: int) -> None:
+def test_serializable_read_from_paused_leader_stays_within_staleness_bound(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with watching(cluster) as (watch, values, leader):
             cluster.pause(leader)
@@ -83,7 +83,7 @@ def test_a_leader_that_stood_still_answers_nothing_older_than_an_election_and_tw
 
 @pytest.mark.long
 @pytest.mark.parametrize("near_leader", [True, False])
-def test_a_leader_that_is_cut_off_and_who_follows_it_answer_nothing_older_either(near_leader: bool) -> None:
+def test_serializable_read_in_minority_partition_stays_within_staleness_bound(near_leader: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with watching(cluster, near_leader) as (watch, values, server):
             side = {"reader", server, cluster.leader()}

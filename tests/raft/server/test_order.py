@@ -30,7 +30,7 @@ Fault = Callable[[Cluster, str, random.Random], Awaitable[object]]
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leaders hand over sooner when their disk hangs: else each costs six seconds."""
-    monkeypatch.setattr("copycat.raft.core.leader.DISK_PATIENCE", 4)
+    monkeypatch.setattr("copycat.raft.core.leader.DISK_HANG_ELECTION_TIMEOUTS", 4)
 
 
 class Chain:
@@ -108,7 +108,7 @@ FAULTS = pytest.mark.parametrize("fault", [stop, lose_power, lose_power_and_retu
 @pytest.mark.slow
 @SEEDS
 @FAULTS
-async def test_order_holds_when_the_leader_is_lost(fault: Fault, seed: int) -> None:
+async def test_command_order_is_preserved_when_leader_fails(fault: Fault, seed: int) -> None:
     async with Cluster(3, faulty=True) as cluster:
         await write_across(cluster, await cluster.client(session_timeout=30.0), seed, fault)
 
@@ -116,7 +116,7 @@ async def test_order_holds_when_the_leader_is_lost(fault: Fault, seed: int) -> N
 @pytest.mark.long
 @pytest.mark.slow
 @FAULTS
-async def test_order_holds_through_a_follower_when_the_leader_is_lost(fault: Fault) -> None:
+async def test_command_order_via_follower_is_preserved_when_leader_fails(fault: Fault) -> None:
     async with Cluster(3, faulty=True) as cluster:
         follower = cluster.others(await cluster.elected())[0]
         client = await cluster.client(to=[follower], session_timeout=30.0)
@@ -124,7 +124,7 @@ async def test_order_holds_through_a_follower_when_the_leader_is_lost(fault: Fau
         assert client.connected_to == follower
 
 
-async def test_order_holds_when_a_leader_is_cut_off_together_with_its_client() -> None:
+async def test_command_order_is_preserved_when_leader_is_partitioned_with_its_client() -> None:
     async with Cluster(3, faulty=True) as cluster:
         leader = await cluster.elected()
         client = await cluster.client(to=[leader], session_timeout=30.0)
@@ -141,7 +141,7 @@ async def test_order_holds_when_a_leader_is_cut_off_together_with_its_client() -
 
 
 @SEEDS
-async def test_order_holds_when_the_server_a_client_talks_to_is_lost(seed: int) -> None:
+async def test_command_order_is_preserved_when_connected_server_crashes(seed: int) -> None:
     async with Cluster(3, faulty=True) as cluster:
         follower, other = cluster.others(await cluster.elected())
         client = await cluster.client(to=[follower, other], session_timeout=30.0)
@@ -157,7 +157,7 @@ async def test_order_holds_when_the_server_a_client_talks_to_is_lost(seed: int) 
 
 
 @pytest.mark.parametrize("seed", seeds(6, quick=1))
-async def test_order_holds_while_links_break_at_random(seed: int) -> None:
+async def test_command_order_is_preserved_while_links_break_at_random(seed: int) -> None:
     chooser = random.Random(seed)
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=30.0)
@@ -171,7 +171,7 @@ async def test_order_holds_while_links_break_at_random(seed: int) -> None:
         await chain.check(cluster)
 
 
-async def test_what_was_unanswered_is_sent_again_to_the_next_leader() -> None:
+async def test_unanswered_commands_are_resent_to_next_leader() -> None:
     async with Cluster(3, faulty=True) as cluster:
         old = await cluster.elected()
         one, other = cluster.others(old)
@@ -192,14 +192,14 @@ async def test_what_was_unanswered_is_sent_again_to_the_next_leader() -> None:
 # -- servers that are full ---------------------------------------------------------------------------------------------
 
 
-async def test_more_commands_than_a_window_holds_leave_as_results_come() -> None:
+async def test_commands_beyond_session_window_are_sent_as_results_arrive() -> None:
     async with Cluster(3) as cluster:
         chain = Chain(await cluster.client())
         chain.put(2 * SESSION_WINDOW + 100)
         await chain.check(cluster)
 
 
-async def test_order_holds_while_the_leader_refuses_for_want_of_room() -> None:
+async def test_command_order_is_preserved_when_leader_rejects_batches_as_overloaded() -> None:
     async with Cluster(3, faulty=True, limits=ServerLimits(max_pending_bytes=1000)) as cluster:
         client = await cluster.client()
         chain = Chain(client)
@@ -209,7 +209,7 @@ async def test_order_holds_while_the_leader_refuses_for_want_of_room() -> None:
         await chain.check(cluster)
 
 
-async def test_order_holds_when_a_new_leader_can_hold_nothing_before_it_is_ready() -> None:
+async def test_command_order_is_preserved_when_new_leader_cannot_buffer_requests() -> None:
     async with Cluster(3, faulty=True, limits=ServerLimits(max_held_bytes=1)) as cluster:
         one, other = cluster.others(await cluster.elected())
         client = await cluster.client(to=[one])
@@ -221,7 +221,7 @@ async def test_order_holds_when_a_new_leader_can_hold_nothing_before_it_is_ready
 # -- many clients ------------------------------------------------------------------------------------------------------
 
 
-async def test_commands_of_many_clients_take_effect_once_each_across_a_change_of_leader() -> None:
+async def test_commands_of_many_clients_execute_exactly_once_across_leader_change() -> None:
     async with Cluster(3, faulty=True) as cluster:
         clients = [await cluster.client(name, session_timeout=30.0) for name in ("one", "two", "three")]
         totals = [add(client, 1, timeout=None) for _ in range(150) for client in clients]

@@ -5,7 +5,7 @@ Source: protocol §3.
 
 import pytest
 
-from copycat.raft.core.leader import Leader, lease_until
+from copycat.raft.core.leader import Leader, leader_lease_deadline
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.wire import Tag
 from tests.io.transport.support import wait_until
@@ -38,9 +38,7 @@ async def polls(cluster: Cluster, name: str, count: int = 2) -> None:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "deaths"), [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
-async def test_a_cluster_goes_on_while_a_majority_lives_and_with_one_less_acknowledges_nothing(
-    size: int, deaths: int
-) -> None:
+async def test_cluster_acknowledges_writes_only_while_a_majority_is_alive(size: int, deaths: int) -> None:
     async with Cluster(size, faulty=True) as cluster:
         client = await cluster.client(session_timeout=60.0)
         await put(client, "k", 0)
@@ -69,7 +67,7 @@ async def test_a_cluster_goes_on_while_a_majority_lives_and_with_one_less_acknow
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE])
-async def test_a_leader_cut_off_from_its_majority_answers_no_read_with_what_is_no_longer_so(
+async def test_partitioned_leader_serves_no_stale_read(
     level: ConsistencyLevel,
 ) -> None:
     async with Cluster(3) as cluster:
@@ -92,10 +90,10 @@ async def test_a_leader_cut_off_from_its_majority_answers_no_read_with_what_is_n
 
 def has_lease(cluster: Cluster, name: str) -> bool:
     raft = cluster.servers[name].driver.raft  # type: ignore[union-attr]  # it is formed
-    return isinstance(raft.role, Leader) and lease_until(raft, raft.role) > raft.now
+    return isinstance(raft.role, Leader) and leader_lease_deadline(raft, raft.role) > raft.now
 
 
-async def test_a_cut_off_leader_answers_lease_reads_while_its_lease_lasts_and_linearizable_ones_never() -> None:
+async def test_partitioned_leader_serves_lease_reads_until_expiry_but_no_linearizable_reads() -> None:
     clock = StoppableClock()
     async with Cluster(3, clock=clock) as cluster:
         leader = await cluster.elected()
@@ -119,7 +117,7 @@ async def test_a_cut_off_leader_answers_lease_reads_while_its_lease_lasts_and_li
         assert await linearizable == await leased == 1
 
 
-async def test_what_only_a_cut_off_leader_had_is_discarded_and_done_once_by_its_successor() -> None:
+async def test_uncommitted_writes_of_partitioned_leader_are_executed_once_by_new_leader() -> None:
     async with Cluster(3, faulty=True) as cluster:
         old = await cluster.elected()
         near = await cluster.client("near", to=[old], session_timeout=60.0)
@@ -146,7 +144,7 @@ async def test_what_only_a_cut_off_leader_had_is_discarded_and_done_once_by_its_
 
 
 @pytest.mark.slow
-async def test_a_member_that_was_cut_off_returns_without_a_new_term() -> None:
+async def test_partitioned_member_rejoins_without_increasing_the_term() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         leader = await cluster.elected()
@@ -165,7 +163,7 @@ async def test_a_member_that_was_cut_off_returns_without_a_new_term() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
-async def test_a_leader_on_the_side_of_the_majority_stays_in_its_term() -> None:
+async def test_leader_in_majority_partition_keeps_its_term() -> None:
     async with Cluster(5) as cluster:
         client = await cluster.client()
         leader = await cluster.elected()
@@ -182,7 +180,7 @@ async def test_a_leader_on_the_side_of_the_majority_stays_in_its_term() -> None:
 
 
 @pytest.mark.slow
-async def test_a_member_that_hears_all_but_the_leader_deposes_nobody() -> None:
+async def test_follower_partitioned_from_leader_alone_does_not_trigger_new_term() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(to=[await cluster.elected()])
         leader = await cluster.elected()
@@ -193,14 +191,14 @@ async def test_a_member_that_hears_all_but_the_leader_deposes_nobody() -> None:
         await put(client, "k", 1)
         assert {cluster.status(name).term for name in (leader, bridge)} == {term}
         assert cluster.leader([leader, bridge]) == leader
-        assert cluster.network.sent(Tag.POLL_REQUEST, source=deaf, target=bridge) >= 3
+        assert cluster.network.sent(Tag.PRE_VOTE_REQUEST, source=deaf, target=bridge) >= 3
 
 
 # -- cuts in one direction ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-async def test_a_leader_that_hears_nobody_steps_down_although_all_hear_it() -> None:
+async def test_leader_that_can_send_but_not_receive_steps_down() -> None:
     async with Cluster(3) as cluster:
         old = await cluster.elected()
         others = cluster.others(old)
@@ -217,7 +215,7 @@ async def test_a_leader_that_hears_nobody_steps_down_although_all_hear_it() -> N
         assert {cluster.status(name).term for name in cluster.servers} == {term}
 
 
-async def test_a_leader_that_nobody_hears_is_succeeded_and_follows() -> None:
+async def test_leader_that_can_receive_but_not_send_is_replaced() -> None:
     async with Cluster(3) as cluster:
         old = await cluster.elected()
         others = cluster.others(old)
@@ -234,7 +232,7 @@ async def test_a_leader_that_nobody_hears_is_succeeded_and_follows() -> None:
         assert cluster.leader() == new
 
 
-async def test_a_link_that_is_reset_is_dialled_again_and_deposes_nobody() -> None:
+async def test_reset_links_reconnect_without_an_election() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         leader = await cluster.elected()

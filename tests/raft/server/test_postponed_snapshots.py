@@ -16,12 +16,12 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 
 
 @pytest.mark.parametrize(("version", "postpone_ms", "waits"), [(4, 30_000, True), (4, 0, False), (5, 30_000, False)])
-def test_a_snapshot_waits_for_expired_items_of_an_old_queue_for_a_limited_time(
+def test_snapshot_is_postponed_for_limited_time_while_old_queue_expires_items(
     version: int, postpone_ms: int, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(QueueMachine, "latest_version", version)
-    monkeypatch.setattr(timers, "TIMERS_A_BLOCK", 1)
-    monkeypatch.setattr(snapshots, "POSTPONE_MS", postpone_ms)
+    monkeypatch.setattr(timers, "TIMERS_PER_BLOCK_MAX", 1)
+    monkeypatch.setattr(snapshots, "POSTPONE_MS_MAX", postpone_ms)
     apply = LogExecutor.apply
 
     async def is_taken_after_expiry(cluster: SimulatedCluster) -> bool:
@@ -36,10 +36,10 @@ def test_a_snapshot_waits_for_expired_items_of_an_old_queue_for_a_limited_time(
 
         def apply_and_ask(executor: LogExecutor, block: CommittedBlock) -> list[Outcome]:
             outcomes = apply(executor, block)
-            if executor.is_late:
+            if executor.has_overdue_timers:
                 late.append(executor.applied_index)
                 if not asked:
-                    asked.append(taker.ask())
+                    asked.append(taker.request_snapshot())
             return outcomes
 
         monkeypatch.setattr(LogExecutor, "apply", apply_and_ask)
@@ -49,7 +49,7 @@ def test_a_snapshot_waits_for_expired_items_of_an_old_queue_for_a_limited_time(
     assert simulate(is_taken_after_expiry, members=1, resources=[DistributedQueue]) == waits
 
 
-def test_a_snapshot_from_the_leader_ends_the_wait_so_that_the_next_one_is_postponed_again(
+def test_receiving_leader_snapshot_resets_postponement_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -57,11 +57,11 @@ def test_a_snapshot_from_the_leader_ends_the_wait_so_that_the_next_one_is_postpo
         assert server is not None
         assert server.driver is not None
         taker, executor = server.driver.snapshots.taker, server.driver.executor
-        monkeypatch.setattr(snapshots, "is_exact", lambda _executor: False)
-        assert taker.postpones(executor, 0)
+        monkeypatch.setattr(snapshots, "is_snapshot_exact", lambda _executor: False)
+        assert taker.should_postpone(executor, 0)
 
-        taker.received(executor.applied_index, 0)
+        taker.on_snapshot_installed(executor.applied_index, 0)
 
-        assert taker.postpones(executor, snapshots.POSTPONE_MS)
+        assert taker.should_postpone(executor, snapshots.POSTPONE_MS_MAX)
 
     simulate(scenario, members=1)

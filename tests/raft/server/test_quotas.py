@@ -24,7 +24,7 @@ from copycat.errors import (
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.machine.sessions import Sessions
 from copycat.raft.protocol.levels import Level
-from copycat.raft.protocol.rights import Act
+from copycat.raft.protocol.rights import AdminCommand
 from copycat.resource import StateMachine, command
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.transaction import Transaction
@@ -62,7 +62,7 @@ async def usage(admin: CopycatClient, *, user: str | None = None, path: str | No
     return found
 
 
-async def test_a_path_that_is_full_takes_nothing_but_removals_and_says_so(cluster: ClusterOfUsers) -> None:
+async def test_path_at_entry_quota_accepts_only_removals(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     carts = await ann.create("shop/carts", DistributedMap[str, int])
     others = await ann.create("shops", DistributedMap[str, int])
@@ -86,7 +86,7 @@ async def test_a_path_that_is_full_takes_nothing_but_removals_and_says_so(cluste
     assert found.refusals > 20
 
 
-async def test_bytes_are_those_that_are_there_and_removing_gives_them_back(cluster: ClusterOfUsers) -> None:
+async def test_byte_quota_counts_existing_data_and_removal_frees_it(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     notes = await ann.create("notes", Notes)
     await notes.add("x" * 9000)
@@ -101,7 +101,7 @@ async def test_bytes_are_those_that_are_there_and_removing_gives_them_back(clust
 
 @pytest.mark.long
 @pytest.mark.parametrize("place", ["leader", "follower"])
-async def test_a_user_who_calls_too_often_is_refused_and_others_are_not(cluster: ClusterOfUsers, place: str) -> None:
+async def test_command_rate_quota_refuses_only_the_limited_user(cluster: ClusterOfUsers, place: str) -> None:
     leader = await cluster.elected()
     to = leader if place == "leader" else cluster.others(leader)[0]
     admin, ann, bob = [await cluster.user(name, to=to) for name in ("admin", "ann", "bob")]
@@ -119,7 +119,7 @@ async def test_a_user_who_calls_too_often_is_refused_and_others_are_not(cluster:
     await asyncio.gather(*(theirs.add(1) for _ in range(100)))
 
 
-async def test_callers_without_a_certificate_share_one_quota_of_sessions(cluster: ClusterOfUsers) -> None:
+async def test_callers_without_certificate_share_one_session_quota(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.access.set_quota(user="", sessions=2)
     first = await cluster.user("one", is_plain=True)
@@ -134,13 +134,13 @@ async def test_callers_without_a_certificate_share_one_quota_of_sessions(cluster
     await cluster.user("three", is_plain=True)
 
 
-async def test_a_client_that_lost_its_session_gets_another_when_there_is_room(cluster: ClusterOfUsers) -> None:
+async def test_client_gets_new_session_once_session_quota_allows_it(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     ann, other = await cluster.user("ann", timeout=30.0), await cluster.user("ann")
     hits = await ann.create("hits", DistributedCounter)
     await admin.access.set_quota(user="ann", sessions=1)
     before = ann._session.session_id
-    await admin._session.administer(Act.END_SESSION, before, timeout=10.0)
+    await admin._session.administer(AdminCommand.END_SESSION, before, timeout=10.0)
 
     await wait_until(lambda: ann._session.session_id != before)
     adding = hits.add(1)
@@ -149,7 +149,7 @@ async def test_a_client_that_lost_its_session_gets_another_when_there_is_room(cl
     assert await adding == 1
 
 
-async def test_transactions_and_queues_count_where_they_write(cluster: ClusterOfUsers) -> None:
+async def test_transaction_is_refused_if_any_path_it_writes_is_over_quota(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     names = await ann.create("shop/names", DistributedSet[str])
     jobs = await ann.create("jobs", DistributedQueue[str])
@@ -169,7 +169,7 @@ async def test_transactions_and_queues_count_where_they_write(cluster: ClusterOf
     assert await admin.access.quotas() == []
 
 
-async def test_a_new_leader_knows_the_quotas_and_what_is_used(cluster: ClusterOfUsers) -> None:
+async def test_new_leader_enforces_existing_quotas_and_usage(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     carts = await ann.create("carts", DistributedMap[str, int])
     await carts.put("a", 1)
@@ -182,7 +182,7 @@ async def test_a_new_leader_knows_the_quotas_and_what_is_used(cluster: ClusterOf
         await carts.put("c", 1)
 
 
-async def test_who_may_administer_sets_quotas_once_permissions_are_on(cluster: ClusterOfUsers) -> None:
+async def test_set_quota_requires_administer_right_once_permissions_are_on(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     await ann.access.set_quota(path="carts", entries=2)
     await admin.access.set_mode("on")
@@ -193,7 +193,7 @@ async def test_who_may_administer_sets_quotas_once_permissions_are_on(cluster: C
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode", ["off", "watch", "on"])
-async def test_a_team_sees_the_quotas_that_can_refuse_its_calls(cluster: ClusterOfUsers, mode: str) -> None:
+async def test_user_sees_only_quotas_that_apply_to_own_calls(cluster: ClusterOfUsers, mode: str) -> None:
     admin = await cluster.user("admin")
     paths = ["", "bank", "shop", "shop/eu", "shop/eu/carts", "shop/europe", "shop/us"]
     for path in paths:
@@ -231,21 +231,21 @@ async def test_a_team_sees_the_quotas_that_can_refuse_its_calls(cluster: Cluster
         ({"user": "admin", "commands": 1}, "admin may do everything"),
     ],
 )
-async def test_a_quota_that_cannot_be_is_refused_before_anything_is_sent(asked: dict[str, int], why: str) -> None:
+async def test_invalid_quota_is_refused_by_client_before_sending(asked: dict[str, int], why: str) -> None:
     client = CopycatClient("127.0.0.1:1")  # never opened
 
     with pytest.raises(ConfigurationError, match=why):
         await client.access.set_quota(**asked)  # type: ignore[arg-type]  # mypy does not look into the keywords
 
 
-async def test_a_quota_of_a_path_that_is_too_long_is_refused_by_the_cluster(cluster: ClusterOfUsers) -> None:
+async def test_quota_for_overlong_path_is_refused_by_cluster(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
 
     with pytest.raises(CopycatError, match="a path is a text of at most 512 bytes"):
         await admin.access.set_quota(path="x" * 600, entries=1)
 
 
-async def test_there_are_no_quotas_until_every_member_knows_them() -> None:
+async def test_quotas_are_refused_until_all_members_support_them() -> None:
     async with ClusterOfUsers(1, level_max=Level.BACKUP_RIGHT) as cluster:
         admin = await cluster.user("admin")
 
@@ -254,12 +254,12 @@ async def test_there_are_no_quotas_until_every_member_knows_them() -> None:
                 await call
 
 
-def test_quotas_are_in_a_snapshot_and_an_earlier_one_has_none() -> None:
+def test_quotas_are_restored_from_snapshot_and_empty_in_older_snapshots() -> None:
     users = Users()
     users.allow("ann", "shop", Right.READ)
     (before,) = users.executor.access.snapshot()
     assert len(before) == 4  # as earlier releases read it
-    assert users.administer(Act.QUOTA, "user", "ann", 0, 0, 5, 0).refusal is None
+    assert users.administer(AdminCommand.QUOTA, "user", "ann", 0, 0, 5, 0).refusal is None
     parts = list(users.executor.access.snapshot())
 
     for held, quotas in ((parts, {"user/ann": Quota(sessions=5)}), ([before], {})):
@@ -268,7 +268,7 @@ def test_quotas_are_in_a_snapshot_and_an_earlier_one_has_none() -> None:
         assert restored.quotas == quotas
 
 
-def test_a_program_that_calls_again_and_again_costs_the_leader_a_few_refusals_a_second() -> None:
+def test_client_over_rate_quota_causes_only_a_few_refusals_per_second() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client("greedy")
         hits = await client.create("hits", DistributedCounter)
@@ -297,7 +297,7 @@ def test_a_program_that_calls_again_and_again_costs_the_leader_a_few_refusals_a_
 @pytest.mark.long
 @pytest.mark.parametrize("refusals", [0, 300], ids=["told at once", "held back"])
 @pytest.mark.parametrize("later", ["removal", "put"])
-def test_what_is_called_before_a_refusal_has_come_costs_no_other_command(later: str, refusals: int) -> None:
+def test_quota_refusal_does_not_fail_other_pipelined_commands(later: str, refusals: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         carts, other = [await client.create(path, DistributedMap[int, int]) for path in ("carts", "other")]

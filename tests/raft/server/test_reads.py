@@ -52,7 +52,7 @@ from copycat.raft.server import incoming as incoming_frames
 from copycat.raft.server.driver import Driver, Observer
 from copycat.raft.server.incoming import IncomingFrames
 from copycat.raft.server.options import ServerLimits
-from copycat.raft.server.reads import Reads, WaitingQuery
+from copycat.raft.server.reads import ReadIndexQueue, WaitingQuery
 from tests.io.transport.support import wait_until
 from tests.raft.server.clock import StoppableClock
 from tests.raft.server.cluster import Cluster, get, put
@@ -106,17 +106,17 @@ class Room:
         )
         self.session = ServerSession(3, b"n" * 16, b"s" * 16, 5000)
         self.context.sessions.add(self.session)
-        self.reads = Reads(self, max_waiting)
+        self.reads = ReadIndexQueue(self, max_waiting)
         self.wire = Wire()
         self.reach(10)
 
     def reach(self, index: int) -> None:
         self.executor.applied_index = self.context.index = index
-        self.reads.release()
+        self.reads.answer_ready_queries()
 
     def query(self, request: int, *, sequence: int = 0, floor: int = 0, session: int = 3) -> WaitingQuery:
         header = HEADER_QUERY.pack(Tag.QUERY, request, session, sequence, floor, ConsistencyLevel.LINEARIZABLE, 1)
-        return WaitingQuery.read(self.wire, header + encode_operations([[0, 0, 1]]))
+        return WaitingQuery.decode(self.wire, header + encode_operations([[0, 0, 1]]))
 
     def answers(self) -> list[tuple[int, Any]]:
         """(request, result) of each answer since the last call."""
@@ -126,83 +126,83 @@ class Room:
         ]
 
 
-def test_a_linearizable_query_waits_for_its_confirmation_and_then_for_the_index() -> None:
+def test_linearizable_query_waits_for_confirmation_and_then_for_read_index() -> None:
     room = Room()
-    room.reads.confirm_first(room.query(1))
+    room.reads.answer_after_read_index(room.query(1))
     room.reach(11)
     assert room.answers() == []
-    room.reads.confirmed(room.reads.take_arrived(), 13)
+    room.reads.on_read_index(room.reads.take_read_index_batch(), 13)
     room.reach(12)
     assert room.answers() == []
     room.reach(13)
     assert room.answers() == [(1, 13)]
 
 
-def test_a_query_waits_for_the_commands_called_before_it() -> None:
+def test_query_waits_for_earlier_commands_of_its_session() -> None:
     room = Room()
-    room.reads.answer_when_reached(room.query(1, sequence=2))
-    room.session.executed(1, 1, 11, b"")
+    room.reads.answer_when_applied(room.query(1, sequence=2))
+    room.session.store_results(1, 1, 11, b"")
     room.reach(11)
     assert room.answers() == []
-    room.session.executed(2, 1, 12, b"")
+    room.session.store_results(2, 1, 12, b"")
     room.reach(12)
     assert room.answers() == [(1, 12)]
 
 
-def test_a_query_never_sees_less_than_its_client_has_seen() -> None:
+def test_query_waits_for_highest_index_its_client_has_seen() -> None:
     room = Room()
-    room.reads.answer_when_reached(room.query(1, floor=12))
+    room.reads.answer_when_applied(room.query(1, floor=12))
     room.reach(11)
     assert room.answers() == []
     room.reach(12)
     assert room.answers() == [(1, 12)]
 
 
-def test_a_query_of_a_session_that_has_ended_is_refused() -> None:
+def test_query_of_ended_session_is_refused() -> None:
     room = Room()
-    room.reads.answer_when_reached(room.query(1, sequence=5))
+    room.reads.answer_when_applied(room.query(1, sequence=5))
     room.context.sessions.remove(room.session, expired=True)
     room.reach(11)
     (frame,) = room.wire.take()
     assert HEADER_QUERY_REFUSED.unpack_from(frame) == (Tag.QUERY_REFUSED, 1, Reason.UNKNOWN_SESSION)
 
 
-def test_a_query_without_a_session_is_answered() -> None:
+def test_query_without_session_is_answered() -> None:
     room = Room()
-    room.reads.answer_when_reached(room.query(1, session=0))
+    room.reads.answer_when_applied(room.query(1, session=0))
     assert room.answers() == [(1, 10)]
 
 
-def test_queries_beyond_the_limit_are_refused_and_answered_ones_make_room() -> None:
+def test_queries_over_waiting_limit_are_refused_until_a_slot_is_free() -> None:
     room = Room(max_waiting=1)
-    room.reads.answer_when_reached(room.query(1, floor=11))
-    room.reads.confirm_first(room.query(2))
+    room.reads.answer_when_applied(room.query(1, floor=11))
+    room.reads.answer_after_read_index(room.query(2))
     (frame,) = room.wire.take()
     assert HEADER_QUERY_REFUSED.unpack_from(frame) == (Tag.QUERY_REFUSED, 2, Reason.OVERLOADED)
     room.reach(11)
-    room.reads.answer_when_reached(room.query(3))
+    room.reads.answer_when_applied(room.query(3))
     assert [request for request, _ in room.answers()] == [1, 3]
 
 
-def test_forgotten_queries_are_never_answered() -> None:
+def test_forgetting_pending_reads_discards_all_waiting_queries() -> None:
     room = Room(max_waiting=2)
-    room.reads.confirm_first(room.query(1))
-    room.reads.answer_when_reached(room.query(2, floor=20))
-    room.reads.forget()
+    room.reads.answer_after_read_index(room.query(1))
+    room.reads.answer_when_applied(room.query(2, floor=20))
+    room.reads.clear()
     room.reach(30)
     assert room.answers() == []
-    assert room.reads.take_arrived() == []
-    room.reads.answer_when_reached(room.query(3))
+    assert room.reads.take_read_index_batch() == []
+    room.reads.answer_when_applied(room.query(3))
     assert room.answers() == [(3, 30)]
 
 
-def test_a_query_that_makes_no_sense_is_not_readable() -> None:
+def test_malformed_query_raises_protocol_error() -> None:
     room = Room()
     for consistency, count in ((0, 1), (9, 1), (1, 0)):
         with pytest.raises(ProtocolError):
-            WaitingQuery.read(room.wire, HEADER_QUERY.pack(Tag.QUERY, 1, 3, 0, 0, consistency, count))
+            WaitingQuery.decode(room.wire, HEADER_QUERY.pack(Tag.QUERY, 1, 3, 0, 0, consistency, count))
     with pytest.raises(ProtocolError):
-        WaitingQuery.read(room.wire, b"\x15")
+        WaitingQuery.decode(room.wire, b"\x15")
 
 
 # -- read paths --------------------------------------------------------------------------------------------------------
@@ -224,8 +224,8 @@ async def stop_while_fresh(cluster: Cluster, clock: StoppableClock, name: str) -
         role = driver.raft.role
         if (
             isinstance(role, Follower)
-            and role.fresh_commit == cluster.applied(name)
-            and clock.boottime_ms() <= role.fresh_until
+            and role.fresh_commit_index == cluster.applied(name)
+            and clock.boottime_ms() <= role.fresh_until_ms
         ):
             return True
         clock.go_on()
@@ -237,7 +237,7 @@ async def stop_while_fresh(cluster: Cluster, clock: StoppableClock, name: str) -
 
 @pytest.mark.long
 @pytest.mark.parametrize("level", [ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE])
-async def test_a_read_sees_what_another_client_was_told_is_done_through_whichever_member(
+async def test_read_via_any_member_sees_write_acknowledged_to_another_client(
     level: ConsistencyLevel,
 ) -> None:
     async with Cluster(3) as cluster:
@@ -258,7 +258,7 @@ class Steps(Observer):
 
 
 @pytest.mark.parametrize(("size", "is_asked"), [(1, False), (2, True), (3, True)])
-async def test_only_a_leader_without_other_members_answers_without_asking_its_core(size: int, is_asked: bool) -> None:
+async def test_only_single_member_leader_skips_read_index_round(size: int, is_asked: bool) -> None:
     async with Cluster(size) as cluster:
         leader = await cluster.elected()
         writer, reader = [await cluster.client(name, to=[leader], session_timeout=600.0) for name in ("one", "other")]
@@ -272,7 +272,7 @@ async def test_only_a_leader_without_other_members_answers_without_asking_its_co
     assert (steps.reads >= 20) is is_asked
 
 
-async def test_a_leader_without_other_members_answers_a_query_after_the_commands_called_before_it() -> None:
+async def test_single_member_leader_answers_query_after_earlier_commands() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         for number in range(20):
@@ -285,7 +285,7 @@ async def test_a_leader_without_other_members_answers_a_query_after_the_commands
 # -- followers ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_follower_that_knows_enough_answers_a_serializable_read_by_itself() -> None:
+async def test_up_to_date_follower_serves_serializable_read_locally() -> None:
     clock = StoppableClock()
     async with Cluster(3, clock=clock) as cluster:
         leader = await cluster.elected()
@@ -301,7 +301,7 @@ async def test_a_follower_that_knows_enough_answers_a_serializable_read_by_itsel
         assert await get(client, "other", SERIALIZABLE) is None
 
 
-async def test_a_follower_whose_knowledge_has_grown_old_passes_the_query_on() -> None:
+async def test_stale_follower_forwards_serializable_read_to_leader() -> None:
     clock = StoppableClock()
     async with Cluster(3, clock=clock) as cluster:
         leader = await cluster.elected()
@@ -317,7 +317,7 @@ async def test_a_follower_whose_knowledge_has_grown_old_passes_the_query_on() ->
         clock.go_on()
 
 
-async def test_a_follower_passes_a_linearizable_read_on_however_much_it_knows() -> None:
+async def test_follower_always_forwards_linearizable_read_to_leader() -> None:
     clock = StoppableClock()
     async with Cluster(3, clock=clock) as cluster:
         leader = await cluster.elected()
@@ -341,7 +341,7 @@ def move_on(cluster: Cluster, client: RaftClient, name: str) -> None:
 
 @pytest.mark.long
 @LEVELS
-async def test_a_client_sees_its_own_writes_at_whichever_server_it_turns_to(level: ConsistencyLevel) -> None:
+async def test_client_reads_its_own_writes_after_switching_servers(level: ConsistencyLevel) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         for number in range(30):
@@ -352,7 +352,7 @@ async def test_a_client_sees_its_own_writes_at_whichever_server_it_turns_to(leve
 
 @pytest.mark.long
 @LEVELS
-async def test_what_a_client_sees_never_goes_back_at_whichever_server_it_turns_to(level: ConsistencyLevel) -> None:
+async def test_reads_are_monotonic_when_client_switches_servers(level: ConsistencyLevel) -> None:
     async with Cluster(3) as cluster:
         writer, reader = await cluster.client("writer"), await cluster.client("reader")
         seen: list[int] = []
@@ -373,7 +373,7 @@ async def test_what_a_client_sees_never_goes_back_at_whichever_server_it_turns_t
 
 
 @LEVELS
-async def test_a_query_sees_the_commands_called_before_it_also_when_the_leader_is_lost(level: ConsistencyLevel) -> None:
+async def test_query_sees_earlier_commands_even_if_leader_crashes(level: ConsistencyLevel) -> None:
     chooser = random.Random(int(level))
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client(session_timeout=30.0)
@@ -394,14 +394,14 @@ async def test_a_query_sees_the_commands_called_before_it_also_when_the_leader_i
 
 
 @LEVELS
-async def test_queries_beyond_what_may_wait_are_asked_again(level: ConsistencyLevel) -> None:
+async def test_client_retries_queries_refused_by_waiting_limit(level: ConsistencyLevel) -> None:
     async with Cluster(1, limits=ServerLimits(max_waiting_queries=1)) as cluster:
         clients = [await cluster.client(f"client {number}") for number in range(5)]
         await put(clients[0], "k", 1)
         assert await asyncio.gather(*(get(client, "k", level) for client in clients)) == [1] * 5
 
 
-async def test_a_client_that_reads_too_slowly_is_told_to_ask_again_for_what_it_missed() -> None:
+async def test_slow_client_retries_queries_whose_responses_were_dropped() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         value = "x" * 1_000_000
@@ -430,7 +430,7 @@ def reader(cluster: Cluster, *names: str, caller: str = "reader") -> StaleClient
     return StaleClient(members, transport=cluster.network.transport(caller), timeout=10.0)
 
 
-async def test_a_member_without_a_majority_answers_with_what_is_committed_and_says_how_old_it_may_be() -> None:
+async def test_stale_read_without_quorum_returns_committed_value_and_its_age() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.elected()
         writer = await cluster.client("writer", to=[leader], session_timeout=60.0)
@@ -438,7 +438,7 @@ async def test_a_member_without_a_majority_answers_with_what_is_committed_and_sa
         await cluster.level()
         async with reader(cluster) as client:
             assert await get(client, "k") == "committed"
-            assert client.seen.age_ms is not None
+            assert client.last_response.age_ms is not None
 
         cluster.network.separate([leader], cluster.others(leader))
         lost = put(writer, "k", "not committed")
@@ -450,11 +450,11 @@ async def test_a_member_without_a_majority_answers_with_what_is_committed_and_sa
                 with pytest.raises(UsageError, match="only reads"):
                     await put(client, "k", "by mistake")
             await wait_until(lambda: cluster.status(leader).role != "leader")
-        assert (client.seen.age_ms or 0) > 0
+        assert (client.last_response.age_ms or 0) > 0
         lost.cancel()
 
 
-async def test_a_member_that_has_started_alone_shows_its_snapshot_and_says_so(tmp_path: Path) -> None:
+async def test_stale_read_from_member_restarted_alone_returns_snapshot_state(tmp_path: Path) -> None:
     async with Cluster(2, tmp_path) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -469,7 +469,7 @@ async def test_a_member_that_has_started_alone_shows_its_snapshot_and_says_so(tm
             await cluster.new_server("a").open(0.01)
         async with reader(cluster) as alone:  # b is asked, too
             assert await get(alone, "k") == 1
-            assert (alone.source, alone.seen.index, alone.seen.age_ms) == ("a", index, None)
+            assert (alone.source, alone.last_response.index, alone.last_response.age_ms) == ("a", index, None)
             await cluster.stop("a")
             with pytest.raises(ConnectError):
                 await get(alone, "k")
@@ -481,7 +481,7 @@ async def test_a_member_that_has_started_alone_shows_its_snapshot_and_says_so(tm
             await never_open.open()
 
 
-async def test_many_queries_are_asked_together_and_in_parts_where_the_answer_is_too_large(
+async def test_batched_stale_reads_are_split_if_response_is_too_large(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Cluster(1) as cluster:
@@ -496,14 +496,14 @@ async def test_many_queries_are_asked_together_and_in_parts_where_the_answer_is_
     assert isinstance(found[9], TooLargeError)
 
 
-async def test_a_member_of_an_earlier_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stale_read_error_names_member_running_earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(IncomingFrames, "_read_stale", lambda *_: None)
     async with Cluster(1) as cluster:
         with pytest.raises(NotYetSupportedError, match="a runs a release that answers only with a leader"):
             await reader(cluster).open()
 
 
-async def test_rights_hold_for_stale_reads_and_the_leader_hears_of_refusals() -> None:
+async def test_stale_reads_enforce_permissions_and_report_denials_to_leader() -> None:
     async with ClusterOfUsers() as cluster:
         leader = await cluster.elected()
         admin = await cluster.user("admin")

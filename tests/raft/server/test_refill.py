@@ -44,7 +44,7 @@ async def start_alone(cluster: Cluster, name: str) -> None:
         await cluster.new_server(name).open(MOMENT)
 
 
-async def test_it_has_no_vote_until_a_leader_has_refilled_it_and_then_it_has_one() -> None:
+async def test_member_with_corrupt_log_is_not_a_voter_until_it_has_caught_up() -> None:
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)
         await start_alone(cluster, hurt)
@@ -60,7 +60,7 @@ async def test_it_has_no_vote_until_a_leader_has_refilled_it_and_then_it_has_one
         assert await put(cluster.clients[0], "k", 30) == 29
 
 
-async def test_it_says_so_while_the_others_are_too_few_without_its_vote() -> None:
+async def test_no_leader_error_names_member_that_cannot_vote_due_to_corrupt_log() -> None:
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)
         leader = await cluster.elected()
@@ -71,7 +71,7 @@ async def test_it_says_so_while_the_others_are_too_few_without_its_vote() -> Non
             await cluster.new_server(hurt).open(MOMENT)
 
 
-async def test_power_lost_while_it_is_refilled_makes_it_no_voter() -> None:
+async def test_member_stays_non_voting_after_power_loss_during_catch_up() -> None:
     chooser = random.Random(1)
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)
@@ -90,7 +90,7 @@ async def test_power_lost_while_it_is_refilled_makes_it_no_voter() -> None:
         assert cluster.machines[hurt].values == {"k": 29}
 
 
-async def test_a_refilled_member_starts_again_as_a_voter() -> None:
+async def test_repaired_member_restarts_as_voter() -> None:
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)
         await cluster.start(hurt)
@@ -100,7 +100,7 @@ async def test_a_refilled_member_starts_again_as_a_voter() -> None:
         assert cluster.status(hurt).role in ("follower", "candidate")
 
 
-async def test_a_cluster_of_one_refuses_to_start_for_it_has_no_other_copy() -> None:
+async def test_single_member_with_corrupt_log_refuses_to_start() -> None:
     async with Cluster(1, faulty=True) as cluster:
         client = await cluster.client()
         for number in range(5):

@@ -12,16 +12,16 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 COUNT, SIZE = 16, 1000
 
 
-def test_each_command_returns_what_it_took_though_a_leader_dies(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_results_split_into_parts_survive_leader_crash(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "RESULTS_PART_BYTES", 3 * SIZE)
     parts = list[int]()
-    keep = executor.LogExecutor._keep_in_parts
+    keep = executor.LogExecutor._store_split_results
 
     def counted(*arguments: Any) -> Any:
         parts.append(len(runs := keep(*arguments)))
         return runs
 
-    monkeypatch.setattr(executor.LogExecutor, "_keep_in_parts", counted)
+    monkeypatch.setattr(executor.LogExecutor, "_store_split_results", counted)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()

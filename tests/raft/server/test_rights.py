@@ -14,6 +14,7 @@ import pytest
 
 from copycat import collections
 from copycat.access import Right
+from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.client import CopycatClient
 from copycat.errors import (
     CopycatError,
@@ -21,11 +22,11 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.io.transport.transport import Principal, Role
-from copycat.raft.protocol.entries import End
+from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.members import Change, ChangeRequest
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.rights import Caller as Who
-from copycat.raft.protocol.status import Details
+from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.protocol.wire import (
     HEADER_ACCESS,
     HEADER_BACKUP,
@@ -46,7 +47,6 @@ from copycat.raft.protocol.wire import (
     encode_msgpack,
     encode_operations,
 )
-from copycat.shipped import SHIPPED
 from tests.raft.server.caller import Caller, call, keep_alive
 from tests.raft.server.users import ClusterOfUsers
 
@@ -98,7 +98,7 @@ async def shop() -> AsyncIterator[Shop]:
 
 async def refuses_session(eve: Caller, shop: Shop) -> None:
     frame = await eve.answer(Tag.ENDED)
-    assert HEADER_ENDED.unpack(frame) == (Tag.ENDED, shop.session[0], End.UNKNOWN)
+    assert HEADER_ENDED.unpack(frame) == (Tag.ENDED, shop.session[0], SessionEndReason.UNKNOWN)
 
 
 async def says_nothing(eve: Caller, shop: Shop) -> None:
@@ -177,7 +177,7 @@ FRAMES: dict[Tag, tuple[Callable[[Shop], bytes], Callable[[Caller, Shop], Any]]]
     Tag.STATUS: (
         lambda shop: (
             HEADER_STATUS.pack(Tag.STATUS, 1)
-            + encode_msgpack(Details(history=True, queries=[msgspec.Raw(get_operation(shop)[1:])]))
+            + encode_msgpack(StatusDetailsRequest(history=True, queries=[msgspec.Raw(get_operation(shop)[1:])]))
         ),
         tells_the_least,
     ),
@@ -199,12 +199,12 @@ FRAMES: dict[Tag, tuple[Callable[[Shop], bytes], Callable[[Caller, Shop], Any]]]
 }
 
 
-def test_the_table_has_every_frame_that_a_client_may_send() -> None:
+def test_frame_table_covers_every_client_frame_type() -> None:
     assert FRAMES.keys() == {tag for tag in Tag if Tag.REGISTER <= tag < Tag.REGISTERED}
 
 
 @pytest.mark.parametrize("place", PLACES)
-async def test_each_frame_of_somebody_without_rights(shop: Shop, place: str) -> None:
+async def test_each_frame_type_from_unprivileged_user_gets_expected_response(shop: Shop, place: str) -> None:
     for tag, (frame, expect) in FRAMES.items():
         eve = await shop.eve(place)
         eve.send(frame(shop))
@@ -232,7 +232,7 @@ GIVING_BACK = {
     ("copycat.counter", "UNLISTEN"),
     ("copycat.queue", "UNLISTEN"),
     ("copycat.topic", "UNLISTEN"),
-    ("copycat.topic", "UNLISTEN_ABOUT"),
+    ("copycat.topic", "UNLISTEN_TO_KEY"),
     ("copycat.etcd", "UNLISTEN"),
     ("copycat.lock", "WITHDRAW"),
     ("copycat.lock", "RELEASE"),
@@ -246,18 +246,18 @@ GIVING_BACK = {
 }
 """Operations that need no right: what they end is their own session's."""
 
-EVENTS = {"NEWS", "IN_PARTS", "GONE_A_MILLISECOND"}
+EVENTS = {"PREFIX_CHANGED", "INCREMENTAL_CLEANUP_VERSION", "REMOVALS_PER_MS"}
 """Numbers that modules have beside those of their operations."""
 
 NEEDS = {
     "LISTEN": Right.READ,
     "WATCH": Right.READ,
-    "CLAIM": Right.LOCK,
-    "HOLDS": Right.LOCK,
+    "ACQUIRE": Right.LOCK,
+    "IS_HOLDER": Right.LOCK,
     "WRITE": Right.READ | Right.WRITE,  # of a transaction, which is told what was there
     "DONE": Right.LOCK,
     "DONE_ALL": Right.LOCK,
-    "START": Right.LOCK,
+    "START_LEASE": Right.LOCK,
     "PUT_BACK": Right.LOCK,
     "copycat.queue WRITE": Right.WRITE,  # which is told nothing of items
 }
@@ -266,13 +266,13 @@ NEEDS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("place", PLACES)
-async def test_each_shipped_operation_of_somebody_without_rights(shop: Shop, place: str) -> None:
+async def test_each_builtin_operation_requires_the_expected_right(shop: Shop, place: str) -> None:
     eve = await shop.cluster.user("eve", to=shop.places[place])
     ann = await shop.cluster.user("ann", to=shop.places[place])
     driver = shop.cluster.server(shop.places["leader"]).driver
     assert driver is not None
     seen: dict[tuple[str, str], int] = {}
-    for resource in SHIPPED:
+    for resource in BUILTIN_RESOURCES:
         machine = resource.machine_class()
         path = f"other/{machine.type_name}"
         handle = await shop.admin.create(path, resource)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from copycat.access import Right
-from copycat.cli.administration import describe
+from copycat.cli.administration import describe_grants
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError, HandshakeError, NoLeaderError
@@ -20,20 +20,20 @@ from copycat.io.http import HttpError
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.core import follower
 from copycat.raft.core.raft import Raft
-from copycat.raft.inquiry import ask_status, change_members
+from copycat.raft.inquiry import change_members, request_status
 from copycat.raft.machine import access as access_module
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.machine.sessions import Sessions
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.members import Change, ChangeRequest, Member
 from copycat.raft.protocol.messages import Append
-from copycat.raft.protocol.rights import Act, Caller
+from copycat.raft.protocol.rights import AdminCommand, Caller
 from copycat.raft.protocol.wire import Tag
 from copycat.raft.server.clients import ClientRequests
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.reads import WaitingQuery
 from copycat.raft.server.server import RaftServer
-from copycat.web.application import WatchedServer
+from copycat.web.application import ServerMonitor
 from tests.io.transport.support import wait_until
 from tests.raft.server.behind import fill_disk, stop_applying
 from tests.raft.server.test_access import access_of, call_as
@@ -54,7 +54,7 @@ async def status_at(cluster: ClusterOfUsers, member: str, user: str) -> dict[str
     cluster.new_user(user)
     transport = cluster.network.transport(user)
     try:
-        return await ask_status(transport, cluster.members[member].endpoint, 60)
+        return await request_status(transport, cluster.members[member].endpoint, 60)
     finally:
         await transport.close()
 
@@ -70,10 +70,10 @@ async def join_learner(cluster: ClusterOfUsers) -> None:
 # -- knowing the rules -------------------------------------------------------------------------------------------------
 
 
-async def test_a_member_that_lacks_only_data_knows_the_rules(cluster: ClusterOfUsers) -> None:
+async def test_lagging_member_confirms_access_rules_unless_it_missed_a_rule_change(cluster: ClusterOfUsers) -> None:
     leader = await cluster.elected()
     name = cluster.others(leader)[0]
-    judge = cluster.server(name).judge
+    judge = cluster.server(name).authorizer
     admin = await cluster.user("admin", to=leader)
     await admin.access.grant("ann", "", Right.READ)
     await cluster.level()
@@ -89,52 +89,54 @@ async def test_a_member_that_lacks_only_data_knows_the_rules(cluster: ClusterOfU
     assert await judge.confirm_rules(60, 60)
 
 
-async def test_the_answer_of_an_earlier_release_confirms_the_rules_of_a_member_that_has_everything(
+async def test_response_from_earlier_release_confirms_rules_only_if_member_is_caught_up(
     cluster: ClusterOfUsers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def answer_as_any_query(requests: ClientRequests, origin: Any, question: bytes, _send: Any) -> None:
         assert requests.admission is not None
-        requests._query(requests.admission, WaitingQuery.read(origin, question))
+        requests._handle_leader_query(requests.admission, WaitingQuery.decode(origin, question))
         requests._driver.wake()
 
-    monkeypatch.setattr(ClientRequests, "_tell_rules_index", answer_as_any_query)
+    monkeypatch.setattr(ClientRequests, "_send_rules_index", answer_as_any_query)
     leader = await cluster.elected()
     server = cluster.server(cluster.others(leader)[0])
-    assert await server.judge.confirm_rules(60, 60)
+    assert await server.authorizer.confirm_rules(60, 60)
 
     stop_applying(server)
     await (await cluster.user("admin", to=leader)).access.revoke_certificate("eve", "bad")
-    assert not await server.judge.confirm_rules(0.1, 60)
+    assert not await server.authorizer.confirm_rules(0.1, 60)
 
 
-async def test_a_leader_that_holds_the_level_back_is_still_asked_for_the_rules(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rules_are_confirmed_with_leader_even_if_its_level_max_is_low(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ClusterOfUsers(1, faulty=True) as cluster:
         admin = await cluster.user("admin")
         await admin.access.revoke_certificate("eve", "bad")
         await admin.close()
         await cluster.stop()
         await cluster.start(level_max=1)  # as before an upgrade
-        apply = Driver._apply
-        monkeypatch.setattr(Driver, "_apply", lambda it, now: apply(it, now) if it.raft.member_id == "a" else None)
+        apply = Driver._apply_committed
+        monkeypatch.setattr(
+            Driver, "_apply_committed", lambda it, now: apply(it, now) if it.raft.member_id == "a" else None
+        )
         await join_learner(cluster)
         stop_applying(cluster.server("b"))
-        assert not await cluster.server("b").judge.confirm_rules(0.1, 60)
+        assert not await cluster.server("b").authorizer.confirm_rules(0.1, 60)
 
 
-async def test_a_leader_that_is_cut_off_does_not_confirm_its_own_rules(cluster: ClusterOfUsers) -> None:
+async def test_partitioned_leader_does_not_confirm_its_own_access_rules(cluster: ClusterOfUsers) -> None:
     leader = await cluster.elected()
-    assert await cluster.server(leader).judge.confirm_rules(60, 60)
+    assert await cluster.server(leader).authorizer.confirm_rules(60, 60)
     cluster.network.separate([leader], cluster.others(leader))
     with pytest.raises(NoLeaderError):
-        await cluster.server(leader).judge.confirm_rules(0.1, 0.1)
+        await cluster.server(leader).authorizer.confirm_rules(0.1, 0.1)
 
 
-def test_a_change_of_the_rules_still_counts_when_its_act_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(access_module, "ACTS_MAX", 3)
+def test_rules_index_survives_eviction_of_old_admin_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(access_module, "ADMIN_HISTORY_MAX", 3)
     access = AccessMachine(Sessions(), lambda: 0, lambda _: True)
-    access.act(10, Act.REVOKE_CERTIFICATE, ADMIN, ["red", "7"])
+    access.run_admin_command(10, AdminCommand.REVOKE_CERTIFICATE, ADMIN, ["red", "7"])
     for index in range(11, 16):
-        access.act(index, Act.END_SESSION, ADMIN, [index])
+        access.run_admin_command(index, AdminCommand.END_SESSION, ADMIN, [index])
         assert access.rules_index >= 10
 
 
@@ -154,18 +156,18 @@ async def restart_alone(cluster: ClusterOfUsers, name: str = "a", **options: Any
 async def scrape(server: RaftServer, user: str, serial: str = "01") -> int:
     """Return the status with which `--metrics` answers this user."""
     try:
-        await WatchedServer(server).require_right(Principal(Role.USER, user, serial))
+        await ServerMonitor(server).require_metrics_right(Principal(Role.USER, user, serial))
     except HttpError as error:
         return error.status
     return 200
 
 
 @pytest.mark.parametrize("has_grant", [False, True])
-async def test_without_permissions_a_restarted_member_shows_that_it_has_no_leader(
+async def test_restarted_leaderless_member_serves_status_if_permissions_are_off(
     has_grant: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("copycat.raft.server.rules.SEARCH_BYTES", 1)
-    monkeypatch.setattr("copycat.raft.server.incoming.RULES_ANSWER_SECONDS", 60)
+    monkeypatch.setattr("copycat.raft.server.rules.SEARCH_CHUNK_BYTES", 1)
+    monkeypatch.setattr("copycat.raft.server.incoming.RULES_RESPONSE_TIMEOUT_SECONDS", 60)
     async with ClusterOfUsers(faulty=True) as cluster:
         admin = await cluster.user("admin")
         if has_grant:
@@ -178,7 +180,7 @@ async def test_without_permissions_a_restarted_member_shows_that_it_has_no_leade
 
 
 @pytest.mark.parametrize(("has_snapshot", "statuses"), [(False, [503, 503]), (True, [200, 403])])
-async def test_a_restarted_member_judges_by_its_state_unless_its_log_holds_a_later_restriction(
+async def test_restarted_member_authorizes_locally_unless_its_log_has_unapplied_restriction(
     has_snapshot: bool, statuses: list[int]
 ) -> None:
     async with ClusterOfUsers(faulty=True) as cluster:
@@ -193,7 +195,7 @@ async def test_a_restarted_member_judges_by_its_state_unless_its_log_holds_a_lat
         assert ("members" in await status_at(cluster, "a", "ann")) == has_snapshot
 
 
-async def test_a_restarted_member_is_unavailable_while_its_log_holds_a_removal_that_takes_rights_away() -> None:
+async def test_restarted_member_is_unavailable_while_its_log_has_unapplied_member_removal() -> None:
     async with ClusterOfUsers(4, faulty=True) as cluster:
         admin = await cluster.user("admin")
         await admin.access.set_mode("watch")
@@ -207,19 +209,19 @@ async def test_a_restarted_member_is_unavailable_while_its_log_holds_a_removal_t
         assert await scrape(await restart_alone(cluster), "ann") == 503
 
 
-async def test_a_restarted_member_that_is_known_to_have_lost_data_is_unavailable() -> None:
+async def test_restarted_member_is_unavailable_once_known_to_have_lost_data() -> None:
     async with ClusterOfUsers(faulty=True) as cluster:
         await cluster.level()
         server = await restart_alone(cluster)
         assert await scrape(server, "ann") == 200
         assert server.driver is not None
-        server.driver.outdated(server.driver.raft.term)
+        server.driver.report_rollback(server.driver.raft.term)
         await wait_until(lambda: server.status().role == "passive")
         assert await scrape(server, "ann") == 503
 
 
 @pytest.mark.parametrize(("has_caught_up", "status"), [(False, 503), (True, 200)])
-async def test_a_restarted_learner_is_unavailable_unless_it_has_caught_up_since_it_joined(
+async def test_restarted_learner_is_unavailable_unless_it_caught_up_after_joining(
     has_caught_up: bool, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def store_only_the_first_entry(raft: Raft, request: Append) -> int | None:
@@ -227,16 +229,16 @@ async def test_a_restarted_learner_is_unavailable_unless_it_has_caught_up_since_
             request.blocks = [block for block in request.blocks if block.first_index == 1]
         return accept(raft, request)
 
-    accept = follower.accept
+    accept = follower.try_append
     if not has_caught_up:
-        monkeypatch.setattr(follower, "accept", store_only_the_first_entry)
+        monkeypatch.setattr(follower, "try_append", store_only_the_first_entry)
     async with ClusterOfUsers(1, faulty=True) as cluster:
         await join_learner(cluster)
         await wait_until(lambda: cluster.applied("b") >= (cluster.applied("a") if has_caught_up else 1))
         assert await scrape(await restart_alone(cluster, "b", join=True, vote=False), "ann") == status
 
 
-async def test_a_leader_that_has_committed_nothing_yet_does_not_make_a_restarted_follower_current(
+async def test_restarted_follower_is_unavailable_until_new_leader_commits_an_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with ClusterOfUsers(faulty=True) as cluster:
@@ -250,8 +252,8 @@ async def test_a_leader_that_has_committed_nothing_yet_does_not_make_a_restarted
         for name in cluster.members:
             with suppress(NoLeaderError):
                 await cluster.new_server(name).open(timeout=0)
-        await wait_until(lambda: any(each.judge.has_leader for each in cluster.servers.values()))
-        server = next(each for each in cluster.servers.values() if each.judge.has_leader)
+        await wait_until(lambda: any(each.authorizer.has_leader for each in cluster.servers.values()))
+        server = next(each for each in cluster.servers.values() if each.authorizer.has_leader)
         appends = cluster.network.sent(Tag.APPEND, target=server.member.id)
         await wait_until(lambda: cluster.network.sent(Tag.APPEND, target=server.member.id) > appends + 3)
         assert await scrape(server, "eve", "bad") == 503
@@ -260,15 +262,15 @@ async def test_a_leader_that_has_committed_nothing_yet_does_not_make_a_restarted
 # -- the member's own port ---------------------------------------------------------------------------------------------
 
 
-async def test_a_member_that_is_behind_shows_its_whole_status_only_while_it_knows_the_rules(
+async def test_lagging_member_shows_full_status_only_while_its_access_rules_are_current(
     cluster: ClusterOfUsers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("copycat.raft.server.incoming.RULES_ANSWER_SECONDS", 60)
+    monkeypatch.setattr("copycat.raft.server.incoming.RULES_RESPONSE_TIMEOUT_SECONDS", 60)
     leader = await cluster.elected()
     name = cluster.others(leader)[0]
     await fill_disk(cluster.server(name))
     admin = await cluster.user("admin", to=leader)
-    await wait_until(lambda: not cluster.server(name).judge.is_current)
+    await wait_until(lambda: not cluster.server(name).authorizer.is_current)
     assert "members" in await status_at(cluster, name, "ann")
 
     await admin.access.set_mode("on")
@@ -278,7 +280,7 @@ async def test_a_member_that_is_behind_shows_its_whole_status_only_while_it_know
     assert "members" in await status_at(cluster, name, "admin")
 
 
-async def test_a_revoked_certificate_gets_no_session_through_a_member_that_is_behind(cluster: ClusterOfUsers) -> None:
+async def test_revoked_certificate_gets_no_session_through_lagging_member(cluster: ClusterOfUsers) -> None:
     leader = await cluster.elected()
     name = cluster.others(leader)[0]
     await fill_disk(cluster.server(name))
@@ -291,7 +293,7 @@ async def test_a_revoked_certificate_gets_no_session_through_a_member_that_is_be
     registering.cancel()
 
 
-async def test_a_removed_member_has_no_rights_through_a_member_that_is_behind() -> None:
+async def test_removed_member_has_no_rights_through_lagging_member() -> None:
     async with ClusterOfUsers(5) as cluster:
         leader = await cluster.elected()
         behind, removed, *_ = cluster.others(leader)
@@ -317,7 +319,7 @@ async def test_a_removed_member_has_no_rights_through_a_member_that_is_behind() 
 # -- one serial number, two users --------------------------------------------------------------------------------------
 
 
-async def test_a_number_stays_revoked_for_each_user_also_after_a_restart_from_a_snapshot(tmp_path: Path) -> None:
+async def test_certificate_serial_stays_revoked_for_each_user_after_restart_from_snapshot(tmp_path: Path) -> None:
     async with ClusterOfUsers(1, directory=tmp_path) as cluster:
         admin = await cluster.user("admin")
         for user in ("red", "blue", "green", "red"):
@@ -331,22 +333,22 @@ async def test_a_number_stays_revoked_for_each_user_also_after_a_restart_from_a_
         assert grants.revoked_certificates == [("user/blue", "7"), ("user/green", "7"), ("user/red", "7")]
         assert not grants.etcd_stays_closed
         for user in ("red", "blue", "green"):
-            assert f"revoked: certificate 7 of user/{user}" in describe(grants)
+            assert f"revoked: certificate 7 of user/{user}" in describe_grants(grants)
             cluster.new_user(user, serial="07")
             with pytest.raises(HandshakeError, match=f"certificate 7 of user/{user} is revoked"):
                 await call_as(cluster, user, "a")
         await cluster.user("white", serial="07")
 
 
-def test_below_its_level_a_logged_revocation_does_what_it_did_in_earlier_releases() -> None:
+def test_second_revocation_of_certificate_serial_replaces_first_at_older_feature_level() -> None:
     access = AccessMachine(Sessions(), lambda: 0, lambda level: level < Level.REVOCATIONS_KEPT)
     for user in ("red", "blue"):
-        access.act(1, Act.REVOKE_CERTIFICATE, ADMIN, [user, "7"])
+        access.run_admin_command(1, AdminCommand.REVOKE_CERTIFICATE, ADMIN, [user, "7"])
     assert (access.is_revoked(RED), access.is_revoked(BLUE)) == (False, True)
     assert len(next(access.snapshot())) == 4
 
 
-async def test_below_its_level_the_leader_refuses_a_second_user_also_while_the_first_is_in_flight() -> None:
+async def test_revoking_certificate_serial_for_second_user_is_refused_at_older_feature_level() -> None:
     async with ClusterOfUsers(level_max=Level.REVOCATIONS_KEPT - 1) as cluster:
         leader = await cluster.elected()
         admin = await cluster.user("admin", to=leader)

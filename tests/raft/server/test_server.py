@@ -24,7 +24,7 @@ MOMENT = 0.3  # how long to wait for a leader that cannot come
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
-async def test_members_that_hear_one_another_form_a_cluster_and_elect_one_leader(size: int) -> None:
+async def test_members_form_cluster_and_elect_one_leader(size: int) -> None:
     async with Cluster(size) as cluster:
         leader = await cluster.elected()
         statuses = [cluster.status(name) for name in cluster.servers]
@@ -36,7 +36,7 @@ async def test_members_that_hear_one_another_form_a_cluster_and_elect_one_leader
         assert await get(client, "k") == 1
 
 
-async def test_while_a_member_is_missing_opening_says_who_was_heard_and_who_was_not_and_why() -> None:
+async def test_open_timeout_error_lists_reached_and_unreachable_members() -> None:
     cluster = Cluster(3)
     a, b = cluster.new_server("a"), cluster.new_server("b")
     with pytest.raises(NoLeaderError, match=r"not a, c: |heard a; not b: "):
@@ -53,7 +53,7 @@ async def test_while_a_member_is_missing_opening_says_who_was_heard_and_who_was_
 
 
 @pytest.mark.slow
-async def test_a_server_that_was_opened_in_vain_runs_on_and_forms_when_the_last_member_comes() -> None:
+async def test_server_keeps_running_after_open_timeout_and_forms_cluster_later() -> None:
     cluster = Cluster(3)
     for name in ("a", "b"):
         with pytest.raises(NoLeaderError):
@@ -65,7 +65,7 @@ async def test_a_server_that_was_opened_in_vain_runs_on_and_forms_when_the_last_
     await cluster.close()
 
 
-async def test_a_block_that_is_not_entered_leaves_no_server_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_context_manager_entry_closes_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
     server = Cluster(3).new_server("a")
     monkeypatch.setattr(server, "open", partial(server.open, MOMENT))
     with pytest.raises(NoLeaderError):
@@ -76,7 +76,7 @@ async def test_a_block_that_is_not_entered_leaves_no_server_behind(monkeypatch: 
 
 
 @pytest.mark.slow
-async def test_callers_that_came_before_the_cluster_had_formed_are_served_when_it_has() -> None:
+async def test_clients_that_connect_before_cluster_forms_are_served_afterwards() -> None:
     cluster = Cluster(3)
     with pytest.raises(NoLeaderError):
         await cluster.new_server("a").open(MOMENT)
@@ -96,7 +96,7 @@ async def test_callers_that_came_before_the_cluster_had_formed_are_served_when_i
     await cluster.close()
 
 
-async def test_members_given_different_lists_refuse_each_other_naming_both_lists() -> None:
+async def test_members_with_different_member_lists_refuse_each_other_and_name_both_lists() -> None:
     cluster = Cluster(3)
     a = cluster.new_server("a")
     b = cluster.new_server("b", members=[cluster.members["a"], cluster.members["b"]])
@@ -114,7 +114,7 @@ async def test_members_given_different_lists_refuse_each_other_naming_both_lists
     await cluster.close()
 
 
-async def test_a_member_found_at_anothers_address_is_not_taken_for_it() -> None:
+async def test_member_answering_at_wrong_address_is_not_mistaken_for_expected_member() -> None:
     cluster = Cluster(3)
     a, b, c = cluster.members.values()
     crossed = cluster.new_server("a", members=[a, Member("b", c.host, c.port), Member("c", b.host, b.port)])
@@ -130,7 +130,7 @@ async def test_a_member_found_at_anothers_address_is_not_taken_for_it() -> None:
 # -- starting again ----------------------------------------------------------------------------------------------------
 
 
-async def test_all_members_start_again_and_know_what_they_knew(tmp_path: Path) -> None:
+async def test_full_cluster_restart_preserves_cluster_id_and_data(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
         for number in range(20):
@@ -149,7 +149,7 @@ async def test_all_members_start_again_and_know_what_they_knew(tmp_path: Path) -
         assert len({repr(machine.values) for machine in cluster.machines.values()}) == 1
 
 
-async def test_one_member_starts_again_and_catches_up(tmp_path: Path) -> None:
+async def test_restarted_member_catches_up(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
         await put(client, "before", 1)
@@ -161,7 +161,7 @@ async def test_one_member_starts_again_and_catches_up(tmp_path: Path) -> None:
         assert cluster.machines["c"].values == {"before": 1, "meanwhile": 2}
 
 
-async def test_a_cluster_in_memory_goes_on_while_a_majority_of_it_lives() -> None:
+async def test_in_memory_cluster_survives_loss_of_its_leader() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await cluster.stop(await cluster.elected())
@@ -169,7 +169,7 @@ async def test_a_cluster_in_memory_goes_on_while_a_majority_of_it_lives() -> Non
         assert await get(client, "k") == 1
 
 
-async def test_a_member_whose_directory_was_wiped_stops_and_says_what_to_do_and_is_refused(tmp_path: Path) -> None:
+async def test_wiped_member_halts_with_recovery_advice(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         await cluster.stop("c")
         shutil.rmtree(tmp_path / "c")
@@ -191,7 +191,7 @@ async def test_a_member_whose_directory_was_wiped_stops_and_says_what_to_do_and_
 
 
 @pytest.mark.slow
-async def test_a_wiped_member_gives_nobody_its_vote(tmp_path: Path) -> None:
+async def test_wiped_member_grants_no_vote(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         await cluster.stop()
         shutil.rmtree(tmp_path / "c")
@@ -211,7 +211,7 @@ async def test_a_wiped_member_gives_nobody_its_vote(tmp_path: Path) -> None:
 # -- another list than before ------------------------------------------------------------------------------------------
 
 
-async def test_once_formed_the_clusters_own_list_counts_and_another_is_warned_about(
+async def test_conflicting_member_list_is_ignored_with_warning_after_cluster_has_formed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Cluster(3, tmp_path) as cluster:
@@ -234,7 +234,7 @@ async def test_once_formed_the_clusters_own_list_counts_and_another_is_warned_ab
         await cluster.level()
 
 
-async def test_a_new_address_of_a_member_is_used(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_changed_member_address_is_used_after_restart(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster(3, tmp_path) as cluster:
         await cluster.stop()
         moved = cluster.members["c"] = Member("c", "127.0.0.1", 6003)

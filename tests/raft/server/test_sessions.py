@@ -10,7 +10,7 @@ import pytest
 
 from copycat.errors import ConfigurationError
 from copycat.raft.client.options import ClientState
-from copycat.raft.protocol.entries import End
+from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.wire import HEADER_ENDED, HEADER_RESULTS, HEADER_UNREGISTER, Tag
 from copycat.raft.server.options import ServerLimits
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
@@ -34,7 +34,7 @@ def ended(cluster: Cluster) -> list[list[tuple[int, int, bool]]]:
 
 
 @pytest.mark.slow
-async def test_an_idle_client_keeps_its_session_alive() -> None:
+async def test_idle_client_keeps_its_session_alive() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=SHORT)
         session = client.session_id
@@ -47,7 +47,7 @@ async def test_an_idle_client_keeps_its_session_alive() -> None:
 
 
 @pytest.mark.slow
-async def test_a_client_that_vanishes_expires_once_at_one_index_and_not_before_its_time() -> None:
+async def test_session_of_lost_client_expires_after_timeout_at_same_index_on_all_members() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=SHORT)
         session, began = client.session_id, now()
@@ -64,7 +64,7 @@ async def test_a_client_that_vanishes_expires_once_at_one_index_and_not_before_i
 
 
 @pytest.mark.slow
-async def test_a_change_of_leader_brings_no_expiry_forward() -> None:
+async def test_leader_change_does_not_expire_sessions_early() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=SHORT)
         session = client.session_id
@@ -80,7 +80,7 @@ async def test_a_change_of_leader_brings_no_expiry_forward() -> None:
 
 
 @pytest.mark.slow
-async def test_a_client_that_comes_back_in_time_goes_on_with_its_session_and_too_late_with_another() -> None:
+async def test_reconnecting_client_keeps_its_session_unless_it_has_expired() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=SHORT)
         first = client.session_id
@@ -108,7 +108,7 @@ async def test_a_client_that_comes_back_in_time_goes_on_with_its_session_and_too
 # -- orderly ends and beginnings ---------------------------------------------------------------------------------------
 
 
-async def test_closing_a_client_ends_its_session_and_expires_nothing() -> None:
+async def test_closing_client_ends_its_session_without_expiry() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         session = client.session_id
@@ -119,20 +119,20 @@ async def test_closing_a_client_ends_its_session_and_expires_nothing() -> None:
 
 
 @pytest.mark.parametrize("seconds", [0.001, 4000.0])
-async def test_a_session_timeout_outside_the_limits_is_refused_with_the_limits(seconds: float) -> None:
+async def test_out_of_range_session_timeout_raises_configuration_error(seconds: float) -> None:
     async with Cluster(1) as cluster:
         with pytest.raises(ConfigurationError, match=r"outside this server's limits, 100 to 3600000 ms"):
             await cluster.client(session_timeout=seconds)
 
 
-async def test_limits_that_contradict_each_other_are_refused() -> None:
+async def test_invalid_server_limits_are_refused() -> None:
     with pytest.raises(ConfigurationError, match=r"max_block_bytes must be positive, not 0"):
         ServerLimits(max_block_bytes=0)
     with pytest.raises(ConfigurationError, match=r"session_timeout_ms_min \(5\) exceeds session_timeout_ms_max \(4\)"):
         ServerLimits(session_timeout_ms_min=5, session_timeout_ms_max=4)
 
 
-async def test_a_registration_that_is_repeated_gives_the_same_session_also_at_another_member() -> None:
+async def test_repeated_registration_returns_same_session_via_any_member() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.elected()
         caller = await call(cluster, leader)
@@ -143,14 +143,14 @@ async def test_a_registration_that_is_repeated_gives_the_same_session_also_at_an
         assert cluster.status(leader).sessions == 2
 
 
-async def test_a_session_is_whose_secret_it_is() -> None:
+async def test_using_a_session_requires_its_secret() -> None:
     async with Cluster(3) as cluster:
         member = cluster.others(await cluster.elected())[0]
         owner, thief = await call(cluster, member), await call(cluster, member)
         session, secret = await owner.register()
         for frame in (keep_alive(session, b"?" * 16), HEADER_UNREGISTER.pack(Tag.UNREGISTER, session, b"?" * 16)):
             thief.send(frame)
-            assert HEADER_ENDED.unpack(await thief.answer(Tag.ENDED)) == (Tag.ENDED, session, End.UNKNOWN)
+            assert HEADER_ENDED.unpack(await thief.answer(Tag.ENDED)) == (Tag.ENDED, session, SessionEndReason.UNKNOWN)
         thief.send(batch(session, 1, amount=1000))
         owner.send(batch(session, 1))
         assert HEADER_RESULTS.unpack_from(await owner.answer(Tag.RESULTS))[1:4] == (session, 1, 1)
@@ -161,14 +161,14 @@ async def test_a_session_is_whose_secret_it_is() -> None:
         owner.send(batch(session, 3))
         owner.send(HEADER_UNREGISTER.pack(Tag.UNREGISTER, session, secret))
         why = HEADER_ENDED.unpack(await owner.answer(Tag.ENDED))
-        assert why == (Tag.ENDED, session, End.UNREGISTERED)
+        assert why == (Tag.ENDED, session, SessionEndReason.UNREGISTERED)
         assert cluster.machines[await cluster.elected()].total == 2
 
 
 # -- time in the log ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_timer_fires_in_an_idle_cluster_at_one_index_and_not_before_its_time() -> None:
+async def test_timer_fires_after_its_delay_at_same_index_on_all_idle_members() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=30.0)
         began = now()
@@ -182,7 +182,7 @@ async def test_a_timer_fires_in_an_idle_cluster_at_one_index_and_not_before_its_
         assert all(each.fired == machine.fired for each in cluster.machines.values())
 
 
-async def test_an_idle_cluster_without_timers_writes_nothing() -> None:
+async def test_idle_cluster_without_timers_appends_no_entries() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=30.0)
         await put(client, "k", 1)
@@ -193,7 +193,7 @@ async def test_an_idle_cluster_without_timers_writes_nothing() -> None:
         assert await get(client, "k") == 1
 
 
-async def test_a_timer_outlives_a_restart_of_all_and_fires_alike() -> None:
+async def test_timer_survives_full_cluster_restart_and_fires_identically_on_all_members() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client(session_timeout=30.0)
         await set_timer(client, 300, "later")
@@ -211,7 +211,7 @@ async def test_a_timer_outlives_a_restart_of_all_and_fires_alike() -> None:
 
 
 @pytest.mark.long
-def test_a_connection_that_outlives_its_sessions_remembers_none_of_them_on_any_server() -> None:
+def test_long_lived_connection_retains_no_state_of_ended_sessions() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         stays = await cluster.client("stays")
         for turn in range(6):  # in several leaderships, and over leaders as well as followers
@@ -226,6 +226,6 @@ def test_a_connection_that_outlives_its_sessions_remembers_none_of_them_on_any_s
         await asyncio.sleep(2 * raft.session_timeout)
         for node in cluster.nodes.values():
             for client in node.server.driver.requests._clients.values():  # type: ignore[union-attr]  # it runs
-                assert {*client.sessions, *client.settled, *client.delivered} <= {raft.session_id}
+                assert {*client.sessions, *client.confirmed_sessions, *client.event_sessions} <= {raft.session_id}
 
     simulate(scenario, seed=1)

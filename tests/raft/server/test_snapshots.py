@@ -74,7 +74,7 @@ async def quiet(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-async def test_a_log_that_grows_is_let_go_of_behind_the_older_of_two_snapshots() -> None:
+async def test_log_is_compacted_up_to_older_of_two_snapshots() -> None:
     async with make_cluster(log_size=MEBIBYTE) as cluster:
         client = await cluster.client()
         await write(client, 400)
@@ -86,7 +86,7 @@ async def test_a_log_that_grows_is_let_go_of_behind_the_older_of_two_snapshots()
             assert log_bytes(cluster, name) <= 4 * MEBIBYTE  # of more than six that were written
 
 
-async def test_many_small_blocks_call_for_a_snapshot_where_each_counts_for_more(
+async def test_small_blocks_count_as_minimum_size_towards_snapshot_threshold(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Storage, "block_bytes_min", MEBIBYTE // 16)
@@ -100,7 +100,7 @@ async def test_many_small_blocks_call_for_a_snapshot_where_each_counts_for_more(
 
 
 @pytest.mark.long
-async def test_members_that_apply_the_same_take_their_snapshots_at_different_times_and_none_too_late() -> None:
+async def test_members_stagger_their_snapshots_within_the_log_size_limit() -> None:
     async with make_cluster(5, log_size=MEBIBYTE) as cluster:
         client = await cluster.client()
         # The log may grow by 64 puts, and a member may be a quarter early. Indices also count entries of the leader.
@@ -115,7 +115,7 @@ async def test_members_that_apply_the_same_take_their_snapshots_at_different_tim
         assert len(set(places)) > 1
 
 
-async def test_a_member_goes_on_from_its_snapshot_with_its_state_its_sessions_and_its_timers() -> None:
+async def test_restart_from_snapshot_restores_state_sessions_and_timers() -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await set_timer(client, 600_000, "later")
@@ -138,10 +138,10 @@ async def test_a_member_goes_on_from_its_snapshot_with_its_state_its_sessions_an
         assert driver.executor.context.time >= after.set[0][1]
 
 
-async def test_the_first_snapshot_of_a_member_covers_the_whole_log_that_it_found(
+async def test_first_snapshot_after_start_covers_entire_existing_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(driver, "APPLY_BYTES_A_PASS", 1)  # one block after the other
+    monkeypatch.setattr(driver, "APPLY_BYTES_PER_PASS", 1)  # one block after the other
     async with make_cluster(1, log_size=MEBIBYTE) as cluster:
         client = await cluster.client()
         await write(client, 40)
@@ -154,7 +154,7 @@ async def test_the_first_snapshot_of_a_member_covers_the_whole_log_that_it_found
         assert cluster.status("a").snapshot_index >= found
 
 
-async def test_what_was_executed_before_a_snapshot_is_not_executed_again_behind_it() -> None:
+async def test_commands_are_not_executed_again_after_restart_from_snapshot() -> None:
     async with make_cluster(3) as cluster:
         client = await cluster.client()
         for number in range(1, 60):
@@ -170,7 +170,7 @@ async def test_what_was_executed_before_a_snapshot_is_not_executed_again_behind_
                 assert await unanswered == number
 
 
-async def test_a_snapshot_can_be_asked_for() -> None:
+async def test_take_snapshot_covers_applied_index_and_is_idempotent() -> None:
     async with make_cluster(3) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -183,7 +183,7 @@ async def test_a_snapshot_can_be_asked_for() -> None:
         assert cluster.status("b").first_index == 1  # one alone may rot
 
 
-async def test_who_asks_while_one_is_taken_gets_one_that_begins_afterwards() -> None:
+async def test_request_during_running_snapshot_gets_a_later_snapshot() -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -194,7 +194,7 @@ async def test_who_asks_while_one_is_taken_gets_one_that_begins_afterwards() -> 
         assert await first <= await second == cluster.status("a").applied_index
 
 
-async def test_a_snapshot_is_taken_by_time_too() -> None:
+async def test_snapshot_is_taken_after_snapshot_interval() -> None:
     cluster = make_cluster(1)
     cluster.storage_options["snapshot_interval"] = 1
     async with cluster:
@@ -203,7 +203,7 @@ async def test_a_snapshot_is_taken_by_time_too() -> None:
         await wait_until(lambda: cluster.status("a").snapshot_index > 0)
 
 
-async def test_a_server_that_is_not_open_takes_none() -> None:
+async def test_take_snapshot_fails_before_server_is_open_and_cluster_is_formed() -> None:
     cluster = make_cluster(2)
     server = cluster.new_server("a")
     with pytest.raises(ClosedError):
@@ -215,7 +215,7 @@ async def test_a_server_that_is_not_open_takes_none() -> None:
     await cluster.close()
 
 
-async def test_whoever_waits_for_a_snapshot_is_told_when_the_server_closes() -> None:
+async def test_pending_take_snapshot_raises_closed_error_when_server_closes() -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -229,7 +229,7 @@ async def test_whoever_waits_for_a_snapshot_is_told_when_the_server_closes() -> 
 # -- what goes wrong ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_state_that_cannot_be_encoded_is_named_and_the_member_goes_on() -> None:
+async def test_unserializable_state_fails_snapshot_without_halting_member() -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -243,7 +243,7 @@ async def test_a_state_that_cannot_be_encoded_is_named_and_the_member_goes_on() 
         assert cluster.status("a").snapshot_problem is None
 
 
-async def test_a_full_disk_costs_the_snapshot_and_nothing_else() -> None:
+async def test_full_disk_fails_snapshot_without_halting_member() -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", LARGE)
@@ -258,7 +258,7 @@ async def test_a_full_disk_costs_the_snapshot_and_nothing_else() -> None:
         assert not cluster.fatal["a"]
 
 
-async def test_a_disk_that_fails_while_a_snapshot_is_written_ends_the_member() -> None:
+async def test_disk_failure_during_snapshot_halts_member() -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -270,7 +270,7 @@ async def test_a_disk_that_fails_while_a_snapshot_is_written_ends_the_member() -
 
 
 @pytest.mark.parametrize("rotten", [1, 2], ids=["the newest", "both"])
-async def test_a_snapshot_that_has_rotted_is_passed_over_for_the_one_before_it(rotten: int) -> None:
+async def test_corrupt_snapshot_falls_back_to_previous_snapshot(rotten: int) -> None:
     async with make_cluster(1, log_size=MEBIBYTE) as cluster:
         client = await cluster.client()
         await write(client, 200)
@@ -288,7 +288,7 @@ async def test_a_snapshot_that_has_rotted_is_passed_over_for_the_one_before_it(r
         assert len(files(cluster, "a", ".bad")) == 1
 
 
-async def test_a_log_that_is_whole_does_without_a_snapshot_that_has_rotted() -> None:
+async def test_member_recovers_from_complete_log_if_only_snapshot_is_corrupt() -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
         await put(client, "k", 1)
@@ -316,9 +316,7 @@ def kept(cluster: SimulatedCluster, name: str) -> list[int]:
 @pytest.mark.long
 @pytest.mark.parametrize("is_slow", [True, False], ids=["half written", "written before"])
 @pytest.mark.parametrize("restarts", [False, True], ids=["goes on", "starts again"])
-def test_whatever_came_first_the_newest_snapshot_stays_and_is_what_the_member_sends(
-    is_slow: bool, restarts: bool
-) -> None:
+def test_newest_snapshot_wins_when_local_and_received_snapshots_race(is_slow: bool, restarts: bool) -> None:
     """A member's own is taken, perhaps slowly, while it is left behind and goes on from its leader's."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -375,7 +373,7 @@ def test_whatever_came_first_the_newest_snapshot_stays_and_is_what_the_member_se
 @pytest.mark.long
 @pytest.mark.parametrize("round_trip", [0.002, 0.18, 0.3], ids=["near", "far", "very far"])
 @pytest.mark.parametrize("mbit", [2, 20, None], ids=["2 Mbit/s", "20 Mbit/s", "no limit"])
-def test_a_snapshot_arrives_over_any_link_and_heartbeats_pass_beside_it(mbit: int | None, round_trip: float) -> None:
+def test_snapshot_transfer_over_slow_link_does_not_block_heartbeats(mbit: int | None, round_trip: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, str])
         leader = cluster.leader()
@@ -424,7 +422,7 @@ async def left_behind(cluster: Cluster) -> tuple[str, RaftClient]:
     return behind, client
 
 
-async def test_a_member_left_behind_goes_on_from_the_leaders_snapshot() -> None:
+async def test_lagging_member_catches_up_from_leader_snapshot() -> None:
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, client = await left_behind(cluster)
         leader = await cluster.elected()
@@ -444,7 +442,7 @@ async def test_a_member_left_behind_goes_on_from_the_leaders_snapshot() -> None:
         assert cluster.machines[behind].values == cluster.machines[again].values
 
 
-async def test_a_client_of_a_member_that_went_on_from_a_snapshot_reads_there() -> None:
+async def test_member_restored_from_leader_snapshot_serves_clients() -> None:
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, client = await left_behind(cluster)
         await cluster.start(behind)
@@ -455,7 +453,7 @@ async def test_a_client_of_a_member_that_went_on_from_a_snapshot_reads_there() -
         assert await get(client, "k1") == "through it"
 
 
-async def test_a_rotten_snapshot_is_not_sent_and_a_new_one_is() -> None:
+async def test_leader_sends_new_snapshot_instead_of_corrupt_snapshot() -> None:
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, client = await left_behind(cluster)
         leader = await cluster.elected()
@@ -474,7 +472,7 @@ async def test_a_rotten_snapshot_is_not_sent_and_a_new_one_is() -> None:
         assert cluster.machines[behind].values == cluster.machines[leader].values
 
 
-async def test_a_receiver_whose_disk_is_full_receives_it_when_there_is_room() -> None:
+async def test_follower_with_full_disk_installs_snapshot_once_space_is_freed() -> None:
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, _ = await left_behind(cluster)
         disk = disk_of(cluster, behind)
@@ -491,7 +489,7 @@ async def test_a_receiver_whose_disk_is_full_receives_it_when_there_is_room() ->
         assert cluster.status(behind).first_index > 1
 
 
-async def test_one_whose_log_has_a_hole_is_refilled_by_a_snapshot() -> None:
+async def test_member_with_corrupt_log_is_repaired_by_snapshot() -> None:
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, client = await left_behind(cluster)
         disk = disk_of(cluster, behind)
@@ -527,7 +525,7 @@ async def pieces(cluster: Cluster, behind: str, count: int) -> bool:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("power", [True, False], ids=["power", "order"])
-async def test_a_receiver_that_ends_at_any_piece_receives_it_in_the_end(power: bool) -> None:
+async def test_snapshot_transfer_completes_after_receiver_stops_at_any_chunk(power: bool) -> None:
     chooser = random.Random(4)
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, _ = await left_behind(cluster)
@@ -549,7 +547,7 @@ async def test_a_receiver_that_ends_at_any_piece_receives_it_in_the_end(power: b
 
 @pytest.mark.long
 @pytest.mark.slow
-async def test_a_leader_that_is_killed_at_any_piece_leaves_the_rest_to_the_next() -> None:
+async def test_snapshot_transfer_completes_after_leader_crashes_at_any_chunk() -> None:
     chooser = random.Random(5)
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, client = await left_behind(cluster)

@@ -58,7 +58,7 @@ async def restart(cluster: SimulatedCluster, name: str, times: int = 1) -> None:
 @pytest.mark.parametrize(
     ("of_original", "of_copy"), [(0, 1), (0, 5), (3, 9), (3, 2 * OWN_STARTS_MAX), (OWN_STARTS_MAX, OWN_STARTS_MAX + 9)]
 )
-def test_a_copy_elects_nobody_however_many_starts_have_failed(
+def test_rolled_back_member_is_detected_despite_many_failed_starts(
     of_original: int, of_copy: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(cluster: SimulatedCluster) -> int | None:
@@ -87,7 +87,7 @@ def test_a_copy_elects_nobody_however_many_starts_have_failed(
 
 
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
-def test_a_witness_remembers_a_start_although_others_report_later_starts_of_the_copy(
+def test_peer_detects_rollback_even_after_learning_later_starts_from_others(
     seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -111,7 +111,7 @@ def test_a_witness_remembers_a_start_although_others_report_later_starts_of_the_
 
 
 @pytest.mark.parametrize("seed", seeds(8, quick=1))
-def test_no_healthy_directory_is_taken_for_a_copy_whenever_the_power_fails(
+def test_power_loss_never_makes_healthy_directory_appear_rolled_back(
     seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     chance = random.Random(seed)
@@ -135,7 +135,7 @@ def test_no_healthy_directory_is_taken_for_a_copy_whenever_the_power_fails(
     assert warned(caplog) == []
 
 
-def test_more_unseen_starts_than_the_history_holds_are_harmless(caplog: pytest.LogCaptureFixture) -> None:
+def test_start_history_overflow_causes_no_false_rollback_warning(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         cluster.crash("a", "b")
@@ -153,7 +153,7 @@ def test_more_unseen_starts_than_the_history_holds_are_harmless(caplog: pytest.L
     assert warned(caplog) == []
 
 
-def test_a_cluster_of_one_keeps_no_history() -> None:
+def test_single_member_cluster_keeps_no_start_history() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         await restart(cluster, "a", 3)
@@ -162,7 +162,7 @@ def test_a_cluster_of_one_keeps_no_history() -> None:
     simulate(scenario, members=1)
 
 
-def test_a_full_history_keeps_its_oldest_and_its_newest_starts() -> None:
+def test_full_start_history_keeps_oldest_and_newest_starts() -> None:
     history: tuple[MemberStart, ...] = ()
     for number in range(1, 10):
         history = append_start(history, MemberStart(number, b""), 4)
@@ -171,7 +171,7 @@ def test_a_full_history_keeps_its_oldest_and_its_newest_starts() -> None:
 
 
 @pytest.mark.parametrize("starts", [0, 4])
-def test_a_learner_reveals_a_copy_from_when_its_leader_was_the_only_member(starts: int) -> None:
+def test_learner_detects_leader_rolled_back_to_single_member_state(starts: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         files = cluster.nodes["a"].copy()
@@ -191,7 +191,7 @@ def test_a_learner_reveals_a_copy_from_when_its_leader_was_the_only_member(start
     simulate(scenario, members=1, options={"observer": None})
 
 
-def test_a_copy_keeps_its_history_for_a_member_that_has_joined_since(caplog: pytest.LogCaptureFixture) -> None:
+def test_rollback_is_detected_by_member_that_joined_after_the_copy_was_made(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         cluster.crash("b")

@@ -27,9 +27,9 @@ from copycat.raft.protocol.status import DIGEST_BYTES, NOT_HASHED, Hashes
 from copycat.raft.protocol.wire import decode_chunks, encode_operations
 from copycat.raft.server import state_checks
 from copycat.raft.server.machines import new_executor
-from copycat.raft.server.options import CHECK_SECONDS
+from copycat.raft.server.options import STATE_CHECK_INTERVAL_SECONDS
 from copycat.raft.server.server import RaftServer
-from copycat.raft.server.state_checks import KEPT, StateHasher, compare, sections_apart
+from copycat.raft.server.state_checks import REPORT_INDICES_MAX, StateHasher, compare, differing_sections
 from copycat.raft.server.status import Status
 from copycat.replica import CopycatReplica
 from copycat.resource import Command, Commit, Executor, Query, Resource, StateMachine, command
@@ -130,7 +130,7 @@ async def checked(cluster: SimulatedCluster, *names: str, seconds: float = 30.0)
 
 @pytest.mark.long
 @pytest.mark.parametrize("members", [2, 3, 5])
-def test_members_that_are_alike_know_it_and_an_idle_cluster_asks_no_more(members: int) -> None:
+def test_identical_states_pass_check_and_idle_cluster_stops_checking(members: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client, box = await opened(cluster)
         for _ in range(20):
@@ -145,7 +145,7 @@ def test_members_that_are_alike_know_it_and_an_idle_cluster_asks_no_more(members
     simulate(scenario, members, resources=[Dice], options=OPTIONS, seed=members)
 
 
-def test_a_single_member_has_nobody_to_compare_with() -> None:
+def test_single_member_runs_no_state_checks() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         await box.roll()
@@ -156,7 +156,7 @@ def test_a_single_member_has_nobody_to_compare_with() -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
-def test_nobody_is_alarmed_by_restarts_snapshots_other_leaders_and_members_that_lag(seed: int) -> None:
+def test_restarts_snapshots_elections_and_lag_cause_no_false_divergence(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         chooser = cluster.streams["test"]
@@ -192,7 +192,7 @@ def test_nobody_is_alarmed_by_restarts_snapshots_other_leaders_and_members_that_
     )
 
 
-def test_a_member_that_goes_on_from_a_snapshot_is_compared_from_there_on() -> None:
+def test_member_restored_from_snapshot_takes_part_in_later_checks() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         away = next(name for name in cluster.nodes if name != cluster.leader())
@@ -219,7 +219,7 @@ async def _rolled(box: Box) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("members", [3, 5])
-def test_a_follower_in_the_minority_halts_with_both_hashes_and_puts_its_state_aside(members: int) -> None:
+def test_diverged_follower_halts_and_dumps_its_state(members: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         await checked(cluster)
@@ -274,7 +274,7 @@ class Cup(StateMachine, name="test.cup"):
 
 @pytest.mark.long
 @pytest.mark.parametrize("wrong", ["follower", "leader", "all"])
-def test_the_attribute_that_differs_is_named_and_callers_hear_why_all_have_halted(wrong: str) -> None:
+def test_divergence_error_names_the_differing_attribute(wrong: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         cup = (await client.create("cup", Cup)).with_timeout(30)
@@ -290,7 +290,7 @@ def test_the_attribute_that_differs_is_named_and_callers_hear_why_all_have_halte
     simulate(scenario, resources=[Cup], options=OPTIONS, seed=3)
 
 
-def test_a_leader_in_the_minority_halts_and_the_others_go_on() -> None:
+def test_diverged_leader_halts_and_other_members_continue() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         leader = cluster.leader()
@@ -305,7 +305,7 @@ def test_a_leader_in_the_minority_halts_and_the_others_go_on() -> None:
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=7)
 
 
-def test_two_of_five_that_differ_each_in_its_own_way_halt_both() -> None:
+def test_two_differently_diverged_members_of_five_both_halt() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         await box.roll(a=1, d=2)
@@ -316,7 +316,7 @@ def test_two_of_five_that_differ_each_in_its_own_way_halt_both() -> None:
     simulate(scenario, 5, resources=[Dice], options=OPTIONS, seed=8)
 
 
-def test_a_member_without_a_vote_is_compared_too_and_makes_no_majority() -> None:
+def test_diverged_learners_halt_without_affecting_voters() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         for name in ("p", "q"):
@@ -330,7 +330,7 @@ def test_a_member_without_a_vote_is_compared_too_and_makes_no_majority() -> None
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=15)
 
 
-def test_a_member_that_takes_the_place_of_one_that_halted_is_right() -> None:
+def test_replacement_for_diverged_member_passes_state_check() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         wrong = next(name for name in cluster.nodes if name != cluster.leader())
@@ -350,7 +350,7 @@ def test_a_member_that_takes_the_place_of_one_that_halted_is_right() -> None:
 @pytest.mark.parametrize(
     ("members", "faces"), [(3, {"a": 1, "b": 2}), (2, {"a": 1}), (5, {"a": 1, "b": 1, "c": 2, "d": 2})]
 )
-def test_without_a_majority_all_halt_and_nothing_more_is_written(members: int, faces: dict[str, int]) -> None:
+def test_all_members_halt_if_no_majority_shares_a_state(members: int, faces: dict[str, int]) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         await box.roll(**faces)
@@ -364,7 +364,7 @@ def test_without_a_majority_all_halt_and_nothing_more_is_written(members: int, f
     simulate(scenario, members, resources=[Dice], options=OPTIONS, seed=members)
 
 
-def test_as_long_as_one_that_is_away_decides_who_is_right_nobody_halts() -> None:
+def test_no_member_halts_while_absent_member_could_break_the_tie() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         leader = cluster.leader()
@@ -385,7 +385,7 @@ def test_as_long_as_one_that_is_away_decides_who_is_right_nobody_halts() -> None
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=9)
 
 
-def test_a_difference_is_found_by_the_next_leader_too() -> None:
+def test_divergence_is_detected_after_leader_change() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         first = cluster.leader()
@@ -402,7 +402,7 @@ def test_a_difference_is_found_by_the_next_leader_too() -> None:
 # -- afterwards --------------------------------------------------------------------------------------------------------
 
 
-def test_a_member_that_has_halted_does_not_start_from_the_same_state_unless_nobody_checks() -> None:
+def test_diverged_member_refuses_to_restart_unless_checks_are_disabled() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         wrong = next(name for name in cluster.nodes if name != cluster.leader())
@@ -424,7 +424,7 @@ def test_a_member_that_has_halted_does_not_start_from_the_same_state_unless_nobo
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=11)
 
 
-def test_a_member_whose_checks_are_off_takes_part_in_none() -> None:
+def test_member_with_checks_disabled_is_not_compared() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         wrong = next(name for name in cluster.nodes if name != cluster.leader())
@@ -441,7 +441,7 @@ def test_a_member_whose_checks_are_off_takes_part_in_none() -> None:
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=12)
 
 
-def test_a_full_disk_keeps_no_member_from_halting() -> None:
+def test_diverged_member_halts_even_if_disk_is_too_full_for_dump() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         wrong = next(name for name in cluster.nodes if name != cluster.leader())
@@ -457,7 +457,7 @@ def test_a_full_disk_keeps_no_member_from_halting() -> None:
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=13)
 
 
-def test_only_so_many_reports_are_kept() -> None:
+def test_number_of_retained_state_check_reports_is_bounded() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
         for _ in range(40):
@@ -466,22 +466,22 @@ def test_only_so_many_reports_are_kept() -> None:
         for node in cluster.nodes.values():
             assert node.server is not None
             assert node.server.driver is not None
-            checks = node.server.driver.requests.checks
-            assert 0 < len(checks._own) <= KEPT
-            assert len(checks._reports) <= KEPT
-            assert len(checks._told) <= 2 * KEPT * len(cluster.nodes)
+            checks = node.server.driver.requests.state_checks
+            assert 0 < len(checks._own_reports) <= REPORT_INDICES_MAX
+            assert len(checks._peer_reports) <= REPORT_INDICES_MAX
+            assert len(checks._sent_verdicts) <= 2 * REPORT_INDICES_MAX * len(cluster.nodes)
 
     simulate(scenario, resources=[Dice], options={"check_interval": 0.2}, seed=14)
 
 
-def test_the_interval_has_a_range_and_a_default() -> None:
+def test_check_interval_has_default_and_rejects_invalid_values() -> None:
     server = RaftServer("a", "a=127.0.0.1:5001", Dice)
-    assert server._check_ms == CHECK_SECONDS * 1000
+    assert server._state_check_interval_ms == STATE_CHECK_INTERVAL_SECONDS * 1000
     for wrong in (-1, 0.001, float("nan"), float("inf")):
         with pytest.raises(ConfigurationError, match="check_interval"):
             RaftServer("a", "a=127.0.0.1:5001", Dice, check_interval=wrong)
     replica = CopycatReplica("a", "a=127.0.0.1:5001", check_interval=0)
-    assert replica.server._check_ms == 0
+    assert replica.server._state_check_interval_ms == 0
 
 
 # -- state comparison --------------------------------------------------------------------------------------------------
@@ -494,33 +494,33 @@ def state(*digests: str, first: int = 0) -> Hashes:
     return [(first + at, NOT_HASHED if each == "-" else each.encode()) for at, each in enumerate(digests)]
 
 
-def test_equal_states_of_a_majority_settle_it_and_more_may_come() -> None:
+def test_compare_reports_agreement_once_majority_has_equal_states() -> None:
     early = compare({"a": state("x"), "b": state("x")}, "abc")
-    assert (early.agreed, early.differing, early.is_hopeless) == (["a", "b"], {}, False)
+    assert (early.agreeing_quorum, early.differing, early.is_quorum_impossible) == (["a", "b"], {}, False)
     late = compare({"a": state("x"), "b": state("x"), "c": state("x")}, "abc")
-    assert late.agreed == ["a", "b", "c"]
+    assert late.agreeing_quorum == ["a", "b", "c"]
 
 
-def test_one_alone_is_no_majority_and_nothing_is_lost_yet() -> None:
+def test_compare_is_undecided_with_a_single_report() -> None:
     found = compare({"a": state("x")}, "abc")
-    assert (found.agreed, found.is_hopeless) == ((), False)
+    assert (found.agreeing_quorum, found.is_quorum_impossible) == ((), False)
 
 
-def test_a_minority_hears_where_it_differs_and_what_is_right_there() -> None:
+def test_compare_reports_differing_section_and_majority_hash_for_minority() -> None:
     reports = {"a": state("x", "y", "z"), "b": state("x", "!", "z"), "c": state("x", "y", "z")}
     found = compare(reports, "abc")
-    assert found.agreed == ["a", "c"]
+    assert found.agreeing_quorum == ["a", "c"]
     assert found.differing == {"b": [(1, b"y")]}
-    assert sections_apart(reports) == [1]
+    assert differing_sections(reports) == [1]
 
 
-def test_each_of_a_minority_may_differ_in_its_own_way() -> None:
+def test_compare_reports_each_minority_members_difference_separately() -> None:
     right = state("x", "y")
     found = compare({"a": state("!", "y"), "b": right, "c": right, "d": state("x", "?"), "e": right}, "abcde")
     assert found.differing == {"a": [(0, b"x")], "d": [(1, b"y")]}
 
 
-def test_a_resource_that_only_some_have_is_a_difference() -> None:
+def test_compare_treats_missing_or_extra_resource_as_difference() -> None:
     found = compare({"a": state("x"), "b": state("x"), "c": state("x", "more"), "d": []}, "abc")
     assert found.differing == {"c": [(1, NOT_HASHED)], "d": [(0, b"x")]}
 
@@ -537,22 +537,22 @@ def test_a_resource_that_only_some_have_is_a_difference() -> None:
         ("abcde", "11223", True),
     ],
 )
-def test_it_is_hopeless_when_those_missing_can_make_no_majority(voters: str, said: str, is_hopeless: bool) -> None:
+def test_compare_detects_when_missing_reports_cannot_form_a_majority(voters: str, said: str, is_hopeless: bool) -> None:
     found = compare({member: state(digest) for member, digest in zip(voters, said, strict=False)}, voters)
-    assert (found.agreed, found.is_hopeless) == ((), is_hopeless)
+    assert (found.agreeing_quorum, found.is_quorum_impossible) == ((), is_hopeless)
 
 
-def test_members_without_a_vote_are_compared_and_do_not_count() -> None:
+def test_compare_checks_learners_but_excludes_them_from_majority() -> None:
     reports = {"a": state("x"), "b": state("x"), "p": state("!"), "q": state("!"), "r": state("!")}
     assert list(compare(reports, "abc").differing) == ["p", "q", "r"]
     undecided = compare({"a": state("x"), "p": state("x")}, "abc")
-    assert (undecided.agreed, undecided.is_hopeless) == ((), False)
+    assert (undecided.agreeing_quorum, undecided.is_quorum_impossible) == ((), False)
 
 
-def test_what_somebody_cannot_hash_is_left_out_of_the_comparison() -> None:
+def test_compare_skips_section_that_any_member_cannot_hash() -> None:
     reports = {"a": state("x", "y"), "b": state("x", "-"), "c": state("x", "?")}
-    assert compare(reports, "abc").agreed == ["a", "b", "c"]
-    assert sections_apart(reports) == []
+    assert compare(reports, "abc").agreeing_quorum == ["a", "b", "c"]
+    assert differing_sections(reports) == []
     reports["c"] = state("!", "?")
     assert compare(reports, "abc").differing == {"c": [(0, b"x")]}
 
@@ -641,7 +641,7 @@ def apart(one: Replica, other: Replica) -> list[int]:
     return [section for section in ours if ours[section] != theirs[section]]
 
 
-def test_equal_states_have_equal_hashes_and_each_section_has_its_own() -> None:
+def test_equal_states_have_equal_hashes_for_each_section() -> None:
     one, other = Replica(), Replica()
     for replica in (one, other):
         replica.command(KEEP, "x")
@@ -651,7 +651,7 @@ def test_equal_states_have_equal_hashes_and_each_section_has_its_own() -> None:
     assert apart(one, other) == []
 
 
-def test_a_difference_is_found_in_its_own_section() -> None:
+def test_state_difference_changes_only_hash_of_affected_section() -> None:
     one, other = Replica(), Replica()
     one.jar.kept.append("hidden")
     assert apart(one, other) == [0]
@@ -668,7 +668,7 @@ def test_a_difference_is_found_in_its_own_section() -> None:
     assert apart(one, other) == [Section.TIMERS]
 
 
-def test_the_words_of_an_exception_are_no_part_of_the_state_but_its_kind_is() -> None:
+def test_state_hash_ignores_exception_message_but_not_whether_command_failed() -> None:
     one, other = Replica("at 0x7f01"), Replica("at 0x7f02")
     for replica in (one, other):
         replica.command(KEEP, "x")
@@ -679,7 +679,7 @@ def test_the_words_of_an_exception_are_no_part_of_the_state_but_its_kind_is() ->
     assert apart(one, other) == [Section.SESSIONS, 0]
 
 
-def test_what_changes_later_is_not_in_the_hash_of_now() -> None:
+def test_state_hash_is_unaffected_by_later_commands() -> None:
     one, other = Replica(), Replica()
     hasher = StateHasher(one.executor)
     pieces = hasher.pieces()
@@ -689,7 +689,7 @@ def test_what_changes_later_is_not_in_the_hash_of_now() -> None:
     assert dict(hasher.hashes()) == other.hashes()
 
 
-def test_a_state_that_cannot_be_encoded_has_no_hash_and_the_others_have() -> None:
+def test_unserializable_section_is_unhashed_while_other_sections_are_hashed() -> None:
     replica = Replica()
     replica.jar.kept.append(object())
     hashes = replica.hashes()
@@ -699,12 +699,12 @@ def test_a_state_that_cannot_be_encoded_has_no_hash_and_the_others_have() -> Non
     assert replica.hashes()[0] == NOT_HASHED
 
 
-def test_a_large_state_comes_in_pieces_that_do_not_change_its_hash(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_hashing_gives_same_hash_regardless_of_chunk_size(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica()
     for number in range(200):
         replica.command(KEEP, f"{number}" * 100)
     whole = replica.hashes()
-    monkeypatch.setattr(state_checks, "PIECE_BYTES", 1000)
+    monkeypatch.setattr(state_checks, "HASH_CHUNK_BYTES", 1000)
     hasher = StateHasher(replica.executor)
     count = 0
     for piece in hasher.pieces():
@@ -715,19 +715,19 @@ def test_a_large_state_comes_in_pieces_that_do_not_change_its_hash(monkeypatch: 
     assert dict(hasher.hashes()) == whole
 
 
-def test_machines_beyond_a_number_are_hashed_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_machines_beyond_section_limit_share_one_hash(monkeypatch: pytest.MonkeyPatch) -> None:
     def sections(executor: LogExecutor) -> Steps[list[snapshot.SectionView]]:
         yield
         return [(Section.CLOCK, iter([[1]])), *((target, iter([[6, target]])) for target in range(5))]
 
     monkeypatch.setattr(state_checks, "sections", sections)
     monkeypatch.setattr(state_checks, "SECTIONS_MAX", 3)
-    assert list(Replica().hashes()) == [Section.CLOCK, 0, 1, 2, Section.REST]
+    assert list(Replica().hashes()) == [Section.CLOCK, 0, 1, 2, Section.REMAINING_MACHINES]
 
 
-def test_a_check_in_the_log_is_told_and_changes_nothing() -> None:
+def test_check_entry_yields_check_outcome_and_leaves_state_unchanged() -> None:
     one, other = Replica(), Replica()
     (outcome,) = one.apply(pack_item(ItemKind.CHECK, 0, 0, 0, 1, b""))
-    assert type(outcome).__name__ == "CheckDue"
+    assert type(outcome).__name__ == "StateCheckDue"
     other.apply(pack_item(ItemKind.TICK, 0, 0, 0, 1, b""))
     assert apart(one, other) == []

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from copycat.raft.server.status import (
-    BITS,
     KINDS,
-    QUIET_S,
-    QUIET_S_MAX,
-    SAMPLE_S,
+    LATENCY_BUCKET_BITS,
+    NOT_OBSERVABLE,
+    RESOLVE_AFTER_SECONDS,
+    RESOLVE_AFTER_SECONDS_MAX,
+    SAMPLE_INTERVAL_SECONDS,
     SAMPLES_MAX,
-    UNSEEN,
-    LastHour,
     ProblemList,
+    WriteHistory,
     quantile_ms,
 )
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
@@ -43,10 +43,10 @@ class Writes:
     """As much of a driver as a history looks at."""
 
     def __init__(self) -> None:
-        self.executor = SimpleNamespace(written=1_000)
+        self.executor = SimpleNamespace(applied_item_entries=1_000)
         self.why_not: str | None = None
         self.requests = SimpleNamespace(why_not_ready=lambda: self.why_not)
-        self.commits = SimpleNamespace(durations=Histogram())
+        self.commit_times = SimpleNamespace(durations=Histogram())
 
 
 @pytest.fixture
@@ -55,71 +55,69 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def history(clock: Clock) -> LastHour:
-    return LastHour(clock)  # type: ignore[arg-type]  # the part that it reads
+def history(clock: Clock) -> WriteHistory:
+    return WriteHistory(clock)  # type: ignore[arg-type]  # the part that it reads
 
 
-def test_a_sample_tells_of_the_ten_seconds_before_it(history: LastHour, clock: Clock) -> None:
+def test_history_sample_covers_preceding_ten_seconds(history: WriteHistory, clock: Clock) -> None:
     driver: Any = Writes()
-    driver.commits.durations.record(9_000_000_000)  # before anybody looked
-    for _ in range(3 * round(SAMPLE_S)):
-        history.look(driver)
+    driver.commit_times.durations.record(9_000_000_000)  # before anybody looked
+    for _ in range(3 * round(SAMPLE_INTERVAL_SECONDS)):
+        history.update(driver)
         clock.now += 1
-        driver.executor.written += 250
-        driver.commits.durations.record(4_000_000)
+        driver.executor.applied_item_entries += 250
+        driver.commit_times.durations.record(4_000_000)
     (_, first, safe), (time_ms, second, _) = history.samples
 
     assert (first, second, time_ms) == (250, 250, 120_000)
     assert safe == pytest.approx(4, rel=0.1)
 
 
-def test_a_member_that_does_not_lead_knows_what_was_written_but_not_how_long_it_took(
-    history: LastHour, clock: Clock
-) -> None:
+def test_follower_sample_has_write_rate_but_no_commit_latency(history: WriteHistory, clock: Clock) -> None:
     driver: Any = Writes()
     for _ in range(2):
-        history.look(driver)
-        clock.now += SAMPLE_S
-        driver.executor.written += 10
+        history.update(driver)
+        clock.now += SAMPLE_INTERVAL_SECONDS
+        driver.executor.applied_item_entries += 10
 
     assert [sample[1:] for sample in history.samples] == [(1.0, None)]
 
 
-def test_what_a_member_reads_from_its_log_or_is_sent_later_was_written_before(history: LastHour, clock: Clock) -> None:
+def test_writes_applied_during_catch_up_are_excluded_from_write_rate(history: WriteHistory, clock: Clock) -> None:
     driver: Any = Writes()
     driver.why_not = "it lacks some of what is committed"
     for second in range(41):
         driver.why_not = None if second >= 25 else driver.why_not
-        driver.executor.written += 1_000_000 if second <= 25 else 5
-        history.look(driver)
+        driver.executor.applied_item_entries += 1_000_000 if second <= 25 else 5
+        history.update(driver)
         clock.now += 1
 
     assert [writes for _, writes, _ in history.samples] == [0, 0, 2.5, 5]
-    assert history.written == 75
+    assert history.entries_written == 75
 
 
-def test_it_holds_an_hour(history: LastHour, clock: Clock) -> None:
+def test_history_retains_one_hour_of_samples(history: WriteHistory, clock: Clock) -> None:
     driver: Any = Writes()
     for _ in range(SAMPLES_MAX + 5):
-        history.look(driver)
-        clock.now += SAMPLE_S
+        history.update(driver)
+        clock.now += SAMPLE_INTERVAL_SECONDS
 
-    assert len(history.samples) * SAMPLE_S == 3600
+    assert len(history.samples) * SAMPLE_INTERVAL_SECONDS == 3600
 
 
 @pytest.mark.parametrize("nanoseconds", [1, 900, 70_000, 3_000_000, 800_000_000, 1 << 50])
-def test_a_duration_is_told_within_a_factor_of_two(nanoseconds: int) -> None:
+def test_latency_quantile_is_accurate_within_factor_of_two(nanoseconds: int) -> None:
     durations = Histogram()
     for _ in range(100):
         durations.record(nanoseconds)
-    counts = durations.counts_up_to(BITS)
+    counts = durations.counts_up_to(LATENCY_BUCKET_BITS)
     if not counts[-1]:
         assert quantile_ms(counts, 0.99) is None  # longer than an election takes: such a block is another leader's
         return
     found = quantile_ms(counts, 0.99)
 
     assert found is not None
-    assert found <= max(1 << BITS.start, 2 * nanoseconds) / 1e6
+    assert found <= max(1 << LATENCY_BUCKET_BITS.start, 2 * nanoseconds) / 1e6
     assert found * 1e6 * 2 >= nanoseconds
 
 
@@ -155,7 +153,7 @@ class Watched:
     def pass_time(self, seconds: float, text: str | None) -> None:
         for _ in range(round(seconds * 2)):
             self.problems.report(self.name, text)
-            self.problems.judge()
+            self.problems.update()
             self.clock.now += 0.5
 
     @property
@@ -167,13 +165,13 @@ class Watched:
         return [incident.name for incident in self.problems.incidents]
 
 
-def test_a_problem_is_told_once_when_it_begins_and_once_when_it_is_over(caplog: pytest.LogCaptureFixture) -> None:
+def test_problem_is_logged_once_at_start_and_once_at_end(caplog: pytest.LogCaptureFixture) -> None:
     disk = Watched("slow_disk")
     disk.pass_time(5, FAST)
     assert not disk.is_wrong
     disk.pass_time(20, SLOW)
     assert disk.is_wrong
-    disk.pass_time(QUIET_S, FAST)
+    disk.pass_time(RESOLVE_AFTER_SECONDS, FAST)
     assert disk.is_wrong
     disk.pass_time(20, FAST)
     assert not disk.is_wrong
@@ -186,7 +184,7 @@ def test_a_problem_is_told_once_when_it_begins_and_once_when_it_is_over(caplog: 
     assert [incident.time_ms for incident in disk.problems.incidents] == [1_005_000, 1_035_000]
 
 
-def test_a_problem_says_what_it_is_and_what_to_do() -> None:
+def test_problem_includes_description_advice_and_runbook_link() -> None:
     disk = Watched("slow_disk")
     disk.pass_time(1, SLOW)
     (problem,) = disk.problems.current
@@ -199,7 +197,7 @@ def test_a_problem_says_what_it_is_and_what_to_do() -> None:
     assert disk.told == ["slow_disk"]
 
 
-def test_one_that_is_gone_and_may_return_says_so() -> None:
+def test_recently_cleared_problem_is_flagged_as_probably_resolved() -> None:
     disk = Watched("slow_disk")
     disk.pass_time(1, SLOW)
     disk.pass_time(1, FAST)
@@ -209,10 +207,10 @@ def test_one_that_is_gone_and_may_return_says_so() -> None:
 
     disk.pass_time(1, SLOW)
     (problem,) = disk.problems.current
-    assert (problem.text, problem.todo, problem.seems_over) == (SLOW, KINDS["slow_disk"].todo, False)
+    assert (problem.text, problem.todo, problem.seems_over) == (SLOW, KINDS["slow_disk"].advice, False)
 
 
-def test_what_does_not_last_is_no_problem() -> None:
+def test_brief_leader_loss_is_not_reported_as_problem() -> None:
     leader = Watched("no_leader")
     for _ in range(100):
         leader.pass_time(1.5, "no leader: an election is under way")
@@ -221,18 +219,18 @@ def test_what_does_not_last_is_no_problem() -> None:
 
 
 @pytest.mark.long
-def test_what_comes_and_goes_all_day_makes_a_few_lines() -> None:
+def test_flapping_problem_logs_only_a_few_lines_per_day() -> None:
     """A link that fails for three seconds in every six."""
     leader = Watched("no_leader")
     for _ in range(24 * 600):
         leader.pass_time(3, "no majority: 2 of 3 members are needed")
         leader.pass_time(3, None)
     assert leader.told == ["no_leader", "no_leader_over", "no_leader"]
-    leader.pass_time(QUIET_S_MAX, None)
+    leader.pass_time(RESOLVE_AFTER_SECONDS_MAX, None)
     assert leader.told[-1] == "no_leader_over"
 
 
-def test_one_that_returns_after_an_hour_is_over_as_fast_as_the_first_time() -> None:
+def test_problem_recurring_after_an_hour_clears_without_backoff() -> None:
     leader = Watched("no_leader")
     for _ in range(5):
         leader.pass_time(3, "no majority: 2 of 3 members are needed")
@@ -242,10 +240,10 @@ def test_one_that_returns_after_an_hour_is_over_as_fast_as_the_first_time() -> N
     assert leader.told == ["no_leader", "no_leader_over"] * 5
 
 
-def test_what_only_a_leader_can_tell_is_not_over_because_there_is_none() -> None:
+def test_problem_visible_only_to_leader_is_not_reported_as_ended_when_leader_is_lost() -> None:
     for name in [name for name, kind in KINDS.items() if kind.needs_leader]:
         seen = Watched(name)
-        seen.pass_time(KINDS[name].begins_after + 10, "so it is")
+        seen.pass_time(KINDS[name].report_after_seconds + 10, "so it is")
         assert seen.is_wrong
         seen.problems.report("no_leader", "no majority: 2 of 3 members are needed")
         seen.pass_time(1, None)
@@ -257,36 +255,36 @@ def test_what_only_a_leader_can_tell_is_not_over_because_there_is_none() -> None
         assert seen.told == [name, "no_leader", "no_leader_over"]
 
 
-def test_who_cannot_see_a_problem_any_more_does_not_say_that_it_is_over() -> None:
+def test_unobservable_problem_is_dropped_without_being_reported_as_resolved() -> None:
     spare = Watched("no_spare")
     spare.pass_time(20, "no spare: one more loss stops all writes")
-    spare.pass_time(20, UNSEEN)  # another leads now
+    spare.pass_time(20, NOT_OBSERVABLE)  # another leads now
     assert (spare.problems.current, spare.told) == ([], ["no_spare"])
     spare.pass_time(20, "no spare: one more loss stops all writes")
-    spare.pass_time(QUIET_S_MAX, None)
+    spare.pass_time(RESOLVE_AFTER_SECONDS_MAX, None)
     assert spare.told == ["no_spare", "no_spare", "no_spare_over"]
 
 
-def test_names_that_users_give_stay_within_one_line() -> None:
+def test_control_characters_in_problem_text_are_escaped() -> None:
     team = Watched("over_quota")
     team.pass_time(1, "quota reached: path a\nno leader: \x1b[31mb")
-    team.problems.note("by_hand", "job\r\n had its session ended")
+    team.problems.record_incident("by_hand", "job\r\n had its session ended")
     (problem,) = team.problems.current
     for text in (problem.text, *(each.text for each in team.problems.incidents)):
         assert text.isprintable()
     assert problem.text == r"quota reached: path a\nno leader: \x1b[31mb"
 
 
-def test_the_worst_comes_first() -> None:
+def test_problems_are_listed_in_order_of_severity() -> None:
     problems = ProblemList("a", HandClock())
     for name in reversed(KINDS):  # "halted" as well, which comes alone otherwise
         problems.report(name, name)
-    problems.judge()
+    problems.update()
     shown = [each.name for each in problems.current]
-    assert shown == [name for name, kind in KINDS.items() if not kind.begins_after]
+    assert shown == [name for name, kind in KINDS.items() if not kind.report_after_seconds]
 
 
-def test_an_idle_member_that_is_the_only_voter_is_always_ready() -> None:
+def test_idle_sole_voter_is_always_ready() -> None:
     async def scenario(cluster: SimulatedCluster) -> set[str | None]:
         node, reasons = cluster.nodes["a"], set()
         for _ in range(50):

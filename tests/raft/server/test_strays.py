@@ -55,7 +55,7 @@ def assert_works(cluster: SimulatedCluster, names: str) -> None:
     ("founders", "joined", "strays"),
     [("abc", "d", "d"), ("abc", "de", "de"), ("ab", "cde", "c"), ("ab", "cde", "cd")],
 )
-def test_members_of_a_former_cluster_without_a_quorum_are_refused(
+def test_members_of_former_cluster_without_quorum_are_refused(
     founders: str, joined: str, strays: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -75,7 +75,7 @@ def test_members_of_a_former_cluster_without_a_quorum_are_refused(
     simulate(scenario, members=len(founders), options=UNOBSERVED)
 
 
-def test_the_only_voter_of_a_former_cluster_is_a_single_stray() -> None:
+def test_sole_voter_of_former_cluster_does_not_halt_new_cluster() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await grow(cluster, "c")
         await change(cluster, Change.DEMOTE, "ab")
@@ -89,7 +89,7 @@ def test_the_only_voter_of_a_former_cluster_is_a_single_stray() -> None:
     simulate(scenario, members=2, options=UNOBSERVED)
 
 
-def test_a_new_cluster_halts_when_a_quorum_of_the_former_voters_calls_however_many_learners_are_missing() -> None:
+def test_new_cluster_halts_when_quorum_of_former_voters_connects() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await grow(cluster, "cd")
         await change(cluster, Change.DEMOTE, "ab")
@@ -107,7 +107,7 @@ def test_a_new_cluster_halts_when_a_quorum_of_the_former_voters_calls_however_ma
 
 
 @pytest.mark.long
-def test_strays_that_run_one_after_another_do_not_add_up_to_a_quorum() -> None:
+def test_stray_members_connecting_at_different_times_do_not_count_as_quorum() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await grow(cluster, "cde")
         await set_up_anew(cluster, "ab")
@@ -144,7 +144,7 @@ async def fork(cluster: SimulatedCluster, joining: str, *, vote: bool = True) ->
 @pytest.mark.long
 @pytest.mark.parametrize("vote", [True, False], ids=["voter", "learner"])
 @pytest.mark.parametrize("event", ["nothing", "an election", "a rolling restart"])
-def test_a_member_that_joined_a_copy_of_the_cluster_is_refused(event: str, vote: bool) -> None:
+def test_member_that_joined_a_cloned_cluster_is_refused_by_original(event: str, vote: bool) -> None:
     """It knows later starts of all members, so its hello says that they all run on older copies."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -171,7 +171,7 @@ def test_a_member_that_joined_a_copy_of_the_cluster_is_refused(event: str, vote:
     simulate(scenario, options=UNOBSERVED)
 
 
-def test_older_copies_stop_working_when_a_quorum_that_has_joined_since_calls() -> None:
+def test_rolled_back_leader_stops_leading_when_quorum_of_newer_members_connects() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await fork(cluster, "cde")
         leader = cluster.leader()
@@ -187,7 +187,7 @@ def test_older_copies_stop_working_when_a_quorum_that_has_joined_since_calls() -
     simulate(scenario, members=2, options=UNOBSERVED)
 
 
-def test_a_machine_that_says_that_the_others_were_removed_is_refused_while_they_work() -> None:
+def test_stray_member_claiming_others_were_removed_does_not_halt_working_cluster() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.crash("a", "b", "c")
         originals = {name: cluster.nodes[name].copy() for name in "ab"}
@@ -210,7 +210,7 @@ def test_a_machine_that_says_that_the_others_were_removed_is_refused_while_they_
     simulate(scenario, options=UNOBSERVED)
 
 
-async def test_a_member_starts_although_another_cluster_has_the_address_by_which_it_joined() -> None:
+async def test_member_restarts_even_if_its_join_address_now_belongs_to_another_cluster() -> None:
     async with Growing() as cluster:
         founder, joiner = cluster.members["a"], cluster.members["d"]
         await cluster.new_server("d", members=[founder, joiner], join=True).open()
@@ -225,7 +225,7 @@ async def test_a_member_starts_although_another_cluster_has_the_address_by_which
         assert server.status().cluster_id == cluster.status("b").cluster_id
 
 
-def test_a_member_that_is_removed_before_it_learns_of_its_admission_ends() -> None:
+def test_member_removed_before_it_finishes_joining_halts() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         mend = cluster.partition(["d"], "abc", refusing=True)
@@ -235,7 +235,7 @@ def test_a_member_that_is_removed_before_it_learns_of_its_admission_ends() -> No
         assert server is not None
         await cluster.client("client")
         addresses = [member.endpoint for member in cluster.members]
-        admission = ChangeRequest.to_add(server.member, server.identity.incarnation, server.identity.levels)
+        admission = ChangeRequest.for_joining(server.member, server.identity.incarnation, server.identity.levels)
         for asked in (admission, ChangeRequest(Change.REMOVE, "d")):
             await change_members(cluster._transports["client"], addresses, asked, 10)
         await asyncio.sleep(1)
@@ -248,7 +248,7 @@ def test_a_member_that_is_removed_before_it_learns_of_its_admission_ends() -> No
     simulate(scenario)
 
 
-def test_older_copies_that_work_refuse_a_single_newer_member_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_working_rolled_back_cluster_refuses_single_newer_member_with_warning(caplog: pytest.LogCaptureFixture) -> None:
     """They cannot tell it from a stray. Had it called before they had a leader, they would have believed it."""
 
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -17,7 +17,7 @@ from copycat.raft.server.usage import UsageMeter
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.transaction import Transaction
 from copycat_trials.seeds.backups import start_backups
-from copycat_trials.seeds.knobs import knobs_set
+from copycat_trials.seeds.knobs import override_knobs
 
 KNOBS = ("scan-seconds=0.0001", "counted-bytes=100", "part-bytes=64", "count-valid-bytes=10", "count-valid-resources=1")
 MAPS = 20
@@ -39,7 +39,7 @@ def run(scenario: Callable[[SimulatedCluster, CopycatClient, Maps], Awaitable[No
         await scenario(cluster, client, maps)
         assert cluster.invariants.marks.reached["a scan of the state took several event-loop iterations"]
 
-    with knobs_set(KNOBS):
+    with override_knobs(KNOBS):
         simulate(main, step_seconds=0.002, **options)
 
 
@@ -73,7 +73,7 @@ async def use_up_estimate(client: CopycatClient, maps: Maps) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize("limits", [ServerLimits(), ServerLimits(max_held_bytes=1)], ids=["held", "no room to hold"])
-def test_clients_that_overwrite_within_the_quota_are_never_refused(members: int, limits: ServerLimits) -> None:
+def test_overwrites_within_quota_are_never_refused(members: int, limits: ServerLimits) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         async def overwrite(writer: CopycatClient) -> None:
             entries = await writer.get("shop/0", DistributedMap[int, bytes])
@@ -103,7 +103,7 @@ def test_overwrites_in_flight_do_not_count_as_new_entries() -> None:
     run(scenario)
 
 
-def test_a_new_leader_neither_admits_nor_reports_before_its_first_count() -> None:
+def test_new_leader_counts_usage_before_admitting_writes_or_reporting_quotas() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         before = await used_bytes(client)
         cluster.crash(cluster.leader())
@@ -118,7 +118,7 @@ def test_a_new_leader_neither_admits_nor_reports_before_its_first_count() -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_awaited", [True, False])
-def test_a_removal_makes_room_for_the_next_write(is_awaited: bool) -> None:
+def test_removal_frees_quota_for_next_write(is_awaited: bool) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await maps[0].put(1, bytes(3500))
         with pytest.raises(OverloadedError, match="quota of 15,000 bytes"):
@@ -131,7 +131,7 @@ def test_a_removal_makes_room_for_the_next_write(is_awaited: bool) -> None:
     run(scenario)
 
 
-def test_entries_that_have_expired_give_their_room_back() -> None:
+def test_expired_entries_free_their_quota() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await maps[0].put(1, bytes(3500), ttl=5)
         with pytest.raises(OverloadedError):
@@ -145,7 +145,7 @@ def test_entries_that_have_expired_give_their_room_back() -> None:
 
 
 @pytest.mark.long
-def test_small_writes_do_not_starve_a_large_one_that_fits() -> None:
+def test_small_writes_do_not_starve_large_write_that_fits_quota() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         async def overwrite(writer: CopycatClient) -> None:
             entries = await writer.get("shop/0", DistributedMap[int, bytes])
@@ -165,7 +165,7 @@ def test_small_writes_do_not_starve_a_large_one_that_fits() -> None:
     run(scenario)
 
 
-def test_a_team_at_its_limit_does_not_make_the_leader_count_for_each_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_quota_refusals_do_not_each_trigger_a_usage_count(monkeypatch: pytest.MonkeyPatch) -> None:
     advance, counts = UsageMeter.advance, []
 
     def counted(meter: UsageMeter, ticket: int, now_ms: int) -> bool:
@@ -201,7 +201,7 @@ def test_a_deferred_write_is_admitted_when_the_quota_is_removed(monkeypatch: pyt
     run(scenario)
 
 
-def test_a_read_behind_a_deferred_write_is_answered_when_the_write_is_refused() -> None:
+def test_read_behind_deferred_write_is_answered_when_write_is_refused() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await maps[0].put(0, VALUE)
 
@@ -215,7 +215,7 @@ def test_a_read_behind_a_deferred_write_is_answered_when_the_write_is_refused() 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_backups_state_checks_and_counts_overlap_and_commands_continue(seed: int) -> None:
+def test_commands_continue_while_backups_state_checks_and_usage_counts_overlap(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         async def ask_for_usage(reader: CopycatClient) -> None:
             while not is_done:
@@ -245,7 +245,7 @@ def test_backups_state_checks_and_counts_overlap_and_commands_continue(seed: int
 
 
 @pytest.mark.parametrize("count_seconds", [0, 1.5], ids=["answered", "not answered"])
-def test_closing_a_client_ends_its_session_after_its_deferred_writes(
+def test_closing_client_ends_session_only_after_its_deferred_writes(
     count_seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
@@ -265,7 +265,7 @@ def test_closing_a_client_ends_its_session_after_its_deferred_writes(
     run(scenario, members=1)
 
 
-def test_a_deferred_write_keeps_its_place_when_its_client_reconnects(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_write_keeps_its_queue_position_when_client_reconnects(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         others = await (await cluster.client()).get("shop/0", DistributedMap[int, bytes])
         await use_up_estimate(client, maps)
@@ -299,7 +299,7 @@ def test_a_session_with_many_deferred_writes_does_not_starve_another() -> None:
     run(scenario, members=1)
 
 
-def test_writes_within_the_rate_are_not_refused_because_they_were_deferred(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_writes_within_rate_quota_are_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await client.access.set_quota(path="shop", size_bytes=QUOTA, commands=10)
         await use_up_estimate(client, maps)
@@ -317,7 +317,7 @@ def test_writes_within_the_rate_are_not_refused_because_they_were_deferred(monke
     run(scenario, members=1)
 
 
-def test_deleting_a_resource_makes_room_for_the_next_write() -> None:
+def test_deleting_resource_frees_quota_for_next_write() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await maps[0].put(1, bytes(3500))
         with pytest.raises(OverloadedError):
@@ -330,7 +330,7 @@ def test_deleting_a_resource_makes_room_for_the_next_write() -> None:
     run(scenario, members=1)
 
 
-def test_a_new_quota_counts_the_writes_that_were_in_flight_when_it_was_set() -> None:
+def test_new_quota_counts_writes_in_flight_when_it_was_set() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         admin = await cluster.client()
         entries = await (await cluster.client()).create("shop", DistributedMap[int, bytes])
@@ -348,7 +348,7 @@ def test_a_new_quota_counts_the_writes_that_were_in_flight_when_it_was_set() -> 
     simulate(scenario)
 
 
-def test_the_leader_notices_commands_that_add_several_entries() -> None:
+def test_entry_quota_counts_all_entries_added_by_a_transaction() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         entries = await client.create("shop", DistributedMap[int, int])
@@ -370,7 +370,7 @@ def test_the_leader_notices_commands_that_add_several_entries() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("limit", [{"entries": 60}, {"size_bytes": 40_000}], ids=["entries", "bytes"])
 @pytest.mark.parametrize("end", ["keys expire", "items expire", "session ends"])
-def test_entries_that_wait_for_their_removal_cause_no_refusal(end: str, limit: dict[str, Any]) -> None:
+def test_entries_awaiting_removal_cause_no_quota_refusal(end: str, limit: dict[str, Any]) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client, owner = await cluster.client(), await cluster.client()
         kept = await client.create("shop/kept", DistributedMap[int, bytes])
@@ -391,11 +391,11 @@ def test_entries_that_wait_for_their_removal_cause_no_refusal(end: str, limit: d
 
         await kept.put(0, VALUE)
 
-    with knobs_set(["timers-per-block=1", "ephemeral-removed-per-ms=1"]):
+    with override_knobs(["timers-per-block=1", "ephemeral-removed-per-ms=1"]):
         simulate(scenario)
 
 
-def test_the_counts_of_many_quotas_are_spread_over_event_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_usage_counts_for_many_quotas_are_spread_over_event_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     advance = Quotas.advance
     durations = []
 

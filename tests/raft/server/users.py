@@ -2,10 +2,10 @@
 
 from typing import Any
 
+from copycat.builtin_resources import make_server
 from copycat.client import CopycatClient
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.server.server import RaftServer
-from copycat.shipped import make_server
 from tests.raft.server.cluster import Cluster
 
 ADMIN = "admin"

@@ -51,14 +51,14 @@ CORE = (
     _new(
         "A candidate with a shorter log is elected",
         "core.votes",
-        "is_up_to_date = (request.last_term, request.last_index) >= raft.least_log",
+        "is_up_to_date = (request.last_term, request.last_index) >= raft.required_log_end",
         "is_up_to_date = request.last_term >= raft.log.last_term",
         "what was acknowledged is lost",
     ),
     _new(
         "Members change before the leader has committed an entry of its own",
         "core.leader",
-        "if not raft.is_ready:",
+        "if not raft.is_ready_leader:",
         "if raft.term < 0:",
         "two leaders change members that the other does not know",
     ),
@@ -97,7 +97,7 @@ DIRECTORIES = (
     _new(
         "Followers do not remember what their leader had on its disk",
         "core.follower",
-        "if request.held_index > raft.acknowledged[member].match_index:",
+        "if request.leader_durable_index > raft.peer_acknowledgements[member].match_index:",
         "if raft.term < 0:",
         "an older copy of the leader elects a member that lacks acknowledged writes",
     ),
@@ -105,22 +105,22 @@ DIRECTORIES = (
     _new(
         "A member that has joined dials an older copy too late",
         "server.connections",
-        "if error.refused and self._identity.may_be_overlooked:",
-        "if missed < 0:",
+        "if error.refused and self._identity.may_be_unknown_to_peers:",
+        "if failed_dials < 0:",
         "the copy and a member that has missed the change elect a leader by their outdated list",
     ),
     _new(
         "A member is not told of an older copy that does not dial it",
         "server.incoming",
-        "if identity.may_be_overlooked:",
+        "if identity.may_be_unknown_to_peers:",
         "if not hello.member_id:",
         "its dial still waits for a machine that was off when the copy votes",
     ),
     _new(
         "Half of the voters suffice while it is not certain who votes",
         "core.leader",
-        "is_certain = len({each.active for each in raft.memberships.possible(raft.commit_index)}) == 1",
-        "is_certain = True",
+        "are_voters_stable = len({each.voters for each in raft.memberships.since_committed(raft.commit_index)}) == 1",
+        "are_voters_stable = True",
         "a leader commits what no majority of the other list has",
     ),
     _new(
@@ -182,7 +182,7 @@ def by_name(name: str) -> Canary:
 def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, seconds: float) -> Finding:
     let_in(by_name(name))
     from tools.search.plan import Plan, PlanError  # only now: with the mistake in it
-    from tools.search.search import GROUNDS, Choice, explore, run
+    from tools.search.search import TARGETS, FaultFilter, explore, run
 
     def _problem_of(plan: Plan) -> str:
         try:
@@ -192,19 +192,19 @@ def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, sec
 
     logging.disable(logging.CRITICAL)
     ground, *workloads = where
-    schedules, choice = 0, Choice(frozenset(kinds.split(",")) - {""})
+    schedules, choice = 0, FaultFilter(frozenset(kinds.split(",")) - {""})
     if begin and (problem := run(plan := Plan.parse(begin))):
-        return Finding(mishaps=len(plan.mishaps), schedules=1, seconds=0, plan=begin, problem=problem)
+        return Finding(mishaps=len(plan.faults), schedules=1, seconds=0, plan=begin, problem=problem)
     for most in range(mishaps + 1):
         kept = [Plan.parse(file.read_text(encoding="utf-8")) for file in sorted(PLANS.glob("*.txt"))]
-        for plan in [each for each in kept if (each.ground, len(each.mishaps)) == (ground, most)]:
+        for plan in [each for each in kept if (each.target, len(each.faults)) == (ground, most)]:
             schedules += 1
             if problem := _problem_of(plan):
                 return Finding(mishaps=most, schedules=schedules, seconds=0, plan=str(plan), problem=problem)
         for workload in workloads:
             seen: dict[int, int] = {}
-            outcome = GROUNDS[ground][0](Plan(ground, workload), 1, None)
-            starts = [Plan(ground, workload, (each,)) for each in choice.of(outcome.branches)] if most else []
+            outcome = TARGETS[ground][0](Plan(ground, workload), 1, None)
+            starts = [Plan(ground, workload, (each,)) for each in choice.select(outcome.next_faults)] if most else []
             for plan in starts or [Plan(ground, workload)]:
                 part = explore(plan, max(most - 1, 0), choice, seen=seen if most > 1 else None)
                 schedules += part.schedules

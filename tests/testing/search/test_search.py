@@ -5,23 +5,23 @@ from pathlib import Path
 
 import pytest
 from tools.search import members
-from tools.search.plan import Mishap, Plan, PlanError
-from tools.search.search import GROUNDS, Choice, explore, first_mishaps, run, search, shrunk
+from tools.search.plan import Plan, PlanError, PlannedFault
+from tools.search.search import TARGETS, FaultFilter, explore, run, search, shrink_plan, single_fault_plans
 
 from copycat.testing.simulator.cluster import SimulatedCluster
 from tests.canaries.canary import Canary
 from tests.testing.search.mistakes import CORE as CORE_MISTAKES
 from tests.testing.search.mistakes import DIRECTORIES, by_name, find
 
-CORE = [("core", workload) for workload in GROUNDS["core"][1]]
-FEW = Choice(every=25)
+CORE = [("core", workload) for workload in TARGETS["core"][1]]
+FEW = FaultFilter(every=25)
 PLANS = sorted((Path(__file__).parent / "plans").glob("*.txt"))
 
 
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(("ground", "workload"), CORE)
-def test_the_core_bears_every_mishap_at_every_step(ground: str, workload: str) -> None:
+def test_raft_core_survives_every_fault_at_every_step(ground: str, workload: str) -> None:
     whole, left = search(ground, workload, 1)
 
     assert not whole.findings
@@ -32,15 +32,15 @@ def test_the_core_bears_every_mishap_at_every_step(ground: str, workload: str) -
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(("ground", "workload"), CORE)
-def test_the_core_bears_some_mishaps_of_each_kind(ground: str, workload: str) -> None:
-    assert not search(ground, workload, 1, choice=Choice(every=11))[0].findings
+def test_raft_core_survives_a_sample_of_faults_of_each_kind(ground: str, workload: str) -> None:
+    assert not search(ground, workload, 1, choice=FaultFilter(every=11))[0].findings
 
 
 @pytest.mark.long
 @pytest.mark.simulation
-@pytest.mark.parametrize("kind", members.LASTS)
-def test_a_cluster_that_has_grown_bears_every_mishap_at_every_step(kind: str) -> None:
-    whole, _ = search("members", "growth", 1, choice=Choice(frozenset({kind})))
+@pytest.mark.parametrize("kind", members.FAULT_DURATIONS_SECONDS)
+def test_growing_cluster_survives_every_fault_at_every_step(kind: str) -> None:
+    whole, _ = search("members", "growth", 1, choice=FaultFilter(frozenset({kind})))
 
     assert not whole.findings
     assert whole.schedules > 50
@@ -49,23 +49,23 @@ def test_a_cluster_that_has_grown_bears_every_mishap_at_every_step(kind: str) ->
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("workload", members.WORKLOADS)
-def test_members_do_their_work_undisturbed_and_after_a_kill(workload: str) -> None:
-    plan = first_mishaps("members", workload)[9 * 20]
+def test_members_complete_the_workload_after_a_kill_fault(workload: str) -> None:
+    plan = single_fault_plans("members", workload)[9 * 20]
 
-    assert plan.mishaps[0].kind == "kill"
+    assert plan.faults[0].kind == "kill"
     assert not run(plan)
 
 
-def test_a_run_is_the_same_again() -> None:
-    for ground in GROUNDS:
-        assert first_mishaps(ground, "writes") == first_mishaps(ground, "writes")
+def test_fault_plans_are_generated_deterministically() -> None:
+    for ground in TARGETS:
+        assert single_fault_plans(ground, "writes") == single_fault_plans(ground, "writes")
 
 
 # -- what it would find ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("mistake", [*CORE_MISTAKES, *DIRECTORIES], ids=lambda mistake: mistake.name)
-def test_a_mistake_is_a_change_of_lines_that_are_there(mistake: Canary) -> None:
+def test_each_injected_bug_matches_existing_source_lines(mistake: Canary) -> None:
     assert mistake.function
 
 
@@ -81,7 +81,7 @@ def test_a_mistake_is_a_change_of_lines_that_are_there(mistake: Canary) -> None:
         pytest.param("A late append cuts off what stands behind its end", 1, marks=pytest.mark.long),
     ],
 )
-def test_a_mistake_in_the_core_is_found(name: str, mishaps: int) -> None:
+def test_search_finds_a_bug_injected_into_the_raft_core(name: str, mishaps: int) -> None:
     finding = find(by_name(name), "core", "writes")
 
     assert finding.mishaps == mishaps
@@ -89,7 +89,7 @@ def test_a_mistake_in_the_core_is_found(name: str, mishaps: int) -> None:
 
 
 @pytest.mark.long
-def test_a_mistake_that_needs_two_mishaps_is_found() -> None:
+def test_search_finds_a_bug_that_needs_two_faults() -> None:
     assert find(by_name("A candidate with a shorter log is elected"), "core", "writes", mishaps=2).mishaps == 2
 
 
@@ -102,7 +102,7 @@ def test_a_mistake_that_needs_two_mishaps_is_found() -> None:
         ("A member that has joined dials an older copy too late", "copy_does_not_know_the_member_that_has_joined"),
     ],
 )
-def test_a_mistake_about_older_copies_is_found_by_two_mishaps(name: str, file: str) -> None:
+def test_saved_two_fault_plan_exposes_a_bug_with_rolled_back_directories(name: str, file: str) -> None:
     """Members that do not notice it lose a write; the plan is kept because of that."""
     plan = (Path(__file__).parent / "plans" / f"{file}.txt").read_text(encoding="utf-8")
 
@@ -112,52 +112,52 @@ def test_a_mistake_about_older_copies_is_found_by_two_mishaps(name: str, file: s
 # -- two mishaps -------------------------------------------------------------------------------------------------------
 
 
-def test_a_second_mishap_comes_at_each_step_after_the_first_and_equal_states_are_merged() -> None:
-    first = first_mishaps("core", "writes")[100]
+def test_second_fault_is_tried_at_each_later_step_and_equal_states_are_merged() -> None:
+    first = single_fault_plans("core", "writes")[100]
     apart, merged = explore(first, 1, FEW), explore(first, 1, FEW, {})
 
     assert apart.schedules > 5
-    assert (apart.merged, apart.findings) == (0, {})
-    assert merged.merged > 0
+    assert (apart.merged_count, apart.findings) == (0, {})
+    assert merged.merged_count > 0
 
 
 @pytest.mark.long
-def test_whole_members_try_a_second_mishap_once_in_each_situation() -> None:
-    kills = first_mishaps("members", "writes", Choice(frozenset({"kill"})))
-    first, second = [plan for plan in kills if plan.mishaps[0].member == "c"][:2]
+def test_member_search_tries_a_second_fault_only_once_per_state() -> None:
+    kills = single_fault_plans("members", "writes", FaultFilter(frozenset({"kill"})))
+    first, second = [plan for plan in kills if plan.faults[0].member == "c"][:2]
     seen: dict[int, int] = {}
 
-    assert members.play(first, 1, seen).branches
-    assert not members.play(first, 1, seen).branches
-    merged, whole = members.play(second, 1, seen), members.play(second, 1, None)
-    assert merged.alike > 0
-    assert len(merged.branches) + merged.alike == len(whole.branches)
+    assert members.run_plan(first, 1, seen).next_faults
+    assert not members.run_plan(first, 1, seen).next_faults
+    merged, whole = members.run_plan(second, 1, seen), members.run_plan(second, 1, None)
+    assert merged.equivalent_count > 0
+    assert len(merged.next_faults) + merged.equivalent_count == len(whole.next_faults)
 
 
 @pytest.mark.long
-def test_forks_bear_the_mishaps_that_whole_runs_bear(monkeypatch: pytest.MonkeyPatch) -> None:
-    judge = members._judge
+def test_forked_runs_survive_the_same_faults_as_full_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    judge = members._check_final_state
 
-    async def strict(cluster: SimulatedCluster, clients: members.SteppedClients) -> None:
+    async def strict(cluster: SimulatedCluster, clients: members.WorkloadClients) -> None:
         """Fails for some mishaps, by something that each step before has had a part in."""
         assert cluster.trace.outcome.steps % 2
         await judge(cluster, clients)
 
-    first = first_mishaps("members", "writes", Choice(frozenset({"isolate"})))[40]
-    mishaps = members.play(first, 1, None).branches[::19]
-    monkeypatch.setattr(members, "_judge", strict)
-    borne = members.borne(first, mishaps)
+    first = single_fault_plans("members", "writes", FaultFilter(frozenset({"isolate"})))[40]
+    mishaps = members.run_plan(first, 1, None).next_faults[::19]
+    monkeypatch.setattr(members, "_check_final_state", strict)
+    borne = members.find_tolerated_faults(first, mishaps)
 
-    assert borne == {each for each in mishaps if not run(first.then(each))}
+    assert borne == {each for each in mishaps if not run(first.with_faults(each))}
     assert 0 < len(borne) < len(mishaps)
 
 
-def test_a_search_goes_on_where_it_ended(tmp_path: Path) -> None:
+def test_search_resumes_from_its_saved_progress(tmp_path: Path) -> None:
     def go(seconds: float) -> tuple[int, int]:
         whole, left = search("core", "writes", 1, choice=FEW, seconds=seconds, folder=tmp_path)
         return whole.schedules, left
 
-    parts = len(first_mishaps("core", "writes", FEW))
+    parts = len(single_fault_plans("core", "writes", FEW))
     assert go(0) == (1, parts)
     assert go(60) == (1 + parts, 0)
     (file,) = tmp_path.iterdir()
@@ -170,8 +170,10 @@ def test_a_search_goes_on_where_it_ended(tmp_path: Path) -> None:
 # -- plans -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_plan_is_read_as_it_is_written_in_lines_or_in_one() -> None:
-    plan = Plan("core", "writes", (Mishap(12, "crash", "a", "VoteResponse"), Mishap(30, "drop", "b", "Append")))
+def test_plan_round_trips_in_multi_line_and_single_line_form() -> None:
+    plan = Plan(
+        "core", "writes", (PlannedFault(12, "crash", "a", "VoteResponse"), PlannedFault(30, "drop", "b", "Append"))
+    )
 
     assert Plan.parse(f"# What it shows.\n{plan}\n") == plan
     assert Plan.parse("; ".join(str(plan).splitlines())) == plan
@@ -190,21 +192,21 @@ def test_a_plan_is_read_as_it_is_written_in_lines_or_in_one() -> None:
         ("members writes; 12 kill a from-z", "none fits `12 kill a from-z`"),
     ],
 )
-def test_a_plan_that_makes_no_sense_is_refused(text: str, why: str) -> None:
+def test_invalid_plan_raises_plan_error(text: str, why: str) -> None:
     with pytest.raises(PlanError, match=why):
         run(Plan.parse(text))
 
 
-def test_what_has_no_part_in_a_problem_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    guilty, others = Mishap(2, "drop", "b", "Append"), [Mishap(n, "late", "c", "Append") for n in (1, 3)]
+def test_shrinking_a_plan_removes_irrelevant_faults(monkeypatch: pytest.MonkeyPatch) -> None:
+    guilty, others = PlannedFault(2, "drop", "b", "Append"), [PlannedFault(n, "late", "c", "Append") for n in (1, 3)]
     monkeypatch.setattr("tools.search.search.run", lambda plan: "5: a leader lacks 7" if guilty in plan.mishaps else "")
 
     plan = Plan("core", "writes", (others[0], guilty, others[1]))
-    assert shrunk(plan, "5: a leader lacks 9") == Plan("core", "writes", (guilty,))
+    assert shrink_plan(plan, "5: a leader lacks 9") == Plan("core", "writes", (guilty,))
 
 
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("file", PLANS, ids=lambda file: file.stem)
-def test_a_plan_that_was_kept_is_survived(file: Path) -> None:
+def test_saved_regression_plans_pass(file: Path) -> None:
     assert not run(Plan.parse(file.read_text(encoding="utf-8")))

@@ -61,9 +61,7 @@ def form(steps: list[str], *, seed: int) -> None:
         "+a {}a +b {}b +a +b {}a +c +a",
     ],
 )
-def test_a_cluster_forms_of_the_directories_that_are_there_whatever_was_there_before(
-    steps: str, end: str, seed: int
-) -> None:
+def test_cluster_forms_even_if_directories_are_wiped_during_bootstrap(steps: str, end: str, seed: int) -> None:
     form(steps.format(*[end] * 4).split(), seed=seed)
 
 
@@ -72,7 +70,7 @@ def test_a_cluster_forms_of_the_directories_that_are_there_whatever_was_there_be
 
 @pytest.mark.parametrize("change", [Change.REMOVE, Change.DEMOTE])
 @pytest.mark.parametrize("power", [False, True])
-def test_one_that_is_needed_is_kept_until_the_dead_one_is_back_or_removed(change: Change, power: bool) -> None:
+def test_member_needed_for_quorum_cannot_be_removed_while_another_member_is_down(change: Change, power: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         leader = await cluster.elected()
@@ -115,7 +113,7 @@ def test_one_that_is_needed_is_kept_until_the_dead_one_is_back_or_removed(change
         (2, 0.001, 50_000, 0.05, False),  # 8 Mbit/s are written
     ],
 )
-def test_a_vote_is_given_to_a_member_that_keeps_up_under_writes_and_costs_no_election(
+def test_learner_is_promoted_only_if_it_keeps_up_and_causes_no_election(
     megabits: float, latency: float, size: int, pause: float, keeps_up: bool
 ) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -145,7 +143,7 @@ def test_a_vote_is_given_to_a_member_that_keeps_up_under_writes_and_costs_no_ele
         await asyncio.sleep(20)
         configuration = cluster.membership.configuration
         assert configuration is not None
-        assert ("d" in [member.id for member in configuration.active_members]) is keeps_up
+        assert ("d" in [member.id for member in configuration.voter_members]) is keeps_up
         writing.cancel()
         assert cluster.term(leader) == term
         assert waited < 0.5

@@ -12,17 +12,15 @@ SECONDS = 15.0
 
 
 @pytest.mark.parametrize("seed", seeds(6, quick=1))
-def test_servers_that_compare_their_states_find_no_difference_whatever_happens(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_state_checks_report_no_divergence_under_random_faults(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     agreed: list[int] = []
-    agrees = StateChecks._agrees
+    agrees = StateChecks._record_agreement
 
     def noted(checks: StateChecks, index: int) -> None:
         agreed.append(index)
         agrees(checks, index)
 
-    monkeypatch.setattr(StateChecks, "_agrees", noted)
+    monkeypatch.setattr(StateChecks, "_record_agreement", noted)
     report = run_seed(seed, seconds=SECONDS, options={"check_interval": 0.5})
     assert not report.problems, report
     assert len(set(agreed)) >= 5 or report.settings.members == 1

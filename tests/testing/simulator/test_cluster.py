@@ -14,7 +14,7 @@ from copycat_trials.faults import FAULTS
 from copycat_trials.nemesis import Nemesis
 
 
-def test_a_put_goes_through_three_members_and_leaves_a_trace() -> None:
+def test_simulation_trace_is_determined_by_the_seed() -> None:
     async def scenario(cluster: SimulatedCluster) -> str:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         await users.put("ann", 41)
@@ -29,7 +29,7 @@ def test_a_put_goes_through_three_members_and_leaves_a_trace() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("power", [False, True], ids=["process killed", "power lost"])
 @pytest.mark.parametrize("seed", range(3))
-def test_what_was_acknowledged_survives_the_death_of_all(seed: int, power: bool) -> None:
+def test_acknowledged_writes_survive_a_crash_of_all_members(seed: int, power: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         for age in range(20):
@@ -43,7 +43,7 @@ def test_what_was_acknowledged_survives_the_death_of_all(seed: int, power: bool)
     simulate(scenario, seed=seed)
 
 
-def test_a_log_has_many_segments_within_a_minute() -> None:
+def test_log_with_many_segments_survives_a_power_loss() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, str])
         for _ in range(20):
@@ -58,7 +58,7 @@ def test_a_log_has_many_segments_within_a_minute() -> None:
     simulate(scenario)
 
 
-def test_a_member_that_is_started_only_now_is_waited_for_until_it_is_level() -> None:
+def test_cluster_level_waits_for_a_restarted_member_to_catch_up() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         cluster.crash("c")
@@ -72,7 +72,7 @@ def test_a_member_that_is_started_only_now_is_waited_for_until_it_is_level() -> 
     simulate(scenario, seed=2)
 
 
-def test_a_paused_leader_is_replaced_and_follows_when_it_wakes() -> None:
+def test_paused_leader_is_replaced_and_follows_after_resuming() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         paused = cluster.leader()
@@ -86,7 +86,7 @@ def test_a_paused_leader_is_replaced_and_follows_when_it_wakes() -> None:
     simulate(scenario, seed=3)
 
 
-def test_a_leader_whose_peers_refuse_it_is_replaced_before_it_knows_and_answers_no_read_meanwhile() -> None:
+def test_deposed_leader_behind_a_partition_serves_no_stale_read() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = await cluster.elected()
         users = await (await cluster.client("near")).create("users", DistributedMap[str, int])
@@ -108,7 +108,7 @@ def test_a_leader_whose_peers_refuse_it_is_replaced_before_it_knows_and_answers_
     simulate(scenario, config=RaftConfig(election_timeout_ms=2000, heartbeat_ms=200, lease_ms=500))
 
 
-def test_a_partition_that_refuses_does_so_both_ways() -> None:
+def test_connection_refusing_partition_cannot_be_one_way() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.partition(["a"], ["b"], one_way=True, refusing=True)
 
@@ -116,7 +116,7 @@ def test_a_partition_that_refuses_does_so_both_ways() -> None:
         simulate(scenario)
 
 
-def test_a_holder_whose_machine_slept_does_not_take_the_lock_for_its_own_when_it_wakes() -> None:
+def test_lock_holder_sees_its_lock_as_lost_after_host_suspend() -> None:
     """The loop's time stands still while a machine sleeps; the session's must not (protocol §5.6)."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -146,7 +146,7 @@ def test_a_holder_whose_machine_slept_does_not_take_the_lock_for_its_own_when_it
     simulate(scenario, seed=9)
 
 
-def test_a_member_whose_disk_was_wiped_is_not_let_in_again_and_the_others_go_on() -> None:
+def test_wiped_member_cannot_rejoin_and_the_cluster_stays_available() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         await users.put("ann", 41)
@@ -162,7 +162,7 @@ def test_a_member_whose_disk_was_wiped_is_not_let_in_again_and_the_others_go_on(
     simulate(scenario, seed=5)
 
 
-def test_a_member_that_waits_for_a_leader_when_all_is_over_is_no_problem() -> None:
+def test_member_still_waiting_for_a_leader_does_not_fail_the_simulation() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.crash("a", "b", "c")
         cluster.start("c")
@@ -172,7 +172,7 @@ def test_a_member_that_waits_for_a_leader_when_all_is_over_is_no_problem() -> No
     simulate(scenario, seed=5)
 
 
-def test_a_problem_that_nobody_waited_for_fails_the_simulation_with_its_seed() -> None:
+def test_unhandled_callback_error_fails_the_simulation_with_its_seed() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.loop.call_soon(lambda: 1 // 0)
         await asyncio.sleep(1)
@@ -181,7 +181,7 @@ def test_a_problem_that_nobody_waited_for_fails_the_simulation_with_its_seed() -
         simulate(scenario, seed=11)
 
 
-def test_a_cluster_wants_a_virtual_loop_and_a_size_it_can_have() -> None:
+def test_simulated_cluster_requires_a_virtual_loop_and_a_valid_size() -> None:
     async def elsewhere() -> None:
         SimulatedCluster()
 
@@ -196,19 +196,19 @@ def test_a_cluster_wants_a_virtual_loop_and_a_size_it_can_have() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", sorted(FAULTS))
-def test_every_fault_by_itself_is_survived(kind: str) -> None:
+def test_cluster_survives_each_fault_kind_in_isolation(kind: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         await cluster.client("another")
         await cluster.client("and-another")
         await users.put("ann", 41)
         nemesis = Nemesis(cluster, FAULTS)
-        nemesis.draw(cluster.streams["faults"], repeat(kind), pause=1, length=3)
+        nemesis.start_random(cluster.streams["faults"], repeat(kind), pause=1, length=3)
         await asyncio.sleep(9)
         nemesis.stop()
         cluster.hindrances.end()
         cluster.heal()
-        cluster.start(*(name for name, node in cluster.nodes.items() if not node.is_lost))
+        cluster.start(*(name for name, node in cluster.nodes.items() if not node.is_wiped))
         await cluster.elected()
         reader = await (await cluster.client("reader")).get("users", DistributedMap[str, int])
         assert await reader.get("ann") == 41

@@ -21,7 +21,7 @@ def follows(node: Node) -> bool:
 @pytest.mark.simulation
 @pytest.mark.parametrize("members", [3, 5])
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
-def test_a_copy_put_back_at_any_moment_costs_no_write_and_no_vote_is_given_twice(members: int, seed: int) -> None:
+def test_rolling_back_a_directory_causes_no_lost_write_or_double_vote(members: int, seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         chooser = random.Random(seed)
         client = await cluster.client()

@@ -4,15 +4,15 @@ from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
-from tools.search.cores import list_of, read_list
+from tools.search.cores import decode_configuration, encode_configuration
 
 from copycat.errors import InvariantError
-from copycat.raft.core.effects import RoleChanged, Send, Store, Truncate
+from copycat.raft.core.effects import AppendToLog, RoleChanged, Send, Truncate
 from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.entries import BlockKind
 from copycat.raft.protocol.messages import AppendResponse, VoteRequest, VoteResponse
-from copycat.testing.simulator.invariants import ClusterWatch, MembershipWatch, Watch
+from copycat.testing.simulator.invariants import ClusterChecker, MembershipChecker, StepChecker
 from tests.raft.core.member import Member, append_to, blocks_of, propose, ready
 
 
@@ -33,8 +33,8 @@ def vote(*, term: int, granted: bool = True) -> Send:
     return Send("b", VoteResponse(term=term, granted=granted))
 
 
-def stored(index: int) -> Store:
-    return Store(first_index=index, count=1, term=2, kind=2, time=0, chain_before=0, chain=0, body=b"")
+def stored(index: int) -> AppendToLog:
+    return AppendToLog(first_index=index, count=1, term=2, kind=2, time=0, chain_before=0, chain=0, body=b"")
 
 
 def applied_beyond_commit(raft: Raft) -> None:
@@ -59,14 +59,14 @@ def committed_beyond_log(raft: Raft) -> None:
         (lambda raft: setattr(raft, "persisted_term", 3), "2: a term was persisted before"),
     ],
 )
-def test_a_member_whose_state_is_impossible_is_stopped(breaks: Callable[[Raft], None], message: str) -> None:
+def test_invalid_member_state_raises_invariant_error(breaks: Callable[[Raft], None], message: str) -> None:
     member = follower()
     breaks(member.raft)
     with pytest.raises(InvariantError, match=message):
         member.watch.check(member.raft, [])
 
 
-def test_an_applied_index_that_falls_is_seen() -> None:
+def test_checker_detects_a_decreasing_applied_index() -> None:
     member = follower()
     member.raft.applied_index = 2
     member.watch.check(member.raft, [])
@@ -75,13 +75,13 @@ def test_an_applied_index_that_falls_is_seen() -> None:
         member.watch.check(member.raft, [])
 
 
-def test_a_watch_is_not_fooled_by_beginnings() -> None:
-    watch = Watch()
+def test_checker_accepts_a_new_member() -> None:
+    watch = StepChecker()
     assert (watch.term, watch.vote, watch.commit_index, watch.applied_index, watch.log_time) == (0, "", 0, 0, 0)
     watch.check(Member().raft, [])
 
 
-def test_a_new_term_comes_with_a_vote_of_its_own() -> None:
+def test_checker_allows_a_new_vote_in_a_new_term() -> None:
     member = follower()
     member.raft.term, member.raft.vote = 3, ""
     member.watch.check(member.raft, [])
@@ -100,7 +100,7 @@ def test_a_new_term_comes_with_a_vote_of_its_own() -> None:
         (answer(term=3), "2: a response was sent before its term was durable"),
     ],
 )
-def test_what_must_not_be_done_or_said_is_stopped(effect: Send | Truncate, message: str) -> None:
+def test_forbidden_effect_raises_invariant_error(effect: Send | Truncate, message: str) -> None:
     member = follower()
     with pytest.raises(InvariantError, match=message):
         member.watch.check(member.raft, [effect])
@@ -110,12 +110,12 @@ def test_what_must_not_be_done_or_said_is_stopped(effect: Send | Truncate, messa
     "effect",
     [Truncate(2), vote(term=2), vote(term=3, granted=False), answer(match=3), answer(term=3, match=9, accepted=False)],
 )
-def test_what_may_be_done_and_said_passes(effect: Send | Truncate) -> None:
+def test_checker_accepts_valid_effects(effect: Send | Truncate) -> None:
     member = follower()
     member.watch.check(member.raft, [effect])
 
 
-def test_a_member_without_a_vote_proposes_nothing() -> None:
+def test_checker_detects_a_proposal_by_a_learner() -> None:
     member = Member(term=2, voting=False)
     member.watch.check(member.raft, [])
     with pytest.raises(InvariantError, match="a learner proposed an entry"):
@@ -124,7 +124,7 @@ def test_a_member_without_a_vote_proposes_nothing() -> None:
     other.watch.check(other.raft, [stored(4)])  # proposed as a leader, and stepped down in the same step
 
 
-def test_a_candidate_that_votes_for_another_is_seen() -> None:
+def test_checker_detects_a_candidate_voting_for_another_member() -> None:
     member = Member(term=2)
     member.step(after=500)
     member.watch.check(member.raft, [])  # asks first, and may have voted for someone
@@ -138,7 +138,7 @@ def test_a_candidate_that_votes_for_another_is_seen() -> None:
 # -- leaders ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_that_follows_another_is_seen() -> None:
+def test_checker_detects_a_leader_that_follows_another_member() -> None:
     member = ready()
     member.raft.leader = "b"
     with pytest.raises(InvariantError, match="a leader names another member as the leader"):
@@ -153,14 +153,14 @@ def test_a_leader_that_follows_another_is_seen() -> None:
         ("next_index", 2, "next must stay above match"),
     ],
 )
-def test_progress_that_is_impossible_is_seen(field: str, value: int, message: str) -> None:
+def test_checker_detects_invalid_follower_progress(field: str, value: int, message: str) -> None:
     member = ready()
     setattr(member.leading.members["b"], field, value)
     with pytest.raises(InvariantError, match=message):
         member.watch.check(member.raft, [])
 
 
-def test_a_match_beyond_the_log_is_seen() -> None:
+def test_checker_detects_a_match_index_beyond_the_log() -> None:
     member = ready()
     progress = member.leading.members["b"]
     progress.match_index, progress.next_index = 4, 5
@@ -168,18 +168,18 @@ def test_a_match_beyond_the_log_is_seen() -> None:
         member.watch.check(member.raft, [])
 
 
-def test_a_match_may_fall_for_a_member_being_refilled_and_anew_in_another_leadership() -> None:
+def test_match_index_may_decrease_during_catch_up_and_resets_on_step_down() -> None:
     member = ready()
     member.leading.members["b"].match_index = 1
-    member.leading.members["b"].refilling = True
+    member.leading.members["b"].is_recovering = True
     member.watch.check(member.raft, [])
     member = ready()
     member.hear("b", append_to((), term=9))
-    assert member.watch.match == {}
+    assert member.watch.match_indices == {}
 
 
 @pytest.mark.parametrize(("durable", "matches"), [(3, (3, 3)), (4, (3, 3)), (3, (4, 3))])
-def test_a_commit_without_a_durable_majority_is_seen(durable: int, matches: tuple[int, int]) -> None:
+def test_checker_detects_a_commit_without_a_durable_quorum(durable: int, matches: tuple[int, int]) -> None:
     member = ready()
     propose(member)
     member.raft.durable_index = durable
@@ -191,7 +191,7 @@ def test_a_commit_without_a_durable_majority_is_seen(durable: int, matches: tupl
 
 
 @pytest.mark.parametrize(("durable", "matches"), [(4, (4, 3)), (3, (4, 4)), (4, (4, 4))])
-def test_a_durable_majority_may_commit(durable: int, matches: tuple[int, int]) -> None:
+def test_checker_accepts_a_commit_with_a_durable_quorum(durable: int, matches: tuple[int, int]) -> None:
     member = ready()
     propose(member)
     member.raft.durable_index = durable
@@ -201,7 +201,7 @@ def test_a_durable_majority_may_commit(durable: int, matches: tuple[int, int]) -
     member.watch.check(member.raft, [])
 
 
-def test_an_entry_of_an_earlier_term_that_is_committed_by_itself_is_seen() -> None:
+def test_checker_detects_a_direct_commit_of_an_entry_from_an_earlier_term() -> None:
     member = Member(blocks_of(1, 1), term=2)
     member.lead()
     member.raft.commit_index = 2
@@ -212,8 +212,8 @@ def test_an_entry_of_an_earlier_term_that_is_committed_by_itself_is_seen() -> No
 # -- a whole cluster -------------------------------------------------------------------------------------------------
 
 
-def test_two_leaders_in_a_term_are_seen() -> None:
-    watch = ClusterWatch()
+def test_checker_detects_two_leaders_in_a_term() -> None:
+    watch = ClusterChecker()
     watch.check(ready().raft, [])
     other = ready()
     other.raft.member_id = "b"
@@ -221,8 +221,8 @@ def test_two_leaders_in_a_term_are_seen() -> None:
         watch.check(other.raft, [])
 
 
-def test_two_votes_in_a_term_are_seen() -> None:
-    watch = ClusterWatch()
+def test_checker_detects_two_votes_in_a_term() -> None:
+    watch = ClusterChecker()
     member = follower()
     watch.check(member.raft, [vote(term=2), vote(term=2)])
     watch.check(member.raft, [Send("c", VoteResponse(term=2, granted=False))])
@@ -231,8 +231,8 @@ def test_two_votes_in_a_term_are_seen() -> None:
         watch.check(member.raft, [Send("c", VoteResponse(term=2, granted=True))])
 
 
-def test_two_members_that_commit_different_entries_are_seen() -> None:
-    watch = ClusterWatch()
+def test_checker_detects_members_committing_different_entries() -> None:
+    watch = ClusterChecker()
     watch.check(follower().raft, [])
     other = follower()
     other.raft.log = LogView()
@@ -250,8 +250,8 @@ def test_two_members_that_commit_different_entries_are_seen() -> None:
         ((1, 1), b"other", "4: a leader holds another entry"),
     ],
 )
-def test_a_leader_without_what_was_committed_is_seen(terms: tuple[int, ...], body: bytes, message: str) -> None:
-    watch = ClusterWatch()
+def test_checker_detects_a_leader_missing_committed_entries(terms: tuple[int, ...], body: bytes, message: str) -> None:
+    watch = ClusterChecker()
     watch.check(follower().raft, [])
     member = Member(blocks_of(*terms, body=body), term=2)
     member.lead()
@@ -259,8 +259,8 @@ def test_a_leader_without_what_was_committed_is_seen(terms: tuple[int, ...], bod
         watch.check(member.raft, [])
 
 
-def test_a_leader_of_a_term_gone_by_need_not_hold_what_was_committed_since() -> None:
-    watch = ClusterWatch()
+def test_leader_of_an_old_term_may_lack_later_committed_entries() -> None:
+    watch = ClusterChecker()
     watch.check(ready().raft, [])
     old = Member(blocks_of(1), term=1)
     old.lead()
@@ -268,8 +268,8 @@ def test_a_leader_of_a_term_gone_by_need_not_hold_what_was_committed_since() -> 
     assert watch.leaders == {2: "a", 3: "a"}
 
 
-def test_a_member_that_has_committed_more_is_compared_again() -> None:
-    watch = ClusterWatch()
+def test_checker_compares_a_log_again_when_its_commit_index_advances() -> None:
+    watch = ClusterChecker()
     member = follower()
     watch.check(member.raft, [])
     other = Member(blocks_of(1, 1, 1, 1), term=2)
@@ -287,14 +287,16 @@ def test_a_member_that_has_committed_more_is_compared_again() -> None:
 # -- who takes part ----------------------------------------------------------------------------------------------------
 
 
-def configure(raft: Raft, names: str) -> Store:
+def configure(raft: Raft, names: str) -> AppendToLog:
     """A list of these members, appended behind the log."""
-    return replace(stored(raft.log.last_index + 1), term=raft.term, kind=BlockKind.CONFIGURE, body=list_of(names))
+    return replace(
+        stored(raft.log.last_index + 1), term=raft.term, kind=BlockKind.CONFIGURE, body=encode_configuration(names)
+    )
 
 
-def test_a_leader_without_the_votes_of_a_majority_is_seen() -> None:
-    cluster = ClusterWatch()
-    watch = MembershipWatch(cluster)
+def test_checker_detects_a_leader_elected_without_a_quorum() -> None:
+    cluster = ClusterChecker()
+    watch = MembershipChecker(cluster)
     elected = RoleChanged(role="leader", term=2, leader="a")
     cluster.votes["b", 2] = "a"
     watch.check(follower().raft, [elected])
@@ -304,27 +306,29 @@ def test_a_leader_without_the_votes_of_a_majority_is_seen() -> None:
         watch.check(follower().raft, [elected])
 
 
-def test_a_list_that_the_log_does_not_hold_is_seen_and_so_is_one_that_is_not_in_force() -> None:
-    watch, raft = MembershipWatch(ClusterWatch()), follower().raft
+def test_checker_detects_a_mismatch_between_the_log_and_the_active_configuration() -> None:
+    watch, raft = MembershipChecker(ClusterChecker()), follower().raft
     watch.check(raft, [])
-    raft.memberships.append(read_list(raft.log.last_index, list_of("ab")))  # another entry stands there
+    raft.memberships.append(
+        decode_configuration(raft.log.last_index, encode_configuration("ab"))
+    )  # another entry stands there
     with pytest.raises(InvariantError, match="9: the current configuration is not in the log"):
         watch.check(raft, [])
 
-    watch, raft = MembershipWatch(ClusterWatch()), follower().raft
+    watch, raft = MembershipChecker(ClusterChecker()), follower().raft
     held = replace(configure(raft, "ab"), kind=BlockKind.INITIALIZE, first_index=3, term=raft.log.term_at(3) or 0)
     with pytest.raises(InvariantError, match="9: a newer configuration in the log is not in use"):
         watch.check(raft, [held])
 
 
-def test_two_changes_at_a_time_are_seen_and_so_is_one_before_an_own_entry() -> None:
-    watch, raft = MembershipWatch(ClusterWatch()), ready().raft
+def test_checker_detects_concurrent_or_premature_membership_changes() -> None:
+    watch, raft = MembershipChecker(ClusterChecker()), ready().raft
     for later, names in enumerate(("ab", "a"), 1):
-        raft.memberships.append(read_list(raft.log.last_index + later, list_of(names)))
+        raft.memberships.append(decode_configuration(raft.log.last_index + later, encode_configuration(names)))
     with pytest.raises(InvariantError, match="9: two changes of members at a time"):
         watch.check(raft, [configure(raft, "a")])
 
-    watch, member = MembershipWatch(ClusterWatch()), Member(blocks_of(1), term=1)
+    watch, member = MembershipChecker(ClusterChecker()), Member(blocks_of(1), term=1)
     member.lead()
     with pytest.raises(InvariantError, match="9: a membership change before a commit in the leader's term"):
         watch.check(member.raft, [configure(member.raft, "ab")])

@@ -20,7 +20,7 @@ for seed in (2, 8):
 @pytest.mark.simulation
 @pytest.mark.slow
 @pytest.mark.long
-def test_a_seed_leaves_the_same_trace_in_every_process() -> None:
+def test_seed_produces_the_same_trace_in_every_process() -> None:
     runs = [
         subprocess.Popen(
             [sys.executable, "-c", PROGRAM],
@@ -37,5 +37,5 @@ def test_a_seed_leaves_the_same_trace_in_every_process() -> None:
     assert shown[0] == shown[1]
 
 
-def test_a_seed_of_a_directed_schedule_does_the_same_again() -> None:
+def test_directed_schedule_produces_the_same_trace_for_the_same_seed() -> None:
     assert run_schedule("delays", 3).trace == run_schedule("delays", 3).trace

@@ -43,7 +43,7 @@ def on_bench(scenario: Callable[[Bench], Coroutine[Any, Any, None]]) -> None:
         runner.run(main())
 
 
-def test_a_job_takes_effect_when_its_time_has_passed_and_the_next_begins_then() -> None:
+def test_disk_jobs_run_sequentially_and_take_effect_after_their_duration() -> None:
     async def scenario(bench: Bench) -> None:
         bench.submit(b"one")
         bench.submit(b"two")
@@ -57,7 +57,7 @@ def test_a_job_takes_effect_when_its_time_has_passed_and_the_next_begins_then() 
     on_bench(scenario)
 
 
-def test_an_error_is_handed_to_the_loop() -> None:
+def test_disk_job_error_is_delivered_to_the_event_loop() -> None:
     async def scenario(bench: Bench) -> None:
         bench.disk.fail_syncs = True
         bench.submit(b"one")
@@ -68,7 +68,7 @@ def test_an_error_is_handed_to_the_loop() -> None:
     on_bench(scenario)
 
 
-def test_closing_does_what_waits() -> None:
+def test_closing_the_disk_worker_runs_the_pending_jobs() -> None:
     async def scenario(bench: Bench) -> None:
         bench.submit(b"one")
         bench.submit(b"two")
@@ -80,14 +80,14 @@ def test_closing_does_what_waits() -> None:
     on_bench(scenario)
 
 
-def test_a_host_that_dies_leaves_a_job_half_done_and_hears_nothing() -> None:
+def test_host_crash_leaves_a_torn_write_and_no_completion_callback() -> None:
     left: set[bytes] = set()
 
     async def scenario(bench: Bench) -> None:
         for seed in range(30):
             bench.disk.overwrite("data", 0, b"....")
             bench.submit(b"text")
-            bench.worker.tear(Random(seed))
+            bench.worker.interrupt_job(Random(seed))
             bench.disk.end_process()
             left.add(bench.disk.contents("data"))
         bench.host.kill()

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.simulation
 @pytest.mark.parametrize(
     "file", [pytest.param(file, id=file.stem, marks=[pytest.mark.long] * (file.stem not in QUICK)) for file in SCRIPTS]
 )
-def test_what_a_script_brings_about_is_survived(file: Path) -> None:
+def test_saved_scripts_run_without_problems(file: Path) -> None:
     script = parse(file.read_text(encoding="utf-8"))
 
     report = script.run()
@@ -31,7 +31,7 @@ def test_what_a_script_brings_about_is_survived(file: Path) -> None:
 
 
 @pytest.mark.parametrize("file", SCRIPTS, ids=lambda file: file.stem)
-def test_a_script_says_first_what_it_shows_and_is_written_as_scripts_are(file: Path) -> None:
+def test_saved_scripts_have_a_description_and_canonical_formatting(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
     script = parse(text)
 
@@ -40,5 +40,5 @@ def test_a_script_says_first_what_it_shows_and_is_written_as_scripts_are(file: P
     assert max(map(len, text.splitlines())) <= 120
 
 
-def test_there_are_scripts() -> None:
+def test_at_least_five_saved_scripts_exist() -> None:
     assert len(SCRIPTS) >= 5

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import copycat
-from copycat_trials.seeds.knobs import KNOBS, Knob, knobs_set, parse_knobs
+from copycat_trials.seeds.knobs import KNOBS, Knob, override_knobs, parse_knobs
 from copycat_trials.seeds.run import Settings
 from copycat_trials.seeds.script import Script, ScriptError, parse
 
@@ -23,7 +23,7 @@ def sources() -> dict[str, str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("knob", KNOBS.values(), ids=KNOBS)
-def test_a_knob_names_every_module_that_reads_its_constant_at_run_time(knob: Knob) -> None:
+def test_knob_lists_every_module_that_imports_its_constant(knob: Knob) -> None:
     trees = {name: ast.parse(text) for name, text in sources().items() if knob.constant in text}
     importers = {
         name
@@ -39,15 +39,15 @@ def test_a_knob_names_every_module_that_reads_its_constant_at_run_time(knob: Kno
 
     assert importers == set(knob.modules[1:])
     assert knob.constant in read
-    assert knob.least < knob.default
+    assert knob.minimum < knob.default
 
 
-def test_defaults_return_after_a_run_that_fails() -> None:
+def test_knob_defaults_are_restored_after_a_failing_run() -> None:
     defaults = [knob.default for knob in KNOBS.values()]
 
     def run() -> None:
-        with knobs_set(f"{name}={knob.least}" for name, knob in KNOBS.items()):
-            assert [knob.default for knob in KNOBS.values()] == [knob.least for knob in KNOBS.values()]
+        with override_knobs(f"{name}={knob.minimum}" for name, knob in KNOBS.items()):
+            assert [knob.default for knob in KNOBS.values()] == [knob.minimum for knob in KNOBS.values()]
             raise KeyError
 
     with pytest.raises(KeyError):
@@ -55,16 +55,16 @@ def test_defaults_return_after_a_run_that_fails() -> None:
     assert [knob.default for knob in KNOBS.values()] == defaults
 
 
-def test_seeds_draw_every_knob_at_its_default_near_its_least_value_and_in_between() -> None:
+def test_seeds_draw_default_minimal_and_intermediate_values_for_every_knob() -> None:
     drawn = [parse_knobs(Settings.of_seed(seed).knobs) for seed in range(200)]
 
     for name, knob in KNOBS.items():
         values = [each[name] for each in drawn if name in each]
         assert 0 < len(values) < len(drawn), name
-        assert min(values) < 1.1 * knob.least < max(values), name
+        assert min(values) < 1.1 * knob.minimum < max(values), name
 
 
-def test_a_script_keeps_the_knobs_and_intervals_of_its_seed() -> None:
+def test_knobs_and_intervals_round_trip_through_a_script() -> None:
     settings = replace(Settings(), knobs=("passes=1", "scan-seconds=1e-05"), step_seconds=0.002, backup_interval=1.0)
 
     assert parse(str(Script(seed=1, seconds=5, settings=settings))).settings == settings
@@ -79,6 +79,6 @@ def test_a_script_keeps_the_knobs_and_intervals_of_its_seed() -> None:
         ("passes", "knob passes takes a number"),
     ],
 )
-def test_a_script_with_a_bad_knob_is_refused(knob: str, why: str) -> None:
+def test_script_with_an_invalid_knob_is_rejected(knob: str, why: str) -> None:
     with pytest.raises(ScriptError, match=why):
         parse(f"copycat-simulation/1\nknobs {knob}\n")

@@ -11,10 +11,10 @@ from msgspec import structs
 
 from copycat.collections import DistributedMap
 from copycat.errors import NotYetSupportedError, OverloadedError
-from copycat.io.storage.metadata import Levels, read_copies
+from copycat.io.storage.metadata import Levels, read_metadata_copies
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.protocol.entries import BlockKind, ItemKind, iterate_items, unpack_types
-from copycat.raft.protocol.levels import NEWEST
+from copycat.raft.protocol.levels import NEWEST_LEVEL
 from copycat.raft.server.identity import Identity
 from copycat.resource import Resource
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
@@ -43,7 +43,7 @@ async def upgrade(cluster: SimulatedCluster, name: str, to: Release) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
-def test_a_level_rises_everywhere_when_the_last_member_is_upgraded_and_all_was_quiet(seed: int) -> None:
+def test_feature_level_rises_after_the_last_member_is_upgraded(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         await asyncio.sleep(2 * QUIET_S)
@@ -67,7 +67,7 @@ def test_a_level_rises_everywhere_when_the_last_member_is_upgraded_and_all_was_q
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_new_cluster_has_its_level_before_its_first_session(seed: int) -> None:
+def test_new_cluster_sets_its_feature_level_before_the_first_session(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.client()
         leader = cluster.nodes[cluster.leader()].server
@@ -77,7 +77,7 @@ def test_a_new_cluster_has_its_level_before_its_first_session(seed: int) -> None
     upgraded(scenario, releases=dict.fromkeys(ALL, SECOND), seed=seed)
 
 
-def test_a_newcomer_hears_of_the_level_from_a_snapshot_and_remembers_it() -> None:
+def test_new_member_learns_the_feature_level_from_a_snapshot_and_persists_the_level() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[int, bytes])
         for number in range(50):
@@ -92,7 +92,7 @@ def test_a_newcomer_hears_of_the_level_from_a_snapshot_and_remembers_it() -> Non
         await cluster.level()
         in_force = dict(newcomer.status().levels)
         cluster.crash("d", power=True)
-        copies = read_copies(cluster.nodes["d"].disk, "d").values()
+        copies = read_metadata_copies(cluster.nodes["d"].disk, "d").values()
         assert [copy and copy.levels for copy in copies] == [Levels(in_force)] * 2
 
     upgraded(scenario, releases=dict.fromkeys(ALL, SECOND), storage={"snapshot_log_size": 8192})
@@ -107,7 +107,7 @@ class OldAccount(Resource, machine=OldBank):
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
-def test_a_state_machine_is_upgraded_with_its_data_under_clients_of_both_classes(seed: int) -> None:
+def test_state_machine_upgrade_keeps_data_and_serves_old_and_new_clients(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         new, old = await cluster.client(), await cluster.client()
         before = await old.create("account", OldAccount)
@@ -131,7 +131,7 @@ def test_a_state_machine_is_upgraded_with_its_data_under_clients_of_both_classes
     upgraded(scenario, releases=dict.fromkeys(ALL, OLD_BANK), seed=seed, storage={"snapshot_log_size": 4096})
 
 
-def test_one_member_holds_all_back_until_it_is_started_without_a_limit() -> None:
+def test_member_with_level_max_holds_back_the_feature_level_until_restarted() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await asyncio.sleep(3 * QUIET_S)
         assert cluster.releases.in_force() == [1, 1, 1]
@@ -143,14 +143,14 @@ def test_one_member_holds_all_back_until_it_is_started_without_a_limit() -> None
     upgraded(scenario, releases={"a": SECOND, "b": Release.of(level=2, level_max=1), "c": SECOND})
 
 
-def test_a_session_from_before_the_upgrade_does_not_wait_behind_what_a_quota_refuses() -> None:
+def test_quota_refusal_does_not_block_a_session_opened_before_the_upgrade() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         limited = await client.create("limited", DistributedMap[str, int])
         free = await client.create("free", DistributedMap[str, int])
         for name in ALL:
             await upgrade(cluster, name, Release.of())
-        await cluster.until(lambda: cluster.releases.in_force() == [NEWEST] * 3, 3 * QUIET_S, "the level")
+        await cluster.until(lambda: cluster.releases.in_force() == [NEWEST_LEVEL] * 3, 3 * QUIET_S, "the level")
         await client.access.set_quota(path="limited", entries=1)
         await limited.put("one", 1)
 
@@ -182,7 +182,7 @@ upgrade 0.5
 
 
 @pytest.mark.long
-def test_faults_go_on_while_members_are_upgraded_and_the_last_one_lets_levels_rise() -> None:
+def test_feature_level_rises_after_a_rolling_upgrade_under_faults() -> None:
     held = run_script(UPGRADE)
     freed = run_script(f"{UPGRADE}8 upgrade member=b kind=free\n9 kill members=a until 10\n")
 
@@ -194,7 +194,7 @@ def test_faults_go_on_while_members_are_upgraded_and_the_last_one_lets_levels_ri
     assert (held.faults["member upgraded"], freed.faults["member upgraded"]) == (4, 4)
 
 
-def test_a_quarter_of_the_seeds_upgrades_members_and_nothing_else_is_drawn_anew() -> None:
+def test_a_quarter_of_seeds_add_an_upgrade_without_changing_other_settings() -> None:
     drawn = {seed: Settings.draw(Random(f"{seed}/settings")) for seed in range(400)}
     upgraded_too = {seed: settings.with_upgrade(Random(f"{seed}/upgrade")) for seed, settings in drawn.items()}
 
@@ -223,12 +223,12 @@ async def busy_upgrade(cluster: SimulatedCluster) -> None:
 
 
 @pytest.mark.long
-def test_a_busy_bank_is_upgraded() -> None:
+def test_state_machine_is_upgraded_under_load() -> None:
     upgraded(busy_upgrade, releases=dict.fromkeys(ALL, OLD_BANK), storage={"snapshot_log_size": 4096})
 
 
 @pytest.mark.long
-def test_a_member_that_rises_at_the_beginning_of_the_block_would_be_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_detects_a_member_that_raises_its_feature_level_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
     apply, early = LogExecutor.apply, list[LogExecutor]()
 
     def apply_early(executor: LogExecutor, block: Any) -> Any:
@@ -249,7 +249,7 @@ def test_a_member_that_rises_at_the_beginning_of_the_block_would_be_noticed(monk
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_asked", [True, False])
-def test_a_member_without_a_vote_is_asked_too_or_it_would_halt(is_asked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_feature_level_waits_for_learners_to_be_upgraded(is_asked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.releases.upgrade("d", FIRST)
         cluster.join("d", vote=False)

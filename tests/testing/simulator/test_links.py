@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_followers_link_that_is_reset_and_refused_every_200_ms_for_a_minute_deposes_nobody(seed: int) -> None:
+def test_flapping_follower_link_causes_no_election(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         await cluster.level()
@@ -38,7 +38,7 @@ def is_led(cluster: SimulatedCluster) -> bool:
     """Whether a majority goes by a leader that is ready."""
     rafts = [node.server.driver.raft for node in cluster.nodes.values() if node.server and node.server.driver]
     return any(
-        leader.is_ready
+        leader.is_ready_leader
         and 2 * sum((raft.leader, raft.term) == (leader.member_id, leader.term) for raft in rafts) > len(rafts)
         for leader in rafts
     )
@@ -46,7 +46,7 @@ def is_led(cluster: SimulatedCluster) -> bool:
 
 @pytest.mark.parametrize("seconds", [0.7, 1.3, 2.1, 7, 20, 60])
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_when_an_outage_between_all_members_is_over_there_is_a_leader_at_once(size: int, seconds: float) -> None:
+def test_leader_is_elected_quickly_after_a_total_partition_heals(size: int, seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> float:
         await cluster.elected()
         mend = cluster.network.separate(*([name] for name in cluster.nodes))
@@ -61,7 +61,7 @@ def test_when_an_outage_between_all_members_is_over_there_is_a_leader_at_once(si
 
 
 @pytest.mark.parametrize("to_leader", [True, False], ids=["to the leader", "from the leader"])
-def test_a_single_connection_that_lets_nothing_through_is_replaced_though_all_others_are_sound(to_leader: bool) -> None:
+def test_black_holed_connection_is_replaced_without_an_election(to_leader: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         await cluster.level()
@@ -79,7 +79,7 @@ def test_a_single_connection_that_lets_nothing_through_is_replaced_though_all_ot
 
 
 @pytest.mark.parametrize("seconds", [1.0, 2.5])
-def test_a_follower_that_is_busy_for_a_while_is_back_at_once_and_costs_no_election(seconds: float) -> None:
+def test_paused_follower_catches_up_without_an_election(seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         await cluster.level()
@@ -114,9 +114,7 @@ async def writes_over_slow_links(cluster: SimulatedCluster, megabits: int, size:
 
 @pytest.mark.parametrize("size", [20_000, 200_000])
 @pytest.mark.parametrize(("megabits", "members"), [(200, 3), (100, 3), (100, 5), (50, 3), (50, 2), (20, 3), (10, 3)])
-def test_megabytes_written_over_slow_links_take_their_time_and_cost_nobody_the_lead(
-    megabits: int, members: int, size: int
-) -> None:
+def test_large_writes_over_slow_links_cause_no_election(megabits: int, members: int, size: int) -> None:
     for seed in range(3):  # the client is connected to the leader, or to another
         elections, seconds = simulate(
             lambda cluster: writes_over_slow_links(cluster, megabits, size, 8_000_000 // size), members, seed=seed
@@ -126,7 +124,7 @@ def test_megabytes_written_over_slow_links_take_their_time_and_cost_nobody_the_l
 
 
 @pytest.mark.parametrize("megabits", [20, 10, 5])
-def test_entries_of_a_megabyte_that_need_longer_than_an_election_timeout_cost_nobody_the_lead(megabits: int) -> None:
+def test_entry_transfer_longer_than_the_election_timeout_causes_no_election(megabits: int) -> None:
     for seed in range(3):
         elections, _ = simulate(lambda cluster: writes_over_slow_links(cluster, megabits, 1_000_000, 4), seed=seed)
         assert elections == 0

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from copycat.io.transport.tcp import look_up
+from copycat.io.transport.tcp import resolve_host
 from copycat.testing.simulator.loop import Host, SimulatedClock, VirtualLoop, VirtualLoopError
 from copycat.util.address import Address
 
@@ -25,14 +25,14 @@ def run(main: Callable[[VirtualLoop], Coroutine[Any, Any, None]]) -> VirtualLoop
 # -- time ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_year_passes_at_once() -> None:
+def test_virtual_loop_skips_a_year_long_sleep() -> None:
     async def main(loop: VirtualLoop) -> None:
         await asyncio.sleep(365 * 86_400)
 
     assert run(main).now == pytest.approx(365 * 86_400)
 
 
-def test_timers_of_one_moment_ring_in_the_order_they_were_set() -> None:
+def test_timers_with_the_same_deadline_fire_in_creation_order() -> None:
     rung: list[int] = []
 
     async def main(loop: VirtualLoop) -> None:
@@ -46,7 +46,7 @@ def test_timers_of_one_moment_ring_in_the_order_they_were_set() -> None:
     assert rung == [-1, *range(50)]
 
 
-def test_when_nothing_will_ever_happen_the_tasks_that_wait_are_named() -> None:
+def test_deadlock_error_names_the_waiting_tasks() -> None:
     async def wait_for_godot() -> None:
         await asyncio.Event().wait()
 
@@ -59,7 +59,7 @@ def test_when_nothing_will_ever_happen_the_tasks_that_wait_are_named() -> None:
 
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="tasks have no such option before Python 3.14")
-def test_a_task_may_start_at_once() -> None:
+def test_virtual_loop_supports_eager_task_start() -> None:
     begun: list[str] = []
 
     async def begin() -> None:
@@ -74,8 +74,8 @@ def test_a_task_may_start_at_once() -> None:
     run(main)
 
 
-def test_callbacks_without_end_are_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.testing.simulator.loop.STILL_MAX", 1000)
+def test_virtual_loop_detects_an_endless_callback_chain(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.testing.simulator.loop.CALLBACKS_PER_INSTANT_MAX", 1000)
 
     async def main(loop: VirtualLoop) -> None:
         def again() -> None:
@@ -88,7 +88,7 @@ def test_callbacks_without_end_are_found_out(monkeypatch: pytest.MonkeyPatch) ->
         run(main)
 
 
-def test_a_callback_that_takes_long_makes_everybody_wait() -> None:
+def test_blocking_the_loop_delays_all_timers() -> None:
     async def main(loop: VirtualLoop) -> None:
         late: list[float] = []
         loop.call_later(1, lambda: late.append(loop.now))
@@ -107,7 +107,7 @@ def test_a_callback_that_takes_long_makes_everybody_wait() -> None:
     ("what", "attempt"),
     [
         ("a thread", lambda loop: asyncio.to_thread(print)),
-        ("a thread", lambda loop: look_up(Address("localhost", 1))),
+        ("a thread", lambda loop: resolve_host(Address("localhost", 1))),
         ("a socket", lambda loop: asyncio.open_connection("127.0.0.1", 1)),
         ("a socket", lambda loop: asyncio.start_server(print, "127.0.0.1", 0)),
         ("a socket", lambda loop: loop.sock_connect(None, ("127.0.0.1", 1))),
@@ -116,7 +116,7 @@ def test_a_callback_that_takes_long_makes_everybody_wait() -> None:
         ("a file descriptor", lambda loop: loop.add_reader(0, print)),
     ],
 )
-def test_what_reaches_outside_is_refused_by_name(what: str, attempt: Callable[[VirtualLoop], Any]) -> None:
+def test_virtual_loop_rejects_real_io_and_names_the_operation(what: str, attempt: Callable[[VirtualLoop], Any]) -> None:
     async def main(loop: VirtualLoop) -> None:
         with pytest.raises(VirtualLoopError, match=what):
             await attempt(loop)
@@ -124,7 +124,7 @@ def test_what_reaches_outside_is_refused_by_name(what: str, attempt: Callable[[V
     run(main)
 
 
-def test_another_thread_may_not_call_in() -> None:
+def test_virtual_loop_rejects_calls_from_another_thread() -> None:
     async def main(loop: VirtualLoop) -> None:
         refused: list[Exception] = []
 
@@ -152,7 +152,7 @@ async def tick(seen: list[float]) -> None:
         await asyncio.sleep(1)
 
 
-def test_a_paused_host_does_nothing_and_goes_on_to_a_later_time() -> None:
+def test_paused_host_runs_nothing_and_resumes_at_a_later_time() -> None:
     async def main(loop: VirtualLoop) -> None:
         host, seen = Host(loop, "a"), list[float]()
         host.start(tick(seen))
@@ -166,12 +166,12 @@ def test_a_paused_host_does_nothing_and_goes_on_to_a_later_time() -> None:
         host.resume()
         await asyncio.sleep(1.2)
         assert seen == [0, 1, 11.5, 12.5]
-        await host.bury()
+        await host.cancel_remaining_tasks()
 
     run(main)
 
 
-def test_everything_that_follows_from_what_a_host_began_is_the_host_s() -> None:
+def test_child_tasks_and_timers_are_paused_with_their_host() -> None:
     async def main(loop: VirtualLoop) -> None:
         host, done = Host(loop, "a"), list[str]()
 
@@ -200,7 +200,7 @@ def test_everything_that_follows_from_what_a_host_began_is_the_host_s() -> None:
     run(main)
 
 
-def test_what_a_dead_host_was_at_never_goes_on_and_no_finally_runs_until_it_is_buried() -> None:
+def test_killed_host_runs_no_code_or_finally_blocks_until_cleanup() -> None:
     async def main(loop: VirtualLoop) -> None:
         host, ended = Host(loop, "a"), list[float]()
 
@@ -217,13 +217,13 @@ def test_what_a_dead_host_was_at_never_goes_on_and_no_finally_runs_until_it_is_b
         host.call(loop.call_soon, ended.append, -2)
         await asyncio.sleep(10)
         assert ended == []
-        await host.bury()
+        await host.cancel_remaining_tasks()
         assert ended == [-2, 10.5]
 
     run(main)
 
 
-def test_a_machine_that_slept_finds_its_timers_where_they_were_and_the_boot_time_gone_on() -> None:
+def test_host_suspend_advances_boot_time_but_not_monotonic_time() -> None:
     async def main(loop: VirtualLoop) -> None:
         host, seen = Host(loop, "a"), list[float]()
         host.start(tick(seen))
@@ -235,27 +235,27 @@ def test_a_machine_that_slept_finds_its_timers_where_they_were_and_the_boot_time
         assert seen == [0, 1, 2]
         assert host.clock.boottime_ms() == 12_100
         assert host.clock.monotonic() == pytest.approx(2.1)
-        await host.bury()
+        await host.cancel_remaining_tasks()
 
     run(main)
 
 
-def test_a_clock_that_is_read_while_a_call_takes_long_counts_no_second_twice() -> None:
+def test_simulated_clock_does_not_count_busy_time_twice() -> None:
     now = 10.0
     clock = SimulatedClock(lambda: now, rate=2)
-    clock.be_busy(3)
+    clock.add_busy_time(3)
     assert clock.monotonic() == 16
 
     now = 12.0
     assert clock.monotonic() == 16
-    clock.be_busy(1)
+    clock.add_busy_time(1)
     assert clock.monotonic() == 18
 
     now = 15.0
     assert (clock.monotonic(), clock.boottime_ms()) == (20, 20_000)
 
 
-def test_a_call_that_blocks_sees_its_own_time_pass_and_holds_up_its_host_alone() -> None:
+def test_blocking_call_advances_time_and_delays_only_its_own_host() -> None:
     async def main(loop: VirtualLoop) -> None:
         one, other = Host(loop, "a"), Host(loop, "b")
         seen, others = list[float](), list[float]()
@@ -273,13 +273,13 @@ def test_a_call_that_blocks_sees_its_own_time_pass_and_holds_up_its_host_alone()
         await asyncio.sleep(3.6)
         assert others == [0, 1, 2, 3, 4]
         assert seen == [0, 3.5]
-        await one.bury()
-        await other.bury()
+        await one.cancel_remaining_tasks()
+        await other.cancel_remaining_tasks()
 
     run(main)
 
 
-def test_a_fast_clock_shows_more_and_its_timers_come_early() -> None:
+def test_fast_clock_makes_timers_fire_early() -> None:
     async def main(loop: VirtualLoop) -> None:
         host, seen = Host(loop, "a"), list[float]()
         host.clock.set_rate(2.0)
@@ -291,6 +291,6 @@ def test_a_fast_clock_shows_more_and_its_timers_come_early() -> None:
         assert host.clock.wall_ms() % 86_400_000 == 86_400_000 - 3_600_000 + 2_200
         with pytest.raises(ValueError, match="runs forward"):
             host.clock.set_rate(0)
-        await host.bury()
+        await host.cancel_remaining_tasks()
 
     run(main)

@@ -7,15 +7,15 @@ import pytest
 from copycat.collections import DistributedMap
 from copycat.errors import InvariantError
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
-from copycat.testing.simulator.invariants import Word
+from copycat.testing.simulator.invariants import DurablePromises
 from copycat.testing.simulator.marks import MARKS
 
 
-def test_no_mark_is_listed_twice() -> None:
+def test_coverage_marks_are_unique() -> None:
     assert len(set(MARKS)) == len(MARKS) >= 20
 
 
-def test_a_calm_cluster_reaches_none_that_speaks_of_trouble() -> None:
+def test_fault_free_cluster_reaches_no_failure_related_coverage_marks() -> None:
     async def scenario(cluster: SimulatedCluster) -> set[str]:
         await cluster.elected()
         async with await cluster.client() as client:
@@ -35,7 +35,7 @@ def test_a_calm_cluster_reaches_none_that_speaks_of_trouble() -> None:
         ("metadata", set()),
     ],
 )
-def test_what_has_rotted_on_one_disk_is_repaired_by_the_others(kind: str, marks: set[str]) -> None:
+def test_corrupt_disk_is_repaired_from_the_other_members(kind: str, marks: set[str]) -> None:
     async def scenario(cluster: SimulatedCluster) -> set[str]:
         leader = await cluster.elected()
         victim = next(name for name in cluster.nodes if name != leader)
@@ -44,9 +44,9 @@ def test_what_has_rotted_on_one_disk_is_repaired_by_the_others(kind: str, marks:
         for number in range(40):
             await values.put(number, bytes(200))
         cluster.rot(victim, kind, 0.9)
-        assert not cluster.nodes[victim].is_whole or not marks
+        assert not cluster.nodes[victim].is_disk_intact or not marks
         cluster.start(victim)
-        await cluster.until(lambda: cluster.nodes[victim].is_whole, 20, "the member to be whole again")
+        await cluster.until(lambda: cluster.nodes[victim].is_disk_intact, 20, "the member to be whole again")
         await cluster.level()
         assert await values.size() == 40
         return set(cluster.invariants.marks.reached)
@@ -57,7 +57,7 @@ def test_what_has_rotted_on_one_disk_is_repaired_by_the_others(kind: str, marks:
     assert marks or "a member began with a hole in its log" not in reached
 
 
-def test_a_member_that_is_stopped_in_order_comes_back() -> None:
+def test_gracefully_stopped_member_rejoins_the_cluster() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         cluster.stop(leader)
@@ -72,14 +72,14 @@ def test_a_member_that_is_stopped_in_order_comes_back() -> None:
 @pytest.mark.parametrize(
     ("word", "problem"),
     [
-        (Word(term=99), "2: a term was forgotten"),
-        (Word(match_index=99), "7: durable entries were lost"),
+        (DurablePromises(term=99), "2: a term was forgotten"),
+        (DurablePromises(match_index=99), "7: durable entries were lost"),
     ],
 )
-def test_a_member_that_forgets_what_it_acknowledged_is_found(word: Word, problem: str) -> None:
+def test_checker_detects_a_member_that_forgets_acknowledged_state(word: DurablePromises, problem: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
-        cluster.invariants._words[leader] = word
+        cluster.invariants._promises_by_member[leader] = word
         cluster.crash(leader)
         cluster.start(leader)
         await asyncio.sleep(5)

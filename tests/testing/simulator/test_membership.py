@@ -23,7 +23,7 @@ async def is_certain(cluster: SimulatedCluster) -> None:
 
 
 @pytest.mark.long
-def test_a_member_joins_gets_its_vote_and_is_level() -> None:
+def test_joining_member_becomes_a_voter_and_catches_up() -> None:
     async def scenario(cluster: SimulatedCluster) -> list[str]:
         await cluster.elected()
         cluster.join("d")
@@ -38,7 +38,7 @@ def test_a_member_joins_gets_its_vote_and_is_level() -> None:
 
 
 @pytest.mark.long
-def test_a_member_that_joins_late_goes_on_from_a_snapshot_which_is_the_same_everywhere() -> None:
+def test_late_joiner_catches_up_from_the_leader_snapshot() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await write(cluster, 200)
         cluster.join("d", vote=False)
@@ -51,7 +51,7 @@ def test_a_member_that_joins_late_goes_on_from_a_snapshot_which_is_the_same_ever
 
 
 @pytest.mark.parametrize("itself", [True, False], ids=["by itself", "from outside"])
-def test_a_member_that_leaves_ends_and_is_of_no_more_use(itself: bool) -> None:
+def test_removed_member_exits_and_cannot_be_restarted(itself: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         if itself:
@@ -62,14 +62,14 @@ def test_a_member_that_leaves_ends_and_is_of_no_more_use(itself: bool) -> None:
         await cluster.until(lambda: cluster.nodes["b"].has_left, 20, "b to end")
         assert not cluster.nodes["b"].is_up
         assert not cluster.nodes["b"].may_start
-        assert not cluster.membership.may_lose("a")  # of two
+        assert not cluster.membership.may_lose_disks("a")  # of two
         await write(cluster)
 
     simulate(scenario, seed=3)
 
 
 @pytest.mark.parametrize("is_restarted", [False, True], ids=["goes on", "starts again"])
-def test_a_member_that_did_not_hear_of_its_removal_hears_of_it_when_it_calls(is_restarted: bool) -> None:
+def test_partitioned_member_learns_of_its_removal_on_reconnect(is_restarted: bool) -> None:
     """It was cut off while it was removed, and until nobody called it any more; its own calls still stood."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -93,7 +93,7 @@ def test_a_member_that_did_not_hear_of_its_removal_hears_of_it_when_it_calls(is_
     simulate(scenario, seed=4)
 
 
-def test_a_removal_that_is_not_certain_ends_nobody() -> None:
+def test_uncommitted_removal_does_not_stop_the_member() -> None:
     """A leader alone with the member that it removes cannot commit that: the member goes on."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -116,7 +116,7 @@ def test_a_removal_that_is_not_certain_ends_nobody() -> None:
 
 
 @pytest.mark.long
-def test_a_member_none_of_whose_snapshots_is_sound_is_given_one_and_does_not_vote_before() -> None:
+def test_member_with_only_corrupt_snapshots_recovers_from_the_leader_snapshot() -> None:
     async def scenario(cluster: SimulatedCluster) -> set[str]:
         leader = await cluster.elected()
         victim = next(name for name in cluster.nodes if name != leader)
@@ -126,7 +126,7 @@ def test_a_member_none_of_whose_snapshots_is_sound_is_given_one_and_does_not_vot
         older, _ = (f"{victim}/{name}" for name in disk.list(victim) if name.endswith(".snapshot"))
         disk.flip_bit(older, 300)
         cluster.start(victim)
-        await cluster.until(lambda: cluster.nodes[victim].is_whole, 20, "the member to be whole again")
+        await cluster.until(lambda: cluster.nodes[victim].is_disk_intact, 20, "the member to be whole again")
         await cluster.level()
         assert await values.size() == 7
         return set(cluster.invariants.marks.reached)
@@ -135,10 +135,10 @@ def test_a_member_none_of_whose_snapshots_is_sound_is_given_one_and_does_not_vot
     assert {"a member began with a hole in its log", "a member continued from its leader's snapshot"} <= reached
 
 
-def test_what_cannot_be_survived_may_not_be() -> None:
+def test_simulator_disallows_membership_changes_and_losses_that_break_quorum() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
-        may_change, may_lose = cluster.membership.may_change, cluster.membership.may_lose
+        may_change, may_lose = cluster.membership.may_change, cluster.membership.may_lose_disks
         assert may_lose("c")
         assert may_change(Change.REMOVE, "c")
         assert may_change(Change.DEMOTE, "a")
@@ -159,7 +159,7 @@ def test_what_cannot_be_survived_may_not_be() -> None:
     simulate(scenario, seed=6)
 
 
-def test_a_member_that_was_away_is_brought_up_to_date_by_a_leader_it_does_not_know() -> None:
+def test_returning_member_catches_up_from_a_leader_that_joined_in_its_absence() -> None:
     """Those it knows, it cannot reach; the leader, which joined meanwhile, it does not dial, but is called by."""
 
     async def scenario(cluster: SimulatedCluster) -> None:

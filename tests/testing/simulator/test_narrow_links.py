@@ -24,7 +24,7 @@ def narrow(cluster: SimulatedCluster, client: str) -> None:
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(2))
-def test_a_client_keeps_its_lock_and_another_beside_it_is_answered_while_much_is_under_way(seed: int) -> None:
+def test_large_transfer_neither_loses_a_lock_nor_starves_another_client(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         large = await cluster.client("large")
         small = await cluster.client("small", beside="large")
@@ -51,7 +51,7 @@ def test_a_client_keeps_its_lock_and_another_beside_it_is_answered_while_much_is
 
 
 @pytest.mark.simulation
-def test_small_calls_are_quick_while_others_read_megabytes_over_the_same_connection() -> None:
+def test_small_calls_stay_fast_during_large_reads_on_the_same_connection() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         small = await cluster.client("small")
         values = await small.create("values", DistributedMap[str, bytes])

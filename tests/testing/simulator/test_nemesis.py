@@ -34,31 +34,33 @@ def run(begin: Callable[[SimulatedCluster, Nemesis], None]) -> tuple[str, list[A
 @pytest.mark.parametrize(
     "kind", [pytest.param(each, marks=[pytest.mark.long] * (each not in QUICK)) for each in FAULTS]
 )
-def test_what_was_drawn_leaves_the_same_trace_when_it_is_done_again(kind: str) -> None:
-    trace, drawn, _ = run(lambda cluster, it: it.draw(cluster.streams["faults"], repeat(kind), pause=2, length=3))
-    again, followed, _ = run(lambda _, it: it.follow(drawn))
+def test_replaying_recorded_faults_reproduces_the_trace(kind: str) -> None:
+    trace, drawn, _ = run(
+        lambda cluster, it: it.start_random(cluster.streams["faults"], repeat(kind), pause=2, length=3)
+    )
+    again, followed, _ = run(lambda _, it: it.replay(drawn))
 
     assert drawn
     assert {action.fault for action in drawn} == {kind}
-    assert all(set(action.arguments) == set(FAULTS[kind].takes) for action in drawn)
-    assert all((action.until is not None) == FAULTS[kind].lasts for action in drawn)
+    assert all(set(action.arguments) == set(FAULTS[kind].argument_names) for action in drawn)
+    assert all((action.until is not None) == FAULTS[kind].has_duration for action in drawn)
     assert (again, followed) == (trace, drawn)
 
 
 @pytest.mark.long
-def test_what_is_left_out_does_not_happen() -> None:
+def test_nemesis_injects_only_the_listed_faults() -> None:
     kills = [Action(at=4.0, fault="kill", arguments={"members": ("a",)}, until=60.0)]
     kills.append(Action(at=2.0, fault="kill", arguments={"members": ("b",)}, until=3.0))
     kills.append(Action(at=5.0, fault="kill", arguments={"members": ("c",)}))
 
-    assert run(lambda _, it: it.follow(kills))[2] == ["b"]
-    assert run(lambda _, it: it.follow(kills[1:]))[2] == ["a", "b"]
-    assert run(lambda _, it: it.follow([]))[2] == ["a", "b", "c"]
+    assert run(lambda _, it: it.replay(kills))[2] == ["b"]
+    assert run(lambda _, it: it.replay(kills[1:]))[2] == ["a", "b"]
+    assert run(lambda _, it: it.replay([]))[2] == ["a", "b", "c"]
 
 
-def test_after_it_was_told_to_stop_nothing_begins_and_nothing_ends() -> None:
+def test_stopped_nemesis_neither_starts_nor_ends_faults() -> None:
     def begin(cluster: SimulatedCluster, nemesis: Nemesis) -> None:
-        nemesis.follow(
+        nemesis.replay(
             [
                 Action(at=2.0, fault="kill", arguments={"members": ("a",)}, until=4.0),
                 Action(at=4.0, fault="kill", arguments={"members": ("b",)}, until=5.0),
@@ -74,14 +76,14 @@ def test_after_it_was_told_to_stop_nothing_begins_and_nothing_ends() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", sorted(FAULTS))
-def test_a_fault_can_hit_what_another_has_hit_already(kind: str) -> None:
+def test_faults_can_target_hosts_that_are_already_down(kind: str) -> None:
     """When some are left out, the others find a cluster they were not drawn for."""
-    _, drawn, _ = run(lambda cluster, it: it.draw(cluster.streams["faults"], repeat(kind), pause=5, length=3))
+    _, drawn, _ = run(lambda cluster, it: it.start_random(cluster.streams["faults"], repeat(kind), pause=5, length=3))
     dead = [
         Action(at=1.0, fault="kill", arguments={"members": ("a", "b", "c")}),
         *(Action(at=1.0, fault="kill-client", arguments={"client": f"client-{n}", "power": 0.0}) for n in (1, 2, 3)),
     ]
 
-    _, actions, _ = run(lambda _, it: it.follow([*dead, *drawn]))
+    _, actions, _ = run(lambda _, it: it.replay([*dead, *drawn]))
 
     assert len(actions) == len(dead) + len(drawn)

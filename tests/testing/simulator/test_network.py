@@ -76,7 +76,7 @@ def numbered(count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_what_is_written_arrives_in_order_however_long_it_stalls(seed: int) -> None:
+def test_frames_arrive_in_order_despite_stalls(seed: int) -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         for frame in numbered(50):
@@ -91,7 +91,7 @@ def test_what_is_written_arrives_in_order_however_long_it_stalls(seed: int) -> N
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_connection_breaks_behind_a_prefix_of_what_was_written_and_both_ends_hear_of_it(seed: int) -> None:
+def test_cut_connection_delivers_a_prefix_and_closes_both_ends(seed: int) -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         wires.network.set_rule(LinkRule(cut=0.2), ("a", "b"))
@@ -107,7 +107,7 @@ def test_a_connection_breaks_behind_a_prefix_of_what_was_written_and_both_ends_h
     on_wires(scenario, seed)
 
 
-def test_what_was_under_way_on_a_broken_connection_may_arrive_behind_what_was_sent_on_the_next() -> None:
+def test_frame_on_a_broken_connection_may_arrive_after_frames_on_the_next_connection() -> None:
     orders: set[tuple[bytes, ...]] = set()
 
     async def scenario(wires: Wires) -> None:
@@ -126,7 +126,7 @@ def test_what_was_under_way_on_a_broken_connection_may_arrive_behind_what_was_se
     assert (b"again", b"next", b"again") in orders
 
 
-def test_a_blocked_link_holds_what_is_sent_and_lets_it_go_in_order() -> None:
+def test_blocked_link_delivers_held_frames_in_order_after_healing() -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         wires.say(connection, b"0")
@@ -150,9 +150,7 @@ def test_a_blocked_link_holds_what_is_sent_and_lets_it_go_in_order() -> None:
 @pytest.mark.parametrize(
     ("outage", "silent_until"), [(0.1, 0.2), (0.5, 0.6), (0.7, 1.4), (2, 3.0), (3.1, 6.2), (7, 12.6), (13, 25.4)]
 )
-def test_a_connection_that_lost_something_is_silent_until_its_system_says_it_again(
-    outage: float, silent_until: float
-) -> None:
+def test_connection_stalls_after_packet_loss_until_retransmission(outage: float, silent_until: float) -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         lost = wires.loop.now
@@ -173,7 +171,7 @@ def test_a_connection_that_lost_something_is_silent_until_its_system_says_it_aga
     on_wires(scenario)
 
 
-def test_a_connection_on_which_nothing_comes_through_is_given_up_by_the_end_that_said_something() -> None:
+def test_sender_times_out_a_connection_that_delivers_nothing() -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         wires.network.separate(["a"], ["b"])
@@ -190,7 +188,7 @@ def test_a_connection_on_which_nothing_comes_through_is_given_up_by_the_end_that
     assert on_wires(scenario).network.faults["connection given up"] == 1
 
 
-def test_a_link_may_be_blocked_in_one_direction_only() -> None:
+def test_link_can_be_blocked_in_one_direction_only() -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         wires.network.separate(["a"], ["b"], one_way=True)
@@ -205,11 +203,11 @@ def test_a_link_may_be_blocked_in_one_direction_only() -> None:
     on_wires(scenario)
 
 
-def test_a_process_that_is_killed_hangs_up_and_its_system_refuses_whoever_dials() -> None:
+def test_killed_process_closes_its_connections_and_refuses_new_connections() -> None:
     async def scenario(wires: Wires) -> None:
         await wires.open()
         wires.b.kill()
-        wires.network.went_down(wires.b, dark=False)
+        wires.network.on_host_down(wires.b, power_lost=False)
         await asyncio.sleep(1)
         assert wires.ends == ["a"]
         with pytest.raises(DialError, match="connection refused") as caught:
@@ -219,18 +217,18 @@ def test_a_process_that_is_killed_hangs_up_and_its_system_refuses_whoever_dials(
     on_wires(scenario)
 
 
-def test_a_machine_without_power_says_nothing_and_knows_nothing_when_it_is_back() -> None:
+def test_powered_off_host_is_silent_and_resets_old_connections_after_reboot() -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         wires.b.kill()
-        wires.network.went_down(wires.b, dark=True)
+        wires.network.on_host_down(wires.b, power_lost=True)
         wires.say(connection, b"lost")
         await asyncio.sleep(10)
         assert wires.ends == []
         with pytest.raises(DialError, match="no answer"):
             await wires.dial(timeout=1)
         wires.b = Host(wires.loop, "b")
-        wires.network.came_up(wires.b)
+        wires.network.on_host_up(wires.b)
         await wires.listen()
         await asyncio.sleep(10)
         assert wires.ends == []  # until something is written
@@ -244,7 +242,7 @@ def test_a_machine_without_power_says_nothing_and_knows_nothing_when_it_is_back(
     on_wires(scenario)
 
 
-def test_a_slow_link_carries_so_many_bytes_a_second() -> None:
+def test_slow_link_enforces_its_bandwidth_limit() -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         wires.network.set_rule(LinkRule(bytes_per_second=1000), ("a", "b"))
@@ -257,7 +255,7 @@ def test_a_slow_link_carries_so_many_bytes_a_second() -> None:
     on_wires(scenario)
 
 
-def test_a_large_frame_arrives_bit_by_bit_over_a_slow_link() -> None:
+def test_large_frame_arrives_incrementally_over_a_slow_link() -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         wires.network.set_rule(LinkRule(bytes_per_second=1000), ("a", "b"))
@@ -273,7 +271,7 @@ def test_a_large_frame_arrives_bit_by_bit_over_a_slow_link() -> None:
     on_wires(scenario)
 
 
-def test_a_paused_host_takes_what_arrived_when_it_goes_on() -> None:
+def test_paused_host_receives_pending_frames_on_resume() -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         wires.b.pause()
@@ -287,7 +285,7 @@ def test_a_paused_host_takes_what_arrived_when_it_goes_on() -> None:
     on_wires(scenario)
 
 
-def test_whoever_writes_more_than_is_taken_waits_and_then_goes_on() -> None:
+def test_paused_receiver_applies_backpressure_until_it_resumes() -> None:
     large = [bytes([number]) * 50_000 for number in range(30)]
 
     async def scenario(wires: Wires) -> None:
@@ -303,7 +301,7 @@ def test_whoever_writes_more_than_is_taken_waits_and_then_goes_on() -> None:
     assert on_wires(scenario).heard == large
 
 
-def test_what_is_taken_bit_by_bit_makes_room_in_the_end() -> None:
+def test_connection_stays_writable_while_the_receiver_keeps_reading() -> None:
     async def scenario(wires: Wires) -> None:
         connection = await wires.open()
         for number in range(300):
@@ -314,7 +312,7 @@ def test_what_is_taken_bit_by_bit_makes_room_in_the_end() -> None:
     assert len(on_wires(scenario).heard) == 300
 
 
-def test_a_network_that_refuses_ends_what_there_is_and_lets_nobody_dial_until_it_is_mended() -> None:
+def test_refusing_partition_closes_connections_and_rejects_dials_until_healed() -> None:
     async def scenario(wires: Wires) -> None:
         await wires.open()
         mend = wires.network.refuse(["a"], ["b"])
@@ -331,7 +329,7 @@ def test_a_network_that_refuses_ends_what_there_is_and_lets_nobody_dial_until_it
     assert on_wires(scenario).heard == [b"again"]
 
 
-def test_a_network_that_refused_is_mended_with_all_else() -> None:
+def test_heal_removes_a_connection_refusing_partition() -> None:
     async def scenario(wires: Wires) -> None:
         await wires.listen()
         wires.network.refuse(["a"], ["b"])

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from copycat.errors import CopycatError
-from copycat.io.transport.frame import MAX_FRAME, MAX_GREETING
+from copycat.io.transport.frame import HANDSHAKE_BYTES_MAX, MAX_FRAME
 from copycat.io.transport.local import LocalTransport
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Connection
@@ -19,7 +19,7 @@ def ignore(_connection: Connection, _frames: list[bytes]) -> None:
     """Frames are of no interest here."""
 
 
-def test_greetings_and_frames_have_the_limits_of_the_real_transport() -> None:
+def test_simulated_transport_enforces_the_real_handshake_and_frame_size_limits() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.client("one")
         await cluster.client("other")
@@ -33,17 +33,17 @@ def test_greetings_and_frames_have_the_limits_of_the_real_transport() -> None:
             finally:
                 server.close_nowait()
 
-        connection = await meet(MAX_GREETING, MAX_GREETING - 1)
+        connection = await meet(HANDSHAKE_BYTES_MAX, HANDSHAKE_BYTES_MAX - 1)
         with pytest.raises(CopycatError, match=str(MAX_FRAME)):
             connection.send(bytes(MAX_FRAME + 1))
-        for hello, answer in ((MAX_GREETING + 1, 1), (1, MAX_GREETING)):
+        for hello, answer in ((HANDSHAKE_BYTES_MAX + 1, 1), (1, HANDSHAKE_BYTES_MAX)):
             with pytest.raises(CopycatError):
                 await meet(hello, answer)
 
     simulate(scenario)
 
 
-def test_the_limits_are_the_same_by_default() -> None:
+def test_tcp_and_local_transports_have_the_same_default_limits() -> None:
     async def limits() -> list[object]:
         return [TcpTransport()._limits, LocalTransport()._limits]
 

@@ -14,7 +14,7 @@ LONG, SHORT = RaftConfig(election_timeout_ms=4000, lease_ms=2000), RaftConfig()
 
 
 @pytest.mark.simulation
-def test_reads_by_lease_stay_current_when_the_others_restart_with_shorter_times() -> None:
+def test_lease_reads_stay_fresh_when_followers_restart_with_shorter_timeouts() -> None:
     async def scenario(cluster: SimulatedCluster) -> list[int]:
         old = cluster.leader()
         others = [name for name in cluster.nodes if name != old]

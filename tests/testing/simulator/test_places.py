@@ -10,7 +10,7 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(3))
-def test_the_others_find_a_member_that_has_moved_and_count_on_it(seed: int) -> None:
+def test_member_that_moves_to_a_new_address_is_found_and_counts_toward_quorum(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
         numbers = await client.create("numbers", DistributedMap[str, int])

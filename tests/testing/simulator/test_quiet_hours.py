@@ -33,7 +33,7 @@ def timers(cluster: SimulatedCluster) -> int:
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(("who_stops", "late"), [(nobody, 1), (the_leader, 5), (all_members, 8)])
-def test_an_entry_goes_on_time_in_a_cluster_that_nobody_writes_to(
+def test_ttl_entry_expires_on_time_in_an_idle_cluster(
     who_stops: Callable[[SimulatedCluster], list[str]], late: float
 ) -> None:
     async def scenario(cluster: SimulatedCluster) -> float:

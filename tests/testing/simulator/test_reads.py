@@ -9,7 +9,7 @@ from copycat.errors import InvariantError
 from copycat.raft.core.effects import ReadReady, ReadRefused
 from copycat.raft.core.events import ReadRequested
 from copycat.raft.core.raft import Raft
-from copycat.testing.simulator.invariants import ReadWatch
+from copycat.testing.simulator.invariants import ReadChecker
 
 
 @dataclass
@@ -25,41 +25,41 @@ def member(name: str, commit_index: int = 0, *, is_leader: bool = False) -> Raft
     return cast(Raft, Member(name, commit_index, is_leader))
 
 
-def test_a_read_is_let_in_at_what_was_committed_anywhere_when_it_arrived() -> None:
-    watch, token = ReadWatch(), ["read"]
-    watch.stepped(member("b", 7), [])
-    watch.stepping([ReadRequested(token)])
-    watch.stepped(member("b", 9), [])  # too late to be seen by it
+def test_checker_accepts_a_read_index_covering_all_commits_before_the_read() -> None:
+    watch, token = ReadChecker(), ["read"]
+    watch.after_step(member("b", 7), [])
+    watch.before_step([ReadRequested(token)])
+    watch.after_step(member("b", 9), [])  # too late to be seen by it
 
-    watch.stepped(member("a", 7), [ReadReady([token], 7)])
+    watch.after_step(member("a", 7), [ReadReady([token], 7)])
 
-    assert watch.checked == 1
+    assert watch.checked_count == 1
 
 
-def test_a_leader_that_lets_in_a_read_without_what_another_has_committed_is_found_out() -> None:
-    watch, token = ReadWatch(), ["read"]
-    watch.stepped(member("b", 8), [])
-    watch.stepping([ReadRequested(token)])
+def test_checker_detects_a_read_index_below_an_earlier_commit() -> None:
+    watch, token = ReadChecker(), ["read"]
+    watch.after_step(member("b", 8), [])
+    watch.before_step([ReadRequested(token)])
 
     with pytest.raises(InvariantError, match="11: a read index is below"):
-        watch.stepped(member("a", 7), [ReadReady([token], 7)])
+        watch.after_step(member("a", 7), [ReadReady([token], 7)])
 
 
-def test_a_read_that_is_refused_shows_nothing() -> None:
-    watch, token = ReadWatch(), ["read"]
-    watch.stepping([ReadRequested(token)])
+def test_checker_ignores_a_refused_read() -> None:
+    watch, token = ReadChecker(), ["read"]
+    watch.before_step([ReadRequested(token)])
 
-    watch.stepped(member("a"), [ReadRefused([token])])
+    watch.after_step(member("a"), [ReadRefused([token])])
 
-    assert watch.checked == 0
+    assert watch.checked_count == 0
 
 
-def test_who_answers_by_a_lease_has_applied_all_that_another_leader_has() -> None:
-    watch = ReadWatch()
-    watch.applied(member("b", is_leader=True), 7)
-    watch.applied(member("c"), 9)  # who answers nobody
+def test_checker_detects_a_lease_read_that_lags_behind_another_leader() -> None:
+    watch = ReadChecker()
+    watch.record_applied(member("b", is_leader=True), 7)
+    watch.record_applied(member("c"), 9)  # who answers nobody
 
-    watch.at_once(member("a", is_leader=True), 7)
+    watch.check_lease_read(member("a", is_leader=True), 7)
 
     with pytest.raises(InvariantError, match="12: a lease read misses"):
-        watch.at_once(member("a", is_leader=True), 6)
+        watch.check_lease_read(member("a", is_leader=True), 6)

@@ -14,7 +14,7 @@ AWAY = {frozenset("ab"): 0.08, frozenset("ac"): 0.15, frozenset("bc"): 0.15}
 
 
 @pytest.mark.parametrize(("region", "seconds"), [("a", 0.08), ("b", 0.16), ("c", 0.23)])
-def test_a_write_waits_for_the_nearest_majority_and_for_the_way_to_the_leader(region: str, seconds: float) -> None:
+def test_write_latency_is_the_round_trip_to_the_leader_plus_the_nearest_quorum(region: str, seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> float:
         for pair, away in AWAY.items():
             rule = LinkRule(latency=(away / 2, away / 2))

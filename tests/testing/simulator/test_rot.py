@@ -2,7 +2,7 @@
 
 import pytest
 
-from copycat.testing.simulator.disk import FaultyDisk, damage, proven_end
+from copycat.testing.simulator.disk import FaultyDisk, damage, provably_durable_end
 from tests.io.storage.helpers import append, flush, make_disk, newest_segment, open_log
 
 PLACES = [number / 40 for number in range(41)]
@@ -23,7 +23,7 @@ def disk_with_a_log(*, flushes: int, together: int = 1) -> FaultyDisk:
 
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("kind", ["bit", "sector", "misdirected"])
-def test_what_has_rotted_is_a_hole_and_never_a_torn_end(kind: str, place: float) -> None:
+def test_injected_corruption_is_detected_as_a_hole_and_never_as_a_torn_tail(kind: str, place: float) -> None:
     disk = disk_with_a_log(flushes=12)
     before = disk.contents(newest_segment(disk))
 
@@ -39,7 +39,7 @@ def test_what_has_rotted_is_a_hole_and_never_a_torn_end(kind: str, place: float)
 
 
 @pytest.mark.parametrize("kind", ["bit", "sector", "misdirected"])
-def test_what_was_flushed_in_one_is_not_touched_for_nothing_says_that_it_was(kind: str) -> None:
+def test_damage_skips_a_log_with_a_single_flush(kind: str) -> None:
     disk = disk_with_a_log(flushes=1, together=12)
     before = disk.contents(newest_segment(disk))
 
@@ -48,19 +48,19 @@ def test_what_was_flushed_in_one_is_not_touched_for_nothing_says_that_it_was(kin
     assert disk.contents(newest_segment(disk)) == before
 
 
-def test_what_is_damaged_further_on_is_not_believed() -> None:
+def test_proven_end_of_a_segment_stops_before_corruption() -> None:
     disk = disk_with_a_log(flushes=12)
     path = newest_segment(disk)
-    sound = proven_end(disk.contents(path))
+    sound = provably_durable_end(disk.contents(path))
     disk.flip_bit(path, sound // 2 + 4096)
-    damaged = proven_end(disk.contents(path))
+    damaged = provably_durable_end(disk.contents(path))
     disk.flip_bit(path, 10)
 
     assert 4096 < damaged < sound
-    assert proven_end(disk.contents(path)) == 0
-    assert proven_end(b"") == 0
+    assert provably_durable_end(disk.contents(path)) == 0
+    assert provably_durable_end(b"") == 0
 
 
 @pytest.mark.parametrize("kind", ["bit", "sector", "misdirected", "metadata"])
-def test_a_disk_that_was_wiped_has_nothing_to_rot(kind: str) -> None:
+def test_damage_does_nothing_on_a_wiped_disk(kind: str) -> None:
     assert damage(FaultyDisk(), DIRECTORY, kind, 0.5) == "nothing: there is too little"

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.slow]
 
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_what_a_schedule_brings_about_is_survived(name: str, seed: int) -> None:
+def test_cluster_survives_each_directed_schedule(name: str, seed: int) -> None:
     report = run_schedule(name, seed)
 
     assert not report.problems, report
@@ -32,15 +32,15 @@ FOUND = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("canary", RETURNING, ids=lambda canary: canary.name)
-def test_a_mistake_is_found_within_thirty_seeds(canary: Canary) -> None:
+def test_injected_bug_is_found_within_thirty_seeds(canary: Canary) -> None:
     assert search(canary, FOUND.get(canary.name, 0), seeds=30).seed is not None
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("canary", [each for each in CANARIES if each.simulation == "masses"], ids=lambda it: it.name)
-def test_a_turn_that_does_everything_at_once_is_found_by_the_first_seed(canary: Canary) -> None:
+def test_unbounded_work_per_loop_iteration_is_found_by_the_first_seed(canary: Canary) -> None:
     assert search(canary, 0, seeds=1).seed == 0
 
 
-def test_the_seeds_that_are_remembered_are_those_of_mistakes() -> None:
+def test_recorded_seeds_refer_to_existing_canaries() -> None:
     assert FOUND.keys() <= {canary.name for canary in RETURNING}

@@ -28,7 +28,7 @@ latency 0.002 0.03
 """
 
 
-def test_a_script_reads_as_it_was_written() -> None:
+def test_script_round_trips_through_parse_and_str() -> None:
     script = parse(TEXT)
 
     assert str(script) == TEXT
@@ -47,7 +47,7 @@ def test_a_script_reads_as_it_was_written() -> None:
     )
 
 
-def test_what_is_not_said_is_as_usual() -> None:
+def test_omitted_script_settings_take_their_defaults() -> None:
     script = parse(f"{FORMAT}\n2 kill members=a until 8.5  # and that is all")
 
     assert (script.seed, script.about, script.settings) == (0, "", Settings())
@@ -55,7 +55,7 @@ def test_what_is_not_said_is_as_usual() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_settings_a_seed_draws_can_be_written_down(seed: int) -> None:
+def test_random_settings_round_trip_through_a_script(seed: int) -> None:
     settings = Settings.draw(Random(seed))
     script = Script(seed=seed, seconds=1 / 3, settings=settings)
 
@@ -72,7 +72,7 @@ def test_whatever_settings_a_seed_draws_can_be_written_down(seed: int) -> None:
 @pytest.mark.simulation
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (4, 6, 11))])
-def test_the_script_of_a_seed_leaves_the_trace_of_that_seed(seed: int) -> None:
+def test_script_generated_from_a_seed_reproduces_its_trace(seed: int) -> None:
     report = run_seed(seed, seconds=8)
     script = Script.of(report)
 
@@ -84,7 +84,7 @@ def test_the_script_of_a_seed_leaves_the_trace_of_that_seed(seed: int) -> None:
 
 
 @pytest.mark.long
-def test_a_fault_that_is_left_out_makes_another_run() -> None:
+def test_removing_a_fault_from_a_script_changes_the_run() -> None:
     script = parse(f"{FORMAT}\nseconds 4\n1 kill members=a,b,c until 2\n3 kill members=b until 3.5")
 
     whole = script.run()
@@ -129,7 +129,7 @@ def test_a_fault_that_is_left_out_makes_another_run() -> None:
         (f"{FORMAT}\nlease-ms 5000", "lease"),
     ],
 )
-def test_a_mistake_is_told(lines: str, message: str) -> None:
+def test_script_error_reports_the_message_and_line_number(lines: str, message: str) -> None:
     with pytest.raises(ScriptError) as told:
         parse(lines)
 

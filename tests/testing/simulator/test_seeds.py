@@ -24,7 +24,7 @@ def report_of(seed: int) -> Report:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nothing_acknowledged_is_lost_and_the_cluster_recovers(seed: int) -> None:
+def test_cluster_recovers_from_random_faults_without_losing_acknowledged_writes(seed: int) -> None:
     report = report_of(seed)
 
     assert not report.problems, report
@@ -34,7 +34,7 @@ def test_nothing_acknowledged_is_lost_and_the_cluster_recovers(seed: int) -> Non
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_every_mark_that_a_seed_reaches_is_one_of_those_listed(seed: int) -> None:
+def test_every_reached_coverage_mark_is_registered(seed: int) -> None:
     report = report_of(seed)
 
     assert report.marks
@@ -44,7 +44,7 @@ def test_every_mark_that_a_seed_reaches_is_one_of_those_listed(seed: int) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", MORE_SEEDS)
-def test_more_clusters_recover_from_a_few_seconds_of_faults(seed: int) -> None:
+def test_cluster_recovers_from_short_fault_runs_on_additional_seeds(seed: int) -> None:
     report = report_of(seed)
 
     assert not report.problems, report
@@ -52,7 +52,7 @@ def test_more_clusters_recover_from_a_few_seconds_of_faults(seed: int) -> None:
 
 
 @pytest.mark.long
-def test_the_seeds_differ_in_what_they_bring_about() -> None:
+def test_different_seeds_produce_different_traces_and_settings() -> None:
     reports = [report_of(seed) for seed in MORE_SEEDS[-3:]]
 
     assert len({report.trace for report in reports}) == len(reports)
@@ -60,6 +60,6 @@ def test_the_seeds_differ_in_what_they_bring_about() -> None:
 
 
 @pytest.mark.long
-def test_a_leader_may_give_up_just_when_all_is_mended() -> None:
+def test_previously_isolated_leader_may_step_down_just_after_healing() -> None:
     """It had been cut off, and everybody still followed it. Only from the next one on is there to be no election."""
     assert run_seed(200039, seconds=15).problems == []

@@ -8,7 +8,7 @@ from copycat.errors import UsageError
 from copycat_trials.nemesis import Action
 from copycat_trials.seeds.run import Report
 from copycat_trials.seeds.script import Script, parse
-from copycat_trials.seeds.shrink import fitted, kind, shrink
+from copycat_trials.seeds.shrink import problem_signature, resize_cluster, shrink
 
 LARGE = parse(
     "copycat-simulation/1\nseed 9\nseconds 60\nmembers 5\nclients 4\npace 0.6\nlatency 0.002 0.03\n"
@@ -48,7 +48,7 @@ def kinds(script: Script) -> set[str]:
     return {action.fault for action in script.actions}
 
 
-def test_what_is_not_needed_goes() -> None:
+def test_shrink_removes_unneeded_faults_and_settings() -> None:
     def fails(script: Script) -> bool:
         return {"kill", "jump-clock"} <= kinds(script) and script.settings.clients >= 2
 
@@ -63,7 +63,7 @@ def test_what_is_not_needed_goes() -> None:
     assert parse(str(small)) == small
 
 
-def test_a_failure_without_any_fault_needs_none() -> None:
+def test_shrink_removes_all_faults_if_the_failure_needs_none() -> None:
     small = shrink(LARGE, run=failing(lambda _: True))
 
     assert small.actions == ()
@@ -71,13 +71,13 @@ def test_a_failure_without_any_fault_needs_none() -> None:
     assert small.seconds == 1
 
 
-def test_clients_do_only_what_is_needed() -> None:
+def test_shrink_removes_unneeded_client_workloads() -> None:
     small = shrink(LARGE, run=failing(lambda script: "lock" in script.settings.work))
 
     assert small.settings.work == ("lock",)
 
 
-def test_a_fault_hits_no_more_members_than_it_has_to() -> None:
+def test_shrink_minimizes_the_members_targeted_by_a_fault() -> None:
     def fails(script: Script) -> bool:
         return any("b" in action.arguments.get("members", ()) for action in script.actions)  # type: ignore[operator]  # names
 
@@ -86,13 +86,13 @@ def test_a_fault_hits_no_more_members_than_it_has_to() -> None:
     assert action.arguments == {"members": ("b",)}
 
 
-def test_time_that_is_needed_stays() -> None:
+def test_shrink_keeps_the_duration_needed_to_fail() -> None:
     small = shrink(LARGE, run=failing(lambda script: script.seconds >= 20))
 
     assert 20 <= small.seconds < 30
 
 
-def test_another_failure_is_not_the_one_that_was_looked_for() -> None:
+def test_shrink_rejects_candidates_that_fail_differently() -> None:
     def run(script: Script) -> Report:
         problem = "25: gone" if "pause" in kinds(script) else "10: the map: no order fits"
         return Report(seed=script.seed, settings=script.settings, problems=[problem])
@@ -103,7 +103,7 @@ def test_another_failure_is_not_the_one_that_was_looked_for() -> None:
     assert small.about.splitlines()[0] == "25: gone"
 
 
-def test_more_disks_are_never_lost_than_a_cluster_survives() -> None:
+def test_shrink_keeps_enough_members_to_survive_the_wiped_disks() -> None:
     lost = tuple(Action(at=at, fault="wipe", arguments={"member": name}) for at, name in ((1.0, "a"), (2.0, "b")))
     seen: list[Script] = []
 
@@ -118,7 +118,7 @@ def test_more_disks_are_never_lost_than_a_cluster_survives() -> None:
 
 
 @pytest.mark.parametrize("tries", [1, 7])
-def test_it_gives_up_after_so_many_tries_with_what_it_has(tries: int) -> None:
+def test_shrink_returns_its_best_result_at_the_try_limit(tries: int) -> None:
     runs: list[Script] = []
 
     def fails(script: Script) -> bool:
@@ -131,7 +131,7 @@ def test_it_gives_up_after_so_many_tries_with_what_it_has(tries: int) -> None:
     assert len(small.actions) < len(LARGE.actions) or small.seconds < LARGE.seconds
 
 
-def test_it_tells_what_it_leaves_out_and_never_tries_the_same_again() -> None:
+def test_shrink_reports_progress_and_never_reruns_a_candidate() -> None:
     told: list[str] = []
     runs: list[str] = []
 
@@ -146,18 +146,18 @@ def test_it_tells_what_it_leaves_out_and_never_tries_the_same_again() -> None:
     assert len(set(runs)) == len(runs)
 
 
-def test_what_does_not_fail_cannot_be_made_smaller() -> None:
+def test_shrinking_a_passing_script_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="with seed 9 and these faults nothing fails"):
         shrink(LARGE, run=failing(lambda _: False))
 
 
-def test_hosts_that_are_gone_are_not_hit() -> None:
+def test_reducing_the_cluster_size_drops_removed_hosts_from_faults() -> None:
     script = parse(
         "copycat-simulation/1\nmembers 5\nclients 2\n1 kill members=a,e\n2 kill members=d,e\n3 isolate host=client-2\n"
         "4 partition side=a,e other=client-1,client-2\n5 partition side=d other=a\n6 bad-network stall=0.1 cut=0"
     )
 
-    small = fitted(script, members=3, clients=1)
+    small = resize_cluster(script, members=3, clients=1)
 
     assert [(action.fault, dict(action.arguments)) for action in small.actions] == [
         ("kill", {"members": ("a",)}),
@@ -186,11 +186,11 @@ def test_hosts_that_are_gone_are_not_hit() -> None:
         ("at 4.2 s: exception in callback f(1): KeyError", "at 5.3 s: exception in callback f(1): ValueError"),
     ],
 )
-def test_problems_of_one_kind_differ_in_particulars_only(one: str, other: str) -> None:
-    assert kind(one) == kind(other)
+def test_problems_that_differ_only_in_details_have_the_same_kind(one: str, other: str) -> None:
+    assert problem_signature(one) == problem_signature(other)
 
 
-def test_problems_of_different_kinds_are_told_apart() -> None:
+def test_unrelated_problems_have_different_kinds() -> None:
     problems = [
         "25: a token is gone",
         "15: appended twice: a",
@@ -200,4 +200,4 @@ def test_problems_of_different_kinds_are_told_apart() -> None:
         "at 4.2 s, member c: KeyError: 5",
     ]
 
-    assert len({kind(problem) for problem in problems}) == len(problems)
+    assert len({problem_signature(problem) for problem in problems}) == len(problems)

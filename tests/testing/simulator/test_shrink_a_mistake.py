@@ -25,7 +25,7 @@ def write_without_sync(store: MetadataStore, path: str, record: bytes) -> None:
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_metadata_that_is_not_synced_comes_down_to_a_loss_of_power(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_metadata_sync_bug_shrinks_to_a_power_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(MetadataStore, "_write", write_without_sync)
         reports = (run_seed(seed, seconds=10, settings=SETTINGS) for seed in range(20))
@@ -40,7 +40,7 @@ def test_metadata_that_is_not_synced_comes_down_to_a_loss_of_power(monkeypatch: 
     assert not parse(str(small)).run().problems
 
 
-def test_the_script_that_is_kept_of_it_still_shows_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_saved_script_still_reproduces_the_missing_metadata_sync_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MetadataStore, "_write", write_without_sync)
 
     (problem, *_) = parse(KEPT.read_text(encoding="utf-8")).run().problems

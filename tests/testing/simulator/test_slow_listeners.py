@@ -24,7 +24,7 @@ KEYS = range(5)
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("size", [100_000, pytest.param(1_000_000, marks=(pytest.mark.slow, pytest.mark.long))])
-def test_a_client_that_reads_too_slowly_keeps_its_lock_and_is_told_once_of_what_it_missed(
+def test_slow_listener_keeps_its_lock_and_gets_a_single_gap_notification(
     size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_BYTES_MAX", event_queues.EVENTS_BYTES_MAX * size // 1_000_000)
@@ -92,7 +92,7 @@ class Mirror:
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(3))
-def test_a_program_that_reads_again_after_a_gap_comes_to_know_all_there_is(
+def test_listener_that_rereads_after_a_gap_converges_to_the_current_state(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 16)
@@ -122,12 +122,10 @@ def test_a_program_that_reads_again_after_a_gap_comes_to_know_all_there_is(
 @pytest.mark.simulation
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (3, 4, 5))])
-def test_whatever_breaks_no_message_is_missed_but_where_a_gap_is_told(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_messages_are_never_missed_without_a_gap_notification(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """All clients are slow: they acknowledge what they hear with their keep-alives only."""
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 8)
-    monkeypatch.setattr(client_events, "UNACKNOWLEDGED_MAX", 1000)
+    monkeypatch.setattr(client_events, "UNACKNOWLEDGED_EVENTS_MAX", 1000)
     gaps: list[str] = []
     tell_gap = Subscription.tell_gap
 

@@ -34,7 +34,7 @@ def term(cluster: SimulatedCluster) -> int:
 @pytest.mark.simulation
 @pytest.mark.parametrize("seconds", [0.6, 2.0])
 @pytest.mark.parametrize("members", [1, 2, 3, 5])
-def test_commands_that_take_longer_than_the_election_timeout_cost_no_election(members: int, seconds: float) -> None:
+def test_commands_slower_than_the_election_timeout_cause_no_election(members: int, seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         work = await (await cluster.client()).create("work", Work)
         before = term(cluster)
@@ -50,7 +50,9 @@ def test_commands_that_take_longer_than_the_election_timeout_cost_no_election(me
 @pytest.mark.simulation
 @pytest.mark.parametrize("seconds", [0.6, 2.0])
 @pytest.mark.parametrize("members", [1, 2, 3, 5])
-def test_disks_slower_than_the_election_timeout_serve_and_elect_another_leader(members: int, seconds: float) -> None:
+def test_cluster_serves_and_fails_over_with_disks_slower_than_the_election_timeout(
+    members: int, seconds: float
+) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for node in cluster.nodes.values():
             node.disk_seconds = (0.9 * seconds, 1.1 * seconds)

@@ -25,7 +25,7 @@ def found() -> str:
     return ""
 
 
-def test_a_state_machine_that_answers_differently_on_each_member_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_detects_nondeterministic_command_results(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = count()
     monkeypatch.setattr(workload.LedgerMachine, "_append", lambda *_: next(numbers))
 
@@ -33,7 +33,7 @@ def test_a_state_machine_that_answers_differently_on_each_member_is_found(monkey
 
 
 @pytest.mark.long
-def test_a_state_machine_that_hides_a_difference_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_detects_diverging_state_behind_identical_results(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = count()
 
     def append(machine: workload.LedgerMachine, _commit: object, token: str) -> int:
@@ -46,7 +46,7 @@ def test_a_state_machine_that_hides_a_difference_is_found(monkeypatch: pytest.Mo
 
 
 @pytest.mark.long
-def test_a_query_that_answers_what_the_log_does_not_have_at_its_index_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_detects_a_query_result_inconsistent_with_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     look, numbers = workload.LedgerMachine._look, count()
 
     def look_behind(machine: workload.LedgerMachine, commit: Commit) -> list[int | str]:

@@ -17,7 +17,7 @@ work map
 
 @pytest.mark.long
 @pytest.mark.parametrize("hindrance", Hindrance)
-def test_what_lasts_counts_in_the_verdict(hindrance: Hindrance) -> None:
+def test_cluster_passes_its_checks_with_a_permanently_failed_minority(hindrance: Hindrance) -> None:
     report = run_script(f"{START}seconds 4\nsnapshot-log-size 4096\n\n2 {hindrance}-for-good members=b")
 
     assert not report.problems, report
@@ -26,21 +26,21 @@ def test_what_lasts_counts_in_the_verdict(hindrance: Hindrance) -> None:
 
 
 @pytest.mark.long
-def test_more_than_a_minority_is_never_hindered() -> None:
+def test_permanent_faults_never_affect_more_than_a_minority() -> None:
     report = run_script(f"{START}seconds 3\n\n1 dead-for-good members=a,b\n2 cut-for-good members=c")
 
     assert not report.problems, report
     assert (report.faults["dead for good"], report.faults["cut for good"]) == (0, 1)
 
 
-def test_a_directory_that_is_lost_before_there_is_a_cluster_is_no_loss() -> None:
+def test_losing_a_directory_before_the_cluster_forms_is_harmless() -> None:
     report = run_script(f"{START}seconds 2\nforming 5\n\n1 renew member=b until 3\n2 kill members=a until 5.5")
 
     assert not report.problems, report
     assert report.marks["a directory was lost before there was a cluster"] == 1
 
 
-def test_a_directory_of_a_cluster_is_not_renewed() -> None:
+def test_renew_fault_is_skipped_once_the_cluster_has_formed() -> None:
     report = run_script(f"{START}seconds 3\n\n2 renew member=b until 2.5")
 
     assert not report.problems, report
@@ -48,7 +48,7 @@ def test_a_directory_of_a_cluster_is_not_renewed() -> None:
 
 
 @pytest.mark.long
-def test_a_change_that_those_who_are_there_could_not_commit_is_refused_and_costs_nothing() -> None:
+def test_membership_change_without_a_live_quorum_is_refused_harmlessly() -> None:
     report = run_script(
         f"{START}seconds 10\n\n2 dead-for-good members=c\n3 unwise-change members=c member=b kind=remove until 9"
     )
@@ -60,7 +60,7 @@ def test_a_change_that_those_who_are_there_could_not_commit_is_refused_and_costs
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["paused", "dead"])
-def test_an_heir_that_falls_silent_costs_no_client_its_answer(kind: str) -> None:
+def test_unresponsive_leadership_transferee_causes_no_lost_client_responses(kind: str) -> None:
     report = run_script(f"{START}seconds 6\n\n2 silent-heir member=b kind={kind} until 4")
 
     assert not report.problems, report
@@ -75,7 +75,7 @@ def test_an_heir_that_falls_silent_costs_no_client_its_answer(kind: str) -> None
         ("mixed 1", "members had settings unlike one another's"),
     ],
 )
-def test_a_whole_life_under_harder_circumstances_is_survived(settings: str, mark: str) -> None:
+def test_cluster_survives_high_latency_many_former_members_or_mixed_settings(settings: str, mark: str) -> None:
     times = "election-timeout-ms 600\nlease-ms 300"
 
     report = run_script(f"{START}seconds 4\n{times}\n{settings}\n\n2 kill members=b until 3")

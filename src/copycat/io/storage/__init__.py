@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.io.storage.base import LogBase
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from copycat.io.storage.storage import Storage, StorageLevel
 # Import lazily: a process that only waits for another process to serve a directory needs just the lock.
 else:
-    __getattr__ = load_later(
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "Block": "copycat.io.storage.record",

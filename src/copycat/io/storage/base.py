@@ -27,14 +27,14 @@ from copycat.io.storage.record import (
     HEADER_BYTES,
     Block,
     Header,
-    block_with,
+    block_from_header,
     decode_header,
     encode_record,
-    read_chain,
+    read_chain_checksum,
 )
 
 # The offset index has one entry per this many bytes of a segment, so a lookup scans at most this many bytes.
-SPARSE_BYTES = 64 << 10
+SPARSE_INDEX_INTERVAL_BYTES = 64 << 10
 
 
 class RecordCache:
@@ -49,37 +49,40 @@ class RecordCache:
     def __init__(self, limit_bytes: int | None) -> None:
         self.limit_bytes = limit_bytes
         self.size_bytes = 0
-        self._firsts = array("Q")
+        self._first_indices = array("Q")
         self._records: list[bytes] = []
-        self._head = 0  # records before this position are evicted, but not yet removed from the list
+        self._first_live_position = 0  # records before this position are evicted, but not yet removed from the list
 
     def __len__(self) -> int:
-        return len(self._records) - self._head
+        return len(self._records) - self._first_live_position
 
     @property
     def first_index(self) -> int | None:
         """The first log index in the cache, or None if the cache is empty."""
-        return self._firsts[self._head] if len(self) else None
+        return self._first_indices[self._first_live_position] if len(self) else None
 
     def push(self, first_index: int, record: bytes) -> None:
-        self._firsts.append(first_index)
+        self._first_indices.append(first_index)
         self._records.append(record)
         self.size_bytes += len(record)
 
-    def newest(self, first_index: int) -> bytes | None:
+    def last_record_if_starts_at(self, first_index: int) -> bytes | None:
         """Return the last cached record if its block starts at `first_index`, and otherwise None."""
-        return self._records[-1] if self._firsts and self._firsts[-1] == first_index else None
+        return self._records[-1] if self._first_indices and self._first_indices[-1] == first_index else None
 
     def records_from(self, index: int) -> Iterator[bytes]:
         """Iterate over the cached records, starting with the record that contains `index`.
 
         If that record has been evicted, the iteration starts with the oldest cached record.
         """
-        return map(self._records.__getitem__, range(max(self._find(index), self._head), len(self._records)))
+        return map(
+            self._records.__getitem__,
+            range(max(self._find_position(index), self._first_live_position), len(self._records)),
+        )
 
-    def _find(self, index: int) -> int:
+    def _find_position(self, index: int) -> int:
         """Return the list position of the record that contains `index`, or `_head - 1` if it was evicted."""
-        return bisect_right(self._firsts, index, lo=self._head) - 1
+        return bisect_right(self._first_indices, index, lo=self._first_live_position) - 1
 
     def evict(self, durable_index: int) -> None:
         """Evict the oldest records until the cache fits its size limit.
@@ -89,72 +92,76 @@ class RecordCache:
         limit = self.limit_bytes
         if limit is None or self.size_bytes <= limit:
             return
-        while self.size_bytes > limit and len(self) > 1 and self._firsts[self._head + 1] - 1 <= durable_index:
-            self._drop_head()
+        while (
+            self.size_bytes > limit
+            and len(self) > 1
+            and self._first_indices[self._first_live_position + 1] - 1 <= durable_index
+        ):
+            self._evict_oldest()
         self._compact()
 
     def discard_before(self, index: int) -> None:
         """Drop the records that precede the record containing `index`. The log must extend at least to `index`."""
-        position = self._find(index)
-        while self._head < position:
-            self._drop_head()
+        position = self._find_position(index)
+        while self._first_live_position < position:
+            self._evict_oldest()
         self._compact()
 
     def truncate_after(self, index: int) -> None:
-        while len(self) and self._firsts[-1] > index:
-            self._firsts.pop()
+        while len(self) and self._first_indices[-1] > index:
+            self._first_indices.pop()
             self.size_bytes -= len(self._records.pop())
 
     def clear(self) -> None:
-        del self._firsts[:], self._records[:]
-        self._head = self.size_bytes = 0
+        del self._first_indices[:], self._records[:]
+        self._first_live_position = self.size_bytes = 0
 
-    def _drop_head(self) -> None:
-        self.size_bytes -= len(self._records[self._head])
-        self._records[self._head] = b""
-        self._head += 1
+    def _evict_oldest(self) -> None:
+        self.size_bytes -= len(self._records[self._first_live_position])
+        self._records[self._first_live_position] = b""
+        self._first_live_position += 1
 
     def _compact(self) -> None:
-        if self._head > 1024 and self._head * 2 > len(self._records):
-            del self._firsts[: self._head], self._records[: self._head]
-            self._head = 0
+        if self._first_live_position > 1024 and self._first_live_position * 2 > len(self._records):
+            del self._first_indices[: self._first_live_position], self._records[: self._first_live_position]
+            self._first_live_position = 0
 
 
-class IndexSteps:
+class IndexRangeMap:
     """A compact map from ranges of log indices to numbers, such as terms or file offsets.
 
     Each entry applies from its first index up to the next entry. The entries are stored in arrays, not as objects.
     """
 
     def __init__(self) -> None:
-        self._firsts = array("Q")
+        self._first_indices = array("Q")
         self._numbers = array("Q")
 
     def __len__(self) -> int:
-        return len(self._firsts)
+        return len(self._first_indices)
 
     def push(self, first_index: int, number: int) -> None:
         """Map `first_index` and all later indices to `number`."""
-        self._firsts.append(first_index)
+        self._first_indices.append(first_index)
         self._numbers.append(number)
 
-    def at(self, index: int, since: int = 0) -> int:
+    def value_at(self, index: int, since: int = 0) -> int:
         """Return the number that applies at `index`, or 0 if no entry starts between `since` and `index`."""
-        position = bisect_right(self._firsts, index) - 1
-        return self._numbers[position] if position >= 0 and self._firsts[position] >= since else 0
+        position = bisect_right(self._first_indices, index) - 1
+        return self._numbers[position] if position >= 0 and self._first_indices[position] >= since else 0
 
     def truncate_after(self, index: int) -> None:
-        while self._firsts and self._firsts[-1] > index:
-            self._firsts.pop()
+        while self._first_indices and self._first_indices[-1] > index:
+            self._first_indices.pop()
             self._numbers.pop()
 
     def discard_before(self, index: int) -> None:
         """Drop the entries whose ranges end before `index`."""
-        ended = max(0, bisect_right(self._firsts, index) - 1)
-        del self._firsts[:ended], self._numbers[:ended]
+        ended = max(0, bisect_right(self._first_indices, index) - 1)
+        del self._first_indices[:ended], self._numbers[:ended]
 
     def clear(self) -> None:
-        del self._firsts[:], self._numbers[:]
+        del self._first_indices[:], self._numbers[:]
 
 
 # A block without its body: first index, count, term, kind, body size in bytes, checksum chain, and log time.
@@ -179,7 +186,7 @@ class LogBase(msgspec.Struct, frozen=True):
     time: int
 
 
-ORIGIN = LogBase(0, 0, 0, 0)
+EMPTY_LOG_BASE = LogBase(0, 0, 0, 0)
 
 
 class Flush:
@@ -216,8 +223,20 @@ class BaseLog:
     """
 
     __slots__ = (
-        "_cache", "_floor", "_flush", "_flush_cap", "_must_flush", "_terms", "base", "durable_index", "faulty_from",
-        "last_chain", "last_index", "last_term", "last_time", "pending_bytes",
+        "_cache",
+        "_flush_in_flight",
+        "_flush_index_max",
+        "_must_flush",
+        "_terms",
+        "_truncation_floor",
+        "base",
+        "durable_index",
+        "faulty_from",
+        "last_chain",
+        "last_index",
+        "last_term",
+        "last_time",
+        "pending_bytes",
     )  # fmt: skip
 
     def __init__(self, cache_bytes: int | None, base: LogBase) -> None:
@@ -230,11 +249,11 @@ class BaseLog:
         self.faulty_from: int | None = None
         self.pending_bytes = 0
         self._must_flush = False  # a flush is needed even if nothing was appended
-        self._floor = base.index
+        self._truncation_floor = base.index
         self._cache = RecordCache(cache_bytes)
-        self._terms = IndexSteps()
-        self._flush: Flush | None = None
-        self._flush_cap = 0  # the highest index that the flush in flight can make durable
+        self._terms = IndexRangeMap()
+        self._flush_in_flight: Flush | None = None
+        self._flush_index_max = 0  # the highest index that the flush in flight can make durable
 
     @property
     def first_index(self) -> int:
@@ -247,8 +266,8 @@ class BaseLog:
         return self.faulty_from is not None
 
     @property
-    def flushing(self) -> bool:
-        return self._flush is not None
+    def is_flushing(self) -> bool:
+        return self._flush_in_flight is not None
 
     @property
     def needs_flush(self) -> bool:
@@ -271,9 +290,9 @@ class BaseLog:
             # Recovery would treat this block as torn or corrupt, and an acknowledged block would be lost.
             raise LogError(f"block {block.first_index} has a checksum that does not match its body")
         record = encode_record(block, self.durable_index)
-        self._place(block.first_index, record)
+        self._plan_append(block.first_index, record)
         self.pending_bytes += len(record)
-        self._remember(block, record)
+        self._add_to_memory(block, record)
 
     def read(self, first_index: int, last_index: int, max_bytes: int) -> list[Block]:
         """Return whole blocks, from the block that contains `first_index` up to `last_index`, within about `max_bytes`.
@@ -284,7 +303,7 @@ class BaseLog:
             CorruptionError: If a block is corrupt on disk.
             LogError: If `first_index` has been compacted.
         """
-        return [block_of(record) for record in self._select(first_index, last_index, max_bytes)]
+        return [decode_trusted_block(record) for record in self._select_records(first_index, last_index, max_bytes)]
 
     def read_records(self, first_index: int, last_index: int, max_bytes: int) -> tuple[bytes, int]:
         """Read blocks like `read`, but return them as concatenated encoded records, ready to be sent.
@@ -293,17 +312,17 @@ class BaseLog:
             The bytes and the last index that they contain, or `(b"", first_index - 1)` if `first_index` is past the end
             of the log.
         """
-        if last_index == self.last_index and (newest := self._cache.newest(first_index)) is not None:
+        if last_index == self.last_index and (newest := self._cache.last_record_if_starts_at(first_index)) is not None:
             return newest, last_index  # the common case
-        records = self._select(first_index, last_index, max_bytes)
+        records = self._select_records(first_index, last_index, max_bytes)
         if not records:
             return b"", first_index - 1
         return b"".join(records), decode_header(records[-1], 0, BODY_BYTES_MAX).last_index
 
-    def blocks_info(self) -> Iterator[BlockInfo]:
+    def iter_block_info(self) -> Iterator[BlockInfo]:
         """Yield the header fields of every block, in order. The log must not change during the iteration."""
         cached = self._cache.first_index or self.last_index + 1
-        for header in chain(self._stored_headers(cached), map(header_of, self._records_from(cached))):
+        for header in chain(self._stored_headers(cached), map(decode_trusted_header, self._records_from(cached))):
             yield (
                 header.first_index,
                 header.count,
@@ -323,8 +342,8 @@ class BaseLog:
         if index == self.base.index:
             return self.base.term
         if not self.base.index < index <= self.last_index:
-            raise self._outside(index)
-        return self._terms.at(index)
+            raise self._out_of_range_error(index)
+        return self._terms.value_at(index)
 
     def chain_at(self, index: int) -> int:
         """Return the running checksum of the log at `index`, which is 0 for index 0.
@@ -336,12 +355,12 @@ class BaseLog:
             return self.last_chain
         return self._block_ending_at(index).chain
 
-    def protect(self, index: int) -> None:
+    def mark_committed(self, index: int) -> None:
         """Mark the entries up to `index` as committed, so that truncating them is an error.
 
         A lower index than in an earlier call has no effect.
         """
-        self._floor = max(self._floor, index)
+        self._truncation_floor = max(self._truncation_floor, index)
 
     def truncate_after(self, index: int) -> None:
         """Remove all blocks after `index`, which must be the last index of a block or the log's base.
@@ -352,7 +371,7 @@ class BaseLog:
         """
         if index >= self.last_index:
             return
-        check(index >= self._floor, "committed blocks are never truncated", index, self._floor)
+        check(index >= self._truncation_floor, "committed blocks are never truncated", index, self._truncation_floor)
         last = self._block_ending_at(index)
         self._terms.truncate_after(index)
         self._cache.truncate_after(index)
@@ -361,10 +380,10 @@ class BaseLog:
         self.last_time = last.time
         self.last_chain = last.chain
         self.durable_index = min(self.durable_index, index)
-        self._flush_cap = min(self._flush_cap, index)
-        self._cut(index)
+        self._flush_index_max = min(self._flush_index_max, index)
+        self._plan_truncation(index)
 
-    def roll(self) -> None:
+    def roll_segment(self) -> None:
         """Start a new segment with the next record, so that the entries covered by a new snapshot can be discarded."""
 
     def discard_before(self, index: int) -> None:
@@ -377,10 +396,10 @@ class BaseLog:
         index = min(index, self.durable_index + 1)
         if self.is_faulty or index <= self.first_index:
             return
-        base = self._drop(index)
+        base = self._discard_storage_before(index)
         if base.index > self.base.index:
             self.base = base
-            self._floor = max(self._floor, base.index)
+            self._truncation_floor = max(self._truncation_floor, base.index)
             self._terms.discard_before(self.first_index)
             self._cache.discard_before(self.first_index)
 
@@ -398,31 +417,36 @@ class BaseLog:
         Raises:
             InvariantError: If `base` is below the current base, or below an index passed to `mark_committed`.
         """
-        check(base.index >= self._floor, "a log is never reset to below what is committed", base.index, self._floor)
+        check(
+            base.index >= self._truncation_floor,
+            "a log is never reset to below what is committed",
+            base.index,
+            self._truncation_floor,
+        )
         check(base.index >= 1, "a log is reset to the end of a snapshot", base.index)
-        self._stand_on(base)
-        self._flush_cap = 0
+        self._reset_in_memory(base)
+        self._flush_index_max = 0
         self.pending_bytes = 0
         if self.faulty_from is not None:
             self.faulty_from = max(self.faulty_from, self.first_index)
-        self._void()
+        self._plan_reset()
 
     def take_flush(self) -> Flush | None:
         """Return a job that writes all pending changes, or None if there are none or a flush is already in flight."""
-        if self._flush is not None or not (self.pending_bytes or self._must_flush):
+        if self._flush_in_flight is not None or not (self.pending_bytes or self._must_flush):
             return None
         flush = self._make_flush()
-        self._flush = flush
-        self._flush_cap = flush.last_index
+        self._flush_in_flight = flush
+        self._flush_index_max = flush.last_index
         self.pending_bytes = 0
         return flush
 
-    def flushed(self, flush: Flush) -> tuple[int, int]:
+    def complete_flush(self, flush: Flush) -> tuple[int, int]:
         """Record that `flush` has finished, and return the new durable index and its term for the Raft core."""
-        if flush is not self._flush:
+        if flush is not self._flush_in_flight:
             raise broken("the flush that ends is the one outstanding")
-        self._flush = None
-        durable = self.durable_index = max(self.durable_index, self._flush_cap)
+        self._flush_in_flight = None
+        durable = self.durable_index = max(self.durable_index, self._flush_index_max)
         if durable > self.last_index:
             raise broken("nothing is durable beyond the log", durable)
         self._cache.evict(durable)
@@ -431,7 +455,7 @@ class BaseLog:
     def close(self) -> None:
         """Close the log's files without flushing. No job may be running."""
 
-    def _stand_on(self, base: LogBase) -> None:
+    def _reset_in_memory(self, base: LogBase) -> None:
         """Reset the in-memory state to an empty log that starts after `base`."""
         self._terms.clear()
         self._cache.clear()
@@ -440,9 +464,9 @@ class BaseLog:
         self.last_term = base.term
         self.last_time = base.time
         self.last_chain = base.chain
-        self._floor = max(self._floor, base.index)
+        self._truncation_floor = max(self._truncation_floor, base.index)
 
-    def _remember(self, block: Block | Header, record: bytes) -> None:
+    def _add_to_memory(self, block: Block | Header, record: bytes) -> None:
         if block.term != self.last_term or not len(self._terms):
             self._terms.push(block.first_index, block.term)
         self._cache.push(block.first_index, record)
@@ -451,10 +475,10 @@ class BaseLog:
         self.last_time = block.time
         self.last_chain = block.chain
 
-    def _select(self, first_index: int, last_index: int, max_bytes: int) -> list[bytes]:
+    def _select_records(self, first_index: int, last_index: int, max_bytes: int) -> list[bytes]:
         check(first_index >= 1, "reading starts within the log", first_index)
         if first_index < self.first_index:
-            raise self._outside(first_index)
+            raise self._out_of_range_error(first_index)
         records: list[bytes] = []
         size = 0
         for record in self._records_from(first_index):
@@ -485,29 +509,29 @@ class BaseLog:
         if index == base.index:
             return Header(0, 0, index, 1, base.term, base.time, 0, 0, 0, base.chain)
         if 0 <= index < base.index:
-            raise self._outside(index)
+            raise self._out_of_range_error(index)
         if base.index < index <= self.last_index:
-            header = header_of(next(self._records_from(index)))
+            header = decode_trusted_header(next(self._records_from(index)))
             if header.last_index == index:
                 return header
         raise LogError(f"index {index} does not end a block of the log, which ends at {self.last_index}")
 
-    def _outside(self, index: int) -> LogError:
+    def _out_of_range_error(self, index: int) -> LogError:
         if 0 <= index < self.first_index:
             return LogError(f"index {index} was compacted: the log begins at {self.first_index}, after a snapshot")
         return LogError(f"index {index} is outside the log, which ends at {self.last_index}")
 
-    def _place(self, first_index: int, record: bytes) -> None:
+    def _plan_append(self, first_index: int, record: bytes) -> None:
         """Assign a new record its location on disk. The base implementation does nothing."""
 
-    def _cut(self, index: int) -> None:
+    def _plan_truncation(self, index: int) -> None:
         """Plan the file changes for a truncation after `index`. The base implementation does nothing."""
 
-    def _drop(self, index: int) -> LogBase:
+    def _discard_storage_before(self, index: int) -> LogBase:
         """Discard as much storage before `index` as possible, and return the log's new base."""
         raise NotImplementedError
 
-    def _void(self) -> None:
+    def _plan_reset(self) -> None:
         """Plan the file changes for a reset of the log. The base implementation does nothing."""
 
     def _make_flush(self) -> Flush:
@@ -522,14 +546,14 @@ class BaseLog:
         raise NotImplementedError
 
 
-def header_of(record: bytes) -> Header:
+def decode_trusted_header(record: bytes) -> Header:
     """Decode the header of a record that is known to be valid, reading its stored checksum without verifying it."""
     header = decode_header(record, 0, BODY_BYTES_MAX)
-    header.chain = read_chain(record, HEADER_BYTES + header.body_bytes)
+    header.chain = read_chain_checksum(record, HEADER_BYTES + header.body_bytes)
     return header
 
 
-def block_of(record: bytes) -> Block:
+def decode_trusted_block(record: bytes) -> Block:
     """Decode a record that is known to be valid into a block, without verifying its body again."""
-    header = header_of(record)
-    return block_with(header, record[HEADER_BYTES : HEADER_BYTES + header.body_bytes])
+    header = decode_trusted_header(record)
+    return block_from_header(header, record[HEADER_BYTES : HEADER_BYTES + header.body_bytes])

@@ -20,15 +20,15 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from copycat.io.storage.locks import (
-    Place,
-    PlaceLock,
+    OsDirectoryLock,
+    PinnedDirectory,
     describe_process,
-    holder_of,
+    find_lock_holder,
     ignoring_unsupported,
     lock_file,
     make_directory,
 )
-from copycat.util.open_files import group_number
+from copycat.util.open_files import resolve_group_id
 
 
 class File(Protocol):
@@ -181,14 +181,14 @@ class OsDisk:
             mode 0660 and subdirectories 2770, whichever `OsDisk` creates them.
 
     Raises:
-        ConfigurationError: If `group_number` does not accept `group`.
+        ConfigurationError: If `resolve_group_id` does not accept `group`.
     """
 
     def __init__(self, group: str | int | None = None) -> None:
-        self._group = None if group is None else group_number(group)
-        self._place: Place | None = None
+        self._group = None if group is None else resolve_group_id(group)
+        self._pinned_directory: PinnedDirectory | None = None
 
-    def enter(self, path: str) -> None:
+    def pin_directory(self, path: str) -> None:
         """Create the directory if necessary, and access it by descriptor until `unpin_directory` is called.
 
         It is safe to call this twice.
@@ -197,54 +197,58 @@ class OsDisk:
             OSError: If the directory cannot be created or opened.
             ConfigurationError: If the directory cannot be shared with the configured group.
         """
-        if self._place is None:
+        if self._pinned_directory is None:
             self.make_directory(path)
             with contextlib.ExitStack() as undo:
-                place = undo.enter_context(contextlib.closing(Place(path)))
+                directory = undo.enter_context(contextlib.closing(PinnedDirectory(path)))
                 if self._group is not None:
-                    place.share(self._group)
+                    directory.share_with_group(self._group)
                 undo.pop_all()
-            self._place = place
+            self._pinned_directory = directory
 
-    def leave(self) -> None:
+    def unpin_directory(self) -> None:
         """Close the pinned directory, and access it by path again. It is safe to call this twice."""
-        place, self._place = self._place, None
-        if place is not None:
-            place.close()
+        directory, self._pinned_directory = self._pinned_directory, None
+        if directory is not None:
+            directory.close()
 
     @property
-    def is_in_place(self) -> bool:
+    def is_at_original_path(self) -> bool:
         """Whether the pinned directory, if there is one, and its data are still at their original path.
 
         Raises:
             OSError: If that cannot be determined.
         """
-        return self._place is None or self._place.is_in_place
+        return self._pinned_directory is None or self._pinned_directory.is_at_original_path
 
-    def _place_of(self, path: str) -> Place | None:
-        return self._place if self._place is not None and self._place.holds(path) else None
+    def _pinned_directory_for(self, path: str) -> PinnedDirectory | None:
+        return (
+            self._pinned_directory
+            if self._pinned_directory is not None and self._pinned_directory.contains_path(path)
+            else None
+        )
 
     @contextlib.contextmanager
-    def _find(self, path: str) -> Iterator[tuple[str, int | None]]:
+    def _resolve_path(self, path: str) -> Iterator[tuple[str, int | None]]:
         """Yield a `(name, dir_fd)` pair for `path`. The descriptor is None outside the pinned directory."""
-        if (place := self._place_of(path)) is None:
+        if (pinned := self._pinned_directory_for(path)) is None:
             yield path, None
         else:
-            with place.find(path) as found:
+            with pinned.resolve_path(path) as found:
                 yield found
 
     def _open(self, path: str, flags: int) -> int:
         flags |= os.O_CLOEXEC
-        place = self._place_of(path)
-        return os.open(path, flags, 0o600) if place is None else place.open(path, flags)
+        pinned = self._pinned_directory_for(path)
+        return os.open(path, flags, 0o600) if pinned is None else pinned.open(path, flags)
 
     def open(self, path: str, *, create: bool = False) -> File:
         return OsFile(self._open(path, os.O_RDWR | (os.O_CREAT if create else 0)))
 
     def make_directory(self, path: str) -> None:
-        if (place := self._place_of(path)) is not None:
-            if path != place.path:
-                place.make_directory(path)
+        if (pinned := self._pinned_directory_for(path)) is not None:
+            if path != pinned.path:
+                pinned.make_directory(path)
             return
         missing = Path(path)
         created: list[Path] = []
@@ -252,13 +256,13 @@ class OsDisk:
             created.append(missing)
             missing = missing.parent
         for directory in reversed(created):
-            make_directory(str(directory), self._group, is_above=directory != created[0])
+            make_directory(str(directory), self._group, is_ancestor=directory != created[0])
             self.sync_directory(str(directory.parent))
         if not stat.S_ISDIR(os.stat(path).st_mode):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
 
     def list(self, path: str) -> "list[str]":
-        if self._place_of(path) is None:
+        if self._pinned_directory_for(path) is None:
             return sorted(os.listdir(path))
         listed = self._open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -275,15 +279,15 @@ class OsDisk:
         return True
 
     def _stat(self, path: str) -> os.stat_result:
-        with self._find(path) as (name, within):
+        with self._resolve_path(path) as (name, within):
             return os.stat(name, dir_fd=within)
 
     def rename(self, source: str, target: str) -> None:
-        with self._find(source) as (old, old_within), self._find(target) as (new, new_within):
+        with self._resolve_path(source) as (old, old_within), self._resolve_path(target) as (new, new_within):
             os.rename(old, new, src_dir_fd=old_within, dst_dir_fd=new_within)
 
     def remove(self, path: str) -> None:
-        with self._find(path) as (name, within):
+        with self._resolve_path(path) as (name, within):
             os.unlink(name, dir_fd=within)
 
     def sync_directory(self, path: str) -> None:
@@ -295,21 +299,21 @@ class OsDisk:
             os.close(descriptor)
 
     def free_space(self, path: str) -> int:
-        system = self._file_system(path)
+        system = self._stat_file_system(path)
         return system.f_bavail * system.f_frsize
 
     def total_space(self, path: str) -> int:
-        system = self._file_system(path)
+        system = self._stat_file_system(path)
         return system.f_blocks * system.f_frsize
 
-    def _file_system(self, path: str) -> os.statvfs_result:
-        place = self._place_of(path)
-        system = os.statvfs(path if place is None else place.descriptor)
+    def _stat_file_system(self, path: str) -> os.statvfs_result:
+        pinned = self._pinned_directory_for(path)
+        system = os.statvfs(path if pinned is None else pinned.descriptor)
         if system.f_blocks <= 0 or system.f_frsize <= 0:  # for example ramfs, or FUSE without a statfs handler
             raise OSError(errno.ENOTSUP, "its file system reports no size", path)
         return system
 
-    def identity(self, path: str) -> int:
+    def inode_number(self, path: str) -> int:
         """Return the inode number of the file at `path`, which distinguishes the file from any copy of it.
 
         Raises:
@@ -329,9 +333,9 @@ class OsDisk:
 
     def locked_by(self, path: str) -> str | None:
         """Return a description of the process that holds the lock file at `path`, or None if it is not locked."""
-        return holder_of(path)
+        return find_lock_holder(path)
 
-    def lock_unchanged(self, path: str) -> LockHandle:
+    def lock_without_writing(self, path: str) -> LockHandle:
         """Lock an existing file without changing its contents.
 
         Raises:
@@ -345,14 +349,14 @@ class OsDisk:
 
         If no directory is pinned yet, this also pins the directory until the lock is closed.
         """
-        if self._place is not None:
-            return PlaceLock(self._place, notes, inherited, on_close=lambda: None)
+        if self._pinned_directory is not None:
+            return OsDirectoryLock(self._pinned_directory, notes, inherited, on_close=lambda: None)
         self.make_directory(path)
-        place = self._place = Place(path)
-        return PlaceLock(place, notes, inherited, on_close=self.leave)
+        pinned = self._pinned_directory = PinnedDirectory(path)
+        return OsDirectoryLock(pinned, notes, inherited, on_close=self.unpin_directory)
 
 
-def read_whole(disk: Disk, path: str) -> bytes:
+def read_entire_file(disk: Disk, path: str) -> bytes:
     """Read and return the entire contents of a file.
 
     Raises:
@@ -383,9 +387,9 @@ def _sync(descriptor: int, *, data_only: bool) -> None:
         os.fsync(descriptor)
 
 
-FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
 
-ADVICE: Final = {
+TRANSIENT_ERROR_ADVICE: Final = {
     errno.ENOSPC: "free some space there",
     errno.EDQUOT: "free some space there, or raise the quota",
     errno.EMFILE: "this process may not open more files: close some, or raise its limit (ulimit -n)",
@@ -403,23 +407,23 @@ ADVICE: Final = {
 """Advice for the operator, by errno, for each I/O error that is transient and does not indicate a disk failure."""
 
 
-def is_full(error: BaseException) -> bool:
+def is_disk_full_error(error: BaseException) -> bool:
     """Return whether `error` means that the disk is full or a disk quota is exceeded."""
-    return isinstance(error, OSError) and error.errno in FULL
+    return isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS
 
 
-def passes(error: BaseException) -> bool:
+def is_transient_error(error: BaseException) -> bool:
     """Return whether `error` is a transient problem of the host, such as a full disk, rather than a disk failure."""
-    return isinstance(error, OSError) and error.errno in ADVICE
+    return isinstance(error, OSError) and error.errno in TRANSIENT_ERROR_ADVICE
 
 
-def describe(error: BaseException) -> str:
+def describe_transient_error(error: BaseException) -> str:
     """Return a message that describes a transient I/O error and tells the operator how to resolve it."""
     number = error.errno if isinstance(error, OSError) else None
-    said = os.strerror(number).lower() if number is not None else str(error)
-    return f"{said}: {ADVICE.get(number or 0, 'see the log of the system')}"
+    message = os.strerror(number).lower() if number is not None else str(error)
+    return f"{message}: {TRANSIENT_ERROR_ADVICE.get(number or 0, 'see the log of the system')}"
 
 
-def failure(error: OSError, what: str, path: str) -> OSError:
+def disk_failure_error(error: OSError, operation: str, path: str) -> OSError:
     """Wrap the error of a failed write or sync as EIO, so that it counts as a disk failure and is never retried."""
-    return OSError(errno.EIO, f"{what} failed: {error}", path)
+    return OSError(errno.EIO, f"{operation} failed: {error}", path)

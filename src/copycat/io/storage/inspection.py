@@ -16,11 +16,18 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from copycat.errors import CorruptionError
-from copycat.io.storage.base import ORIGIN, LogBase
-from copycat.io.storage.disk import Disk, read_whole
-from copycat.io.storage.metadata import Metadata, read_copies
+from copycat.io.storage.base import EMPTY_LOG_BASE, LogBase
+from copycat.io.storage.disk import Disk, read_entire_file
+from copycat.io.storage.metadata import Metadata, read_metadata_copies
 from copycat.io.storage.record import BODY_BYTES_MAX, Block, Header, RecordError, decode_record, verify_record
-from copycat.io.storage.recovery import Found, Inventory, highest_watermark, read_log, take_inventory, written_from
+from copycat.io.storage.recovery import (
+    SegmentFileInfo,
+    SegmentInventory,
+    list_segments,
+    read_log,
+    scan_highest_synced_index,
+    strip_preallocated_zeros,
+)
 from copycat.io.storage.segment import (
     SEGMENT_HEADER_BYTES,
     SegmentHeader,
@@ -30,8 +37,8 @@ from copycat.io.storage.segment import (
 from copycat.io.storage.snapshot_file import SnapshotFile, open_snapshot, parse_snapshot_file_name
 from copycat.io.storage.snapshots import DIVERGED_SUFFIX
 
-LOOKS_MAX = 5  # for a directory that is in use
-LEFTOVERS = {
+INSPECTION_ATTEMPTS_MAX = 5  # for a directory that is in use
+LEFTOVER_FILE_DESCRIPTIONS = {
     ".torn": "a torn write that recovery removed from the end of a segment",
     ".faulty": "a segment set aside, because it or one before it was damaged",
     ".bad": "a corrupt snapshot that was set aside",
@@ -39,7 +46,7 @@ LEFTOVERS = {
     ".tmp": "half written; the next start removes it",
     ".received": "a partly received snapshot; the next start removes it",
 }
-_PLACE = re.compile(r"(?P<path>\S.*?) at byte (?P<offset>\d+): (?P<what>.*)", re.DOTALL)
+_ERROR_LOCATION_PATTERN = re.compile(r"(?P<path>\S.*?) at byte (?P<offset>\d+): (?P<what>.*)", re.DOTALL)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -108,28 +115,29 @@ class Inspection:
         first_index: The first index of the valid log that continues the newest valid snapshot.
         last_index: The last index of that log, or `first_index - 1` if it is empty.
         faulty_from: The first index that was once durable and has been lost.
-        lost_to: The highest lost index that is known to have been durable. Later entries may have been lost too.
+        lost_through_index: The highest lost index that is known to have been durable. Later entries may have been lost
+            too.
         diverged_at: The index at which the member's state was found to differ from the other members' state, or 0.
         notes: Observations for the operator that do not indicate damage.
     """
 
-    where: str
+    path: str
     in_use_by: str | None = None
     metadata: Metadata | None = None
     segments: list[SegmentReport] = field(default_factory=list)
     snapshots: list[SnapshotReport] = field(default_factory=list)
     first_index: int = 1
     last_index: int = 0
-    base: LogBase = ORIGIN
+    base: LogBase = EMPTY_LOG_BASE
     faulty_from: int | None = None
-    lost_to: int | None = None
+    lost_through_index: int | None = None
     diverged_at: int = 0
     damages: list[Damage] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    leftovers: dict[str, str] = field(default_factory=dict)
+    leftover_files: dict[str, str] = field(default_factory=dict)
 
     @property
-    def newest(self) -> SnapshotFile | None:
+    def newest_valid_snapshot(self) -> SnapshotFile | None:
         """The newest valid snapshot, or None if there is none."""
         return max(
             (each.file for each in self.snapshots if each.is_sound and each.file is not None),
@@ -138,7 +146,7 @@ class Inspection:
         )
 
     @property
-    def is_single(self) -> bool:
+    def is_single_member(self) -> bool:
         """Whether the directory belongs to a single-member cluster, so that no other member has a copy of the data."""
         return self.metadata is not None and len(self.metadata.incarnations) == 1
 
@@ -155,16 +163,16 @@ def inspect_directory(disk: Disk, directory: str, *, in_use_by: str | None = Non
         ForeignDirectoryError: If a file has the format of a newer release.
         OSError: If a file cannot be read.
     """
-    looks = 1 if in_use_by is None else LOOKS_MAX
+    attempts_left = 1 if in_use_by is None else INSPECTION_ATTEMPTS_MAX
     while True:
-        looks -= 1
+        attempts_left -= 1
         try:
-            found = _look(disk, directory, in_use_by)
+            found = _inspect_once(disk, directory, in_use_by)
         except FileNotFoundError:
-            if not looks:
+            if not attempts_left:
                 raise
             continue
-        if not looks or not found.damages:
+        if not attempts_left or not found.damages:
             break
     if in_use_by is not None:
         found.notes.insert(0, f"in use by {in_use_by}: files that are being written may appear truncated")
@@ -178,8 +186,8 @@ def inspect_file(disk: Disk, path: str) -> Inspection:
         ForeignDirectoryError: If the file has the format of a newer release.
         OSError: If the file cannot be read.
     """
-    found = Inspection(where=path)
-    report = _snapshot(disk, path, None, found)
+    found = Inspection(path=path)
+    report = _inspect_snapshot(disk, path, None, found)
     if report is not None:
         found.snapshots.append(report)
         found.first_index = report.index + 1
@@ -189,7 +197,7 @@ def inspect_file(disk: Disk, path: str) -> Inspection:
     return found
 
 
-def blocks_of(disk: Disk, found: Inspection, first_index: int) -> Iterator[Block]:
+def read_valid_blocks(disk: Disk, found: Inspection, first_index: int) -> Iterator[Block]:
     """Yield the valid blocks of an inspected log, starting with the block that contains `first_index`.
 
     Raises:
@@ -203,7 +211,7 @@ def blocks_of(disk: Disk, found: Inspection, first_index: int) -> Iterator[Block
         stop = min(stop, found.last_index)
         if stop < first_index or report.first_index > found.last_index:
             continue
-        data = read_whole(disk, report.path)
+        data = read_entire_file(disk, report.path)
         offset = SEGMENT_HEADER_BYTES
         while offset < report.end:
             header = verify_record(data, offset, BODY_BYTES_MAX)
@@ -214,22 +222,22 @@ def blocks_of(disk: Disk, found: Inspection, first_index: int) -> Iterator[Block
             offset += header.record_bytes
 
 
-def _look(disk: Disk, directory: str, in_use_by: str | None) -> Inspection:
-    found = Inspection(where=directory, in_use_by=in_use_by)
-    _look_at_metadata(disk, directory, found)
+def _inspect_once(disk: Disk, directory: str, in_use_by: str | None) -> Inspection:
+    found = Inspection(path=directory, in_use_by=in_use_by)
+    _inspect_metadata(disk, directory, found)
     for name in disk.list(directory):
         path = f"{directory}/{name}"
         named = parse_snapshot_file_name("copycat", name)
         if named is not None:
-            report = _snapshot(disk, path, named, found)
+            report = _inspect_snapshot(disk, path, named, found)
             if report is not None:
                 found.snapshots.append(report)
         if name.endswith(DIVERGED_SUFFIX):
             aside = parse_snapshot_file_name("copycat", name.removesuffix(DIVERGED_SUFFIX))
             found.diverged_at = found.diverged_at or (aside[0] if aside is not None else 0)
-        suffix = next((suffix for suffix in LEFTOVERS if name.endswith(suffix)), None)
+        suffix = next((suffix for suffix in LEFTOVER_FILE_DESCRIPTIONS if name.endswith(suffix)), None)
         if suffix is not None:
-            found.leftovers[path] = LEFTOVERS[suffix]
+            found.leftover_files[path] = LEFTOVER_FILE_DESCRIPTIONS[suffix]
     if found.diverged_at:
         found.notes.append(
             f"at index {found.diverged_at} the state of this member was found not to be the others': it does not start "
@@ -241,17 +249,17 @@ def _look(disk: Disk, directory: str, in_use_by: str | None) -> Inspection:
             "them"
         )
     found.snapshots.sort(key=lambda report: report.index)
-    newest = found.newest
-    inventory = take_inventory(disk, directory, "copycat", b"")
-    ends = _look_at_segments(disk, directory, inventory, found)
-    _judge(disk, inventory, newest.header.base if newest is not None else ORIGIN, ends, found)
+    newest = found.newest_valid_snapshot
+    inventory = list_segments(disk, directory, "copycat", b"")
+    ends = _inspect_segments(disk, directory, inventory, found)
+    _evaluate_log(disk, inventory, newest.header.base if newest is not None else EMPTY_LOG_BASE, ends, found)
     return found
 
 
-def _look_at_metadata(disk: Disk, directory: str, found: Inspection) -> None:
-    copies = read_copies(disk, directory)
-    sound = [copy for copy in copies.values() if copy is not None]
-    found.metadata = max(sound, key=lambda copy: copy.sequence, default=None)
+def _inspect_metadata(disk: Disk, directory: str, found: Inspection) -> None:
+    copies = read_metadata_copies(disk, directory)
+    valid = [copy for copy in copies.values() if copy is not None]
+    found.metadata = max(valid, key=lambda copy: copy.sequence, default=None)
     found.diverged_at = found.metadata.diverged_at if found.metadata is not None else 0
     for path, copy in copies.items():
         if copy is None:
@@ -262,7 +270,7 @@ def _look_at_metadata(disk: Disk, directory: str, found: Inspection) -> None:
                     what="this copy of the metadata is damaged",
                     advice=(
                         "nothing to do: the other copy is used, and the next start rewrites both"
-                        if sound
+                        if valid
                         else "the member's vote is forgotten and it cannot start: a member of several is removed and "
                         "joins again under a new id with an empty directory; of a single one, bring what its log holds "
                         "into a backup with `copycat repair`"
@@ -271,7 +279,7 @@ def _look_at_metadata(disk: Disk, directory: str, found: Inspection) -> None:
             )
 
 
-def _snapshot(disk: Disk, path: str, named: tuple[int, int] | None, found: Inspection) -> SnapshotReport | None:
+def _inspect_snapshot(disk: Disk, path: str, named: tuple[int, int] | None, found: Inspection) -> SnapshotReport | None:
     """Verify a snapshot file, add any damage to `found`, and return a report, or None if its header is unreadable."""
     report: SnapshotReport | None = None
     try:
@@ -295,50 +303,50 @@ def _snapshot(disk: Disk, path: str, named: tuple[int, int] | None, found: Inspe
             report.chunks += 1
         report.is_sound = True
     except CorruptionError as error:
-        place = _PLACE.fullmatch(str(error))
+        location = _ERROR_LOCATION_PATTERN.fullmatch(str(error))
         found.damages.append(
             Damage(
                 path=path,
-                offset=int(place["offset"]) if place else None,
-                what=place["what"] if place else str(error),
+                offset=int(location["offset"]) if location else None,
+                what=location["what"] if location else str(error),
                 advice="",
             )
         )
     return report
 
 
-def _look_at_segments(disk: Disk, directory: str, inventory: Inventory, found: Inspection) -> dict[str, str]:
+def _inspect_segments(disk: Disk, directory: str, inventory: SegmentInventory, found: Inspection) -> dict[str, str]:
     """Add a report for every segment file to `found`.
 
     Returns:
         For each active segment whose valid records end too early, the reason, keyed by path.
     """
     problems: dict[str, str] = {}
-    in_force = {segment.path for segment in inventory.view}
-    for order, segment in enumerate(inventory.view):
-        successor = inventory.view[order + 1] if order + 1 < len(inventory.view) else None
+    active_paths = {segment.path for segment in inventory.active_segments}
+    for order, segment in enumerate(inventory.active_segments):
+        successor = inventory.active_segments[order + 1] if order + 1 < len(inventory.active_segments) else None
         stop = successor.first_index - 1 if successor is not None else None
-        report = _read_segment(disk, segment, stop, problems)
+        report = _inspect_segment(disk, segment, stop, problems)
         found.segments.append(report)
         if successor is not None and successor.header is None and report.state == "damaged":
-            _forgive_a_gap(disk, report, problems)
+            _allow_gap_before_corrupt_header(disk, report, problems)
         if stop is None and segment.path not in problems:
-            _look_at_end(disk, report, found, problems)
+            _inspect_log_tail(disk, report, found, problems)
     for name in disk.list(directory):
         parsed = parse_segment_file_name("copycat", name)
         path = f"{directory}/{name}"
-        if parsed is not None and path not in in_force:
-            hidden = Found(path=path, generation=parsed[0], first_index=parsed[1], header=None)
-            report = _report(hidden, len(read_whole(disk, path)))
+        if parsed is not None and path not in active_paths:
+            hidden = SegmentFileInfo(path=path, generation=parsed[0], first_index=parsed[1], header=None)
+            report = _new_segment_report(hidden, len(read_entire_file(disk, path)))
             report.state = "hidden"
             found.segments.append(report)
     return problems
 
 
-def _read_segment(disk: Disk, segment: Found, stop: int | None, problems: dict[str, str]) -> SegmentReport:
+def _inspect_segment(disk: Disk, segment: SegmentFileInfo, stop: int | None, problems: dict[str, str]) -> SegmentReport:
     """Verify a segment's records up to index `stop`, or to the end if `stop` is None, and return a report."""
-    data = read_whole(disk, segment.path)
-    report = _report(segment, len(data))
+    data = read_entire_file(disk, segment.path)
+    report = _new_segment_report(segment, len(data))
     if segment.header is None:
         try:
             decode_segment_header(data, segment.path)
@@ -367,23 +375,29 @@ def _read_segment(disk: Disk, segment: Found, stop: int | None, problems: dict[s
     return report
 
 
-def _forgive_a_gap(disk: Disk, report: SegmentReport, problems: dict[str, str]) -> None:
+def _allow_gap_before_corrupt_header(disk: Disk, report: SegmentReport, problems: dict[str, str]) -> None:
     """Mark a segment as undamaged if its only problem is an index gap before a segment with a corrupt header.
 
     The later segment may have restarted the log after a snapshot, which only its header could show. The gap still
     counts as damage if the earlier segment has data after its valid records, or shows that later entries were durable.
     """
-    data = read_whole(disk, report.path)
-    if report.end and not written_from(data, report.end) and _watermark(data, report) <= report.last_index:
+    data = read_entire_file(disk, report.path)
+    if (
+        report.end
+        and not strip_preallocated_zeros(data, report.end)
+        and _highest_synced_index(data, report) <= report.last_index
+    ):
         del problems[report.path]
         report.state = "in force"
 
 
-def _look_at_end(disk: Disk, report: SegmentReport, found: Inspection, problems: dict[str, str]) -> None:
+def _inspect_log_tail(disk: Disk, report: SegmentReport, found: Inspection, problems: dict[str, str]) -> None:
     """Determine whether the bytes after the last segment's valid records are a torn write or lost durable data."""
-    data = read_whole(disk, report.path)
-    rest = written_from(data, report.end)
-    watermark = max(_watermark(data, report), highest_watermark(data, report.end, report.end + len(rest), 0))
+    data = read_entire_file(disk, report.path)
+    rest = strip_preallocated_zeros(data, report.end)
+    watermark = max(
+        _highest_synced_index(data, report), scan_highest_synced_index(data, report.end, report.end + len(rest), 0)
+    )
     if watermark > report.last_index:
         report.state = "damaged"
         try:
@@ -391,7 +405,7 @@ def _look_at_end(disk: Disk, report: SegmentReport, found: Inspection, problems:
             problems[report.path] = f"the record here does not follow index {report.last_index}"
         except RecordError as error:
             problems[report.path] = str(error).partition(": ")[2]
-        found.lost_to = watermark
+        found.lost_through_index = watermark
     elif rest:
         found.notes.append(
             f"{report.path} at byte {report.end}: {len(rest)} bytes of a record that was not written to its end; the "
@@ -399,7 +413,7 @@ def _look_at_end(disk: Disk, report: SegmentReport, found: Inspection, problems:
         )
 
 
-def _watermark(data: bytes, report: SegmentReport) -> int:
+def _highest_synced_index(data: bytes, report: SegmentReport) -> int:
     """Return the highest index that the segment's header or any of its valid records marks as durable."""
     highest = decode_segment_header(data, report.path).synced_index
     offset = SEGMENT_HEADER_BYTES
@@ -410,7 +424,7 @@ def _watermark(data: bytes, report: SegmentReport) -> int:
     return highest
 
 
-def _report(segment: Found, size: int) -> SegmentReport:
+def _new_segment_report(segment: SegmentFileInfo, size: int) -> SegmentReport:
     header = segment.header or SegmentHeader(segment.generation, segment.first_index, 0, 0, 0)
     return SegmentReport(
         path=segment.path,
@@ -427,7 +441,9 @@ def _report(segment: Found, size: int) -> SegmentReport:
     )
 
 
-def _judge(disk: Disk, inventory: Inventory, base: LogBase, problems: dict[str, str], found: Inspection) -> None:
+def _evaluate_log(
+    disk: Disk, inventory: SegmentInventory, base: LogBase, problems: dict[str, str], found: Inspection
+) -> None:
     """Record in `found` which log entries are usable or lost, and add advice for each damaged file."""
     start = [base]
     last = [base.index]
@@ -440,36 +456,36 @@ def _judge(disk: Disk, inventory: Inventory, base: LogBase, problems: dict[str, 
 
     why = ""
     try:
-        reading = read_log(disk, inventory, base, restart=restart, begin=lambda _segment: None, accept=accept)
+        reading = read_log(disk, inventory, base, restart=restart, on_segment=lambda _segment: None, accept=accept)
     except CorruptionError as error:
-        found.damages.append(Damage(path=found.where, offset=None, what=str(error), advice="see there"))
+        found.damages.append(Damage(path=found.path, offset=None, what=str(error), advice="see there"))
         found.first_index = base.index + 1
         found.last_index = base.index
         found.base = base
         return
     for header, _ in reading.tail.records:
         last[0] = header.last_index
-    if reading.stands:
+    if reading.continues_snapshot:
         found.base, found.first_index, found.last_index = start[0], start[0].index + 1, max(last[0], base.index)
     else:
         found.base = base
         found.first_index = base.index + 1
         found.last_index = base.index
-    newest = inventory.view[-1].header if inventory.view else None
+    newest = inventory.active_segments[-1].header if inventory.active_segments else None
     carried = (newest.faulty_from or None) if newest is not None else None
     faults = [fault for fault in (reading.faulty_from, carried) if fault is not None]
     is_bare = not found.segments and not found.snapshots
     if faults and not is_bare:
         found.faulty_from = min(faults)
         known = [report.last_index for report in found.segments if report.state != "hidden"]
-        found.lost_to = max([found.faulty_from, found.lost_to or 0, *known])
-        why = reading.why
+        found.lost_through_index = max([found.faulty_from, found.lost_through_index or 0, *known])
+        why = reading.fault_reason
     else:
-        found.lost_to = None
-    _advise(base, problems, why, found)
+        found.lost_through_index = None
+    _add_advice(base, problems, why, found)
 
 
-def _advise(base: LogBase, problems: dict[str, str], why: str, found: Inspection) -> None:
+def _add_advice(base: LogBase, problems: dict[str, str], why: str, found: Inspection) -> None:
     for damage in found.damages:
         if not damage.advice:
             damage.advice = _advice_for_snapshot(found)
@@ -484,7 +500,7 @@ def _advise(base: LogBase, problems: dict[str, str], why: str, found: Inspection
     if found.faulty_from is not None and not any(report.path in problems for report in found.segments):
         found.damages.append(
             Damage(
-                path=found.where,
+                path=found.path,
                 offset=None,
                 what=f"the log is faulty from index {found.faulty_from} on: {why}",
                 advice=_advice_for_fault(found),
@@ -493,7 +509,7 @@ def _advise(base: LogBase, problems: dict[str, str], why: str, found: Inspection
 
 
 def _advice_for_snapshot(found: Inspection) -> str:
-    newest = found.newest
+    newest = found.newest_valid_snapshot
     if newest is not None:
         return f"nothing to do: the snapshot at index {newest.header.index} is used; a start sets this file aside"
     if any(report.first_index == 1 and report.state != "hidden" for report in found.segments):
@@ -505,8 +521,11 @@ def _advice_for_snapshot(found: Inspection) -> str:
 
 
 def _advice_for_fault(found: Inspection) -> str:
-    lost = f"index {found.faulty_from} and what follows, to {found.lost_to} at least, was durable and is lost here"
-    if found.is_single:
+    lost = (
+        f"index {found.faulty_from} and what follows, to {found.lost_through_index} at least, was durable and is lost "
+        "here"
+    )
+    if found.is_single_member:
         return (
             f"{lost}, and there is no other copy: restore a backup (`copycat restore`), or bring what comes before "
             "into one with `copycat repair`"

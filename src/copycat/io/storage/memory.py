@@ -11,14 +11,14 @@ import os
 import sys
 from collections.abc import Sequence
 
-from copycat.io.storage.base import ORIGIN, BaseLog, LogBase, header_of
+from copycat.io.storage.base import EMPTY_LOG_BASE, BaseLog, LogBase, decode_trusted_header
 from copycat.io.storage.disk import DirectoryLock, File, LockHandle
 
 
 class MemoryLog(BaseLog):
     """The in-memory Raft log for `StorageLevel.MEMORY`. Its flushes return immediately, so they can run inline."""
 
-    def __init__(self, cluster_id: bytes = b"", base: LogBase = ORIGIN) -> None:
+    def __init__(self, cluster_id: bytes = b"", base: LogBase = EMPTY_LOG_BASE) -> None:
         super().__init__(cache_bytes=None, base=base)
         self.cluster_id = cluster_id
 
@@ -31,14 +31,14 @@ class MemoryLog(BaseLog):
     def clear_fault(self) -> None:
         """Do nothing: an in-memory log never becomes faulty."""
 
-    def _drop(self, index: int) -> LogBase:
+    def _discard_storage_before(self, index: int) -> LogBase:
         """Return the log's new base after discarding the blocks before `index`.
 
         The last block is always retained, as the last segment is on disk.
         """
         base = self.base
         for record in self._records_from(self.first_index):
-            header = header_of(record)
+            header = decode_trusted_header(record)
             if header.last_index >= min(index, self.last_index):
                 break
             base = LogBase(header.last_index, header.term, header.chain, header.time)
@@ -54,7 +54,7 @@ class MemoryDisk:
     def open(self, path: str, *, create: bool = False) -> File:
         if create:
             return MemoryFile(self._files.setdefault(path, bytearray()))
-        return MemoryFile(self._of(path))
+        return MemoryFile(self._file_content(path))
 
     def make_directory(self, path: str) -> None:
         """Do nothing: in-memory directories exist implicitly."""
@@ -66,11 +66,11 @@ class MemoryDisk:
         return path in self._files
 
     def rename(self, source: str, target: str) -> None:
-        self._files[target] = self._of(source)
+        self._files[target] = self._file_content(source)
         del self._files[source]
 
     def remove(self, path: str) -> None:
-        self._of(path)
+        self._file_content(path)
         del self._files[path]
 
     def sync_directory(self, path: str) -> None:
@@ -92,7 +92,7 @@ class MemoryDisk:
         """Return a no-op lock, because no other process can access this memory."""
         return MemoryFile(bytearray())
 
-    def _of(self, path: str) -> bytearray:
+    def _file_content(self, path: str) -> bytearray:
         if path not in self._files:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return self._files[path]

@@ -18,15 +18,15 @@ from typing import Protocol
 import msgspec
 
 from copycat.errors import CorruptionError, ForeignDirectoryError, LogError, check
-from copycat.io.msgpack import UNREADABLE
-from copycat.io.storage.disk import Disk, failure, passes
-from copycat.io.storage.locks import DATA_FILE
+from copycat.io.msgpack import DECODE_ERRORS
+from copycat.io.storage.disk import Disk, disk_failure_error, is_transient_error
+from copycat.io.storage.locks import FIRST_METADATA_FILE
 
 MAGIC = b"COPYCATM"
 FORMAT_VERSION = 1
 # Written while any feature level is active, so that a release without feature levels refuses to start.
-FORMAT_WITH_LEVELS = 2
-FILE_NAMES = (DATA_FILE, "metadata-b")
+FORMAT_VERSION_WITH_LEVELS = 2
+FILE_NAMES = (FIRST_METADATA_FILE, "metadata-b")
 # Enough for hundreds of members. The limit only stops a corrupt length from allocating gigabytes.
 PAYLOAD_BYTES_MAX = 1 << 20
 
@@ -93,7 +93,7 @@ class Metadata(msgspec.Struct, frozen=True):
     earlier_starts: dict[str, tuple[tuple[int, bytes], ...]] | msgspec.UnsetType = msgspec.UNSET
 
 
-class MetadataKeeper(Protocol):
+class MetadataStoreProtocol(Protocol):
     """The interface for loading and saving a member's metadata, on disk or in memory."""
 
     def load(self) -> Metadata | None: ...
@@ -107,7 +107,7 @@ class MetadataStore:
         self._disk = disk
         self._directory = directory
         self._paths = [f"{directory}/{name}" for name in FILE_NAMES]
-        self._sequences = [0, 0]  # 0 marks a missing or corrupt copy, which is written first
+        self._sequence_by_copy = [0, 0]  # 0 marks a missing or corrupt copy, which is written first
         self._loaded = False
         self._failed = False
 
@@ -121,21 +121,21 @@ class MetadataStore:
             CorruptionError: If metadata files exist but none is valid.
             ForeignDirectoryError: If a file has an unknown format version.
         """
-        found = read_copies(self._disk, self._directory)
+        found = read_metadata_copies(self._disk, self._directory)
         copies = [found.get(path) for path in self._paths]
-        self._sequences = [0 if copy is None else copy.sequence for copy in copies]
-        sound = [copy for copy in copies if copy is not None]
-        if found and not sound:
+        self._sequence_by_copy = [0 if copy is None else copy.sequence for copy in copies]
+        valid = [copy for copy in copies if copy is not None]
+        if found and not valid:
             raise CorruptionError(
                 f"{self._directory}: no copy of the metadata is sound, so this member's vote is forgotten; "
                 "remove the member and join again under a new id with an empty directory; of a single one, save what "
                 "its log holds with `copycat repair`"
             )
         self._loaded = True
-        if not sound:
+        if not valid:
             return None
-        newest = max(sound, key=lambda copy: copy.sequence)
-        self._write_both(newest)
+        newest = max(valid, key=lambda copy: copy.sequence)
+        self._write_both_copies(newest)
         return newest
 
     def save(self, metadata: Metadata) -> Metadata:
@@ -149,36 +149,36 @@ class MetadataStore:
         check(len(metadata.incarnation) == 16, "an incarnation has 16 bytes", metadata.incarnation)
         if self._failed:
             raise LogError(f"{self._directory}: an earlier save of the metadata failed")
-        saved = msgspec.structs.replace(metadata, sequence=max(self._sequences) + 1)
-        self._write_both(saved)
+        saved = msgspec.structs.replace(metadata, sequence=max(self._sequence_by_copy) + 1)
+        self._write_both_copies(saved)
         return saved
 
-    def _write_both(self, metadata: Metadata) -> None:
+    def _write_both_copies(self, metadata: Metadata) -> None:
         record = _encode(metadata)
-        for position in sorted((0, 1), key=self._sequences.__getitem__):
+        for position in sorted((0, 1), key=self._sequence_by_copy.__getitem__):
             try:
                 self._write(self._paths[position], record)
             except BaseException as error:
-                self._sequences[position] = 0  # so that the next save writes this copy first
-                self._failed = not passes(error)
+                self._sequence_by_copy[position] = 0  # so that the next save writes this copy first
+                self._failed = not is_transient_error(error)
                 raise
-            self._sequences[position] = metadata.sequence
+            self._sequence_by_copy[position] = metadata.sequence
 
     def _write(self, path: str, record: bytes) -> None:
-        born = self._disk.exists(path)
-        target = path if born else path + ".tmp"
-        with closing(self._disk.open(target, create=not born)) as file:
+        exists = self._disk.exists(path)
+        target = path if exists else path + ".tmp"
+        with closing(self._disk.open(target, create=not exists)) as file:
             file.write_at(0, record)
             try:
                 file.sync()
             except OSError as error:
-                raise failure(error, "a sync", target) from error
-        if not born:
+                raise disk_failure_error(error, "a sync", target) from error
+        if not exists:
             self._disk.rename(target, path)
             self._disk.sync_directory(self._directory)
 
 
-def read_copies(disk: Disk, directory: str) -> dict[str, Metadata | None]:
+def read_metadata_copies(disk: Disk, directory: str) -> dict[str, Metadata | None]:
     """Read the existing metadata files, and return their contents by path, with None for a corrupt file.
 
     Raises:
@@ -216,7 +216,7 @@ def _encode(metadata: Metadata) -> bytes:
     fields = {name: getattr(metadata, name) for name in metadata.__struct_fields__}
     payload = msgspec.msgpack.encode({name: value for name, value in fields.items() if value is not msgspec.UNSET})
     check(len(payload) <= PAYLOAD_BYTES_MAX, "metadata is small", len(payload))
-    version = FORMAT_WITH_LEVELS if metadata.levels and metadata.levels.in_force else FORMAT_VERSION
+    version = FORMAT_VERSION_WITH_LEVELS if metadata.levels and metadata.levels.in_force else FORMAT_VERSION
     checked = _HEADER.pack(MAGIC, version, len(payload)) + payload
     return checked + _CHECKSUM.pack(zlib.crc32(checked))
 
@@ -235,12 +235,12 @@ def _decode(data: bytes, path: str) -> Metadata | None:
         return None
     if zlib.crc32(data[:end]) != _CHECKSUM.unpack_from(data, end)[0]:
         return None
-    if version not in (FORMAT_VERSION, FORMAT_WITH_LEVELS):
+    if version not in (FORMAT_VERSION, FORMAT_VERSION_WITH_LEVELS):
         raise ForeignDirectoryError(
-            f"{path}: format version {version}; this release knows {FORMAT_WITH_LEVELS}: "
+            f"{path}: format version {version}; this release knows {FORMAT_VERSION_WITH_LEVELS}: "
             "start the release that wrote it"
         )
     try:
         return msgspec.msgpack.decode(data[_HEADER.size : end], type=Metadata)
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return None

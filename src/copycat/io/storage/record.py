@@ -31,10 +31,10 @@ ALIGNMENT_BYTES = 8
 BODY_BYTES_MAX = 64 << 20
 
 _HEADER = struct.Struct("<HBBIQIQQQQII")
-_CHAIN = struct.Struct("<I")
-_CHECKED_BYTES = _HEADER.size - 4  # the header checksum covers everything before itself
+_CHECKSUM_FORMAT = struct.Struct("<I")
+_HEADER_CHECKSUM_OFFSET = _HEADER.size - 4  # the header checksum covers everything before itself
 HEADER_BYTES = _HEADER.size
-CHAIN_BYTES = _CHAIN.size
+CHECKSUM_BYTES = _CHECKSUM_FORMAT.size
 _PADDING = [bytes(size) for size in range(ALIGNMENT_BYTES)]
 
 Buffer = bytes | memoryview
@@ -107,12 +107,12 @@ class Header(msgspec.Struct, gc=False):
 
 def record_bytes(body_bytes: int) -> int:
     """Return the size of a record, including its header and padding, whose body is `body_bytes` long."""
-    return -(-(HEADER_BYTES + body_bytes + _CHAIN.size) // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
+    return -(-(HEADER_BYTES + body_bytes + _CHECKSUM_FORMAT.size) // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
 
 
-def read_chain(buffer: Buffer, offset: int) -> int:
+def read_chain_checksum(buffer: Buffer, offset: int) -> int:
     """Read the running checksum that follows a record's body, at `offset` in `buffer`."""
-    chain: int = _CHAIN.unpack_from(buffer, offset)[0]
+    chain: int = _CHECKSUM_FORMAT.unpack_from(buffer, offset)[0]
     return chain
 
 
@@ -138,9 +138,9 @@ def encode_record(block: Block, synced_index: int) -> bytes:
         synced_index,
         block.chain_before,
         0,
-    )[:_CHECKED_BYTES]
-    padding = _PADDING[-(HEADER_BYTES + len(body) + _CHAIN.size) % ALIGNMENT_BYTES]
-    return b"".join((head, _CHAIN.pack(zlib.crc32(head)), body, _CHAIN.pack(block.chain), padding))
+    )[:_HEADER_CHECKSUM_OFFSET]
+    padding = _PADDING[-(HEADER_BYTES + len(body) + _CHECKSUM_FORMAT.size) % ALIGNMENT_BYTES]
+    return b"".join((head, _CHECKSUM_FORMAT.pack(zlib.crc32(head)), body, _CHECKSUM_FORMAT.pack(block.chain), padding))
 
 
 def decode_header(buffer: Buffer, offset: int, limit_bytes: int) -> Header:
@@ -157,7 +157,7 @@ def decode_header(buffer: Buffer, offset: int, limit_bytes: int) -> Header:
     )
     if magic != MAGIC:
         raise RecordError(f"record at byte {offset}: no record begins here")
-    if zlib.crc32(buffer[offset : offset + _CHECKED_BYTES]) != checksum:
+    if zlib.crc32(buffer[offset : offset + _HEADER_CHECKSUM_OFFSET]) != checksum:
         raise RecordError(f"record at byte {offset}: the header checksum differs")
     if version != FORMAT_VERSION:
         raise RecordVersionError(f"record at byte {offset}: format version {version}, this release knows 1")
@@ -193,10 +193,10 @@ def decode_record(buffer: Buffer, offset: int, limit_bytes: int) -> Block:
     start = offset + HEADER_BYTES
     body = bytes(buffer[start : start + header.body_bytes])
     _verify_body(buffer, offset, header, body)
-    return block_with(header, body)
+    return block_from_header(header, body)
 
 
-def block_with(header: Header, body: bytes) -> Block:
+def block_from_header(header: Header, body: bytes) -> Block:
     """Create a block from a body and its record header, whose `chain` checksum must already be set."""
     return Block(
         header.first_index,
@@ -218,9 +218,9 @@ def _verify_body(buffer: Buffer, offset: int, header: Header, body: Buffer) -> N
         raise RecordError(f"record at byte {offset}: the body is cut short")
     header.chain = zlib.crc32(body, header.chain_before)
     chain_offset = offset + HEADER_BYTES + header.body_bytes
-    if read_chain(buffer, chain_offset) != header.chain:
+    if read_chain_checksum(buffer, chain_offset) != header.chain:
         raise RecordError(f"record at byte {offset}: the checksum of block {header.first_index} differs")
-    if any(buffer[chain_offset + _CHAIN.size : end]):
+    if any(buffer[chain_offset + _CHECKSUM_FORMAT.size : end]):
         raise RecordError(f"record at byte {offset}: the padding of block {header.first_index} is not zero")
 
 

@@ -29,8 +29,8 @@ from contextlib import closing
 from msgspec import Struct
 
 from copycat.errors import CorruptionError, ForeignDirectoryError
-from copycat.io.storage.base import ORIGIN, LogBase
-from copycat.io.storage.disk import Disk, read_whole
+from copycat.io.storage.base import EMPTY_LOG_BASE, LogBase
+from copycat.io.storage.disk import Disk, read_entire_file
 from copycat.io.storage.record import (
     ALIGNMENT_BYTES,
     BODY_BYTES_MAX,
@@ -52,7 +52,7 @@ from copycat.io.storage.segment import (
 _ZEROS = bytes(64 << 10)
 
 
-class Found(Struct, kw_only=True):
+class SegmentFileInfo(Struct, kw_only=True):
     """A segment file found during recovery. If its header is corrupt, `header` is None and only the name is known."""
 
     path: str
@@ -61,15 +61,15 @@ class Found(Struct, kw_only=True):
     header: SegmentHeader | None
 
 
-class Inventory(Struct, kw_only=True):
+class SegmentInventory(Struct, kw_only=True):
     """The segment files of a log: the active segments in index order, and the paths of the superseded segments."""
 
-    view: list[Found]
-    hidden: list[str]
+    active_segments: list[SegmentFileInfo]
+    superseded_paths: list[str]
     generation: int  # the highest generation found, or 0 if there are no segments
 
 
-class Position(Struct, kw_only=True):
+class ScanPosition(Struct, kw_only=True):
     """The index, term and running checksum of the last valid record that recovery has read."""
 
     last_index: int = 0
@@ -77,41 +77,41 @@ class Position(Struct, kw_only=True):
     chain: int = 0
 
 
-class Tail(Struct, kw_only=True):
+class LogTail(Struct, kw_only=True):
     """The end of the last segment, as found during recovery.
 
     Attributes:
         synced_index: The highest index that any header marks as durable.
         records: The valid records after `synced_index`, which are not known to be durable.
-        torn: The bytes after the last valid record.
+        torn_bytes: The bytes after the last valid record.
         faulty_from: The first index that was once durable and has been lost, or None.
     """
 
     synced_index: int
     records: list[tuple[Header, bytes]]
-    torn: bytes
+    torn_bytes: bytes
     faulty_from: int | None
 
 
-class Reading(Struct, kw_only=True):
+class LogScanResult(Struct, kw_only=True):
     """The result of scanning a log during recovery.
 
     Attributes:
         continues_snapshot: Whether the accepted records continue the snapshot. If not, they must be discarded.
     """
 
-    tail: Tail
-    stands: bool
+    tail: LogTail
+    continues_snapshot: bool
     faulty_from: int | None
-    why: str = "blocks that were durable are damaged or missing"
-    hidden: list[str]  # files that can be deleted
-    aside: list[str]  # files that are corrupt, or follow a corrupt file
+    fault_reason: str = "blocks that were durable are damaged or missing"
+    superseded_paths: list[str]  # files that can be deleted
+    quarantine_paths: list[str]  # files that are corrupt, or follow a corrupt file
 
 
-Accept = Callable[[Header, int, bytes], None]  # header, position in its segment, record
+RecordCallback = Callable[[Header, int, bytes], None]  # header, position in its segment, record
 
 
-def take_inventory(disk: Disk, directory: str, name: str, cluster_id: bytes) -> Inventory:
+def list_segments(disk: Disk, directory: str, name: str, cluster_id: bytes) -> SegmentInventory:
     """List a log's segment files, and determine which are active and which are superseded.
 
     Every file is synced first, because data in the page cache may not be on disk yet.
@@ -120,7 +120,7 @@ def take_inventory(disk: Disk, directory: str, name: str, cluster_id: bytes) -> 
         ForeignDirectoryError: If the log belongs to another cluster or has an unknown format version.
     """
     disk.sync_directory(directory)
-    segments: list[Found] = []
+    segments: list[SegmentFileInfo] = []
     for file_name in disk.list(directory):
         path = f"{directory}/{file_name}"
         parsed = parse_segment_file_name(name, file_name)
@@ -131,23 +131,25 @@ def take_inventory(disk: Disk, directory: str, name: str, cluster_id: bytes) -> 
         ):
             disk.remove(path)  # never fully created, so nothing in it was acknowledged
     segments.sort(key=lambda segment: (segment.generation, segment.first_index))
-    view: list[Found] = []
-    hidden: list[str] = []
+    active: list[SegmentFileInfo] = []
+    superseded: list[str] = []
     for segment in segments:
-        if segment.header is not None and segment.header.voids_older:
-            hidden += [older.path for older in view]
-            view.clear()
-        while view and view[-1].first_index >= segment.first_index:
-            hidden.append(view.pop().path)
-        view.append(segment)
-    return Inventory(view=view, hidden=hidden, generation=segments[-1].generation if segments else 0)
+        if segment.header is not None and segment.header.supersedes_all:
+            superseded += [older.path for older in active]
+            active.clear()
+        while active and active[-1].first_index >= segment.first_index:
+            superseded.append(active.pop().path)
+        active.append(segment)
+    return SegmentInventory(
+        active_segments=active, superseded_paths=superseded, generation=segments[-1].generation if segments else 0
+    )
 
 
-def _read_header(disk: Disk, path: str, parsed: tuple[int, int], cluster_id: bytes) -> Found:
+def _read_header(disk: Disk, path: str, parsed: tuple[int, int], cluster_id: bytes) -> SegmentFileInfo:
     with closing(disk.open(path)) as file:
         file.sync()
         data = file.read(0, SEGMENT_HEADER_BYTES)
-    found = Found(path=path, generation=parsed[0], first_index=parsed[1], header=None)
+    found = SegmentFileInfo(path=path, generation=parsed[0], first_index=parsed[1], header=None)
     try:
         header = decode_segment_header(data, path)
     except CorruptionError:
@@ -165,13 +167,13 @@ def _read_header(disk: Disk, path: str, parsed: tuple[int, int], cluster_id: byt
 
 def read_log(
     disk: Disk,
-    inventory: Inventory,
+    inventory: SegmentInventory,
     snapshot: LogBase,
     *,
     restart: Callable[[LogBase], None],
-    begin: Callable[[Found], None],
-    accept: Accept,
-) -> Reading:
+    on_segment: Callable[[SegmentFileInfo], None],
+    accept: RecordCallback,
+) -> LogScanResult:
     """Scan the active segments, and determine how much of the log is usable together with the snapshot.
 
     Args:
@@ -185,86 +187,97 @@ def read_log(
     Raises:
         CorruptionError: If the log and the snapshot contradict each other.
     """
-    view = inventory.view
-    hidden = inventory.hidden
-    aside = list[str]()
-    tail = Tail(synced_index=0, records=[], torn=b"", faulty_from=None)
-    if not view or view[0].first_index > snapshot.index + 1:
+    active = inventory.active_segments
+    superseded = inventory.superseded_paths
+    quarantined = list[str]()
+    tail = LogTail(synced_index=0, records=[], torn_bytes=b"", faulty_from=None)
+    if not active or active[0].first_index > snapshot.index + 1:
         # Every log has a segment before it has a snapshot, so files are missing: segments, or a snapshot.
-        begins = f"begins at {view[0].first_index}" if view else "has no files"
-        return Reading(
+        begins = f"begins at {active[0].first_index}" if active else "has no files"
+        return LogScanResult(
             tail=tail,
-            stands=False,
-            faulty_from=snapshot.index + 1 if view or snapshot.index else None,
-            why=f"it {begins}, and the newest sound snapshot ends at {snapshot.index}",
-            hidden=hidden,
-            aside=[segment.path for segment in view],
+            continues_snapshot=False,
+            faulty_from=snapshot.index + 1 if active or snapshot.index else None,
+            fault_reason=f"it {begins}, and the newest sound snapshot ends at {snapshot.index}",
+            superseded_paths=superseded,
+            quarantine_paths=[segment.path for segment in active],
         )
     start = 0
     while True:
-        reader = _Reader(disk, view[start:], snapshot, begin, accept)
+        reader = _SegmentScanner(disk, active[start:], snapshot, on_segment, accept)
         restart(reader.base)
         tail = reader.read()
         fault = tail.faulty_from
-        after = start + reader.read_count
+        after = start + reader.segments_read
         if fault is None or fault > snapshot.index:
             break
-        if after == len(view) or view[after].first_index > snapshot.index + 1:
+        if after == len(active) or active[after].first_index > snapshot.index + 1:
             break
-        aside += [segment.path for segment in view[start:after]]
+        quarantined += [segment.path for segment in active[start:after]]
         start = after
-    sound_to = snapshot.index if fault is None else fault - 1
-    stands = sound_to >= snapshot.index and reader.goes_on_from_snapshot()
+    last_valid_index = snapshot.index if fault is None else fault - 1
+    continues_snapshot = last_valid_index >= snapshot.index and reader.continues_snapshot()
     if fault is not None:
-        aside += [segment.path for segment in (view[after:] if stands else view[start:])]
-        fault = fault if stands else snapshot.index + 1
-    elif not stands:
-        hidden = hidden + [segment.path for segment in view[start:]]
+        quarantined += [segment.path for segment in (active[after:] if continues_snapshot else active[start:])]
+        fault = fault if continues_snapshot else snapshot.index + 1
+    elif not continues_snapshot:
+        superseded = superseded + [segment.path for segment in active[start:]]
         tail.records.clear()
-    return Reading(tail=tail, stands=stands, faulty_from=fault, hidden=hidden, aside=aside)
+    return LogScanResult(
+        tail=tail,
+        continues_snapshot=continues_snapshot,
+        faulty_from=fault,
+        superseded_paths=superseded,
+        quarantine_paths=quarantined,
+    )
 
 
-class _Reader:
+class _SegmentScanner:
     """Scans consecutive segments up to the first corruption, and finds the block at which the snapshot ends."""
 
     def __init__(
-        self, disk: Disk, segments: list[Found], snapshot: LogBase, begin: Callable[[Found], None], accept: Accept
+        self,
+        disk: Disk,
+        segments: list[SegmentFileInfo],
+        snapshot: LogBase,
+        on_segment: Callable[[SegmentFileInfo], None],
+        accept: RecordCallback,
     ) -> None:
         header = segments[0].header
         # No records are read from a segment with a corrupt header, so its base is never used.
-        self.base = header.base if header is not None and header.first_index > 1 else ORIGIN
-        self.read_count = 0  # includes a corrupt segment
+        self.base = header.base if header is not None and header.first_index > 1 else EMPTY_LOG_BASE
+        self.segments_read = 0  # includes a corrupt segment
         self._disk = disk
         self._segments = segments
         self._snapshot = snapshot
-        self._begin = begin
+        self._on_segment = on_segment
         self._accept = accept
-        self._held: Header | None = None  # the block that holds the snapshot's last index
+        self._snapshot_end_block: Header | None = None  # the block that holds the snapshot's last index
 
-    def read(self) -> Tail:
+    def read(self) -> LogTail:
         first = self._segments[0].first_index
-        position = Position(last_index=first - 1, term=self.base.term, chain=self.base.chain)
+        position = ScanPosition(last_index=first - 1, term=self.base.term, chain=self.base.chain)
         for order, segment in enumerate(self._segments):
-            self.read_count += 1
-            self._begin(segment)
+            self.segments_read += 1
+            self._on_segment(segment)
             if order + 1 == len(self._segments):
                 break
             stop = self._segments[order + 1].first_index - 1
-            if not read_sealed(self._disk, segment, position, stop, self._note):
-                return Tail(synced_index=0, records=[], torn=b"", faulty_from=position.last_index + 1)
-        tail = read_last(self._disk, segment, position, self._note)
+            if not read_sealed_segment(self._disk, segment, position, stop, self._accept_record):
+                return LogTail(synced_index=0, records=[], torn_bytes=b"", faulty_from=position.last_index + 1)
+        tail = read_last_segment(self._disk, segment, position, self._accept_record)
         for header, _ in tail.records:
-            self._look(header)
+            self._track_snapshot_end_block(header)
         return tail
 
-    def goes_on_from_snapshot(self) -> bool:
+    def continues_snapshot(self) -> bool:
         """Return whether the scanned log contains, or starts directly after, the snapshot's last block.
 
         Raises:
             CorruptionError: If the log and the snapshot contradict each other.
         """
         snapshot = self._snapshot
-        held = self._held
+        held = self._snapshot_end_block
         if self._segments[0].header is None:
             return False
         if snapshot.index == self.base.index:
@@ -286,20 +299,22 @@ class _Reader:
             )
         return agrees
 
-    def _note(self, header: Header, position: int, record: bytes) -> None:
-        self._look(header)
+    def _accept_record(self, header: Header, position: int, record: bytes) -> None:
+        self._track_snapshot_end_block(header)
         self._accept(header, position, record)
 
-    def _look(self, header: Header) -> None:
+    def _track_snapshot_end_block(self, header: Header) -> None:
         if header.first_index <= self._snapshot.index <= header.last_index:
-            self._held = header
+            self._snapshot_end_block = header
 
 
-def read_sealed(disk: Disk, segment: Found, position: Position, stop_index: int, accept: Accept) -> bool:
+def read_sealed_segment(
+    disk: Disk, segment: SegmentFileInfo, position: ScanPosition, stop_index: int, accept: RecordCallback
+) -> bool:
     """Read a sealed segment (any but the last) up to `stop_index`, and return whether it is complete and valid."""
-    if not _continues(segment.header, position):
+    if not _segment_follows(segment.header, position):
         return False
-    data = read_whole(disk, segment.path)
+    data = read_entire_file(disk, segment.path)
     offset = SEGMENT_HEADER_BYTES
     while position.last_index < stop_index:
         header = _next_record(data, offset, position)
@@ -313,38 +328,38 @@ def read_sealed(disk: Disk, segment: Found, position: Position, stop_index: int,
     return True
 
 
-def read_last(disk: Disk, segment: Found, position: Position, accept: Accept) -> Tail:
-    """Read the last segment: pass the records known to be durable to `accept`, and return the rest as a `Tail`.
+def read_last_segment(disk: Disk, segment: SegmentFileInfo, position: ScanPosition, accept: RecordCallback) -> LogTail:
+    """Read the last segment: pass the records known to be durable to `accept`, and return the rest as a `LogTail`.
 
     If the segment has lost a durable record, all valid records before it were durable too, and go to `accept`.
     """
-    if segment.header is None or not _continues(segment.header, position):
-        return Tail(synced_index=0, records=[], torn=b"", faulty_from=position.last_index + 1)
-    data = read_whole(disk, segment.path)
+    if segment.header is None or not _segment_follows(segment.header, position):
+        return LogTail(synced_index=0, records=[], torn_bytes=b"", faulty_from=position.last_index + 1)
+    data = read_entire_file(disk, segment.path)
     offset = SEGMENT_HEADER_BYTES
     synced_index = segment.header.synced_index
-    sound: list[tuple[Header, int]] = []
+    valid: list[tuple[Header, int]] = []
     while (header := _next_record(data, offset, position)) is not None:
-        sound.append((header, offset))
+        valid.append((header, offset))
         synced_index = max(synced_index, header.synced_index)
         position.last_index = header.last_index
         position.term = header.term
         position.chain = header.chain
         offset += header.record_bytes
-    rest = written_from(data, offset)
-    synced_index = max(synced_index, highest_watermark(data, offset, offset + len(rest), position.last_index))
+    rest = strip_preallocated_zeros(data, offset)
+    synced_index = max(synced_index, scan_highest_synced_index(data, offset, offset + len(rest), position.last_index))
     faulty_from = position.last_index + 1 if synced_index > position.last_index else None
     tail: list[tuple[Header, bytes]] = []
-    for header, start in sound:
+    for header, start in valid:
         record = data[start : start + header.record_bytes]
         if tail or header.last_index > synced_index:
             tail.append((header, record))
         else:
             accept(header, start, record)
-    return Tail(synced_index=synced_index, records=tail, torn=rest, faulty_from=faulty_from)
+    return LogTail(synced_index=synced_index, records=tail, torn_bytes=rest, faulty_from=faulty_from)
 
 
-def written_from(data: bytes, offset: int) -> bytes:
+def strip_preallocated_zeros(data: bytes, offset: int) -> bytes:
     """Return a segment's bytes from `offset` on, without the preallocated zeros at its end."""
     end = len(data)
     while data.endswith(_ZEROS, offset, end):  # `rstrip` alone would take 30 ms for a few megabytes
@@ -352,7 +367,7 @@ def written_from(data: bytes, offset: int) -> bytes:
     return data[offset:end].rstrip(b"\0")
 
 
-def save_torn(disk: Disk, directory: str, segment: Found, torn: bytes) -> str:
+def save_torn_write(disk: Disk, directory: str, segment: SegmentFileInfo, torn: bytes) -> str:
     """Save the bytes of a torn write to a `.torn` file for an operator to inspect, and return its path."""
     path = segment.path.removesuffix(".log") + ".torn"
     if disk.exists(path):
@@ -364,7 +379,7 @@ def save_torn(disk: Disk, directory: str, segment: Found, torn: bytes) -> str:
     return path
 
 
-def _continues(header: SegmentHeader | None, position: Position) -> bool:
+def _segment_follows(header: SegmentHeader | None, position: ScanPosition) -> bool:
     return (
         header is not None
         and header.first_index == position.last_index + 1
@@ -373,7 +388,7 @@ def _continues(header: SegmentHeader | None, position: Position) -> bool:
     )
 
 
-def _next_record(data: bytes, offset: int, position: Position) -> Header | None:
+def _next_record(data: bytes, offset: int, position: ScanPosition) -> Header | None:
     """Return the header of the record at `offset`, or None if the record is invalid or does not follow `position`.
 
     Raises:
@@ -386,7 +401,7 @@ def _next_record(data: bytes, offset: int, position: Position) -> Header | None:
     return header if header.follows(position.last_index, position.term, position.chain) else None
 
 
-def highest_watermark(data: bytes, offset: int, end: int, last_index: int) -> int:
+def scan_highest_synced_index(data: bytes, offset: int, end: int, last_index: int) -> int:
     """Search the bytes after an invalid record for valid headers, and return their highest `synced_index`.
 
     The body after a valid header is skipped, so that a user's value that looks like a record is not mistaken for one.

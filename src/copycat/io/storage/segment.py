@@ -20,23 +20,23 @@ import msgspec
 
 from copycat.errors import CorruptionError, ForeignDirectoryError, InvariantError, check
 from copycat.io.storage.base import LogBase
-from copycat.io.storage.disk import Disk, File, failure, is_full, passes
+from copycat.io.storage.disk import Disk, File, disk_failure_error, is_disk_full_error, is_transient_error
 
 MAGIC = b"COPYCATL"
 FORMAT_VERSION = 1
 SEGMENT_HEADER_BYTES = 4096
 # The first prewrite is small, because a short-lived program leaves the unused zeros on disk.
-PREWRITE_LEAST_BYTES = 256 << 10
+PREWRITE_BYTES_MIN = 256 << 10
 # Enough for four of the largest usual blocks. The next prewrite starts when a quarter of the zeros is left.
-PREWRITE_HIGH_BYTES = 4 << 20
+PREWRITE_BYTES_MAX = 4 << 20
 # A prewrite is synced in steps of this size, so that a concurrent flush waits only briefly.
 PREWRITE_STEP_BYTES = 1 << 20
 TEMPORARY_SUFFIX = ".tmp"
 
 _HEADER = struct.Struct("<8sIIQQQQQ16sQI")
 _CHECKSUM = struct.Struct("<I")
-_NO_CLUSTER = bytes(16)
-_VOIDS_OLDER = 1  # the only flag
+_NO_CLUSTER_ID = bytes(16)
+_SUPERSEDES_ALL_FLAG = 1  # the only flag
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class SegmentHeader(msgspec.Struct, frozen=True):
     faulty_from: int = 0
     cluster_id: bytes = b""
     previous_time: int = 0
-    voids_older: bool = False
+    supersedes_all: bool = False
 
     @property
     def base(self) -> LogBase:
@@ -78,9 +78,9 @@ class SegmentHeader(msgspec.Struct, frozen=True):
             self.previous_term,
             self.synced_index,
             self.faulty_from,
-            self.cluster_id or _NO_CLUSTER,
+            self.cluster_id or _NO_CLUSTER_ID,
             self.previous_time,
-            _VOIDS_OLDER if self.voids_older else 0,
+            _SUPERSEDES_ALL_FLAG if self.supersedes_all else 0,
         )
         return (head + _CHECKSUM.pack(zlib.crc32(head))).ljust(SEGMENT_HEADER_BYTES, b"\0")
 
@@ -108,9 +108,9 @@ def decode_segment_header(data: bytes, path: str) -> SegmentHeader:
         chain=chain,
         synced_index=synced,
         faulty_from=faulty,
-        cluster_id=b"" if cluster == _NO_CLUSTER else cluster,
+        cluster_id=b"" if cluster == _NO_CLUSTER_ID else cluster,
         previous_time=time,
-        voids_older=bool(flags & _VOIDS_OLDER),
+        supersedes_all=bool(flags & _SUPERSEDES_ALL_FLAG),
     )
 
 
@@ -128,7 +128,7 @@ class Segment:
     """A segment file of the log. The log assigns the records' offsets, and flushes write the records.
 
     Attributes:
-        end: The offset for the next record. It is ahead of the file's contents while records wait to be flushed.
+        end_offset: The offset for the next record. It is ahead of the file's contents while records wait to be flushed.
         last_indexed_offset: The last offset in the log's sparse index, or the offset of the first record.
         is_created: Whether the file exists durably under its final name.
     """
@@ -136,15 +136,15 @@ class Segment:
     def __init__(self, disk: Disk, directory: str, name: str, header: SegmentHeader, end: int) -> None:
         self.header = header
         self.first_index = header.first_index
-        self.end = end
-        self.noted = SEGMENT_HEADER_BYTES
-        self.born = False
+        self.end_offset = end
+        self.last_indexed_offset = SEGMENT_HEADER_BYTES
+        self.is_created = False
         self.path = f"{directory}/{segment_file_name(name, header.generation, header.first_index)}"
         self._disk = disk
         self._directory = directory
         self._file: File | None = None
         # Zeros are written only from this offset on, under the lock, so they never overwrite a record.
-        self._frontier = 0
+        self._written_end_offset = 0
         self._lock = threading.Lock()
 
     def create(self, records: bytes = b"") -> None:
@@ -158,13 +158,13 @@ class Segment:
             self._disk.sync_directory(self._directory)
         except BaseException as error:
             file.close()
-            if passes(error) and self._disk.exists(temporary):
+            if is_transient_error(error) and self._disk.exists(temporary):
                 self._disk.remove(temporary)  # free its space: the file is never reused
             raise
         with self._lock:
             self._file = file
-            self._frontier = SEGMENT_HEADER_BYTES + len(records)
-        self.born = True
+            self._written_end_offset = SEGMENT_HEADER_BYTES + len(records)
+        self.is_created = True
 
     def write(self, offset: int, data: bytes) -> None:
         """Write records at `offset`. This waits for a running prewrite only if they extend past the existing zeros.
@@ -177,16 +177,16 @@ class Segment:
             raise InvariantError(f"{self.path} was written before it was created")
         end = offset + len(data)
         try:
-            if end <= self._frontier:
+            if end <= self._written_end_offset:
                 file.write_at(offset, data)
                 return
             with self._lock:
                 file.write_at(offset, data)
-                self._frontier = max(self._frontier, end)
+                self._written_end_offset = max(self._written_end_offset, end)
         except OSError as error:
-            if is_full(error):
+            if is_disk_full_error(error):
                 raise
-            raise failure(error, "a write", self.path) from error
+            raise disk_failure_error(error, "a write", self.path) from error
 
     def sync(self) -> None:
         """Make the written records durable.
@@ -200,11 +200,11 @@ class Segment:
         try:
             file.sync()
         except OSError as error:
-            raise failure(error, "a sync", self.path) from error
+            raise disk_failure_error(error, "a sync", self.path) from error
 
-    def room_ahead(self) -> int | None:
+    def preallocated_bytes_left(self) -> int | None:
         """Return the number of preallocated zero bytes after `end`, or None if the file is not open."""
-        return None if self._file is None else self._frontier - self.end
+        return None if self._file is None else self._written_end_offset - self.end_offset
 
     def prewrite(self, target: int) -> None:
         """Fill the file with zeros up to offset `target`. This may run on any thread.
@@ -223,18 +223,18 @@ class Segment:
             finally:
                 file.close()
         except OSError as error:
-            if not passes(error):
+            if not is_transient_error(error):
                 raise
 
     def _prewrite_step(self, file: File, target: int) -> bool:
         """Write and sync the next chunk of zeros, and return whether more may remain to be written."""
         with self._lock:
-            size = min(PREWRITE_STEP_BYTES, target - self._frontier)
+            size = min(PREWRITE_STEP_BYTES, target - self._written_end_offset)
             if self._file is None or size <= 0:
                 return False
-            file.write_at(self._frontier, bytes(size))
+            file.write_at(self._written_end_offset, bytes(size))
             file.sync()
-            self._frontier += size
+            self._written_end_offset += size
             return True
 
     def close(self) -> None:

@@ -26,7 +26,7 @@ from contextlib import closing
 import msgspec
 
 from copycat.errors import CorruptionError, ForeignDirectoryError, LogError, check
-from copycat.io.msgpack import UNREADABLE
+from copycat.io.msgpack import DECODE_ERRORS
 from copycat.io.storage.base import LogBase
 from copycat.io.storage.disk import Disk, File
 
@@ -38,11 +38,11 @@ CHUNK_BYTES_MAX = 1 << 20  # three times the largest chunk that is written
 
 _HEADER = struct.Struct("<8sII")
 _CHECKSUM = struct.Struct("<I")
-_CHUNK = struct.Struct("<II")
-_END = struct.Struct("<IQQ")
+_CHUNK_HEADER = struct.Struct("<II")
+_END_MARK = struct.Struct("<IQQ")
 _DIGEST_BYTES = 16
-END_BYTES = _END.size + _DIGEST_BYTES
-FILE_BYTES_MIN = _HEADER.size + _CHECKSUM.size + END_BYTES
+END_MARK_BYTES = _END_MARK.size + _DIGEST_BYTES
+FILE_BYTES_MIN = _HEADER.size + _CHECKSUM.size + END_MARK_BYTES
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True):
         return LogBase(self.index, self.term, self.chain, self.time)
 
     def encode(self) -> bytes:
-        problem = _problem(self)
+        problem = _find_invalid_field(self)
         check(problem is None, "a snapshot's header is in its ranges", problem)
         payload = msgspec.msgpack.encode(self)
         check(len(payload) <= PAYLOAD_BYTES_MAX, "a snapshot's header is small", len(payload))
@@ -111,23 +111,25 @@ class SnapshotFile:
             offset = len(header)
             count = 0
             while True:
-                frame = _read(file, self.path, offset, min(_CHUNK.size, size - offset))
-                if len(frame) < _CHUNK.size:
+                frame = _read(file, self.path, offset, min(_CHUNK_HEADER.size, size - offset))
+                if len(frame) < _CHUNK_HEADER.size:
                     raise CorruptionError(f"{self.path} at byte {offset}: the snapshot is cut short")
-                length, checksum = _CHUNK.unpack(frame)
+                length, checksum = _CHUNK_HEADER.unpack(frame)
                 if length == 0:
                     break
-                if length > min(CHUNK_BYTES_MAX, size - offset - _CHUNK.size):
+                if length > min(CHUNK_BYTES_MAX, size - offset - _CHUNK_HEADER.size):
                     raise CorruptionError(f"{self.path} at byte {offset}: invalid chunk size of {length} bytes")
-                chunk = _read(file, self.path, offset + _CHUNK.size, length)
+                chunk = _read(file, self.path, offset + _CHUNK_HEADER.size, length)
                 if len(chunk) < length or zlib.crc32(chunk) != checksum:
                     raise CorruptionError(f"{self.path} at byte {offset}: the checksum of chunk {count} differs")
                 digest.update(frame)
                 digest.update(chunk)
                 yield chunk
-                offset += _CHUNK.size + length
+                offset += _CHUNK_HEADER.size + length
                 count += 1
-            self._check_end(_read(file, self.path, offset, min(END_BYTES, size - offset)), offset, size, count, digest)
+            self._verify_end_mark(
+                _read(file, self.path, offset, min(END_MARK_BYTES, size - offset)), offset, size, count, digest
+            )
         finally:
             file.close()
 
@@ -165,17 +167,17 @@ class SnapshotFile:
         except FileNotFoundError as error:
             raise LogError(f"{self.path} was removed: there are newer ones, so begin with the newest") from error
 
-    def _check_end(self, mark: bytes, offset: int, size: int, count: int, digest: "hashlib.blake2b") -> None:
-        if len(mark) < END_BYTES:
+    def _verify_end_mark(self, mark: bytes, offset: int, size: int, count: int, digest: "hashlib.blake2b") -> None:
+        if len(mark) < END_MARK_BYTES:
             raise CorruptionError(f"{self.path} at byte {offset}: the end mark is cut short")
-        digest.update(mark[: _END.size])
-        _, said_count, said_size = _END.unpack_from(mark)
-        if (said_count, said_size) != (count, size) or offset + END_BYTES != size:
+        digest.update(mark[: _END_MARK.size])
+        _, stored_count, stored_size = _END_MARK.unpack_from(mark)
+        if (stored_count, stored_size) != (count, size) or offset + END_MARK_BYTES != size:
             raise CorruptionError(
-                f"{self.path} at byte {offset}: the end mark records {said_count} chunks in {said_size} bytes; there "
-                f"are {count} in {size}"
+                f"{self.path} at byte {offset}: the end mark records {stored_count} chunks in {stored_size} bytes; "
+                f"there are {count} in {size}"
             )
-        if digest.digest() != mark[_END.size :]:
+        if digest.digest() != mark[_END_MARK.size :]:
             raise CorruptionError(f"{self.path} at byte {offset}: the digest of the whole snapshot differs")
 
 
@@ -209,31 +211,31 @@ class SnapshotEncoder:
     def __init__(self, header: SnapshotHeader) -> None:
         self.size = 0
         self._header: bytes | None = header.encode()
-        self._count = 0
+        self._chunk_count = 0
         self._digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
 
-    def chunk(self, *chunks: bytes) -> bytes:
+    def encode_chunks(self, *chunks: bytes) -> bytes:
         """Encode chunks of 1 to CHUNK_BYTES_MAX bytes each. The first result also includes the file header."""
-        pieces = [self._begun()]
+        pieces = [self._take_header()]
         for data in chunks:
             check(0 < len(data) <= CHUNK_BYTES_MAX, "a chunk of a snapshot is bounded, and not empty", len(data))
-            pieces += (_CHUNK.pack(len(data), zlib.crc32(data)), data)
-        self._count += len(chunks)
-        return self._counted(b"".join(pieces))
+            pieces += (_CHUNK_HEADER.pack(len(data), zlib.crc32(data)), data)
+        self._chunk_count += len(chunks)
+        return self._update_digest_and_size(b"".join(pieces))
 
-    def end(self) -> bytes:
+    def encode_end_mark(self) -> bytes:
         """Encode the end mark, which must be written after the last chunk."""
-        begun = self._begun()
-        mark = _END.pack(0, self._count, self.size + len(begun) + END_BYTES)
-        counted = self._counted(begun + mark)
+        begun = self._take_header()
+        mark = _END_MARK.pack(0, self._chunk_count, self.size + len(begun) + END_MARK_BYTES)
+        counted = self._update_digest_and_size(begun + mark)
         self.size += _DIGEST_BYTES
         return counted + self._digest.digest()
 
-    def _begun(self) -> bytes:
+    def _take_header(self) -> bytes:
         header, self._header = self._header, None
         return header or b""
 
-    def _counted(self, data: bytes) -> bytes:
+    def _update_digest_and_size(self, data: bytes) -> bytes:
         self._digest.update(data)
         self.size += len(data)
         return data
@@ -251,9 +253,9 @@ def open_snapshot(disk: Disk, path: str) -> SnapshotFile:
         data = _read_header(file, path, size)
     try:
         header = msgspec.msgpack.decode(data[_HEADER.size : -_CHECKSUM.size], type=SnapshotHeader)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise CorruptionError(f"{path} at byte {_HEADER.size}: the header cannot be read: {error}") from None
-    if problem := _problem(header):
+    if problem := _find_invalid_field(header):
         raise CorruptionError(f"{path} at byte {_HEADER.size}: the header is impossible: {problem}")
     return SnapshotFile(disk, path, header, size)
 
@@ -297,7 +299,7 @@ def _read_header(file: File, path: str, size: int) -> bytes:
     return header
 
 
-def _problem(header: SnapshotHeader) -> str | None:
+def _find_invalid_field(header: SnapshotHeader) -> str | None:
     """Return a description of the first header field that is out of range, or None if all fields are valid."""
     if not 1 <= header.index < 2**63:
         return f"index {header.index}"

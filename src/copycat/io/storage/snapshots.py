@@ -33,14 +33,14 @@ from copycat.io.storage.snapshot_file import (
 
 _log = logging.getLogger(__name__)
 
-KEPT = 2
+SNAPSHOTS_RETAINED = 2
 # Sync at this interval, so that a concurrent log flush never waits for gigabytes of unwritten snapshot data.
-SYNC_BYTES = 8 << 20
-WRITTEN_SUFFIX = ".tmp"
-RECEIVED_SUFFIX = ".received"
-BAD_SUFFIX = ".bad"
+SYNC_INTERVAL_BYTES = 8 << 20
+WRITING_SUFFIX = ".tmp"
+RECEIVING_SUFFIX = ".received"
+CORRUPT_SUFFIX = ".bad"
 DIVERGED_SUFFIX = ".diverged"
-PART_SUFFIX = ".part"  # for a backup that is being written
+PARTIAL_BACKUP_SUFFIX = ".part"  # for a backup that is being written
 
 
 class Snapshots:
@@ -52,11 +52,11 @@ class Snapshots:
         self.cluster_id = cluster_id  # may be set once the cluster is formed
         self._disk = disk
         self._spare_bytes = spare_bytes
-        self._kept: list[SnapshotFile] = []  # newest first; the list is replaced, never mutated
-        self._bad: dict[str, str] = {}  # the error message for each file with a corrupt header
+        self._retained_files: list[SnapshotFile] = []  # newest first; the list is replaced, never mutated
+        self._corrupt_files: dict[str, str] = {}  # the error message for each file with a corrupt header
         self._lock = threading.Lock()  # held while files are renamed or removed
         self._writer: SnapshotWriter | None = None
-        self._reception: IncomingFile | None = None
+        self._receiver: SnapshotFileReceiver | None = None
 
     @classmethod
     def open(
@@ -72,37 +72,37 @@ class Snapshots:
             OSError: If the directory cannot be read.
         """
         snapshots = cls(disk, directory, name, cluster_id, spare_bytes)
-        snapshots._find()
+        snapshots._scan_directory()
         return snapshots
 
     @property
     def files(self) -> tuple[SnapshotFile, ...]:
         """The retained snapshot files, oldest first. Only their headers are known to be valid."""
-        return tuple(reversed(self._kept))
+        return tuple(reversed(self._retained_files))
 
     @property
     def bases(self) -> tuple[LogBase, ...]:
         """The log positions at which the retained snapshots end, oldest first."""
-        return tuple(file.header.base for file in reversed(self._kept))
+        return tuple(file.header.base for file in reversed(self._retained_files))
 
     @property
     def indices(self) -> tuple[int, ...]:
         """The last index of each retained snapshot, oldest first."""
-        return tuple(file.header.index for file in reversed(self._kept))
+        return tuple(file.header.index for file in reversed(self._retained_files))
 
     @property
     def newest_size(self) -> int:
         """The size of the newest snapshot file in bytes, or 0 if there is none."""
-        kept = self._kept
+        kept = self._retained_files
         return kept[0].size if kept else 0
 
     @property
     def discardable_index(self) -> int:
         """The index up to which two snapshots cover the log, so that it may be discarded, or 0 until there are two."""
-        kept = self._kept
-        return kept[KEPT - 1].header.index if len(kept) >= KEPT else 0
+        kept = self._retained_files
+        return kept[SNAPSHOTS_RETAINED - 1].header.index if len(kept) >= SNAPSHOTS_RETAINED else 0
 
-    def newest(self, read: Callable[[SnapshotFile], object] = SnapshotFile.verify) -> SnapshotFile | None:
+    def find_newest_valid(self, read: Callable[[SnapshotFile], object] = SnapshotFile.verify) -> SnapshotFile | None:
         """Return the newest snapshot that passes full verification, or None if there are no snapshots.
 
         A corrupt snapshot is quarantined with a warning, and the previous snapshot is tried. Afterwards, all but the
@@ -116,15 +116,15 @@ class Snapshots:
         Raises:
             CorruptionError: If snapshots exist but none is valid. The files are then left in place.
         """
-        bad = dict(self._bad)
-        for file in self._kept:
+        bad = dict(self._corrupt_files)
+        for file in self._retained_files:
             try:
-                _read_sound(file, read)
+                _read_detecting_corruption(file, read)
             except CorruptionError as error:
                 bad[file.path] = str(error)
                 continue
             if bad:
-                self._set_aside(bad, file)
+                self._quarantine_files(bad, file)
             with self._lock:
                 self._prune()
             return file
@@ -135,24 +135,24 @@ class Snapshots:
             )
         return None
 
-    def set_aside(self) -> None:
+    def quarantine_all(self) -> None:
         """Quarantine all snapshots when none is valid, so that a snapshot with a lower index can be accepted."""
-        bad = {**{file.path: "it is not sound" for file in self._kept}, **self._bad}
-        self._set_aside(bad, None)
+        bad = {**{file.path: "it is not sound" for file in self._retained_files}, **self._corrupt_files}
+        self._quarantine_files(bad, None)
 
-    def begin(self, header: SnapshotHeader) -> "SnapshotWriter":
+    def start_writing(self, header: SnapshotHeader) -> "SnapshotWriter":
         """Return a writer for a new local snapshot. Only one snapshot may be written at a time.
 
         Raises:
             LogError: If a newer snapshot already exists.
         """
         check(self._writer is None or self._writer.ended, "one snapshot is written at a time")
-        self._require_newest(header.index)
-        writer = SnapshotWriter(self, header, self._aside(header.index, header.term, WRITTEN_SUFFIX))
+        self._require_no_newer_snapshot(header.index)
+        writer = SnapshotWriter(self, header, self._new_partial_file(header.index, header.term, WRITING_SUFFIX))
         self._writer = writer
         return writer
 
-    def receive(self, index: int, term: int, size: int) -> "IncomingFile":
+    def receive(self, index: int, term: int, size: int) -> "SnapshotFileReceiver":
         """Start receiving a snapshot file of `size` bytes from the leader, and abort any transfer in progress.
 
         Raises:
@@ -162,14 +162,16 @@ class Snapshots:
         """
         if index < 1 or term < 1 or size < FILE_BYTES_MIN:
             raise ProtocolError(f"a peer announced a snapshot at index {index} of term {term} with {size} bytes")
-        if self._reception is not None:
-            self._reception.abort()
-        self._require_newest(index)
-        self.require_room(size)
-        self._reception = IncomingFile(self, index, term, size, self._aside(index, term, RECEIVED_SUFFIX))
-        return self._reception
+        if self._receiver is not None:
+            self._receiver.abort()
+        self._require_no_newer_snapshot(index)
+        self.require_free_space(size)
+        self._receiver = SnapshotFileReceiver(
+            self, index, term, size, self._new_partial_file(index, term, RECEIVING_SUFFIX)
+        )
+        return self._receiver
 
-    def require_room(self, size: int) -> None:
+    def require_free_space(self, size: int) -> None:
         """Raise OSError (ENOSPC) if writing `size` more bytes would use the disk space that is reserved for the log."""
         try:
             free = self._disk.free_space(self.directory)
@@ -183,11 +185,11 @@ class Snapshots:
                 self.directory,
             )
 
-    def evidence_path(self, header: SnapshotHeader) -> str:
+    def diverged_state_path(self, header: SnapshotHeader) -> str:
         """Return the path of the file to which `save_diverged_state` writes the state with this header."""
         return self._path(header.index, header.term) + DIVERGED_SUFFIX
 
-    def put_aside(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> None:
+    def save_diverged_state(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> None:
         """Write a member's diverged state to a file for an operator to inspect. Recovery ignores this file.
 
         If writing fails or `chunks` raises an exception, no file is left behind.
@@ -196,19 +198,19 @@ class Snapshots:
             OSError: If the file cannot be written.
         """
         encoder = SnapshotEncoder(header)
-        written = self._aside(header.index, header.term, DIVERGED_SUFFIX + WRITTEN_SUFFIX)
+        written = self._new_partial_file(header.index, header.term, DIVERGED_SUFFIX + WRITING_SUFFIX)
         try:
             for chunk in chunks:
-                written.append(encoder.chunk(chunk))
-            written.append(encoder.end())
+                written.append(encoder.encode_chunks(chunk))
+            written.append(encoder.encode_end_mark())
             written.finish()
-            self._disk.rename(written.path, self.evidence_path(header))
+            self._disk.rename(written.path, self.diverged_state_path(header))
             self._disk.sync_directory(self.directory)
         except BaseException:
             written.remove()
             raise
 
-    def publish(self, aside: "Aside", header: SnapshotHeader) -> SnapshotFile:
+    def publish(self, partial_file: "PartialFile", header: SnapshotHeader) -> SnapshotFile:
         """Durably rename a complete, synced file to its final name, and delete all but the two newest snapshots.
 
         Raises:
@@ -217,26 +219,26 @@ class Snapshots:
         """
         path = self._path(header.index, header.term)
         with self._lock:
-            others = [file for file in self._kept if file.header.index != header.index]
-            if sum(file.header.index > header.index for file in others) >= KEPT:
-                aside.remove()
-                raise LogError(f"{path}: {KEPT} newer snapshots were completed before this one")
-            same = [file.path for file in self._kept if file.header.index == header.index]
+            others = [file for file in self._retained_files if file.header.index != header.index]
+            if sum(file.header.index > header.index for file in others) >= SNAPSHOTS_RETAINED:
+                partial_file.remove()
+                raise LogError(f"{path}: {SNAPSHOTS_RETAINED} newer snapshots were completed before this one")
+            same = [file.path for file in self._retained_files if file.header.index == header.index]
             check(same in ([], [path]), "an index that is covered by snapshots has one term", path, same)
-            self._disk.rename(aside.path, path)
+            self._disk.rename(partial_file.path, path)
             self._disk.sync_directory(self.directory)
-            self._bad.pop(path, None)
-            published = SnapshotFile(self._disk, path, header, aside.size)
-            self._kept = sorted([*others, published], key=lambda file: file.header.index, reverse=True)
+            self._corrupt_files.pop(path, None)
+            published = SnapshotFile(self._disk, path, header, partial_file.size)
+            self._retained_files = sorted([*others, published], key=lambda file: file.header.index, reverse=True)
             self._prune()
             return published
 
-    def _find(self) -> None:
+    def _scan_directory(self) -> None:
         self._disk.sync_directory(self.directory)  # do not rely on directory entries that are not durable
         kept: list[SnapshotFile] = []
         for file_name in self._disk.list(self.directory):
             path = f"{self.directory}/{file_name}"
-            for suffix in (DIVERGED_SUFFIX + WRITTEN_SUFFIX, WRITTEN_SUFFIX, RECEIVED_SUFFIX):
+            for suffix in (DIVERGED_SUFFIX + WRITING_SUFFIX, WRITING_SUFFIX, RECEIVING_SUFFIX):
                 if parse_snapshot_file_name(self.name, file_name.removesuffix(suffix)) and file_name.endswith(suffix):
                     self._disk.remove(path)
             parsed = parse_snapshot_file_name(self.name, file_name)
@@ -245,8 +247,8 @@ class Snapshots:
             try:
                 kept.append(self._open(path, parsed))
             except CorruptionError as error:
-                self._bad[path] = str(error)
-        self._kept = sorted(kept, key=lambda file: file.header.index, reverse=True)
+                self._corrupt_files[path] = str(error)
+        self._retained_files = sorted(kept, key=lambda file: file.header.index, reverse=True)
 
     def _open(self, path: str, named: tuple[int, int]) -> SnapshotFile:
         file = open_snapshot(self._disk, path)
@@ -260,20 +262,20 @@ class Snapshots:
             )
         return file
 
-    def open_received(self, aside: "Aside", index: int, term: int) -> SnapshotFile:
+    def open_received(self, partial_file: "PartialFile", index: int, term: int) -> SnapshotFile:
         """Open a snapshot file that was received from the leader, and verify all of it.
 
         Raises:
             ProtocolError: If the file is corrupt, or does not match the announced index and term.
         """
         try:
-            file = self._open(aside.path, (index, term))
+            file = self._open(partial_file.path, (index, term))
             file.verify()
         except (CorruptionError, ForeignDirectoryError) as error:
             raise ProtocolError(f"a peer sent a snapshot that is not what it announced: {error}") from error
         return file
 
-    def _set_aside(self, bad: dict[str, str], good: SnapshotFile | None) -> None:
+    def _quarantine_files(self, bad: dict[str, str], good: SnapshotFile | None) -> None:
         """Log a warning for each corrupt snapshot, and add the suffix `.bad` to its file name.
 
         Args:
@@ -284,40 +286,40 @@ class Snapshots:
         for path, what in bad.items():
             _log.warning(
                 "a snapshot has rotted and was set aside as %s; %s is used instead: %s",
-                path + BAD_SUFFIX,
+                path + CORRUPT_SUFFIX,
                 used,
                 what,
                 extra={"path": path, "used": used},
             )
         with self._lock:
             for path in bad:
-                self._disk.rename(path, path + BAD_SUFFIX)
+                self._disk.rename(path, path + CORRUPT_SUFFIX)
             self._disk.sync_directory(self.directory)
-            self._bad.clear()
-            self._kept = [file for file in self._kept if file.path not in bad]
+            self._corrupt_files.clear()
+            self._retained_files = [file for file in self._retained_files if file.path not in bad]
 
     def _prune(self) -> None:
         """Delete all but the two newest snapshots, oldest first."""
-        surplus = self._kept[KEPT:]
-        self._kept = self._kept[:KEPT]
+        surplus = self._retained_files[SNAPSHOTS_RETAINED:]
+        self._retained_files = self._retained_files[:SNAPSHOTS_RETAINED]
         for file in reversed(surplus):
             self._disk.remove(file.path)
         if surplus:
             self._disk.sync_directory(self.directory)
 
-    def _require_newest(self, index: int) -> None:
-        kept = self._kept
+    def _require_no_newer_snapshot(self, index: int) -> None:
+        kept = self._retained_files
         if kept and kept[0].header.index > index:
             raise LogError(f"{kept[0].path} is newer than a snapshot at index {index}")
 
     def _path(self, index: int, term: int) -> str:
         return f"{self.directory}/{snapshot_file_name(self.name, index, term)}"
 
-    def _aside(self, index: int, term: int, suffix: str) -> "Aside":
-        return Aside(self._disk, self._path(index, term) + suffix, self.require_room)
+    def _new_partial_file(self, index: int, term: int, suffix: str) -> "PartialFile":
+        return PartialFile(self._disk, self._path(index, term) + suffix, self.require_free_space)
 
 
-def find_newest(disk: Disk, directory: str, name: str = "copycat") -> SnapshotFile | None:
+def find_newest_snapshot(disk: Disk, directory: str, name: str = "copycat") -> SnapshotFile | None:
     """Return the newest snapshot in a directory that another process may have locked, or None if there is none.
 
     Raises:
@@ -330,7 +332,7 @@ def find_newest(disk: Disk, directory: str, name: str = "copycat") -> SnapshotFi
     return None if newest is None else open_snapshot(disk, f"{directory}/{newest[1]}")
 
 
-def _read_sound(file: SnapshotFile, read: Callable[[SnapshotFile], object]) -> None:
+def _read_detecting_corruption(file: SnapshotFile, read: Callable[[SnapshotFile], object]) -> None:
     """Call `read(file)`. If it fails and the file is corrupt, raise CorruptionError instead of its exception."""
     try:
         read(file)
@@ -341,28 +343,28 @@ def _read_sound(file: SnapshotFile, read: Callable[[SnapshotFile], object]) -> N
         raise
 
 
-class _Unfinished:
+class _UnfinishedSnapshot:
     """The base class for a snapshot that is still being written or received. Use it on one thread at a time."""
 
-    def __init__(self, snapshots: Snapshots, aside: "Aside") -> None:
+    def __init__(self, snapshots: Snapshots, partial_file: "PartialFile") -> None:
         self.ended = False
         self._snapshots = snapshots
-        self._aside = aside
+        self._partial_file = partial_file
 
     def abort(self) -> None:
         """Delete the temporary file. This does nothing if the snapshot has already been finished or aborted."""
         if not self.ended:
             self.ended = True
-            self._aside.remove()
+            self._partial_file.remove()
 
-    def _require_going(self) -> None:
+    def _require_in_progress(self) -> None:
         if self.ended:
-            raise LogError(f"{self._aside.path}: the snapshot was finished or given up")
+            raise LogError(f"{self._partial_file.path}: the snapshot was finished or given up")
 
     @contextmanager
-    def _or_nothing(self) -> Iterator[None]:
+    def _abort_on_error(self) -> Iterator[None]:
         """Abort the snapshot and delete its temporary file if the `with` block raises an exception."""
-        self._require_going()
+        self._require_in_progress()
         try:
             yield
         except BaseException:
@@ -370,14 +372,14 @@ class _Unfinished:
             raise
 
 
-class SnapshotWriter(_Unfinished):
+class SnapshotWriter(_UnfinishedSnapshot):
     """Writes a local snapshot. After any error, the temporary file is deleted and existing snapshots are unchanged.
 
     As elsewhere, an OSError from a sync means that the disk has failed and the process must exit.
     """
 
-    def __init__(self, snapshots: Snapshots, header: SnapshotHeader, aside: "Aside") -> None:
-        super().__init__(snapshots, aside)
+    def __init__(self, snapshots: Snapshots, header: SnapshotHeader, partial_file: "PartialFile") -> None:
+        super().__init__(snapshots, partial_file)
         self._header = header
         self._encoder = SnapshotEncoder(header)
 
@@ -388,8 +390,8 @@ class SnapshotWriter(_Unfinished):
             OSError: If the file cannot be written.
             LogError: If the snapshot has already been finished or aborted.
         """
-        with self._or_nothing():
-            self._aside.append(self._encoder.chunk(*chunks))
+        with self._abort_on_error():
+            self._partial_file.append(self._encoder.encode_chunks(*chunks))
 
     def finish(self) -> SnapshotFile:
         """Write the end mark, make the snapshot durable under its final name, and return it.
@@ -398,23 +400,23 @@ class SnapshotWriter(_Unfinished):
             OSError: If the file cannot be written.
             LogError: If two newer snapshots were completed in the meantime.
         """
-        with self._or_nothing():
-            self._aside.append(self._encoder.end())
-            self._aside.finish()
-            found = self._snapshots.publish(self._aside, self._header)
+        with self._abort_on_error():
+            self._partial_file.append(self._encoder.encode_end_mark())
+            self._partial_file.finish()
+            found = self._snapshots.publish(self._partial_file, self._header)
         self.ended = True
         return found
 
 
-class IncomingFile(_Unfinished):
+class SnapshotFileReceiver(_UnfinishedSnapshot):
     """Receives a snapshot file from the leader, in sequential chunks.
 
     Any error except a wrong offset aborts the transfer, deletes the temporary file, and leaves existing snapshots
     unchanged.
     """
 
-    def __init__(self, snapshots: Snapshots, index: int, term: int, size: int, aside: "Aside") -> None:
-        super().__init__(snapshots, aside)
+    def __init__(self, snapshots: Snapshots, index: int, term: int, size: int, partial_file: "PartialFile") -> None:
+        super().__init__(snapshots, partial_file)
         self.index = index
         self.term = term
         self.size = size
@@ -422,7 +424,7 @@ class IncomingFile(_Unfinished):
     @property
     def offset(self) -> int:
         """The number of bytes received so far, which is the offset at which the next chunk must start."""
-        return self._aside.size
+        return self._partial_file.size
 
     def write(self, offset: int, data: bytes) -> int:
         """Append a received chunk that starts at `offset`, and return the offset of the next chunk.
@@ -433,13 +435,13 @@ class IncomingFile(_Unfinished):
             OSError: If the file cannot be written.
             LogError: If the transfer has already been finished or aborted.
         """
-        self._require_going()
+        self._require_in_progress()
         if offset != self.offset:
             raise ProtocolError(f"a peer sent a snapshot from byte {offset} on, but byte {self.offset} was expected")
-        with self._or_nothing():
+        with self._abort_on_error():
             if len(data) > self.size - offset:
                 raise ProtocolError(f"a peer sent more of a snapshot than the {self.size} bytes it announced")
-            self._aside.append(data)
+            self._partial_file.append(data)
         return self.offset
 
     def finish(self) -> SnapshotFile:
@@ -450,33 +452,33 @@ class IncomingFile(_Unfinished):
             OSError: If the file cannot be written.
             LogError: If two newer snapshots were completed in the meantime, or the transfer has already ended.
         """
-        with self._or_nothing():
+        with self._abort_on_error():
             if self.offset != self.size:
                 raise ProtocolError(f"a peer sent {self.offset} of the {self.size} bytes of a snapshot")
-            self._aside.finish()
-            received = self._snapshots.open_received(self._aside, self.index, self.term)
-            found = self._snapshots.publish(self._aside, received.header)
+            self._partial_file.finish()
+            received = self._snapshots.open_received(self._partial_file, self.index, self.term)
+            found = self._snapshots.publish(self._partial_file, received.header)
         self.ended = True
         return found
 
 
-class Aside:
+class PartialFile:
     """A file that is written sequentially under a temporary name, which recovery ignores.
 
     Args:
         require_free_space: A function that raises OSError if the disk cannot take the given number of additional bytes.
     """
 
-    def __init__(self, disk: Disk, path: str, require_room: Callable[[int], None] = lambda _size: None) -> None:
+    def __init__(self, disk: Disk, path: str, require_free_space: Callable[[int], None] = lambda _size: None) -> None:
         self.path = path
-        self._require_room = require_room
+        self._require_free_space = require_free_space
         self.size = 0
         self._disk = disk
         self._file: File | None = None
-        self._synced = 0
+        self._synced_bytes = 0
 
     def append(self, data: bytes) -> None:
-        self._require_room(len(data))
+        self._require_free_space(len(data))
         if self._file is None:
             check(self.size == 0, "a partial file is written only once", self.path)
             if self._disk.exists(self.path):
@@ -484,9 +486,9 @@ class Aside:
             self._file = self._disk.open(self.path, create=True)
         self._file.write_at(self.size, data)
         self.size += len(data)
-        if self.size - self._synced >= SYNC_BYTES:
+        if self.size - self._synced_bytes >= SYNC_INTERVAL_BYTES:
             self._file.sync()
-            self._synced = self.size
+            self._synced_bytes = self.size
 
     def finish(self) -> None:
         """Sync and close the file."""
@@ -523,13 +525,13 @@ class BackupFile:
         self._disk = disk
         self._force = force
         self._directory = os.path.dirname(path) or "."
-        self._require_free()
-        self._aside = Aside(disk, path + PART_SUFFIX)
+        self._check_target_path()
+        self._partial_file = PartialFile(disk, path + PARTIAL_BACKUP_SUFFIX)
 
     @property
     def size(self) -> int:
         """The number of bytes written so far."""
-        return self._aside.size
+        return self._partial_file.size
 
     def append(self, data: bytes) -> None:
         """Append `data` to the backup.
@@ -537,7 +539,7 @@ class BackupFile:
         Raises:
             OSError: If the file cannot be written.
         """
-        self._aside.append(data)
+        self._partial_file.append(data)
 
     def finish(self, index: int) -> SnapshotFile:
         """Verify the whole backup, and durably rename it to its final path.
@@ -547,21 +549,23 @@ class BackupFile:
             ConfigurationError: If a file has appeared at the final path in the meantime.
             OSError: If the file cannot be synced or renamed.
         """
-        self._aside.finish()
-        file = open_snapshot(self._disk, self._aside.path)
+        self._partial_file.finish()
+        file = open_snapshot(self._disk, self._partial_file.path)
         file.verify()
         if file.header.index != index:
-            raise CorruptionError(f"{self._aside.path}: received index {file.header.index}, but expected {index}")
-        self._require_free()
-        self._disk.rename(self._aside.path, self.path)
+            raise CorruptionError(
+                f"{self._partial_file.path}: received index {file.header.index}, but expected {index}"
+            )
+        self._check_target_path()
+        self._disk.rename(self._partial_file.path, self.path)
         self._disk.sync_directory(self._directory)
         return SnapshotFile(self._disk, self.path, file.header, file.size)
 
     def remove(self) -> None:
         """Delete the temporary file. This does nothing if the backup has been finished."""
-        self._aside.remove()
+        self._partial_file.remove()
 
-    def _require_free(self) -> None:
+    def _check_target_path(self) -> None:
         if os.path.isdir(self.path):
             raise ConfigurationError(f"{self.path} is a directory: name the file to write")
         if not self._disk.exists(self._directory):

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat.io.transport.frame import FrameDecoder, encode_frame, encode_frames
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
         Transport,
         TransportStatistics,
     )
-else:  # see `load_later` for why these are not imported here
-    __getattr__ = load_later(
+else:  # see `lazy_module_getattr` for why these are not imported here
+    __getattr__ = lazy_module_getattr(
         __name__,
         {
             "Accept": "copycat.io.transport.transport",

@@ -1,10 +1,10 @@
 """The connection class that all transports share: handshake, batching, back-pressure and shutdown.
 
 `FramedConnection` is an asyncio protocol, so the same code runs over a socket, over TLS, and over an in-process pipe
-between two event loops. A connection goes through stages, and `_deliver` is the frame handler of the current stage.
-`_handle_handshake` expects the peer's hello. On the client side, `_buffer_frames` then holds frames until `connect` has
-returned. After that, the user's own handler is called directly, so a batch of frames on an open connection costs only
-one decoding pass and one call.
+between two event loops. A connection goes through stages, and `_current_handler` is the frame handler of the current
+stage. `_handle_handshake` expects the peer's hello. On the client side, `_buffer_frames` then holds frames until
+`connect` has returned. After that, the user's own handler is called directly, so a batch of frames on an open
+connection costs only one decoding pass and one call.
 
 An exception from user code (handlers, callbacks or `accept`) affects only its own connection.
 """
@@ -21,69 +21,69 @@ from typing import cast
 
 from copycat.errors import HandshakeError, ProtocolError, TransportError, refusal
 from copycat.io.transport.frame import (
-    ACCEPTED,
+    CANCEL_FRAGMENTS,
+    HANDSHAKE_ACCEPTED,
+    HANDSHAKE_BYTES_MAX,
+    HANDSHAKE_REFUSED,
     HEADER_SIZE,
-    MAX_GREETING,
     PREAMBLE,
-    REFUSED,
-    TAKEN_BACK,
+    UNFRAGMENTED_BYTES_MAX,
     VERSION,
-    WHOLE_BYTES,
     FrameDecoder,
-    Instead,
+    OversizedFrameHandler,
     encode_echo,
+    encode_fragment,
     encode_frame,
     encode_frames,
     encode_mark,
-    encode_part,
 )
-from copycat.io.transport.group import ConnectionGroup, too_large
+from copycat.io.transport.group import ConnectionGroup, frame_too_large_error
 from copycat.io.transport.transport import Accept, Connection, DialError, FrameHandler, Principal
-from copycat.util.open_files import forget, keep_from_children
+from copycat.util.open_files import protect_from_forks, unprotect_descriptor
 
 _log = logging.getLogger(__name__)
 
 # Above this size, `writable` becomes False. It is several socket buffers, so a fast reader never triggers it.
-WRITE_HIGH = 1024 * 1024
-WRITE_LOW = 256 * 1024
+WRITE_HIGH_WATER_BYTES = 1024 * 1024
+WRITE_LOW_WATER_BYTES = 256 * 1024
 READ_BYTES = 96 * 1024
 # A graceful close is aborted after this time, so that a peer that does not read cannot hold the connection open.
-CLOSE_GRACE = 5.0
+CLOSE_TIMEOUT_SECONDS = 5.0
 REFUSAL_TEXT_MAX = 1000
 
-DELAY_SECONDS = 0.1
+QUEUE_DELAY_TARGET_SECONDS = 0.1
 """The target time that a new frame may wait behind data already in flight.
 
 It is short compared with a session timeout, and long compared with an event-loop iteration.
 """
 
-HURRIED_DELAY_SECONDS = 0.025
+LOW_LATENCY_DELAY_TARGET_SECONDS = 0.025
 """The lower queueing-delay target that applies while small frames are overtaking large frames.
 
 Each small request waits this long. On a high-latency link, the target is a third of the link's own round-trip time.
 """
 
-DRAIN_TRIPS, DRAIN_SHARE = 10, 0.7
+DRAIN_INTERVAL_ROUND_TRIPS, DRAIN_WINDOW_FRACTION = 10, 0.7
 """While small frames are waiting, the send window is drained after this many round trips, and at most once per
 WINDOW_IDLE_RESET_SECONDS. For one round trip, it shrinks to this fraction of the amount that keeps the link busy."""
 
-BYTES_MIN = 16 << 10
-BYTES_FIRST = 64 << 10
-BYTES_MAX = 4 << 20
+WINDOW_BYTES_MIN = 16 << 10
+WINDOW_BYTES_INITIAL = 64 << 10
+WINDOW_BYTES_MAX = 4 << 20
 
-MARK_BYTES, MARK_BYTES_MAX = 16 << 10, 64 << 10
+MARK_INTERVAL_BYTES_MIN, MARK_INTERVAL_BYTES_MAX = 16 << 10, 64 << 10
 """The bounds for the number of bytes between two marks (flow-control pings), which is an eighth of the send window."""
 
-PAUSE_SECONDS = 1.0
+WINDOW_IDLE_RESET_SECONDS = 1.0
 """The idle time after which the send window shrinks back to its initial size, as in TCP's slow start.
 
 The route may have changed while the connection was idle.
 """
 
-NUMBERS = 1 << 32
+MARK_NUMBER_MODULUS = 1 << 32
 
 
-class Window:
+class CongestionWindow:
     """A congestion window that limits a connection's bytes in flight, so that an urgent frame is not delayed for long.
 
     Kernels, routers and load balancers all buffer data. On a slow link they can hold seconds of data, which nothing can
@@ -105,95 +105,123 @@ class Window:
     """
 
     __slots__ = (
-        "_alone", "_drain_at", "_drained", "_echoed_at", "_hurried_until", "_interval", "_marked", "_marks", "_number",
-        "_written", "heard", "is_passed", "round_trip", "size",
+        "_base_round_trip",
+        "_bytes_at_last_drain",
+        "_bytes_at_last_mark",
+        "_last_echo_at",
+        "_last_mark_number",
+        "_low_latency_until",
+        "_mark_interval_bytes",
+        "_marks_in_flight",
+        "_next_drain_at",
+        "_written_bytes",
+        "acknowledged_bytes",
+        "round_trip",
+        "size",
+        "small_frame_overtook",
     )  # fmt: skip
 
     def __init__(self) -> None:
-        self._resize(BYTES_FIRST)
-        self.heard = 0
+        self._resize(WINDOW_BYTES_INITIAL)
+        self.acknowledged_bytes = 0
         self.round_trip = 0.0
-        self._written = 0
-        self._marked = 0  # `_written_bytes` when the last mark was sent
+        self._written_bytes = 0
+        self._bytes_at_last_mark = 0  # `_written_bytes` when the last mark was sent
         # For each mark without an echo: its number, the bytes written, the bytes in flight, and the send time.
-        self._marks: deque[tuple[int, int, int, float]] = deque()
-        self._number = 0
-        self._echoed_at = -inf
+        self._marks_in_flight: deque[tuple[int, int, int, float]] = deque()
+        self._last_mark_number = 0
+        self._last_echo_at = -inf
         # The round-trip time of a mark on an idle link, or any shorter time that was measured since.
-        self._alone = inf
-        self.is_passed = False
-        self._hurried_until = self._drain_at = -inf
-        self._drained = -1  # `_written_bytes` when the window was last drained
+        self._base_round_trip = inf
+        self.small_frame_overtook = False
+        self._low_latency_until = self._next_drain_at = -inf
+        self._bytes_at_last_drain = -1  # `_written_bytes` when the window was last drained
 
     @property
     def is_open(self) -> bool:
         """Whether the bytes in flight are below the window size, so that more data may be sent."""
-        return self._written - self.heard < self.size
+        return self._written_bytes - self.acknowledged_bytes < self.size
 
     @property
-    def is_awaited(self) -> bool:
+    def is_awaiting_echo(self) -> bool:
         """Whether the peer has yet to echo a mark (a flow-control ping) that was sent."""
-        return bool(self._marks)
+        return bool(self._marks_in_flight)
 
     @property
-    def wants_mark(self) -> bool:
+    def needs_mark(self) -> bool:
         """Whether a mark (a flow-control ping) should be sent after the bytes written so far.
 
         A full window with no mark in flight always needs a mark, because only an echo can reopen it.
         """
-        unmarked = self._written - self._marked
-        return unmarked >= self._interval or (unmarked > 0 and not self._marks and not self.is_open)
+        unmarked = self._written_bytes - self._bytes_at_last_mark
+        return unmarked >= self._mark_interval_bytes or (
+            unmarked > 0 and not self._marks_in_flight and not self.is_open
+        )
 
-    def wrote(self, count: int) -> None:
-        self._written += count
+    def add_written_bytes(self, count: int) -> None:
+        self._written_bytes += count
 
-    def mark(self, now: float) -> int:
+    def record_mark_sent(self, now: float) -> int:
         """Record that a mark (a flow-control ping) is being sent now, and return its sequence number."""
-        if not self._marks and now > self._echoed_at + PAUSE_SECONDS:
-            self._resize(min(self.size, BYTES_FIRST))
-        self._number = (self._number + 1) % NUMBERS
-        self._marked = self._written
-        self._marks.append((self._number, self._written, self._written - self.heard, now))
-        return self._number
+        if not self._marks_in_flight and now > self._last_echo_at + WINDOW_IDLE_RESET_SECONDS:
+            self._resize(min(self.size, WINDOW_BYTES_INITIAL))
+        self._last_mark_number = (self._last_mark_number + 1) % MARK_NUMBER_MODULUS
+        self._bytes_at_last_mark = self._written_bytes
+        self._marks_in_flight.append(
+            (self._last_mark_number, self._written_bytes, self._written_bytes - self.acknowledged_bytes, now)
+        )
+        return self._last_mark_number
 
-    def echoed(self, number: int, now: float) -> None:
+    def on_echo(self, number: int, now: float) -> None:
         """Handle the peer's echo of a mark: acknowledge the bytes before it, and resize the window from its RTT."""
-        marks = self._marks
+        marks = self._marks_in_flight
         if all(number != each for each, _, _, _ in marks):
             return  # ignore an unknown mark
-        each, written, under_way, since = marks.popleft()
+        each, written, in_flight, sent_at = marks.popleft()
         while each != number:
-            each, written, under_way, since = marks.popleft()
-        self.heard = written
-        self._echoed_at = now
-        self.round_trip = took = max(now - since, 1e-6)
-        if took < (1 + DRAIN_SHARE) / 2 * self._alone:
-            self._drain_at = now  # the base round-trip time may be lower still, so drain again
-        if under_way < 2 * MARK_BYTES or took < self._alone:
-            self._alone = took
-        if self.is_passed:
-            self.is_passed = False
-            self._hurried_until = now + PAUSE_SECONDS
-        is_hurried = now < self._hurried_until
-        delay = min(max(HURRIED_DELAY_SECONDS, self._alone / 3), DELAY_SECONDS) if is_hurried else DELAY_SECONDS
-        allowed = self._alone + delay
-        carried = int(under_way * allowed / took)  # bytes that the link carries in `allowed` seconds
-        if written <= self._drained:
+            each, written, in_flight, sent_at = marks.popleft()
+        self.acknowledged_bytes = written
+        self._last_echo_at = now
+        self.round_trip = rtt = max(now - sent_at, 1e-6)
+        if rtt < (1 + DRAIN_WINDOW_FRACTION) / 2 * self._base_round_trip:
+            self._next_drain_at = now  # the base round-trip time may be lower still, so drain again
+        if in_flight < 2 * MARK_INTERVAL_BYTES_MIN or rtt < self._base_round_trip:
+            self._base_round_trip = rtt
+        if self.small_frame_overtook:
+            self.small_frame_overtook = False
+            self._low_latency_until = now + WINDOW_IDLE_RESET_SECONDS
+        is_low_latency = now < self._low_latency_until
+        delay = (
+            min(max(LOW_LATENCY_DELAY_TARGET_SECONDS, self._base_round_trip / 3), QUEUE_DELAY_TARGET_SECONDS)
+            if is_low_latency
+            else QUEUE_DELAY_TARGET_SECONDS
+        )
+        allowed = self._base_round_trip + delay
+        carried = int(in_flight * allowed / rtt)  # bytes that the link carries in `allowed` seconds
+        if written <= self._bytes_at_last_drain:
             return  # the mark was sent before the last drain
-        if is_hurried and now >= self._drain_at and self._alone > HURRIED_DELAY_SECONDS:
-            self._drain_at, self._drained = now + max(PAUSE_SECONDS, DRAIN_TRIPS * allowed), self._written
-            self._resize(max(BYTES_MIN, int(DRAIN_SHARE * min(self.size, self.size * self._alone / took))))
-        elif took > allowed and under_way >= MARK_BYTES:
-            self._resize(max(BYTES_MIN, min(self.size, carried)))
-        elif 2 * under_way >= self.size:  # grow only if at least half of the window was used
-            self._resize(min(max(self.size, carried), 2 * self.size, BYTES_MAX))
+        if is_low_latency and now >= self._next_drain_at and self._base_round_trip > LOW_LATENCY_DELAY_TARGET_SECONDS:
+            self._next_drain_at, self._bytes_at_last_drain = (
+                now + max(WINDOW_IDLE_RESET_SECONDS, DRAIN_INTERVAL_ROUND_TRIPS * allowed),
+                self._written_bytes,
+            )
+            self._resize(
+                max(
+                    WINDOW_BYTES_MIN,
+                    int(DRAIN_WINDOW_FRACTION * min(self.size, self.size * self._base_round_trip / rtt)),
+                )
+            )
+        elif rtt > allowed and in_flight >= MARK_INTERVAL_BYTES_MIN:
+            self._resize(max(WINDOW_BYTES_MIN, min(self.size, carried)))
+        elif 2 * in_flight >= self.size:  # grow only if at least half of the window was used
+            self._resize(min(max(self.size, carried), 2 * self.size, WINDOW_BYTES_MAX))
 
     def _resize(self, size: int) -> None:
         self.size = size
-        self._interval = max(MARK_BYTES, min(size // 8, MARK_BYTES_MAX))
+        self._mark_interval_bytes = max(MARK_INTERVAL_BYTES_MIN, min(size // 8, MARK_INTERVAL_BYTES_MAX))
 
 
-def with_short_reads(transport: asyncio.BaseTransport) -> asyncio.Transport:
+def limit_read_size(transport: asyncio.BaseTransport) -> asyncio.Transport:
     """Limit the transport's socket reads to READ_BYTES each, and return the transport.
 
     By default, asyncio reads 256 KiB at a time. Mapping and unmapping that much memory for each read takes ten times as
@@ -224,25 +252,25 @@ class FramedConnection(asyncio.Protocol):
         self.is_closed = False
         self.is_established = False
         self.writable = True
-        self._is_full = False  # the asyncio transport has paused writing
+        self._is_writing_paused = False  # the asyncio transport has paused writing
         self.received_bytes = 0  # includes incomplete frames
-        self.window: Window | None = None  # set if the peer supports fragments and marks
+        self.window: CongestionWindow | None = None  # set if the peer supports fragments and marks
         self._group = group
         self._loop = group.loop
         self._handler = handler
-        self._deliver: FrameHandler = self._greet
+        self._current_handler: FrameHandler = self._handle_handshake
         self._accept = accept
         self._hello = hello
         self.max_frame = group.limits.max_frame  # in bytes
         self._max_buffered = group.limits.max_buffered
         self.decoder = FrameDecoder(self.max_frame)
         self._transport: asyncio.Transport | None = None
-        self._opened: asyncio.Future[None] | None = group.loop.create_future() if accept is None else None
+        self._handshake_done: asyncio.Future[None] | None = group.loop.create_future() if accept is None else None
         self._timer: asyncio.TimerHandle | None = None  # the handshake timeout, and later the close timeout
-        self._held: list[bytes] = []
-        self._out: list[bytes] = []
-        self._out_bytes = 0
-        self.is_to_be_flushed = False  # the group flushes at the end of this loop iteration
+        self._early_frames: list[bytes] = []
+        self._unsent_frames: list[bytes] = []
+        self._unsent_bytes = 0
+        self.is_flush_scheduled = False  # the group flushes at the end of this loop iteration
         self._error: Exception | None = None
         self.descriptor = -1  # the socket's descriptor, or -1 if there is no socket
 
@@ -250,30 +278,30 @@ class FramedConnection(asyncio.Protocol):
 
     @property
     def buffered_bytes(self) -> int:
-        return self._out_bytes + (self._transport.get_write_buffer_size() if self._transport else 0)
+        return self._unsent_bytes + (self._transport.get_write_buffer_size() if self._transport else 0)
 
-    def replace_large(self, instead: Instead) -> None:
+    def set_oversized_frame_handler(self, handler: OversizedFrameHandler) -> None:
         """Deliver the result of `handler` in place of an incoming frame over `max_frame`, instead of disconnecting."""
-        self.decoder.instead = instead
+        self.decoder.on_oversized_frame = handler
 
-    def send_ahead_little(self) -> None:
+    def enable_flow_control(self) -> None:
         """Start limiting the bytes in flight with a send window, so that urgent frames are not delayed for long.
 
         Call this once the peer has announced that it supports fragmented frames and echoes marks (flow-control pings).
         """
-        self.window = Window()
+        self.window = CongestionWindow()
 
     @property
     def round_trip(self) -> float:
         """The most recently measured round-trip time to the peer, in seconds, or 0 if none has been measured."""
         return self.window.round_trip if self.window is not None else 0.0
 
-    def ask(self) -> None:
+    def send_ping(self) -> None:
         """Send a mark (a ping that the peer echoes), if the peer supports marks."""
         if self.window is not None and self._transport is not None and not self.is_closed:
-            self._transport.write(encode_mark(self.window.mark(self._loop.time())))
+            self._transport.write(encode_mark(self.window.record_mark_sent(self._loop.time())))
 
-    def send_part(self, frame: bytes, start: int, end: int) -> None:
+    def send_fragment(self, frame: bytes, start: int, end: int) -> None:
         """Write `frame[start:end]` immediately, as one fragment of a large frame.
 
         The remaining fragments must follow in order. Whole frames may be sent in between, but fragments of another
@@ -281,13 +309,13 @@ class FramedConnection(asyncio.Protocol):
         """
         self.flush()
         if not self.is_closed:
-            self._write_data(encode_part(frame, start, end), int(end >= len(frame)))
+            self._write_data(encode_fragment(frame, start, end), int(end >= len(frame)))
 
-    def take_back(self) -> None:
+    def cancel_fragmented_frame(self) -> None:
         """Notify the peer that a partly sent frame is cancelled, so that it discards the fragments received so far."""
         self.flush()
         if not self.is_closed:
-            self._write_data(TAKEN_BACK, 0)
+            self._write_data(CANCEL_FRAGMENTS, 0)
 
     @property
     def is_receiving(self) -> bool:
@@ -297,44 +325,44 @@ class FramedConnection(asyncio.Protocol):
     def send(self, frame: bytes) -> None:
         size = len(frame)
         if size > self.max_frame:
-            raise too_large(size, self.max_frame)
+            raise frame_too_large_error(size, self.max_frame)
         if not self.is_closed:
-            self._out.append(frame)
-            self._count_unsent(size + HEADER_SIZE)
+            self._unsent_frames.append(frame)
+            self._add_unsent_bytes(size + HEADER_SIZE)
 
     def send_many(self, frames: list[bytes]) -> None:
         if not frames:
             return
         sizes = list(map(len, frames))
         if max(sizes) > self.max_frame:
-            raise too_large(max(sizes), self.max_frame)
+            raise frame_too_large_error(max(sizes), self.max_frame)
         if self.is_closed:
             return
-        self._out += frames
-        self._count_unsent(sum(sizes) + HEADER_SIZE * len(sizes))
+        self._unsent_frames += frames
+        self._add_unsent_bytes(sum(sizes) + HEADER_SIZE * len(sizes))
 
-    def _count_unsent(self, size: int) -> None:
-        self._out_bytes += size
-        if not self.is_to_be_flushed:
-            self.is_to_be_flushed = True
+    def _add_unsent_bytes(self, size: int) -> None:
+        self._unsent_bytes += size
+        if not self.is_flush_scheduled:
+            self.is_flush_scheduled = True
             self._group.flush_soon(self)
-        if self._out_bytes > self._max_buffered:
+        if self._unsent_bytes > self._max_buffered:
             self._abort_slow_reader()
 
     def send_now(self, frames: list[bytes]) -> None:
-        if self._out or not self.is_established or self.is_closed or max(map(len, frames)) > self.max_frame:
+        if self._unsent_frames or not self.is_established or self.is_closed or max(map(len, frames)) > self.max_frame:
             self.send_many(frames)
             self.flush()
         else:
             self._write_data(encode_frames(frames), len(frames))
 
     def flush(self) -> None:
-        self.is_to_be_flushed = False
+        self.is_flush_scheduled = False
         # Frames wait until the handshake is complete, because this side's hello must be the first thing the peer reads.
-        if not self._out or not self.is_established or self.is_closed:
+        if not self._unsent_frames or not self.is_established or self.is_closed:
             return
-        frames, self._out = self._out, []
-        self._out_bytes = 0
+        frames, self._unsent_frames = self._unsent_frames, []
+        self._unsent_bytes = 0
         self._write_data(encode_frames(frames), len(frames))
 
     def _write_data(self, data: bytes, count: int) -> None:
@@ -345,12 +373,12 @@ class FramedConnection(asyncio.Protocol):
         group.frames_out += count
         group.bytes_out += len(data)
         if (window := self.window) is not None:
-            window.wrote(len(data))
-            if window.wants_mark:
-                data += encode_mark(window.mark(self._loop.time()))
+            window.add_written_bytes(len(data))
+            if window.needs_mark:
+                data += encode_mark(window.record_mark_sent(self._loop.time()))
         self._transport.write(data)
         if window is not None:
-            self.writable = window.is_open and not self._is_full
+            self.writable = window.is_open and not self._is_writing_paused
         if not self.writable and self._transport.get_write_buffer_size() > self._max_buffered:
             self._abort_slow_reader()
 
@@ -366,7 +394,7 @@ class FramedConnection(asyncio.Protocol):
                 self.abort(TransportError(f"{self.remote}: connection lost: {describe_error(error)}"))
 
     @property
-    def carrier(self) -> asyncio.Transport | None:
+    def asyncio_transport(self) -> asyncio.Transport | None:
         """The underlying asyncio transport, or None if the connection is not connected."""
         return self._transport
 
@@ -375,7 +403,7 @@ class FramedConnection(asyncio.Protocol):
             return
         self.flush()
         if not self.is_closed:
-            self._end(None)
+            self._close_gracefully(None)
 
     def abort(self, error: Exception | None = None) -> None:
         if self._error is None:
@@ -393,56 +421,56 @@ class FramedConnection(asyncio.Protocol):
             DialError: If the connection fails during the handshake.
             HandshakeError: If the server refuses the connection.
         """
-        await self.wait_greeted()
-        self.begin()
+        await self.wait_handshake()
+        self.start_delivering()
 
-    async def wait_greeted(self) -> None:
+    async def wait_handshake(self) -> None:
         """Wait for the handshake to complete. On the server side, this returns immediately.
 
         Raises:
             DialError: If the connection fails during the handshake.
             HandshakeError: If the server refuses the connection.
         """
-        if self._opened is not None:
-            await self._opened
+        if self._handshake_done is not None:
+            await self._handshake_done
 
-    def begin(self) -> None:
+    def start_delivering(self) -> None:
         """Start delivering frames in the next event-loop iteration, after `connect` has returned to its caller."""
-        self._loop.call_soon(self._release)
+        self._loop.call_soon(self._deliver_early_frames)
 
     def abandon(self) -> None:
         """Cancel a connection attempt: abort the connection without reporting a handshake error."""
-        if self._opened is not None:
-            if self._opened.done() and not self._opened.cancelled():
-                self._opened.exception()  # so that asyncio does not report it as never retrieved
-            self._opened.cancel()
+        if self._handshake_done is not None:
+            if self._handshake_done.done() and not self._handshake_done.cancelled():
+                self._handshake_done.exception()  # so that asyncio does not report it as never retrieved
+            self._handshake_done.cancel()
         self.abort()
 
-    def break_off(self, error: TransportError) -> None:
+    def close_with_error(self, error: TransportError) -> None:
         """Close the connection gracefully because of `error`, such as a TLS failure or a peer's protocol violation."""
         if isinstance(error, HandshakeError):
-            self._end(error)
+            self._close_gracefully(error)
         else:
-            self._fail(error, in_order=True)
+            self._on_protocol_error(error, graceful=True)
 
     # asyncio protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport = with_short_reads(transport)
-        transport.set_write_buffer_limits(high=WRITE_HIGH, low=WRITE_LOW)
+        self._transport = transport = limit_read_size(transport)
+        transport.set_write_buffer_limits(high=WRITE_HIGH_WATER_BYTES, low=WRITE_LOW_WATER_BYTES)
         group = self._group
         if (sock := transport.get_extra_info("socket")) is not None:
             self.descriptor = sock.fileno()
-            keep_from_children(self.descriptor)
+            protect_from_forks(self.descriptor)
         if not self.remote:
             self.remote = describe_peer(transport.get_extra_info("peername"))
         group.connections[self] = None
         if self.is_closed or group.is_closed:  # closed while the connection was being established
             transport.abort()
         elif self._accept is None:
-            self._write_greeting(self._hello)
-        elif (why := group.why_full(self.descriptor)) is not None:
-            group.complain("", self.remote, why)
+            self._write_handshake(self._hello)
+        elif (why := group.capacity_refusal_reason(self.descriptor)) is not None:
+            group.log_dropped_connection("", self.remote, why)
             self._refuse(why)
         else:
             self._timer = self._loop.call_later(group.limits.handshake_timeout, self._on_handshake_deadline)
@@ -457,43 +485,43 @@ class FramedConnection(asyncio.Protocol):
         try:
             frames = self.decoder.feed(data)
         except ProtocolError as error:
-            self._fail(error)
+            self._on_protocol_error(error)
             return
         if self._accept is not None and (self.decoder.is_partial or self in group.frame_deadlines):
-            group.limit_frame_time(self, has_completed_frame=bool(frames))
-        if self.decoder.marks or self.decoder.echoes:
-            self._take_marks()
+            group.update_frame_deadline(self, has_completed_frame=bool(frames))
+        if self.decoder.received_marks or self.decoder.received_echoes:
+            self._handle_marks_and_echoes()
         if frames:
             group.frames_in += len(frames)
-            self.hand_over(frames)
+            self.deliver_frames(frames)
 
-    def _take_marks(self) -> None:
+    def _handle_marks_and_echoes(self) -> None:
         decoder = self.decoder
         window = self.window
-        marks, decoder.marks = decoder.marks, []
-        echoes, decoder.echoes = decoder.echoes, []
+        marks, decoder.received_marks = decoder.received_marks, []
+        echoes, decoder.received_echoes = decoder.received_echoes, []
         if marks and self._transport is not None:
             self._transport.write(b"".join(map(encode_echo, marks)))
-            if self._is_full and self.buffered_bytes > self._max_buffered:
+            if self._is_writing_paused and self.buffered_bytes > self._max_buffered:
                 self._abort_slow_reader()
         if echoes and window is not None:
             for number in echoes:
-                window.echoed(number, self._loop.time())
-            if window.wants_mark:
-                self.ask()
-            self._look_for_room()
+                window.on_echo(number, self._loop.time())
+            if window.needs_mark:
+                self.send_ping()
+            self._update_writable()
 
     def pause_writing(self) -> None:
-        self._is_full = True
+        self._is_writing_paused = True
         self.writable = False
 
     def resume_writing(self) -> None:
-        self._is_full = False
-        self._look_for_room()
+        self._is_writing_paused = False
+        self._update_writable()
 
-    def _look_for_room(self) -> None:
+    def _update_writable(self) -> None:
         """Set `writable` and run the `on_writable` callbacks if the write buffer and the window have space again."""
-        if self.writable or self._is_full or not (self.window is None or self.window.is_open):
+        if self.writable or self._is_writing_paused or not (self.window is None or self.window.is_open):
             return
         self.writable = True
         if not self.is_closed:
@@ -504,8 +532,8 @@ class FramedConnection(asyncio.Protocol):
                     _log.exception("on_writable callback failed for %s", self.remote, extra={"remote": self.remote})
 
     def connection_lost(self, exception: Exception | None) -> None:
-        forget(self.descriptor)  # asyncio closes the descriptor next
-        self._release()
+        unprotect_descriptor(self.descriptor)  # asyncio closes the descriptor next
+        self._deliver_early_frames()
         self._cancel_timer()
         self._group.discard(self)
         error = self._error
@@ -518,26 +546,26 @@ class FramedConnection(asyncio.Protocol):
         self.is_closed = True
         self.is_established = False
         self._drop_unsent()
-        if self._opened is not None and not self._opened.done():
+        if self._handshake_done is not None and not self._handshake_done.done():
             reason = "closed during handshake"
             if isinstance(exception, ssl.SSLError):
                 reason = describe_error(exception)
-            self._opened.set_exception(DialError(self.remote, reason))
+            self._handshake_done.set_exception(DialError(self.remote, reason))
         for callback in list(self.on_close):
             try:
                 callback(self, error)
             except Exception:
                 _log.exception("on_close callback failed for %s", self.remote, extra={"remote": self.remote})
         # The owner may keep a closed connection for a long time, so drop the references that it holds.
-        self._deliver = self._handler = _ignore
+        self._current_handler = self._handler = _ignore_frames
         self._accept = None
         self._transport = None
 
     # Stages
 
-    def _greet(self, _: Connection, frames: list[bytes]) -> None:
+    def _handle_handshake(self, _: Connection, frames: list[bytes]) -> None:
         if self._accept is None:
-            self._on_answer(frames)
+            self._on_handshake_response(frames)
         else:
             self._on_hello(self._accept, frames)
 
@@ -545,8 +573,8 @@ class FramedConnection(asyncio.Protocol):
         self.peer_hello = frames[0]
         try:
             answer = accept(frames[0], self)
-            if len(answer) >= MAX_GREETING:
-                raise too_large(len(answer), MAX_GREETING - 1)
+            if len(answer) >= HANDSHAKE_BYTES_MAX:
+                raise frame_too_large_error(len(answer), HANDSHAKE_BYTES_MAX - 1)
         except HandshakeError as refusal:
             self._refuse(str(refusal) or "refused")
             return
@@ -557,46 +585,46 @@ class FramedConnection(asyncio.Protocol):
         if self.is_closed:
             return
         self._cancel_timer()
-        self._write_greeting(ACCEPTED + answer)
+        self._write_handshake(HANDSHAKE_ACCEPTED + answer)
         self.is_established = True
         self._group.accepted += 1
-        self._deliver = self._handler
+        self._current_handler = self._handler
         self.flush()
         if len(frames) > 1:
-            self._deliver(self, frames[1:])
+            self._current_handler(self, frames[1:])
 
-    def _on_answer(self, frames: list[bytes]) -> None:
+    def _on_handshake_response(self, frames: list[bytes]) -> None:
         status = frames[0][:1]
         body = frames[0][1:]
-        if status == REFUSED:
-            self._end(refusal(body.decode(errors="replace")))
+        if status == HANDSHAKE_REFUSED:
+            self._close_gracefully(refusal(body.decode(errors="replace")))
             return
-        if status != ACCEPTED:
+        if status != HANDSHAKE_ACCEPTED:
             raise ProtocolError("answered the hello with an unknown status")
         self.peer_hello = body
         self.is_established = True
         self._group.dialled += 1
-        self._held = frames[1:]
-        self._deliver = self._hold
-        if self._opened is not None and not self._opened.done():
-            self._opened.set_result(None)
+        self._early_frames = frames[1:]
+        self._current_handler = self._buffer_frames
+        if self._handshake_done is not None and not self._handshake_done.done():
+            self._handshake_done.set_result(None)
 
-    def _hold(self, _: Connection, frames: list[bytes]) -> None:
-        self._held += frames
+    def _buffer_frames(self, _: Connection, frames: list[bytes]) -> None:
+        self._early_frames += frames
 
-    def _release(self) -> None:
-        if self.is_established and not self.is_closed and self._deliver == self._hold:
-            self._deliver = self._handler
-            held, self._held = self._held, []
+    def _deliver_early_frames(self) -> None:
+        if self.is_established and not self.is_closed and self._current_handler == self._buffer_frames:
+            self._current_handler = self._handler
+            held, self._early_frames = self._early_frames, []
             if held:
-                self.hand_over(held)
+                self.deliver_frames(held)
 
-    def hand_over(self, frames: list[bytes]) -> None:
+    def deliver_frames(self, frames: list[bytes]) -> None:
         """Pass received frames to the current handler, and close the connection if the handler raises."""
         try:
-            self._deliver(self, frames)
+            self._current_handler(self, frames)
         except ProtocolError as error:
-            self._fail(error)
+            self._on_protocol_error(error)
         except Exception as error:
             _log.exception("frame handler failed for %s", self.remote, extra={"remote": self.remote})
             failure = TransportError(f"{self.remote}: the frame handler failed: {error!r}")
@@ -605,7 +633,7 @@ class FramedConnection(asyncio.Protocol):
 
     # Writing and closing
 
-    def _write_greeting(self, payload: bytes) -> None:
+    def _write_handshake(self, payload: bytes) -> None:
         if self._transport is None:
             return
         data = PREAMBLE + encode_frame(payload)
@@ -617,38 +645,38 @@ class FramedConnection(asyncio.Protocol):
         if self.is_closed:
             return
         self._group.refused += 1
-        self._write_greeting(REFUSED + text[:REFUSAL_TEXT_MAX].encode())
-        self._end(HandshakeError(text))
+        self._write_handshake(HANDSHAKE_REFUSED + text[:REFUSAL_TEXT_MAX].encode())
+        self._close_gracefully(HandshakeError(text))
 
-    def _fail(self, error: TransportError, *, in_order: bool = False) -> None:
+    def _on_protocol_error(self, error: TransportError, *, graceful: bool = False) -> None:
         """Close the connection after a protocol error by the peer, count the error, and report it once."""
         if self.is_closed:
             return
         self._group.protocol_errors += 1
-        if self._opened is not None and not self._opened.done():
+        if self._handshake_done is not None and not self._handshake_done.done():
             # The caller of `connect` receives the error, so it is not logged.
-            self._opened.set_exception(DialError(self.remote, str(error)))
+            self._handshake_done.set_exception(DialError(self.remote, str(error)))
         else:
-            self._group.complain(self.remote.rpartition(":")[0], self.remote, str(error))
+            self._group.log_dropped_connection(self.remote.rpartition(":")[0], self.remote, str(error))
         is_other_version = self._accept is not None and self.decoder.peer_version not in (None, VERSION)
         if is_other_version and self._transport is not None:
             self._transport.write(PREAMBLE)  # let the peer see which wire version this side uses
-            in_order = True
-        if in_order:
-            self._end(error)
+            graceful = True
+        if graceful:
+            self._close_gracefully(error)
         else:
             self.abort(error)
 
-    def _end(self, error: Exception | None) -> None:
+    def _close_gracefully(self, error: Exception | None) -> None:
         """Close the connection gracefully, allowing CLOSE_TIMEOUT_SECONDS for written data to be sent."""
         self.is_closed = True
         self._error = error
-        if error is not None and self._opened is not None and not self._opened.done():
-            self._opened.set_exception(error)
+        if error is not None and self._handshake_done is not None and not self._handshake_done.done():
+            self._handshake_done.set_exception(error)
         self._drop_unsent()
         self._cancel_timer()
         if self._transport is not None:
-            self._timer = self._loop.call_later(CLOSE_GRACE, self._transport.abort)
+            self._timer = self._loop.call_later(CLOSE_TIMEOUT_SECONDS, self._transport.abort)
             self._transport.close()
 
     def _abort_slow_reader(self) -> None:
@@ -657,11 +685,13 @@ class FramedConnection(asyncio.Protocol):
 
     def _on_handshake_deadline(self) -> None:
         self._timer = None
-        self._fail(ProtocolError(f"did not finish its handshake within {self._group.limits.handshake_timeout:g} s"))
+        self._on_protocol_error(
+            ProtocolError(f"did not finish its handshake within {self._group.limits.handshake_timeout:g} s")
+        )
 
     def _drop_unsent(self) -> None:
-        self._out = []
-        self._out_bytes = 0
+        self._unsent_frames = []
+        self._unsent_bytes = 0
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -699,35 +729,35 @@ def describe_error(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-def _ignore(_: Connection, frames: list[bytes]) -> None:
+def _ignore_frames(_: Connection, frames: list[bytes]) -> None:
     """Drop the frames of a closed connection."""
 
 
-SHARE_BYTES = 256 * 1024
+SENDER_SHARE_BYTES = 256 * 1024
 """The number of bytes that each sender may send per round of the fair queue.
 
 A larger frame is sent whole, and uses up the sender's share for as many rounds as its size requires.
 """
 
-AHEAD_BYTES = 16 * 1024
+BYPASS_BYTES_PER_SENDER = 16 * 1024
 """The number of bytes that each sender may send past the fair queue while the connection is not writable."""
 
-AHEAD_BYTES_MAX = 4 * 1024 * 1024
+BYPASS_BUFFER_BYTES_MAX = 4 * 1024 * 1024
 """The size of the connection's write buffer above which no sender may bypass the fair queue."""
 
-PART_BYTES = 16 * 1024
+FRAGMENT_BYTES = 16 * 1024
 
 
-class SenderLine:
+class SenderQueue:
     """The frames that one sender has waiting in a `FairQueue`."""
 
-    __slots__ = ("credit", "frames", "sent", "size")
+    __slots__ = ("credit_bytes", "fragment_offset", "frames", "size")
 
     def __init__(self) -> None:
         self.frames: deque[bytes] = deque()
         self.size = 0  # in bytes
-        self.credit = 0  # bytes that may be sent; negative after a large frame, until enough rounds have passed
-        self.sent = 0  # bytes of the first frame that were already sent as fragments
+        self.credit_bytes = 0  # bytes that may be sent; negative after a large frame, until enough rounds have passed
+        self.fragment_offset = 0  # bytes of the first frame that were already sent as fragments
 
 
 class FairQueue:
@@ -752,108 +782,108 @@ class FairQueue:
         sender_queues: The queue of each sender that has frames waiting. It is empty while the connection is writable.
     """
 
-    def __init__(self, connection: Connection, *, together: int) -> None:
-        self.lines: OrderedDict[Hashable, SenderLine] = OrderedDict()
+    def __init__(self, connection: Connection, *, flush_bytes: int) -> None:
+        self.sender_queues: OrderedDict[Hashable, SenderQueue] = OrderedDict()
         self._connection = connection
-        self._in_parts: FramedConnection | None = None
-        self._window: Window | None = None
-        self._share = SHARE_BYTES
-        self._whole_bytes = inf
-        self._ahead_max = AHEAD_BYTES_MAX
+        self._fragmenting_connection: FramedConnection | None = None
+        self._window: CongestionWindow | None = None
+        self._share_bytes = SENDER_SHARE_BYTES
+        self._unfragmented_bytes_max = inf
+        self._bypass_buffer_bytes_max = BYPASS_BUFFER_BYTES_MAX
         if isinstance(connection, FramedConnection) and connection.window is not None:
-            self._in_parts = connection
+            self._fragmenting_connection = connection
             self._window = connection.window
-            self._share = self._whole_bytes = self._ahead_max = WHOLE_BYTES
-        self.together = min(together, self._share)
-        self._begun: SenderLine | None = None  # the queue whose first frame is partly sent
-        self._ahead: dict[Hashable, int] = {}
+            self._share_bytes = self._unfragmented_bytes_max = self._bypass_buffer_bytes_max = UNFRAGMENTED_BYTES_MAX
+        self.flush_bytes = min(flush_bytes, self._share_bytes)
+        self._fragmenting_queue: SenderQueue | None = None  # the queue whose first frame is partly sent
+        self._bypass_bytes_by_sender: dict[Hashable, int] = {}
 
     @property
     def size(self) -> int:
         """The total number of bytes waiting in all senders' queues."""
-        return sum(line.size for line in self.lines.values())
+        return sum(line.size for line in self.sender_queues.values())
 
-    def passes(self, frame: bytes) -> bool:
+    def can_send_directly(self, frame: bytes) -> bool:
         """Return whether `frame` can be sent directly on the connection, without overtaking any queued frame."""
-        return self._connection.writable and not self.lines and len(frame) <= self._whole_bytes
+        return self._connection.writable and not self.sender_queues and len(frame) <= self._unfragmented_bytes_max
 
     def send(self, sender: Hashable, frames: list[bytes]) -> None:
         """Send or queue `frames` in order, after any earlier frames from the same sender."""
         connection = self._connection
         size = sum(map(len, frames))
-        line = self.lines.get(sender)
-        if line is None:
-            if self.lines and size <= AHEAD_BYTES and self._window is not None:
-                self._window.is_passed = True
+        queue = self.sender_queues.get(sender)
+        if queue is None:
+            if self.sender_queues and size <= BYPASS_BYTES_PER_SENDER and self._window is not None:
+                self._window.small_frame_overtook = True
             if connection.writable:
-                if size <= self._share or (len(frames) == 1 and size <= self._whole_bytes):
+                if size <= self._share_bytes or (len(frames) == 1 and size <= self._unfragmented_bytes_max):
                     connection.send_many(frames)
-                    if connection.buffered_bytes > self.together:
+                    if connection.buffered_bytes > self.flush_bytes:
                         connection.flush()  # this also updates `writable`
                     return
-            elif (ahead := self._ahead.get(sender, 0) + size) <= AHEAD_BYTES and (
-                connection.buffered_bytes <= self._ahead_max
+            elif (ahead := self._bypass_bytes_by_sender.get(sender, 0) + size) <= BYPASS_BYTES_PER_SENDER and (
+                connection.buffered_bytes <= self._bypass_buffer_bytes_max
             ):
-                self._ahead[sender] = ahead
+                self._bypass_bytes_by_sender[sender] = ahead
                 connection.send_many(frames)
                 return
-            line = self.lines[sender] = SenderLine()
-        line.frames += frames
-        line.size += size
+            queue = self.sender_queues[sender] = SenderQueue()
+        queue.frames += frames
+        queue.size += size
         self.send_waiting()
 
     def send_waiting(self) -> None:
         """Send queued frames round-robin, for as long as the connection is writable."""
         connection = self._connection
-        lines = self.lines
+        queues = self.sender_queues
         if connection.writable:
-            self._ahead.clear()
-        while lines and connection.writable:
-            sender, line = lines.popitem(last=False)
-            if leaving := self._take_share(line):
+            self._bypass_bytes_by_sender.clear()
+        while queues and connection.writable:
+            sender, queue = queues.popitem(last=False)
+            if leaving := self._take_share(queue):
                 connection.send_many(leaving)
                 connection.flush()
-            elif self._in_parts is not None and self._begun in (None, line):
-                self._send_part(self._in_parts, line)
-            if line.frames:
-                lines[sender] = line
+            elif self._fragmenting_connection is not None and self._fragmenting_queue in (None, queue):
+                self._send_fragment(self._fragmenting_connection, queue)
+            if queue.frames:
+                queues[sender] = queue
 
-    def _take_share(self, line: SenderLine) -> list[bytes]:
+    def _take_share(self, queue: SenderQueue) -> list[bytes]:
         """Remove and return the frames that a sender may send in this round.
 
         The list is empty if the sender exceeded its share in an earlier round, or if its next frame must be fragmented.
         """
-        line.credit = min(line.credit + self._share, self._share)
+        queue.credit_bytes = min(queue.credit_bytes + self._share_bytes, self._share_bytes)
         leaving = []
-        while line.frames and line.credit > 0 and len(line.frames[0]) <= self._whole_bytes:
-            leaving.append(line.frames.popleft())
-            line.credit -= len(leaving[-1])
-            line.size -= len(leaving[-1])
+        while queue.frames and queue.credit_bytes > 0 and len(queue.frames[0]) <= self._unfragmented_bytes_max:
+            leaving.append(queue.frames.popleft())
+            queue.credit_bytes -= len(leaving[-1])
+            queue.size -= len(leaving[-1])
         return leaving
 
-    def _send_part(self, connection: FramedConnection, line: SenderLine) -> None:
-        frame = line.frames[0]
-        start = line.sent
-        line.sent = end = min(start + PART_BYTES, len(frame))
-        self._begun = line
+    def _send_fragment(self, connection: FramedConnection, queue: SenderQueue) -> None:
+        frame = queue.frames[0]
+        start = queue.fragment_offset
+        queue.fragment_offset = end = min(start + FRAGMENT_BYTES, len(frame))
+        self._fragmenting_queue = queue
         if end == len(frame):
-            line.frames.popleft()
-            line.size -= end
-            line.sent = 0
-            self._begun = None
-        connection.send_part(frame, start, end)
+            queue.frames.popleft()
+            queue.size -= end
+            queue.fragment_offset = 0
+            self._fragmenting_queue = None
+        connection.send_fragment(frame, start, end)
 
-    def forget(self, sender: Hashable) -> list[bytes]:
+    def remove_sender(self, sender: Hashable) -> list[bytes]:
         """Remove and return a sender's queued frames, and cancel its partly sent frame if it has one."""
-        line = self.lines.pop(sender, None)
-        if line is None:
+        queue = self.sender_queues.pop(sender, None)
+        if queue is None:
             return []
-        if line is self._begun and self._in_parts is not None:
-            self._begun = None
-            self._in_parts.take_back()
-        return list(line.frames)
+        if queue is self._fragmenting_queue and self._fragmenting_connection is not None:
+            self._fragmenting_queue = None
+            self._fragmenting_connection.cancel_fragmented_frame()
+        return list(queue.frames)
 
-    def forget_all(self) -> None:
+    def remove_all_senders(self) -> None:
         """Discard the queued frames of all senders."""
-        for sender in list(self.lines):
-            self.forget(sender)
+        for sender in list(self.sender_queues):
+            self.remove_sender(sender)

@@ -33,40 +33,40 @@ MAGIC: Final = b"CPYCAT"
 VERSION: Final = 1
 PREAMBLE: Final = MAGIC + struct.pack(">H", VERSION)
 
-ACCEPTED: Final = b"\x00"
-REFUSED: Final = b"\x01"
+HANDSHAKE_ACCEPTED: Final = b"\x00"
+HANDSHAKE_REFUSED: Final = b"\x01"
 
 MAX_FRAME: Final = 16 * 1024 * 1024
 # The most that an unidentified peer can make this side buffer. A real hello is a few hundred bytes.
-MAX_GREETING: Final = 64 * 1024
+HANDSHAKE_BYTES_MAX: Final = 64 * 1024
 
 HEADER: Final = struct.Struct(">II")  # length, checksum
 HEADER_SIZE: Final = HEADER.size
 
-PART: Final = 1 << 31  # set in the length field of a fragment
-LAST: Final = 1 << 30  # also set for the last fragment
+FRAGMENT_FLAG: Final = 1 << 31  # set in the length field of a fragment
+LAST_FRAGMENT_FLAG: Final = 1 << 30  # also set for the last fragment
 
 # The shortest foreign message that is recognized is a TLS alert, of seven bytes. With fewer bytes, wait for more.
-_RECOGNISABLE: Final = 7
-_HTTP: Final = (
+_PROTOCOL_DETECTION_BYTES: Final = 7
+_HTTP_PREFIXES: Final = (
     *(b"GET ", b"HEAD ", b"POST ", b"PUT ", b"DELETE ", b"PATCH ", b"OPTIONS", b"CONNECT", b"TRACE ", b"PRI * "),
     b"HTTP/",
 )
-_TLS: Final = (b"\x16\x03", b"\x15\x03")  # handshake record (ClientHello), alert record
+_TLS_PREFIXES: Final = (b"\x16\x03", b"\x15\x03")  # handshake record (ClientHello), alert record
 
 
-WHOLE_BYTES: Final = 64 * 1024
+UNFRAGMENTED_BYTES_MAX: Final = 64 * 1024
 """The size above which a frame is sent in fragments, if the peer supports that. It takes 50 ms at 10 Mbit/s.
 
 On such a connection, this is also each sender's share per round of the fair queue.
 """
 
-PART_MAX: Final = 1 << 20  # keeps the wait short for frames behind a fragment
+FRAGMENT_BYTES_MAX: Final = 1 << 20  # keeps the wait short for frames behind a fragment
 
-HEAD_BYTES: Final = 64
+OVERSIZED_PREFIX_BYTES: Final = 64
 """The number of leading bytes that are retained from an oversized frame while the rest is skipped."""
 
-Instead = Callable[[bytes, int, int], bytes | None]
+OversizedFrameHandler = Callable[[bytes, int, int], bytes | None]
 """A callback that returns a substitute for an oversized frame, given its leading bytes, its size and the limit."""
 
 
@@ -89,25 +89,25 @@ def encode_frames(payloads: list[bytes]) -> bytes:
     return b"".join(parts)
 
 
-def encode_part(frame: bytes, start: int, end: int) -> bytes:
+def encode_fragment(frame: bytes, start: int, end: int) -> bytes:
     """Encode `frame[start:end]` as one fragment of a large frame."""
     payload = memoryview(frame)[start:end]
-    size = len(payload) | (PART | LAST if end >= len(frame) else PART)
+    size = len(payload) | (FRAGMENT_FLAG | LAST_FRAGMENT_FLAG if end >= len(frame) else FRAGMENT_FLAG)
     return b"".join((HEADER.pack(size, zlib.crc32(payload)), payload))
 
 
-TAKEN_BACK: Final = HEADER.pack(PART, 0)
+CANCEL_FRAGMENTS: Final = HEADER.pack(FRAGMENT_FLAG, 0)
 """An empty fragment, which notifies the peer that the rest of a partly sent frame will not follow."""
 
 
 def encode_mark(number: int) -> bytes:
     """Encode a mark: a numbered ping that the peer echoes once it has read all earlier data."""
-    return HEADER.pack(PART | LAST, number)
+    return HEADER.pack(FRAGMENT_FLAG | LAST_FRAGMENT_FLAG, number)
 
 
 def encode_echo(number: int) -> bytes:
     """Encode the reply to the peer's mark (flow-control ping) with this number."""
-    return HEADER.pack(LAST, number)
+    return HEADER.pack(LAST_FRAGMENT_FLAG, number)
 
 
 class FrameDecoder:
@@ -126,28 +126,40 @@ class FrameDecoder:
     """
 
     __slots__ = (
-        "_begun", "_begun_size", "_excess", "_greeted", "_max_frame", "_needed", "_pending", "_started", "echoes",
-        "instead", "marks", "peer_version",
+        "_bytes_needed",
+        "_fragment_buffer",
+        "_fragment_total_bytes",
+        "_has_handshake",
+        "_has_preamble",
+        "_max_frame",
+        "_oversized_frame",
+        "_unparsed_bytes",
+        "on_oversized_frame",
+        "peer_version",
+        "received_echoes",
+        "received_marks",
     )  # fmt: skip
 
     def __init__(self, max_frame: int = MAX_FRAME) -> None:
         self.peer_version: int | None = None  # set once the magic matches, even if the version is refused
-        self.instead: Instead | None = None
-        self.marks: list[int] = []  # received marks; the caller echoes and removes them
-        self.echoes: list[int] = []  # received echoes; the caller removes them
-        self._excess: _Excess | None = None  # the frame that is being skipped
-        self._begun = bytearray()  # the fragments so far; only the leading bytes of an oversized frame
-        self._begun_size = 0
-        self._max_frame = min(max_frame, LAST - 1)
-        self._pending = bytearray()  # a bytearray, so that many tiny reads do not waste memory
-        self._needed = _RECOGNISABLE  # the size that `_pending` must reach before it is parsed again
-        self._started = False
-        self._greeted = False
+        self.on_oversized_frame: OversizedFrameHandler | None = None
+        self.received_marks: list[int] = []  # received marks; the caller echoes and removes them
+        self.received_echoes: list[int] = []  # received echoes; the caller removes them
+        self._oversized_frame: _OversizedFrame | None = None  # the frame that is being skipped
+        self._fragment_buffer = bytearray()  # the fragments so far; only the leading bytes of an oversized frame
+        self._fragment_total_bytes = 0
+        self._max_frame = min(max_frame, LAST_FRAGMENT_FLAG - 1)
+        self._unparsed_bytes = bytearray()  # a bytearray, so that many tiny reads do not waste memory
+        self._bytes_needed = (
+            _PROTOCOL_DETECTION_BYTES  # the size that `_unparsed_bytes` must reach before it is parsed again
+        )
+        self._has_preamble = False
+        self._has_handshake = False
 
     @property
     def is_partial(self) -> bool:
         """Whether the decoder is in the middle of a preamble or frame, so that end of stream would be a truncation."""
-        return bool(self._pending) or self._begun_size > 0 or self._excess is not None
+        return bool(self._unparsed_bytes) or self._fragment_total_bytes > 0 or self._oversized_frame is not None
 
     def feed(self, data: bytes) -> list[bytes]:
         """Consume received bytes, and return the payloads of all frames that they complete, in order.
@@ -156,28 +168,30 @@ class FrameDecoder:
             ProtocolError: If the data is invalid. The message is phrased to follow the peer's name, as in "speaks HTTP,
                 not Copycat". Valid frames earlier in the same `data` are discarded.
         """
-        pending = self._pending
-        if not pending and self._greeted and self._excess is None and len(data) > HEADER_SIZE:
+        pending = self._unparsed_bytes
+        if not pending and self._has_handshake and self._oversized_frame is None and len(data) > HEADER_SIZE:
             length, checksum = HEADER.unpack_from(data)
             if length == len(data) - HEADER_SIZE <= self._max_frame:  # the common case: exactly one frame
                 payload = data[HEADER_SIZE:]
                 if zlib.crc32(payload) == checksum:
                     return [payload]
         frames: list[bytes] = []
-        offset = 0 if self._excess is None else self._pass_over(self._excess, data, 0, frames)
+        offset = (
+            0 if self._oversized_frame is None else self._skip_oversized_frame(self._oversized_frame, data, 0, frames)
+        )
         if pending:
             pending += data
-            if len(pending) < self._needed:
+            if len(pending) < self._bytes_needed:
                 return []
             data = bytes(pending)
             pending.clear()
-        if not self._started:
-            offset = self._start(data)
-            if not self._started:
+        if not self._has_preamble:
+            offset = self._parse_preamble(data)
+            if not self._has_preamble:
                 pending += data
                 return []
         size = len(data)
-        limit = self._max_frame if self._greeted else min(self._max_frame, MAX_GREETING)
+        limit = self._max_frame if self._has_handshake else min(self._max_frame, HANDSHAKE_BYTES_MAX)
         unpack_from = HEADER.unpack_from
         crc32 = zlib.crc32
         needed = HEADER_SIZE
@@ -187,26 +201,30 @@ class FrameDecoder:
             if length > limit:
                 if frames:
                     limit = self._max_frame  # the handshake frame was earlier in this same data
-                if length in (PART | LAST, LAST) and (self._greeted or frames):
-                    (self.marks if length & PART else self.echoes).append(checksum)
+                if length in (FRAGMENT_FLAG | LAST_FRAGMENT_FLAG, LAST_FRAGMENT_FLAG) and (
+                    self._has_handshake or frames
+                ):
+                    (self.received_marks if length & FRAGMENT_FLAG else self.received_echoes).append(checksum)
                     offset += HEADER_SIZE
                     continue
-                if length & PART and (self._greeted or frames):
-                    part = length & ~(PART | LAST)
-                    if part > PART_MAX:
-                        raise ProtocolError(f"sent a part of {part} bytes; the limit is {PART_MAX}")
+                if length & FRAGMENT_FLAG and (self._has_handshake or frames):
+                    part = length & ~(FRAGMENT_FLAG | LAST_FRAGMENT_FLAG)
+                    if part > FRAGMENT_BYTES_MAX:
+                        raise ProtocolError(f"sent a part of {part} bytes; the limit is {FRAGMENT_BYTES_MAX}")
                     end = offset + HEADER_SIZE + part
                     if end > size:
                         needed = end - offset
                         break
-                    self._join(data[offset + HEADER_SIZE : end], checksum, frames, is_last=bool(length & LAST))
+                    self._add_fragment(
+                        data[offset + HEADER_SIZE : end], checksum, frames, is_last=bool(length & LAST_FRAGMENT_FLAG)
+                    )
                     offset = end
                     continue
                 if length > limit:
-                    if self.instead is None or length > MAX_FRAME or not (self._greeted or frames):
+                    if self.on_oversized_frame is None or length > MAX_FRAME or not (self._has_handshake or frames):
                         raise ProtocolError(f"sent a frame of {length} bytes; the limit is {limit}")
-                    excess = self._excess = _Excess(length, checksum)
-                    offset = self._pass_over(excess, data, offset + HEADER_SIZE, frames)
+                    excess = self._oversized_frame = _OversizedFrame(length, checksum)
+                    offset = self._skip_oversized_frame(excess, data, offset + HEADER_SIZE, frames)
                     continue
             begin = offset + HEADER_SIZE
             end = begin + length
@@ -218,91 +236,95 @@ class FrameDecoder:
                 raise ProtocolError(f"sent a frame of {length} bytes whose checksum does not match")
             append(payload)
             offset = end
-        self._needed = needed
+        self._bytes_needed = needed
         if offset < size:
             pending += memoryview(data)[offset:] if offset else data
         if frames:
-            self._greeted = True
+            self._has_handshake = True
         return frames
 
-    def _join(self, part: bytes, checksum: int, frames: list[bytes], *, is_last: bool) -> None:
+    def _add_fragment(self, part: bytes, checksum: int, frames: list[bytes], *, is_last: bool) -> None:
         """Verify and buffer one fragment. After the last fragment, append the reassembled frame to `frames`."""
         if zlib.crc32(part) != checksum:
             raise ProtocolError(f"sent a part of {len(part)} bytes whose checksum does not match")
-        begun = self._begun
+        begun = self._fragment_buffer
         limit = self._max_frame
-        self._begun_size += len(part)
-        if self._begun_size <= limit:
+        self._fragment_total_bytes += len(part)
+        if self._fragment_total_bytes <= limit:
             begun += part
         else:
-            if self.instead is None or self._begun_size > MAX_FRAME:
-                raise ProtocolError(f"sent a frame of {self._begun_size} bytes or more; the limit is {limit}")
-            begun += part[:HEAD_BYTES]
-            del begun[HEAD_BYTES:]
+            if self.on_oversized_frame is None or self._fragment_total_bytes > MAX_FRAME:
+                raise ProtocolError(f"sent a frame of {self._fragment_total_bytes} bytes or more; the limit is {limit}")
+            begun += part[:OVERSIZED_PREFIX_BYTES]
+            del begun[OVERSIZED_PREFIX_BYTES:]
         if is_last:
-            frames.append(bytes(begun) if self._begun_size <= limit else self._instead(bytes(begun), self._begun_size))
+            frames.append(
+                bytes(begun)
+                if self._fragment_total_bytes <= limit
+                else self._substitute_oversized_frame(bytes(begun), self._fragment_total_bytes)
+            )
         if is_last or not part:
-            self._begun = bytearray()
-            self._begun_size = 0
+            self._fragment_buffer = bytearray()
+            self._fragment_total_bytes = 0
 
-    def _instead(self, head: bytes, size: int) -> bytes:
+    def _substitute_oversized_frame(self, head: bytes, size: int) -> bytes:
         """Return the frame to deliver in place of an oversized frame.
 
         Raises:
             ProtocolError: If no callback is set, or the callback returns None.
         """
-        frame = self.instead(head, size, self._max_frame) if self.instead is not None else None
+        frame = self.on_oversized_frame(head, size, self._max_frame) if self.on_oversized_frame is not None else None
         if frame is None:
             raise ProtocolError(f"sent a frame of {size} bytes; the limit is {self._max_frame}")
         return frame
 
-    def _pass_over(self, excess: "_Excess", data: bytes, offset: int, frames: list[bytes]) -> int:
+    def _skip_oversized_frame(self, excess: "_OversizedFrame", data: bytes, offset: int, frames: list[bytes]) -> int:
         """Skip the bytes of an oversized frame in `data`, starting at `offset`, and return the offset after them."""
-        part = data[offset : offset + excess.missing]
-        excess.head += part[: HEAD_BYTES - len(excess.head)]
-        excess.missing -= len(part)
-        excess.crc = zlib.crc32(part, excess.crc)
-        if not excess.missing:
-            self._excess = None
-            if excess.crc != excess.checksum:
+        part = data[offset : offset + excess.remaining_bytes]
+        excess.prefix += part[: OVERSIZED_PREFIX_BYTES - len(excess.prefix)]
+        excess.remaining_bytes -= len(part)
+        excess.running_crc = zlib.crc32(part, excess.running_crc)
+        if not excess.remaining_bytes:
+            self._oversized_frame = None
+            if excess.running_crc != excess.expected_checksum:
                 raise ProtocolError(f"sent a frame of {excess.size} bytes whose checksum does not match")
-            frames.append(self._instead(excess.head, excess.size))
+            frames.append(self._substitute_oversized_frame(excess.prefix, excess.size))
         return offset + len(part)
 
-    def _start(self, data: bytes) -> int:
+    def _parse_preamble(self, data: bytes) -> int:
         """Parse the connection's preamble, and return the offset after it, or 0 if it is still incomplete."""
-        if len(data) < _RECOGNISABLE:
+        if len(data) < _PROTOCOL_DETECTION_BYTES:
             return 0
         if not data.startswith(MAGIC):
-            raise ProtocolError(_describe_stranger(data))
+            raise ProtocolError(_describe_foreign_protocol(data))
         if len(data) < len(PREAMBLE):
-            self._needed = len(PREAMBLE)
+            self._bytes_needed = len(PREAMBLE)
             return 0
         self.peer_version = int.from_bytes(data[len(MAGIC) : len(PREAMBLE)])
         if self.peer_version != VERSION:
             raise ProtocolError(f"speaks version {self.peer_version} of the wire format; this side speaks {VERSION}")
-        self._started = True
+        self._has_preamble = True
         return len(PREAMBLE)
 
 
-class _Excess:
+class _OversizedFrame:
     """An oversized frame that is being skipped: its leading bytes, its checksum so far, and the bytes remaining."""
 
-    __slots__ = ("checksum", "crc", "head", "missing", "size")
+    __slots__ = ("expected_checksum", "prefix", "remaining_bytes", "running_crc", "size")
 
     def __init__(self, size: int, checksum: int) -> None:
-        self.size = self.missing = size
-        self.checksum = checksum
-        self.crc = 0
-        self.head = b""
+        self.size = self.remaining_bytes = size
+        self.expected_checksum = checksum
+        self.running_crc = 0
+        self.prefix = b""
 
 
-def _describe_stranger(data: bytes) -> str:
+def _describe_foreign_protocol(data: bytes) -> str:
     # Use only the first seven bytes, so that the result does not depend on how the stream was split.
-    data = data[:_RECOGNISABLE]
-    if data.startswith(_HTTP):
+    data = data[:_PROTOCOL_DETECTION_BYTES]
+    if data.startswith(_HTTP_PREFIXES):
         return "speaks HTTP, not Copycat"
-    if data.startswith(_TLS):
+    if data.startswith(_TLS_PREFIXES):
         return "speaks TLS; this side was started without"
     if data.startswith(b"SSH-"):
         return "speaks SSH, not Copycat"

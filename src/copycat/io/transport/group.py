@@ -12,36 +12,38 @@ from typing import Protocol
 from msgspec import Struct
 
 from copycat.errors import ClosedError, ConfigurationError, ProtocolError, TooLargeError, TransportError
-from copycat.io.transport.frame import MAX_FRAME, MAX_GREETING
+from copycat.io.transport.frame import HANDSHAKE_BYTES_MAX, MAX_FRAME
 from copycat.io.transport.transport import Connection, TransportStatistics
 from copycat.util.address import Address
 from copycat.util.open_files import is_short_of_descriptors
 
 _log = logging.getLogger(__name__)
 
-SHUTDOWN_GRACE = 1.0
-COMPLAINT_INTERVAL = 60.0
-COMPLAINTS_MAX = 1024
+SHUTDOWN_TIMEOUT_SECONDS = 1.0
+DROP_WARNING_INTERVAL_SECONDS = 60.0
+WARNED_HOSTS_MAX = 1024
 
-FRAME_SECONDS = 30.0
-PROGRESS_BYTES = 16 << 10
+FRAME_TIMEOUT_SECONDS = 30.0
+FRAME_PROGRESS_BYTES = 16 << 10
 """The number of received bytes after which the timeout for completing a frame restarts."""
 
-OUT_OF_FILES = "too many connections to all ports together: let the process that listens open more files (ulimit -n)"
+OUT_OF_FILES_MESSAGE = (
+    "too many connections to all ports together: let the process that listens open more files (ulimit -n)"
+)
 
 
 class GroupedConnection(Protocol):
     """The interface that a `ConnectionGroup` requires of its connections."""
 
     is_established: bool
-    is_to_be_flushed: bool  # at the end of this loop iteration, unless `flush` is called earlier
+    is_flush_scheduled: bool  # at the end of this loop iteration, unless `flush` is called earlier
     received_bytes: int
 
     @property
     def is_receiving(self) -> bool:
         """Whether part of an incoming frame has arrived and the rest is still expected."""
 
-    def break_off(self, error: TransportError) -> None:
+    def close_with_error(self, error: TransportError) -> None:
         """Close the connection gracefully after a protocol error by the peer."""
 
     def flush(self) -> None:
@@ -81,7 +83,7 @@ class ConnectionGroup:
     def __init__(self, limits: Limits, extra_descriptors: int = 0) -> None:
         self.limits = limits
         self._extra_descriptors = extra_descriptors
-        self.crowded = f"too many connections (limit {limits.max_connections})"
+        self.too_many_connections_message = f"too many connections (limit {limits.max_connections})"
         self.loop = asyncio.get_running_loop()
         self.connections: dict[GroupedConnection, None] = {}  # ordered, so that closing is deterministic
         # For each client in the middle of a frame: its timer, and the `received_bytes` at which the timer restarts.
@@ -90,11 +92,11 @@ class ConnectionGroup:
         self.frames_in = self.frames_out = 0
         self.bytes_in = self.bytes_out = 0
         self.protocol_errors = 0
-        self.unnamed = 0
+        self.unauthenticated_count = 0
         self.is_closed = False
-        self._to_be_flushed: list[GroupedConnection] = []
-        self._complained: dict[str, float] = {}
-        self._emptied: asyncio.Future[None] | None = None
+        self._connections_to_flush: list[GroupedConnection] = []
+        self._last_warning_by_host: dict[str, float] = {}
+        self._all_closed: asyncio.Future[None] | None = None
 
     def statistics(self) -> TransportStatistics:
         return TransportStatistics(
@@ -107,53 +109,53 @@ class ConnectionGroup:
             bytes_in=self.bytes_in,
             bytes_out=self.bytes_out,
             protocol_errors=self.protocol_errors,
-            connections_unnamed=self.unnamed,
+            connections_unnamed=self.unauthenticated_count,
         )
 
-    def why_full(self, descriptor: int) -> str | None:
+    def capacity_refusal_reason(self, descriptor: int) -> str | None:
         """Return the reason to refuse the connection that was just added with `descriptor`, or None to accept it."""
         count = len(self.connections)
         if count > self.limits.max_connections:
-            return self.crowded
+            return self.too_many_connections_message
         extra = self._extra_descriptors
-        return OUT_OF_FILES if is_short_of_descriptors(descriptor - extra, count - 1) else None
+        return OUT_OF_FILES_MESSAGE if is_short_of_descriptors(descriptor - extra, count - 1) else None
 
-    def limit_frame_time(self, connection: GroupedConnection, *, has_completed_frame: bool) -> None:
+    def update_frame_deadline(self, connection: GroupedConnection, *, has_completed_frame: bool) -> None:
         """Start, restart or cancel a client's timeout for completing a partial frame, after bytes have arrived."""
         if (deadline := self.frame_deadlines.get(connection)) is not None:
             if connection.is_receiving and not has_completed_frame and connection.received_bytes < deadline[1]:
                 return
             self._cancel_frame_deadline(connection)
         if connection.is_receiving:
-            timer = self.loop.call_later(FRAME_SECONDS, self._on_frame_deadline, connection)
-            self.frame_deadlines[connection] = (timer, connection.received_bytes + PROGRESS_BYTES)
+            timer = self.loop.call_later(FRAME_TIMEOUT_SECONDS, self._on_frame_deadline, connection)
+            self.frame_deadlines[connection] = (timer, connection.received_bytes + FRAME_PROGRESS_BYTES)
 
     def _on_frame_deadline(self, connection: GroupedConnection) -> None:
-        connection.break_off(ProtocolError(f"did not finish a frame within {FRAME_SECONDS:g} s"))
+        connection.close_with_error(ProtocolError(f"did not finish a frame within {FRAME_TIMEOUT_SECONDS:g} s"))
 
     def _cancel_frame_deadline(self, connection: GroupedConnection) -> None:
         if (deadline := self.frame_deadlines.pop(connection, None)) is not None:
             deadline[0].cancel()
 
-    def count_unnamed(self, connection: Connection) -> None:
+    def count_unauthenticated(self, connection: Connection) -> None:
         """Count a connection that has no certificate, which optional TLS allows, for as long as it stays open."""
 
         def uncount(_connection: Connection, _error: Exception | None) -> None:
-            self.unnamed -= 1
+            self.unauthenticated_count -= 1
 
-        self.unnamed += 1
+        self.unauthenticated_count += 1
         connection.on_close.append(uncount)
 
     def flush_soon(self, connection: GroupedConnection) -> None:
         """Schedule `connection` to be flushed at the end of this event-loop iteration, along with all others."""
-        if not self._to_be_flushed:
+        if not self._connections_to_flush:
             self.loop.call_soon(self._flush)
-        self._to_be_flushed.append(connection)
+        self._connections_to_flush.append(connection)
 
     def _flush(self) -> None:
-        connections, self._to_be_flushed = self._to_be_flushed, []
+        connections, self._connections_to_flush = self._connections_to_flush, []
         for connection in connections:
-            if not connection.is_to_be_flushed:
+            if not connection.is_flush_scheduled:
                 continue  # already flushed
             try:
                 connection.flush()
@@ -164,17 +166,17 @@ class ConnectionGroup:
     def discard(self, connection: GroupedConnection) -> None:
         self.connections.pop(connection, None)
         self._cancel_frame_deadline(connection)
-        if not self.connections and self._emptied is not None and not self._emptied.done():
-            self._emptied.set_result(None)
+        if not self.connections and self._all_closed is not None and not self._all_closed.done():
+            self._all_closed.set_result(None)
 
-    def complain(self, host: str, remote: str, reason: str) -> None:
+    def log_dropped_connection(self, host: str, remote: str, reason: str) -> None:
         """Log a dropped connection, at most once a minute per host, so that a port scan cannot fill the disk."""
         now = self.loop.time()
-        if now - self._complained.get(host, -COMPLAINT_INTERVAL) < COMPLAINT_INTERVAL:
+        if now - self._last_warning_by_host.get(host, -DROP_WARNING_INTERVAL_SECONDS) < DROP_WARNING_INTERVAL_SECONDS:
             return
-        if len(self._complained) >= COMPLAINTS_MAX:
-            self._complained.clear()
-        self._complained[host] = now
+        if len(self._last_warning_by_host) >= WARNED_HOSTS_MAX:
+            self._last_warning_by_host.clear()
+        self._last_warning_by_host[host] = now
         _log.warning("connection dropped: %s %s", remote, reason, extra={"remote": remote, "reason": reason})
 
     def close_nowait(self) -> None:
@@ -188,12 +190,12 @@ class ConnectionGroup:
         self.close_nowait()
         if not self.connections:
             return
-        self._emptied = self.loop.create_future()
-        await asyncio.wait([self._emptied], timeout=SHUTDOWN_GRACE)
+        self._all_closed = self.loop.create_future()
+        await asyncio.wait([self._all_closed], timeout=SHUTDOWN_TIMEOUT_SECONDS)
         for connection in list(self.connections):
             connection.abort()
         if self.connections:
-            await asyncio.wait([self._emptied], timeout=SHUTDOWN_GRACE)
+            await asyncio.wait([self._all_closed], timeout=SHUTDOWN_TIMEOUT_SECONDS)
 
 
 class GroupedServer:
@@ -236,16 +238,16 @@ class GroupedTransport:
         self.max_frame = limits.max_frame  # in bytes
         self._limits = limits
         self._lock = threading.Lock()
-        self._dialled: dict[asyncio.AbstractEventLoop, ConnectionGroup] = {}
-        self._listening: dict[GroupedServer, ConnectionGroup] = {}
-        self._past = TransportStatistics()  # totals of the groups that have been removed
+        self._outgoing_groups_by_loop: dict[asyncio.AbstractEventLoop, ConnectionGroup] = {}
+        self._groups_by_server: dict[GroupedServer, ConnectionGroup] = {}
+        self._closed_groups_statistics = TransportStatistics()  # totals of the groups that have been removed
         self._closed = False
 
     def statistics(self) -> TransportStatistics:
         """Return a snapshot of the counters, summed over all of this transport's servers and connections."""
         with self._lock:
-            groups = [*self._dialled.values(), *self._listening.values()]
-            total = self._past
+            groups = [*self._outgoing_groups_by_loop.values(), *self._groups_by_server.values()]
+            total = self._closed_groups_statistics
         for group in groups:
             total += group.statistics()
         return total
@@ -258,8 +260,8 @@ class GroupedTransport:
         self._closed = True
         here = asyncio.get_running_loop()
         with self._lock:
-            groups = list(self._dialled.values())
-            opened: list[tuple[GroupedServer | ConnectionGroup, ConnectionGroup]] = [*self._listening.items()]
+            groups = list(self._outgoing_groups_by_loop.values())
+            opened: list[tuple[GroupedServer | ConnectionGroup, ConnectionGroup]] = [*self._groups_by_server.items()]
         for each, group in [*opened, *zip(groups, groups, strict=True)]:
             if group.loop is here:
                 await each.close()
@@ -267,35 +269,35 @@ class GroupedTransport:
                 with contextlib.suppress(RuntimeError):  # that loop is closed, and its connections with it
                     group.loop.call_soon_threadsafe(each.close_nowait)
 
-    def dialling_group(self, hello: bytes) -> ConnectionGroup:
+    def outgoing_group(self, hello: bytes) -> ConnectionGroup:
         """Return the group for outgoing connections on the running event loop, after checking the size of `hello`."""
         self.check_open()
-        if len(hello) > min(MAX_GREETING, self._limits.max_frame):
-            raise too_large(len(hello), min(MAX_GREETING, self._limits.max_frame))
+        if len(hello) > min(HANDSHAKE_BYTES_MAX, self._limits.max_frame):
+            raise frame_too_large_error(len(hello), min(HANDSHAKE_BYTES_MAX, self._limits.max_frame))
         loop = asyncio.get_running_loop()
         with self._lock:
-            group = self._dialled.get(loop)
+            group = self._outgoing_groups_by_loop.get(loop)
             if group is None:
-                for gone in [other for other in self._dialled if other.is_closed()]:
-                    self._past += self._dialled.pop(gone).statistics()
-                group = self._dialled[loop] = ConnectionGroup(self._limits)
+                for gone in [other for other in self._outgoing_groups_by_loop if other.is_closed()]:
+                    self._closed_groups_statistics += self._outgoing_groups_by_loop.pop(gone).statistics()
+                group = self._outgoing_groups_by_loop[loop] = ConnectionGroup(self._limits)
         return group
 
     def add_server(self, server: GroupedServer, group: ConnectionGroup) -> None:
         with self._lock:
-            self._listening[server] = group
+            self._groups_by_server[server] = group
 
     def remove_server(self, server: GroupedServer) -> None:
         with self._lock:
-            group = self._listening.pop(server, None)
+            group = self._groups_by_server.pop(server, None)
             if group is not None:
-                self._past += group.statistics()
+                self._closed_groups_statistics += group.statistics()
 
     def check_open(self) -> None:
         if self._closed:
             raise ClosedError("the transport is closed")
 
 
-def too_large(size: int, limit: int) -> TooLargeError:
+def frame_too_large_error(size: int, limit: int) -> TooLargeError:
     """Return the error for a frame of `size` bytes that exceeds `limit`."""
     return TooLargeError(f"a frame of {size} bytes exceeds the limit of {limit}", size_bytes=size, limit_bytes=limit)

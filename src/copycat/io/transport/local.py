@@ -89,16 +89,16 @@ class LocalTransport(GroupedTransport):
         )
         self.registry = LocalRegistry() if registry is None else registry
         self.principal = principal
-        self._refusal: Callable[[], str] = refusal if callable(refusal) else lambda: refusal
+        self._get_refusal_reason: Callable[[], str] = refusal if callable(refusal) else lambda: refusal
 
     async def connect(
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
         """Connect to the in-process server at `address` and complete the handshake; see `Transport.connect`."""
-        group = self.dialling_group(hello)
+        group = self.outgoing_group(hello)
         server = self.registry.find(address)
         if server is None:
-            raise DialError(address, self._refusal(), refused=True)
+            raise DialError(address, self._get_refusal_reason(), refused=True)
         connection = FramedConnection(group, handler, hello=hello, remote=str(address))
         near = Pipe(group.loop, connection, peer=str(address))
         far = Pipe(server.loop, None, peer=f"local:{next(self.registry.dials)}")
@@ -106,7 +106,7 @@ class LocalTransport(GroupedTransport):
         try:
             server.loop.call_soon_threadsafe(server.on_dial, far)
         except RuntimeError as error:  # the listener's loop ended without closing its server
-            raise DialError(address, self._refusal(), refused=True) from error
+            raise DialError(address, self._get_refusal_reason(), refused=True) from error
         try:
             connection.connection_made(near)
             async with asyncio.timeout(timeout):
@@ -154,7 +154,7 @@ class LocalServer(GroupedServer):
         """Accept a new connection over `pipe`. This runs on the server's event loop."""
         connection = FramedConnection(self._group, self._handler, accept=self._accept)
         connection.principal = pipe.principal
-        pipe.serve(connection)
+        pipe.attach_protocol(connection)
 
     def stop_listening(self) -> None:
         """Stop accepting new connections. It is safe to call this twice."""
@@ -173,15 +173,15 @@ class Pipe(asyncio.Transport):
         self._protocol = protocol
         self._closing = False
         self._lost = False
-        self._high = 64 * 1024
-        self._low = 16 * 1024
-        self._in_flight = 0  # bytes written that the other end has not yet consumed
+        self._high_water_bytes = 64 * 1024
+        self._low_water_bytes = 16 * 1024
+        self._bytes_in_flight = 0  # bytes written that the other end has not yet consumed
         self._writing_paused = False
         self._reading_paused = False
-        self._arrived: deque[bytes] = deque()  # data received while reading was paused
-        self._ended = False  # the other end has closed gracefully
+        self._receive_queue: deque[bytes] = deque()  # data received while reading was paused
+        self._peer_closed = False  # the other end has closed gracefully
 
-    def serve(self, protocol: asyncio.Protocol) -> None:
+    def attach_protocol(self, protocol: asyncio.Protocol) -> None:
         """Attach `protocol` to a server-side pipe that was created without a protocol, and start the connection."""
         self._protocol = protocol
         protocol.connection_made(self)
@@ -191,9 +191,9 @@ class Pipe(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._closing or not data:
             return
-        self._in_flight += len(data)
+        self._bytes_in_flight += len(data)
         self._tell(self.other._on_data, bytes(data))
-        if self._in_flight > self._high and not self._writing_paused and self._protocol is not None:
+        if self._bytes_in_flight > self._high_water_bytes and not self._writing_paused and self._protocol is not None:
             self._writing_paused = True
             self._protocol.pause_writing()
 
@@ -219,14 +219,14 @@ class Pipe(asyncio.Transport):
     def resume_reading(self) -> None:
         if self._reading_paused:
             self._reading_paused = False
-            self.loop.call_soon(self._drain)
+            self.loop.call_soon(self._deliver_received_data)
 
     def get_write_buffer_size(self) -> int:
-        return self._in_flight
+        return self._bytes_in_flight
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._high = 64 * 1024 if high is None else high
-        self._low = self._high // 4 if low is None else low
+        self._high_water_bytes = 64 * 1024 if high is None else high
+        self._low_water_bytes = self._high_water_bytes // 4 if low is None else low
 
     # Between the two ends
 
@@ -243,39 +243,39 @@ class Pipe(asyncio.Transport):
                 self._closing = True
                 self.loop.call_soon(self._lose, ConnectionResetError("the other side's event loop is closed"))
 
-    def _tell_taken(self, size: int) -> None:
+    def _report_consumed(self, size: int) -> None:
         """Notify the other end that `size` bytes were consumed, so that it can write more."""
-        self._tell(self.other._on_taken, size)
+        self._tell(self.other._on_consumed, size)
 
     def _on_data(self, data: bytes) -> None:
-        self._arrived.append(data)
-        self._drain()
+        self._receive_queue.append(data)
+        self._deliver_received_data()
 
-    def _drain(self) -> None:
+    def _deliver_received_data(self) -> None:
         taken = 0
-        while self._arrived and not self._reading_paused and not self._closing and self._protocol is not None:
-            data = self._arrived.popleft()
+        while self._receive_queue and not self._reading_paused and not self._closing and self._protocol is not None:
+            data = self._receive_queue.popleft()
             taken += len(data)
             self._protocol.data_received(data)
         if taken:
-            self._tell_taken(taken)
-        if self._ended and not self._arrived and not self._reading_paused and not self._closing:
+            self._report_consumed(taken)
+        if self._peer_closed and not self._receive_queue and not self._reading_paused and not self._closing:
             self._closing = True
             self._lose(None)
 
-    def _on_taken(self, size: int) -> None:
+    def _on_consumed(self, size: int) -> None:
         if self._lost:
             return
-        self._in_flight -= size
-        if self._writing_paused and self._in_flight <= self._low:
+        self._bytes_in_flight -= size
+        if self._writing_paused and self._bytes_in_flight <= self._low_water_bytes:
             self._writing_paused = False
             if self._protocol is not None:
                 self._protocol.resume_writing()
 
     def _on_end(self, error: Exception | None) -> None:
         if error is None:
-            self._ended = True
-            self._drain()
+            self._peer_closed = True
+            self._deliver_received_data()
         elif not self._closing:
             self._closing = True
             self._lose(error)
@@ -284,7 +284,7 @@ class Pipe(asyncio.Transport):
         if self._lost:
             return
         self._lost = True
-        self._in_flight = 0
-        self._arrived.clear()
+        self._bytes_in_flight = 0
+        self._receive_queue.clear()
         if self._protocol is not None:
             self._protocol.connection_lost(error)

@@ -22,26 +22,26 @@ from msgspec.structs import replace
 from copycat.errors import NOT_ALLOWED, AuthenticationError, ClosedError, ConfigurationError, HandshakeError
 from copycat.io.transport.connection import FramedConnection, describe_error
 from copycat.io.transport.frame import MAX_FRAME
-from copycat.io.transport.group import OUT_OF_FILES, ConnectionGroup, GroupedServer, GroupedTransport, Limits
+from copycat.io.transport.group import OUT_OF_FILES_MESSAGE, ConnectionGroup, GroupedServer, GroupedTransport, Limits
 from copycat.io.transport.tls import (
-    AcceptedTls,
+    ClientTlsLayer,
     Credentials,
-    DialledTls,
+    HandshakeLimiter,
     NotTlsError,
-    Turnstile,
+    ServerTlsLayer,
 )
 from copycat.io.transport.transport import Accept, Connection, DialError, FrameHandler, Role, TlsSource
 from copycat.util.address import Address
-from copycat.util.loop_thread import on_own_thread
+from copycat.util.loop_thread import run_in_new_thread
 from copycat.util.open_files import (
     descriptors_for_connections,
-    forget,
     is_short_of_descriptors,
-    keep_from_children,
+    protect_from_forks,
     stop_listening,
+    unprotect_descriptor,
 )
 from copycat.util.options import Buildable
-from copycat.util.tasks import Way, shielded, side_by_side
+from copycat.util.tasks import RaceAttempt, shielded, staggered_race
 
 _log = logging.getLogger(__name__)
 
@@ -52,30 +52,30 @@ _log = logging.getLogger(__name__)
 KEEPALIVE_IDLE_S = 15
 KEEPALIVE_INTERVAL_S = 5
 KEEPALIVE_COUNT = 3
-UNACKNOWLEDGED_MS = 30_000
+TCP_USER_TIMEOUT_MS = 30_000
 
-BACKLOG = 128
-ACCEPTS_MAX = 8
+LISTEN_BACKLOG = 128
+ACCEPTS_PER_ITERATION_MAX = 8
 """The maximum number of connections that asyncio accepts per event-loop iteration.
 
 Closing a refused connection takes four iterations, so a larger number would let a burst of clients use up the file
 descriptors that are reserved for data files.
 """
 
-PLACES_FOR_MEMBERS = 64
+CONNECTIONS_RESERVED_FOR_MEMBERS = 64
 """The connections that a TLS listener accepts from members beyond its limit, so that clients cannot lock them out."""
 
 
-LOOK_UP_SECONDS = 30.0
+DNS_TIMEOUT_SECONDS = 30.0
 """The timeout for resolving a host name.
 
 The C library can take 20 seconds: it queries two name servers twice each, and waits five seconds for each query.
 """
 
-NEWEST_SECONDS = 0.25  # how long to wait for DNS before using cached addresses
+DNS_REFRESH_TIMEOUT_SECONDS = 0.25  # how long to wait for DNS before using cached addresses
 
 
-class Names:
+class HostResolver:
     """Resolves host names for one event loop, and caches the results in case DNS becomes slow.
 
     If one of two name servers is down, each lookup takes five seconds, which exceeds the connection timeout and is as
@@ -85,10 +85,10 @@ class Names:
     """
 
     def __init__(self) -> None:
-        self._known: dict[str, list[str]] = {}
-        self._looking: dict[str, asyncio.Future[list[str]]] = {}
+        self._cached_addresses: dict[str, list[str]] = {}
+        self._lookups_in_flight: dict[str, asyncio.Future[list[str]]] = {}
 
-    async def find(self, address: Address) -> list[str]:
+    async def resolve(self, address: Address) -> list[str]:
         """Return the IP addresses of a host, in the system's order, using cached addresses if DNS is slow.
 
         Raises:
@@ -98,32 +98,32 @@ class Names:
         """
         if address.is_numeric:
             return [address.host]
-        known = self._known.get(address.host)
+        known = self._cached_addresses.get(address.host)
         try:
-            async with asyncio.timeout(LOOK_UP_SECONDS if known is None else NEWEST_SECONDS):
-                return await shielded(self._look_up(address))
+            async with asyncio.timeout(DNS_TIMEOUT_SECONDS if known is None else DNS_REFRESH_TIMEOUT_SECONDS):
+                return await shielded(self._get_or_start_lookup(address))
         except (TimeoutError, socket.gaierror) as error:
             is_known_to_fail = isinstance(error, socket.gaierror) and error.errno != socket.EAI_AGAIN
             if known is None or is_known_to_fail:
                 raise
             return known
 
-    def _look_up(self, address: Address) -> "asyncio.Future[list[str]]":
+    def _get_or_start_lookup(self, address: Address) -> "asyncio.Future[list[str]]":
         """Return the DNS lookup that is in flight for this host, or start a new lookup."""
         host = address.host
-        looking = self._looking.get(host)
-        if looking is None:
-            looking = self._looking[host] = asyncio.get_running_loop().create_task(look_up(address))
-            looking.add_done_callback(partial(self._looked_up, host))
-        return looking
+        lookup = self._lookups_in_flight.get(host)
+        if lookup is None:
+            lookup = self._lookups_in_flight[host] = asyncio.get_running_loop().create_task(resolve_host(address))
+            lookup.add_done_callback(partial(self._on_lookup_done, host))
+        return lookup
 
-    def _looked_up(self, host: str, found: "asyncio.Future[list[str]]") -> None:
-        del self._looking[host]
+    def _on_lookup_done(self, host: str, found: "asyncio.Future[list[str]]") -> None:
+        del self._lookups_in_flight[host]
         if not found.cancelled() and found.exception() is None:
-            self._known[host] = found.result()
+            self._cached_addresses[host] = found.result()
 
 
-async def look_up(address: Address) -> list[str]:
+async def resolve_host(address: Address) -> list[str]:
     """Resolve a host name on a separate thread, and return its IP addresses in the system's order.
 
     Raises:
@@ -133,7 +133,7 @@ async def look_up(address: Address) -> list[str]:
     if address.is_numeric:
         return [address.host]
     search = partial(socket.getaddrinfo, address.host, address.port, type=socket.SOCK_STREAM)
-    infos = await on_own_thread(search, "copycat-look-up")
+    infos = await run_in_new_thread(search, "copycat-look-up")
     return list(dict.fromkeys(str(info[4][0]) for info in infos))
 
 
@@ -183,7 +183,7 @@ class TcpTransport(GroupedTransport, Buildable):
         self._ssl_context = ssl_context
         self._server_ssl_context = server_ssl_context
         self._insecure = insecure
-        self._names: WeakKeyDictionary[asyncio.AbstractEventLoop, Names] = WeakKeyDictionary()
+        self._resolver_by_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, HostResolver] = WeakKeyDictionary()
 
     @property
     def credentials(self) -> Credentials | None:
@@ -194,15 +194,17 @@ class TcpTransport(GroupedTransport, Buildable):
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
         """Connect to `address` and complete the handshake; see `Transport.connect`."""
-        group = self.dialling_group(hello)
-        names = self._names.setdefault(group.loop, Names())
-        connection = await _Dial(address, group, hello, handler, self._tls_of_dials(), timeout).run(names)
+        group = self.outgoing_group(hello)
+        resolver = self._resolver_by_loop.setdefault(group.loop, HostResolver())
+        connection = await _ConnectAttempt(address, group, hello, handler, self._client_tls_settings(), timeout).run(
+            resolver
+        )
         try:
             self.check_open()
         except ClosedError:
             connection.abandon()
             raise
-        connection.begin()
+        connection.start_delivering()
         return connection
 
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> "TcpServer":
@@ -211,34 +213,37 @@ class TcpTransport(GroupedTransport, Buildable):
         self.require_secure(address)
         if self._is_tls_optional and not address.is_loopback:
             _log.warning("listening on %s for callers without TLS, too", address, extra={"address": str(address)})
-        elif self._is_open_to_all(address):
+        elif self._is_exposed_without_tls(address):
             _log.warning("listening on %s without TLS", address, extra={"address": str(address)})
         loop = asyncio.get_running_loop()
-        limit = connections_within(self._limits.max_connections)
+        limit = cap_connections_to_descriptors(self._limits.max_connections)
         make_connection: Callable[[], asyncio.Protocol]
-        if (context := self._tls_of_callers()) is None:
-            group = listening_group(self._limits)
+        if (context := self._server_context_provider()) is None:
+            group = create_listener_group(self._limits)
             make_connection = partial(_TcpConnection, group, handler, accept=accept)
         else:
             group = ConnectionGroup(
-                replace(self._limits, max_connections=limit + PLACES_FOR_MEMBERS), PLACES_FOR_MEMBERS
+                replace(self._limits, max_connections=limit + CONNECTIONS_RESERVED_FOR_MEMBERS),
+                CONNECTIONS_RESERVED_FOR_MEMBERS,
             )
-            is_named, turnstile = self._credentials is not None, Turnstile()
-            door = _Door(accept, group, limit, is_named=is_named, is_open=self._is_tls_optional)
+            uses_principals, limiter = self._credentials is not None, HandshakeLimiter()
+            acceptor = _TlsAcceptor(
+                accept, group, limit, uses_principals=uses_principals, is_tls_optional=self._is_tls_optional
+            )
 
             def make_connection() -> asyncio.Protocol:
-                above = _TcpConnection(group, handler, accept=door.accept)
-                return AcceptedTls(above, context, turnstile, is_named=is_named)
+                above = _TcpConnection(group, handler, accept=acceptor.accept)
+                return ServerTlsLayer(above, context, limiter, uses_principals=uses_principals)
 
         try:
-            hosts = await look_up(address)
+            hosts = await resolve_host(address)
             if address.port == 0:
                 del hosts[1:]  # each socket would get a different port, but a server has one address
             elif address.host == "::":
                 hosts.append("0.0.0.0")  # listen on all IPv4 addresses too
-            listener = await loop.create_server(make_connection, hosts, address.port, backlog=ACCEPTS_MAX)
+            listener = await loop.create_server(make_connection, hosts, address.port, backlog=ACCEPTS_PER_ITERATION_MAX)
         except (OSError, UnicodeError, OverflowError) as error:
-            raise cannot_listen(address, error) from error
+            raise listen_error(address, error) from error
         restore_backlog(listener)
         port = int(listener.sockets[0].getsockname()[1])
         server = TcpServer(self, Address(address.host, port), listener, group)
@@ -251,28 +256,28 @@ class TcpTransport(GroupedTransport, Buildable):
             self._credentials.close()
         await super().close()
 
-    def _tls_of_dials(self) -> "_TlsDial | None":
+    def _client_tls_settings(self) -> "_ClientTlsSettings | None":
         """Return the TLS settings for outgoing connections, or None if they do not use TLS."""
         if self._credentials is not None:
-            self._credentials.keep_up()
-            context = self._credentials.contexts.dialling
-            return _TlsDial(context, is_named=True, is_optional=self._is_tls_optional)
-        return _TlsDial(self._ssl_context) if self._ssl_context is not None else None
+            self._credentials.start_reloading()
+            context = self._credentials.contexts.client_context
+            return _ClientTlsSettings(context, uses_principals=True, is_optional=self._is_tls_optional)
+        return _ClientTlsSettings(self._ssl_context) if self._ssl_context is not None else None
 
-    def _tls_of_callers(self) -> Callable[[], ssl.SSLContext] | None:
+    def _server_context_provider(self) -> Callable[[], ssl.SSLContext] | None:
         """Return a function that provides the current TLS context for incoming connections, or None without TLS.
 
         Raises:
             ConfigurationError: If `tls` is a client-only SSL context.
         """
         if (credentials := self._credentials) is not None:
-            if credentials.contexts.listening.protocol is ssl.PROTOCOL_TLS_CLIENT:
+            if credentials.contexts.server_context.protocol is ssl.PROTOCOL_TLS_CLIENT:
                 raise ConfigurationError(
                     "tls= is a context for clients, and a member listens, too: give a PEM file or a directory, or "
                     "transport=TcpTransport(ssl_context=..., server_ssl_context=...)"
                 )
-            credentials.keep_up()
-            return lambda: credentials.contexts.listening
+            credentials.start_reloading()
+            return lambda: credentials.contexts.server_context
         own = self._server_ssl_context
         return (lambda: own) if own is not None else None
 
@@ -282,14 +287,14 @@ class TcpTransport(GroupedTransport, Buildable):
         Raises:
             ConfigurationError: If the address is not a loopback address, and neither TLS nor `insecure` is configured.
         """
-        if self._is_open_to_all(address) and not self._insecure:
+        if self._is_exposed_without_tls(address) and not self._insecure:
             raise ConfigurationError(
                 f"refusing to listen on {address} without TLS, because anyone who reaches it could read and write "
                 "everything: give tls= a file that `copycat certificates` makes; or listen on 127.0.0.1 only; or "
                 "say transport=TcpTransport(insecure=True) if the network is trusted"
             )
 
-    def _is_open_to_all(self, address: Address) -> bool:
+    def _is_exposed_without_tls(self, address: Address) -> bool:
         return not address.is_loopback and self._credentials is None and self._server_ssl_context is None
 
 
@@ -307,14 +312,14 @@ class TcpServer(GroupedServer):
         self._listener = listener
         self._descriptors = [each.fileno() for each in listener.sockets]
         for descriptor in self._descriptors:
-            keep_from_children(descriptor)
+            protect_from_forks(descriptor)
 
     def stop_listening(self) -> None:
         """Stop accepting new connections. It is safe to call this twice."""
         while self._descriptors:
             descriptor = self._descriptors.pop()
             stop_listening(descriptor)
-            forget(descriptor)
+            unprotect_descriptor(descriptor)
         self._listener.close()
 
     async def close(self) -> None:
@@ -330,7 +335,7 @@ class TcpServer(GroupedServer):
         await super().close()
 
 
-class _Door:
+class _TlsAcceptor:
     """Decides whether a TLS listener accepts a connection, based on its certificate and the connection limits.
 
     Args:
@@ -339,12 +344,14 @@ class _Door:
         is_tls_optional: Whether clients without a certificate are accepted anyway.
     """
 
-    def __init__(self, accept: Accept, group: ConnectionGroup, limit: int, *, is_named: bool, is_open: bool) -> None:
+    def __init__(
+        self, accept: Accept, group: ConnectionGroup, limit: int, *, uses_principals: bool, is_tls_optional: bool
+    ) -> None:
         self._accept = accept
         self._group = group
         self._limit = limit
-        self._is_named = is_named
-        self._is_open = is_open
+        self._uses_principals = uses_principals
+        self._is_tls_optional = is_tls_optional
 
     def accept(self, hello: bytes, connection: Connection) -> bytes:
         """Check the client's certificate and the connection limits, and then return the response to its hello.
@@ -353,7 +360,7 @@ class _Door:
             HandshakeError: If the connection is refused.
         """
         principal = connection.principal
-        if principal is None and self._is_named and not self._is_open:
+        if principal is None and self._uses_principals and not self._is_tls_optional:
             raise AuthenticationError(
                 f"{NOT_ALLOWED}this server takes nobody without a certificate: give tls= the file that "
                 "`copycat certificates` made for you"
@@ -363,21 +370,21 @@ class _Door:
             raise HandshakeError(f"too many connections (limit {self._limit})")
         descriptor = cast(FramedConnection, connection).descriptor
         if not is_member and is_short_of_descriptors(descriptor, len(self._group.connections) - 1):
-            raise HandshakeError(OUT_OF_FILES)
+            raise HandshakeError(OUT_OF_FILES_MESSAGE)
         answer = self._accept(hello, connection)
-        if principal is None and self._is_named:
-            self._group.count_unnamed(connection)
+        if principal is None and self._uses_principals:
+            self._group.count_unauthenticated(connection)
         return answer
 
 
 class _TcpConnection(FramedConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         if (sock := transport.get_extra_info("socket")) is not None:
-            _set_options(sock)
+            _set_socket_options(sock)
         super().connection_made(transport)
 
 
-class _TlsDial(Struct, frozen=True):
+class _ClientTlsSettings(Struct, frozen=True):
     """The TLS settings for an outgoing connection.
 
     Attributes:
@@ -386,11 +393,11 @@ class _TlsDial(Struct, frozen=True):
     """
 
     context: ssl.SSLContext
-    is_named: bool = False
+    uses_principals: bool = False
     is_optional: bool = False
 
 
-class _Dial:
+class _ConnectAttempt:
     """A single `connect` call, which races all IP addresses of a host and uses the first completed handshake."""
 
     def __init__(
@@ -399,7 +406,7 @@ class _Dial:
         group: ConnectionGroup,
         hello: bytes,
         handler: FrameHandler,
-        tls: _TlsDial | None,
+        tls: _ClientTlsSettings | None,
         timeout: float,
     ) -> None:
         self._address = address
@@ -408,82 +415,84 @@ class _Dial:
         self._handler = handler
         self._tls = tls
         self._timeout = timeout
-        self._reasons: dict[str, None] = {}  # why each attempt failed, without duplicates
-        self._is_refused = True  # whether every address refused the connection
+        self._failure_reasons: dict[str, None] = {}  # why each attempt failed, without duplicates
+        self._all_refused = True  # whether every address refused the connection
 
-    async def run(self, names: Names) -> FramedConnection:
+    async def run(self, resolver: HostResolver) -> FramedConnection:
         """Resolve the host name, connect to its addresses, and return the first established connection.
 
         Raises:
             DialError: If no address can be reached in time.
             HandshakeError: If the server refuses the connection.
         """
-        hosts = await self._look_up(names)
+        hosts = await self._resolve_host(resolver)
         try:
             async with asyncio.timeout(self._timeout):
-                ways: deque[Way[FramedConnection]] = deque(partial(self._attempt, host) for host in hosts)
-                connection = await side_by_side(ways, discard=FramedConnection.abandon)
+                ways: deque[RaceAttempt[FramedConnection]] = deque(
+                    partial(self._connect_and_handshake, host) for host in hosts
+                )
+                connection = await staggered_race(ways, discard=FramedConnection.abandon)
         except TimeoutError:
-            self._reasons[f"no answer within {self._timeout:g} s"] = None
-            self._is_refused = False
+            self._failure_reasons[f"no answer within {self._timeout:g} s"] = None
+            self._all_refused = False
             connection = None
         if connection is None:
-            raise DialError(self._address, ", ".join(self._reasons), refused=self._is_refused)
+            raise DialError(self._address, ", ".join(self._failure_reasons), refused=self._all_refused)
         return connection
 
-    async def _look_up(self, names: Names) -> list[str]:
+    async def _resolve_host(self, resolver: HostResolver) -> list[str]:
         try:
-            return await names.find(self._address)
+            return await resolver.resolve(self._address)
         except TimeoutError:
-            raise DialError(self._address, f"no name server answers within {LOOK_UP_SECONDS:g} s") from None
+            raise DialError(self._address, f"no name server answers within {DNS_TIMEOUT_SECONDS:g} s") from None
         except (socket.gaierror, UnicodeError) as error:
             is_silent = isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN
             raise DialError(self._address, "no name server answers" if is_silent else "name not found") from error
 
-    async def _attempt(self, host: str) -> FramedConnection | None:
+    async def _connect_and_handshake(self, host: str) -> FramedConnection | None:
         """Connect to one IP address and complete the handshake. Return None if the address cannot be reached.
 
         Raises:
             HandshakeError: If the server refuses the connection.
         """
-        made: list[FramedConnection] = []
+        created: list[FramedConnection] = []
         try:
-            connection = await self._try(host, made)
-            await connection.wait_greeted()
+            connection = await self._open_connection(host, created)
+            await connection.wait_handshake()
         except BaseException as error:
-            for each in made:
+            for each in created:
                 each.abandon()
             if isinstance(error, HandshakeError) or not isinstance(error, OSError | DialError):
                 raise
-            self._reasons[error.reason if isinstance(error, DialError) else describe_error(error)] = None
-            self._is_refused = self._is_refused and isinstance(error, ConnectionRefusedError)
+            self._failure_reasons[error.reason if isinstance(error, DialError) else describe_error(error)] = None
+            self._all_refused = self._all_refused and isinstance(error, ConnectionRefusedError)
             return None
         return connection
 
-    async def _try(self, host: str, made: list[FramedConnection]) -> FramedConnection:
+    async def _open_connection(self, host: str, created: list[FramedConnection]) -> FramedConnection:
         if self._tls is None:
-            return await self._try_plain(host, made)
+            return await self._open_plaintext(host, created)
         try:
-            return await self._try_tls(host, self._tls, made)
+            return await self._open_tls(host, self._tls, created)
         except NotTlsError:
             if not self._tls.is_optional:
                 raise
-        connection = await self._try_plain(host, made)
-        self._group.count_unnamed(connection)
+        connection = await self._open_plaintext(host, created)
+        self._group.count_unauthenticated(connection)
         return connection
 
-    async def _try_plain(self, host: str, made: list[FramedConnection]) -> FramedConnection:
-        connection = self._make_connection(made)
+    async def _open_plaintext(self, host: str, created: list[FramedConnection]) -> FramedConnection:
+        connection = self._make_connection(created)
         await self._group.loop.create_connection(lambda: connection, host, self._address.port)
         return connection
 
-    async def _try_tls(self, host: str, tls: _TlsDial, made: list[FramedConnection]) -> FramedConnection:
-        connection = self._make_connection(made)
-        layer = DialledTls(connection, tls.context, self._address.host, is_named=tls.is_named)
+    async def _open_tls(self, host: str, tls: _ClientTlsSettings, created: list[FramedConnection]) -> FramedConnection:
+        connection = self._make_connection(created)
+        layer = ClientTlsLayer(connection, tls.context, self._address.host, uses_principals=tls.uses_principals)
         transport: asyncio.Transport | None = None
         try:
             transport, _ = await self._group.loop.create_connection(lambda: layer, host, self._address.port)
-            await layer.secured
+            await layer.handshake_done
         except asyncio.CancelledError:
             layer.abandon()
             if transport is not None:
@@ -491,9 +500,9 @@ class _Dial:
             raise
         return connection
 
-    def _make_connection(self, made: list[FramedConnection]) -> FramedConnection:
-        made.append(_TcpConnection(self._group, self._handler, hello=self._hello, remote=str(self._address)))
-        return made[-1]
+    def _make_connection(self, created: list[FramedConnection]) -> FramedConnection:
+        created.append(_TcpConnection(self._group, self._handler, hello=self._hello, remote=str(self._address)))
+        return created[-1]
 
 
 def restore_backlog(listener: asyncio.Server) -> None:
@@ -504,33 +513,33 @@ def restore_backlog(listener: asyncio.Server) -> None:
     for each in listener.sockets:
         borrowed = socket.socket(each.family, each.type, fileno=each.fileno())
         try:
-            borrowed.listen(BACKLOG)
+            borrowed.listen(LISTEN_BACKLOG)
         finally:
             borrowed.detach()
 
 
-def listening_group(limits: Limits) -> ConnectionGroup:
+def create_listener_group(limits: Limits) -> ConnectionGroup:
     """Create a listener's connection group, with its connection limit capped by the available file descriptors."""
-    within = connections_within(limits.max_connections)
+    within = cap_connections_to_descriptors(limits.max_connections)
     group = ConnectionGroup(replace(limits, max_connections=within))
     if within < limits.max_connections:
-        group.crowded += ": let the process that listens open more files (ulimit -n)"
+        group.too_many_connections_message += ": let the process that listens open more files (ulimit -n)"
     return group
 
 
-def connections_within(wanted: int, share: float = 1.0) -> int:
+def cap_connections_to_descriptors(wanted: int, share: float = 1.0) -> int:
     """Return `wanted`, capped at the fraction `share` of the file descriptors that are available for connections."""
     return max(1, int(min(wanted, share * descriptors_for_connections())))
 
 
-def _set_options(sock: socket.socket) -> None:
-    keep_alive(sock)
+def _set_socket_options(sock: socket.socket) -> None:
+    enable_keep_alive(sock)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         with suppress(OSError):  # the peer has disconnected, which the event loop will report
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
 
 
-def keep_alive(sock: socket.socket) -> None:
+def enable_keep_alive(sock: socket.socket) -> None:
     """Enable TCP keep-alive probes and TCP_NODELAY on a socket."""
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -547,7 +556,7 @@ def keep_alive(sock: socket.socket) -> None:
         pass  # the peer has disconnected, which the event loop will report
 
 
-def cannot_listen(address: Address, error: Exception) -> ConfigurationError:
+def listen_error(address: Address, error: Exception) -> ConfigurationError:
     """Convert an error from binding `address` to a ConfigurationError that explains how to fix it."""
     number = error.errno if isinstance(error, OSError) else None
     if type(error) is OSError and number is None:

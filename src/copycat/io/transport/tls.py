@@ -23,10 +23,10 @@ from typing import Any, Final, Generic, TypeVar, cast
 from msgspec import Struct
 
 from copycat.errors import NOT_ALLOWED, AuthenticationError, ConfigurationError, ProtocolError, TransportError
-from copycat.io.transport.connection import FramedConnection, describe_error, with_short_reads
-from copycat.io.transport.transport import Principal, Role, TlsSource, principal_of
+from copycat.io.transport.connection import FramedConnection, describe_error, limit_read_size
+from copycat.io.transport.transport import Principal, Role, TlsSource, principal_from_certificate
 from copycat.util.clock import Clock, SystemClock
-from copycat.util.options import at_fault
+from copycat.util.options import attribute_errors_to
 
 log = logging.getLogger(__name__)
 
@@ -34,33 +34,33 @@ T = TypeVar("T")
 
 KEY_FILE = "tls.key"
 CERTIFICATE_FILE = "tls.crt"
-AUTHORITY_FILE = "ca.crt"
-OF_MEMBERS: Final = "a key, its own certificate, and that of the CA"
-LOOK_SECONDS: Final = 60.0
+CA_CERTIFICATE_FILE = "ca.crt"
+EXPECTED_PEM_CONTENTS: Final = "a key, its own certificate, and that of the CA"
+RELOAD_INTERVAL_SECONDS: Final = 60.0
 
-_CERTIFICATE: Final = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+_PEM_CERTIFICATE_PATTERN: Final = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 
 DAY_SECONDS = 86_400
-DAYS_WARNED = 30
+EXPIRY_WARNING_DAYS = 30
 
 NO_CHECK_TIME = 0x200000
 """The `verify_flags` bit that accepts expired certificates. Source: OpenSSL, x509_vfy.h, X509_V_FLAG_…."""
 
-FIRST_BYTE = b"\x16"
+TLS_HANDSHAKE_FIRST_BYTE = b"\x16"
 """The first byte of a TLS handshake, which never starts a plaintext Copycat connection."""
 
-RECORD_BYTES = 16 * 1024
-PIECE_BYTES = 64 * 1024
+TLS_RECORD_BYTES = 16 * 1024
+ENCRYPT_CHUNK_BYTES = 64 * 1024
 """The maximum number of bytes that are encrypted at once, because a memory BIO never shrinks after it has grown."""
 
-STEPS_MAX = 8
+HANDSHAKE_STEPS_PER_ITERATION_MAX = 8
 """The maximum number of TLS handshake steps that a listener runs per event-loop iteration.
 
 Each step takes up to 0.8 ms, during which no heartbeat can be sent.
 """
 
 
-class RenewedFiles(Generic[T]):
+class CertificateReloader(Generic[T]):
     """Loads key and certificate files, and reloads them when they change while the process is running.
 
     `path` is either a PEM file that contains the key, its certificate, and then the trusted CA certificates, or a
@@ -79,18 +79,18 @@ class RenewedFiles(Generic[T]):
     def __init__(self, path: Path, read: Callable[[Path, T | None], T]) -> None:
         self.path = path
         self._read = read
-        self._state = _state_of(path)
+        self._file_signatures = _read_file_signatures(path)
         self.newest = read(path, None)
 
-    def look(self) -> bool:
+    def reload_if_changed(self) -> bool:
         """Reload the files if they have changed, and return whether new files were loaded.
 
         If the new files cannot be used, a warning is logged and the previous certificate stays in use.
         """
-        state = _state_of(self.path)
-        if state == self._state:
+        state = _read_file_signatures(self.path)
+        if state == self._file_signatures:
             return False
-        self._state = state
+        self._file_signatures = state
         try:
             self.newest = self._read(self.path, self.newest)
         except ConfigurationError as error:
@@ -99,19 +99,19 @@ class RenewedFiles(Generic[T]):
         return True
 
 
-def load(context: ssl.SSLContext, path: Path) -> None:
+def load_certificates(context: ssl.SSLContext, path: Path) -> None:
     """Load the key, the certificate and the trusted CAs at `path` into `context`.
 
     Call this inside `translate_certificate_errors`.
     """
-    trusted = _trusted(path)
+    trusted = _read_trusted_certificates(path)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the listed CAs even if they are not root CAs
-    context.load_cert_chain(*own_files(path), password=no_password)
+    context.load_cert_chain(*certificate_and_key_paths(path), password=refuse_encrypted_key)
     context.load_verify_locations(cadata=trusted)
 
 
 @contextmanager
-def explained(path: Path, wanted: str) -> Iterator[None]:
+def translate_certificate_errors(path: Path, expected_contents: str) -> Iterator[None]:
     """Convert errors from loading the certificate files at `path` to a descriptive ConfigurationError.
 
     Args:
@@ -121,7 +121,9 @@ def explained(path: Path, wanted: str) -> Iterator[None]:
     try:
         yield
     except ssl.SSLError as error:
-        raise ConfigurationError(f"{path} cannot be used for TLS: {_what_is_wrong(error, wanted)}") from error
+        raise ConfigurationError(
+            f"{path} cannot be used for TLS: {_describe_certificate_error(error, expected_contents)}"
+        ) from error
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) and error.strerror else "it is not a text file"
         raise ConfigurationError(
@@ -129,15 +131,17 @@ def explained(path: Path, wanted: str) -> Iterator[None]:
         ) from error
 
 
-def own_files(path: Path) -> tuple[Path, Path]:
+def certificate_and_key_paths(path: Path) -> tuple[Path, Path]:
     """Return the paths of the certificate and the private key, given a PEM file or a directory."""
     return (path / CERTIFICATE_FILE, path / KEY_FILE) if path.is_dir() else (path, path)
 
 
-def _state_of(path: Path) -> list[tuple[int, int]]:
+def _read_file_signatures(path: Path) -> list[tuple[int, int]]:
     """Return the modification time and inode of each certificate file, to detect when the files change."""
     state = []
-    for file in dict.fromkeys([*own_files(path), path / AUTHORITY_FILE if path.is_dir() else path]):
+    for file in dict.fromkeys(
+        [*certificate_and_key_paths(path), path / CA_CERTIFICATE_FILE if path.is_dir() else path]
+    ):
         try:
             status = file.stat()
             state.append((status.st_mtime_ns, status.st_ino))
@@ -146,7 +150,7 @@ def _state_of(path: Path) -> list[tuple[int, int]]:
     return state
 
 
-def _trusted(path: Path) -> str:
+def _read_trusted_certificates(path: Path) -> str:
     """Return the trusted CA certificates at `path` as PEM text.
 
     Raises:
@@ -154,37 +158,41 @@ def _trusted(path: Path) -> str:
         OSError: If a file cannot be read.
     """
     if not path.is_dir():
-        certificates = _CERTIFICATE.findall(path.read_text())[1:]
-    elif missing := [name for name in (CERTIFICATE_FILE, KEY_FILE, AUTHORITY_FILE) if not (path / name).exists()]:
+        certificates = _PEM_CERTIFICATE_PATTERN.findall(path.read_text())[1:]
+    elif missing := [name for name in (CERTIFICATE_FILE, KEY_FILE, CA_CERTIFICATE_FILE) if not (path / name).exists()]:
         raise ConfigurationError(
             f"{path} cannot be read for TLS: it is a directory without {', '.join(missing)}; name a file in it, "
             "such as admin.pem"
         )
     else:
-        certificates = _CERTIFICATE.findall((path / AUTHORITY_FILE).read_text())
+        certificates = _PEM_CERTIFICATE_PATTERN.findall((path / CA_CERTIFICATE_FILE).read_text())
     if not certificates:
         raise ConfigurationError(
             f"{path} does not say whom to trust: "
-            + (f"{AUTHORITY_FILE} holds no certificate" if path.is_dir() else "append the certificate of the CA to it")
+            + (
+                f"{CA_CERTIFICATE_FILE} holds no certificate"
+                if path.is_dir()
+                else "append the certificate of the CA to it"
+            )
         )
     return "\n".join(certificates)
 
 
-def _what_is_wrong(error: ssl.SSLError, wanted: str) -> str:
+def _describe_certificate_error(error: ssl.SSLError, expected_contents: str) -> str:
     if not isinstance(error, ssl.SSLCertVerificationError):
         reason = f" ({error.reason.lower().replace('_', ' ')})" if error.reason else ""
-        return f"it has to hold {wanted}{reason}"
+        return f"it has to hold {expected_contents}{reason}"
     if "expired" in error.verify_message:
         return f"{error.verify_message}: renew it where ca.key is, with copycat certificates and --renew"
     return error.verify_message
 
 
-def no_password() -> str:
+def refuse_encrypted_key() -> str:
     """Refuse an encrypted private key, for which `ssl` would otherwise prompt for a password on the terminal."""
     raise ConfigurationError("the key for TLS is encrypted: store it without a password, readable to its owner only")
 
 
-class Contexts(Struct, frozen=True, kw_only=True):
+class TlsContexts(Struct, frozen=True, kw_only=True):
     """The SSL contexts for new outgoing and incoming connections, and details of this process's certificate.
 
     Attributes:
@@ -192,32 +200,32 @@ class Contexts(Struct, frozen=True, kw_only=True):
         expires_at: The certificate's expiry time in seconds since 1970, or None for an application's own SSL context.
     """
 
-    dialling: ssl.SSLContext
-    listening: ssl.SSLContext
+    client_context: ssl.SSLContext
+    server_context: ssl.SSLContext
     principal: Principal | None = None
-    ends_at: int | None = None
+    expires_at: int | None = None
 
     @property
-    def last_day(self) -> str | None:
+    def expiry_date(self) -> str | None:
         """The expiry date of this process's certificate, such as 2028-12-31, or None if it is unknown."""
-        return None if self.ends_at is None else datetime.fromtimestamp(self.ends_at, UTC).date().isoformat()
+        return None if self.expires_at is None else datetime.fromtimestamp(self.expires_at, UTC).date().isoformat()
 
-    def advice(self, now_ms: int) -> str | None:
+    def renewal_advice(self, now_ms: int) -> str | None:
         """Return instructions for renewing this process's certificate if it expires soon, and otherwise None."""
-        if self.ends_at is None or self.principal is None or not ends_soon(self.ends_at, now_ms):
+        if self.expires_at is None or self.principal is None or not expires_soon(self.expires_at, now_ms):
             return None
         role = self.principal.role.value
         name = self.principal.name
         return (
-            f"the certificate of {role} {name} ends on {self.last_day}: renew it where ca.key is, with "
+            f"the certificate of {role} {name} ends on {self.expiry_date}: renew it where ca.key is, with "
             f"copycat certificates --{role}s {name} --renew"
         )
 
-    def why_ended(self, now_ms: int) -> str | None:
+    def describe_expiry(self, now_ms: int) -> str | None:
         """Return an explanation if this process's certificate has expired, and otherwise None."""
-        if self.ends_at is None or self.ends_at > now_ms / 1000:
+        if self.expires_at is None or self.expires_at > now_ms / 1000:
             return None
-        return f"its certificate ended on {self.last_day}, and whatever checks it refuses the connection"
+        return f"its certificate ended on {self.expiry_date}, and whatever checks it refuses the connection"
 
 
 class Credentials:
@@ -239,68 +247,68 @@ class Credentials:
 
     def __init__(self, source: TlsSource, clock: Clock | None = None) -> None:
         self.clock = clock if clock is not None else SystemClock()
-        self._files: RenewedFiles[Contexts] | None = None
+        self._reloader: CertificateReloader[TlsContexts] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop that checks the files
         self._is_closed = False
         if isinstance(source, ssl.SSLContext):
-            self.contexts = Contexts(dialling=source, listening=source)
+            self.contexts = TlsContexts(client_context=source, server_context=source)
         else:
-            with at_fault("tls"):
-                self._files = RenewedFiles(Path(source), _read_again)
-            self.contexts = self._files.newest
+            with attribute_errors_to("tls"):
+                self._reloader = CertificateReloader(Path(source), _reload_contexts)
+            self.contexts = self._reloader.newest
 
-    def keep_up(self) -> None:
+    def start_reloading(self) -> None:
         """Check the certificate files every minute on the running loop, until `close`. It is safe to call twice."""
-        if self._files is not None and (self._loop is None or self._loop.is_closed()):
+        if self._reloader is not None and (self._loop is None or self._loop.is_closed()):
             self._loop = asyncio.get_running_loop()
-            self._look_again()
+            self._reload_periodically()
 
-    def _look_again(self) -> None:
+    def _reload_periodically(self) -> None:
         if not self._is_closed and self._loop is not None:
-            self.look()
-            self._loop.call_later(LOOK_SECONDS, self._look_again)
+            self.reload_if_changed()
+            self._loop.call_later(RELOAD_INTERVAL_SECONDS, self._reload_periodically)
 
     def close(self) -> None:
         """Stop checking the certificate files for changes."""
         self._is_closed = True
 
-    def look(self) -> None:
+    def reload_if_changed(self) -> None:
         """Reload the certificate files if they have changed, and warn once a day if the certificate expires soon.
 
         If the new files cannot be used, the reason is logged and the previous certificate stays in use.
         """
-        if self._files is None:
+        if self._reloader is None:
             return
-        if self._files.look():
-            self.contexts = self._files.newest
-            log.info("%s was renewed, and is good until %s", self._files.path, self.contexts.last_day)
+        if self._reloader.reload_if_changed():
+            self.contexts = self._reloader.newest
+            log.info("%s was renewed, and is good until %s", self._reloader.path, self.contexts.expiry_date)
         now_ms = self.clock.wall_ms()
-        advice = self.contexts.advice(now_ms)
+        advice = self.contexts.renewal_advice(now_ms)
         if advice is not None:
-            _warn(self._files.path, advice, now_ms)
+            _warn_once_a_day(self._reloader.path, advice, now_ms)
 
 
-_warned_ms: Final[dict[Path, int]] = {}
+_last_warning_ms_by_path: Final[dict[Path, int]] = {}
 """The time of the last expiry warning for each certificate file, which many connections may load separately."""
 
 
-def _warn(path: Path, advice: str, now_ms: int) -> None:
-    if now_ms - _warned_ms.get(path, 0) >= DAY_SECONDS * 1000:
-        _warned_ms[path] = now_ms
+def _warn_once_a_day(path: Path, advice: str, now_ms: int) -> None:
+    if now_ms - _last_warning_ms_by_path.get(path, 0) >= DAY_SECONDS * 1000:
+        _last_warning_ms_by_path[path] = now_ms
         log.warning("%s: %s", path, advice)
 
 
-def ends_soon(ends_at: int, now_ms: int) -> bool:
+def expires_soon(expires_at: int, now_ms: int) -> bool:
     """Return whether a certificate that expires at `expires_at` (in seconds since 1970) is due for a warning."""
-    return ends_at - now_ms / 1000 <= DAYS_WARNED * DAY_SECONDS
+    return expires_at - now_ms / 1000 <= EXPIRY_WARNING_DAYS * DAY_SECONDS
 
 
-def _read_again(path: Path, before: Contexts | None) -> Contexts:
+def _reload_contexts(path: Path, before: TlsContexts | None) -> TlsContexts:
     """Load certificate files, and refuse them if they identify a different principal than the previous files.
 
     As at startup, a member that has rejoined as `c.2` may use the certificate of `c`.
     """
-    found = read(path)
+    found = load_tls_contexts(path)
     if before is None or before.principal is None or found.principal is None:
         return found
     is_same = str(found.principal) == str(before.principal)
@@ -311,7 +319,7 @@ def _read_again(path: Path, before: Contexts | None) -> Contexts:
     return found
 
 
-def read(path: Path) -> Contexts:
+def load_tls_contexts(path: Path) -> TlsContexts:
     """Load a PEM file or a certificate directory into SSL contexts, and test them with an in-memory handshake.
 
     Raises:
@@ -322,24 +330,24 @@ def read(path: Path) -> Contexts:
     dialling.check_hostname = False
     listening.verify_mode = ssl.CERT_OPTIONAL  # a client without one gets a readable refusal later
     listening.num_tickets = 0  # clients never resume TLS sessions
-    with explained(path, OF_MEMBERS):
+    with translate_certificate_errors(path, EXPECTED_PEM_CONTENTS):
         for context in (dialling, listening):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            load(context, path)
-        described = _shake_hands(dialling, listening, is_server_verified=False)
-        principal = principal_of(described)
+            load_certificates(context, path)
+        described = _run_in_memory_handshake(dialling, listening, is_server_verified=False)
+        principal = principal_from_certificate(described)
         if principal is None:
             raise ConfigurationError(
                 f"{path}: the certificate says neither copycat:member/ID nor copycat:user/NAME among its alternative "
                 "names: make it with copycat certificates"
             )
         if principal.role is Role.MEMBER:
-            _shake_hands(dialling, listening, is_server_verified=True)
+            _run_in_memory_handshake(dialling, listening, is_server_verified=True)
     ends_at = int(ssl.cert_time_to_seconds(described["notAfter"]))
-    return Contexts(dialling=dialling, listening=listening, principal=principal, ends_at=ends_at)
+    return TlsContexts(client_context=dialling, server_context=listening, principal=principal, expires_at=ends_at)
 
 
-class ForeignCredentials:
+class ThirdPartyServerCredentials:
     """TLS credentials for a listener that serves third-party clients, such as browsers and etcd clients.
 
     Unlike in `Credentials`, the certificate need not identify a Copycat member or user.
@@ -358,40 +366,49 @@ class ForeignCredentials:
         ConfigurationError: If the files cannot be used. The message explains why.
     """
 
-    def __init__(self, path: Path, *, asks: bool = True, insists: bool = True, protocols: Sequence[str] = ()) -> None:
-        self._asks = asks
-        self._asked = ssl.CERT_REQUIRED if insists else ssl.CERT_OPTIONAL
+    def __init__(
+        self,
+        path: Path,
+        *,
+        request_client_certificate: bool = True,
+        require_client_certificate: bool = True,
+        protocols: Sequence[str] = (),
+    ) -> None:
+        self._requests_client_certificate = request_client_certificate
+        self._verify_mode = ssl.CERT_REQUIRED if require_client_certificate else ssl.CERT_OPTIONAL
         self._protocols = protocols
-        self.ends_at: int | None = None
-        self._files = RenewedFiles(path, self._read)
-        self.look = self._files.look
+        self.expires_at: int | None = None
+        self._reloader = CertificateReloader(path, self._load_context)
+        self.reload_if_changed = self._reloader.reload_if_changed
         self.context = self._new_context()
-        self.context.sni_callback = self._choose  # called for every connection, even without SNI
+        self.context.sni_callback = self._select_newest_context  # called for every connection, even without SNI
 
     def _new_context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.verify_mode = self._asked if self._asks else ssl.CERT_NONE
+        context.verify_mode = self._verify_mode if self._requests_client_certificate else ssl.CERT_NONE
         context.num_tickets = 0  # a resumed session would skip the certificate check
         context.options |= ssl.OP_NO_TICKET
         if self._protocols:
             context.set_alpn_protocols([*self._protocols])
         return context
 
-    def _read(self, path: Path, _before: ssl.SSLContext | None) -> ssl.SSLContext:
+    def _load_context(self, path: Path, _before: ssl.SSLContext | None) -> ssl.SSLContext:
         context = self._new_context()
-        with explained(path, OF_MEMBERS if self._asks else "a key and its certificate"):
-            if self._asks:
-                load(context, path)
+        with translate_certificate_errors(
+            path, EXPECTED_PEM_CONTENTS if self._requests_client_certificate else "a key and its certificate"
+        ):
+            if self._requests_client_certificate:
+                load_certificates(context, path)
             else:
-                context.load_cert_chain(*own_files(path), password=no_password)
-            self.ends_at = _end_of_shown(context)
+                context.load_cert_chain(*certificate_and_key_paths(path), password=refuse_encrypted_key)
+            self.expires_at = _server_certificate_expiry(context)
         return context
 
-    def _choose(self, connection: Any, _name: str | None, _context: ssl.SSLContext) -> None:
-        connection.context = self._files.newest
+    def _select_newest_context(self, connection: Any, _name: str | None, _context: ssl.SSLContext) -> None:
+        connection.context = self._reloader.newest
 
 
-def _end_of_shown(listening: ssl.SSLContext) -> int | None:
+def _server_certificate_expiry(listening: ssl.SSLContext) -> int | None:
     """Return the expiry time of a server context's certificate in seconds since 1970, or None if it is unknown.
 
     Python parses only certificates that it has verified, so a second in-memory handshake trusts the certificate itself,
@@ -400,18 +417,20 @@ def _end_of_shown(listening: ssl.SSLContext) -> int | None:
     dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     dialling.check_hostname = False
     dialling.verify_mode = ssl.CERT_NONE
-    shown = _reach(dialling, listening)[0].getpeercert(binary_form=True)
+    shown = _start_in_memory_handshake(dialling, listening)[0].getpeercert(binary_form=True)
     dialling.verify_mode = ssl.CERT_REQUIRED
     dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | NO_CHECK_TIME
     dialling.load_verify_locations(cadata=shown or b"")
     try:
-        described = _reach(dialling, listening)[0].getpeercert() or {}
+        described = _start_in_memory_handshake(dialling, listening)[0].getpeercert() or {}
     except ssl.SSLCertVerificationError:
         return None
     return int(ssl.cert_time_to_seconds(str(described["notAfter"])))
 
 
-def _reach(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+def _start_in_memory_handshake(
+    dialling: ssl.SSLContext, listening: ssl.SSLContext
+) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Run an in-memory TLS handshake until the client has the server's certificate, and return (client, server).
 
     Raises:
@@ -427,14 +446,16 @@ def _reach(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> tuple[ssl.SSL
     return client, server
 
 
-def _shake_hands(dialling: ssl.SSLContext, listening: ssl.SSLContext, *, is_server_verified: bool) -> dict[str, Any]:
+def _run_in_memory_handshake(
+    dialling: ssl.SSLContext, listening: ssl.SSLContext, *, is_server_verified: bool
+) -> dict[str, Any]:
     """Complete an in-memory TLS handshake, and return the client's certificate as parsed by the server side.
 
     Raises:
         ssl.SSLError: If the handshake fails.
     """
     dialling.verify_mode = ssl.CERT_REQUIRED if is_server_verified else ssl.CERT_NONE
-    _, server = _reach(dialling, listening)
+    _, server = _start_in_memory_handshake(dialling, listening)
     dialling.verify_mode = ssl.CERT_REQUIRED
     with suppress(ssl.SSLWantReadError):
         server.do_handshake()
@@ -453,15 +474,17 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         uses_principals: Whether certificates must identify a Copycat member or user.
     """
 
-    def __init__(self, above: FramedConnection, *, is_named: bool) -> None:
+    def __init__(self, connection: FramedConnection, *, uses_principals: bool) -> None:
         super().__init__()
-        self._above = above
-        self._is_named = is_named
-        self.below: asyncio.Transport
+        self._connection = connection
+        self._uses_principals = uses_principals
+        self.socket_transport: asyncio.Transport
         self._tls: ssl.SSLObject | None = None
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._receive: Callable[[bytes], object] = self._shake  # handles incoming bytes in the current stage
+        self._handle_incoming: Callable[[bytes], object] = (
+            self._on_handshake_data
+        )  # handles incoming bytes in the current stage
 
     # Transport methods, called by the FramedConnection
 
@@ -470,48 +493,48 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._write_plain(data)
             return
         try:
-            if len(data) <= PIECE_BYTES:
+            if len(data) <= ENCRYPT_CHUNK_BYTES:
                 self._tls.write(data)
-                self.below.write(self._outgoing.read())
+                self.socket_transport.write(self._outgoing.read())
             else:
-                for start in range(0, len(data), PIECE_BYTES):
-                    self._tls.write(memoryview(data)[start : start + PIECE_BYTES])
-                    self.below.write(self._outgoing.read())
+                for start in range(0, len(data), ENCRYPT_CHUNK_BYTES):
+                    self._tls.write(memoryview(data)[start : start + ENCRYPT_CHUNK_BYTES])
+                    self.socket_transport.write(self._outgoing.read())
         except ssl.SSLError as error:
-            self._break_off(error)
+            self._close_with_error(error)
 
     def close(self) -> None:
-        if self._tls is not None and not self.below.is_closing():
+        if self._tls is not None and not self.socket_transport.is_closing():
             try:
                 self._tls.unwrap()
             except ssl.SSLError:
                 pass  # close_notify was sent; do not wait for the peer's
             self._flush()
-        self.below.close()
+        self.socket_transport.close()
 
     def abort(self) -> None:
-        self.below.abort()
+        self.socket_transport.abort()
 
     def is_closing(self) -> bool:
-        return self.below.is_closing()
+        return self.socket_transport.is_closing()
 
     def is_reading(self) -> bool:
-        return self.below.is_reading()
+        return self.socket_transport.is_reading()
 
     def pause_reading(self) -> None:
-        self.below.pause_reading()
+        self.socket_transport.pause_reading()
 
     def resume_reading(self) -> None:
-        self.below.resume_reading()
+        self.socket_transport.resume_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self.below.set_write_buffer_limits(high, low)
+        self.socket_transport.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
-        return self.below.get_write_buffer_size()
+        return self.socket_transport.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self.below.get_extra_info(name, default)
+        return self.socket_transport.get_extra_info(name, default)
 
     # Called by a BorrowedSocket, which does its own socket I/O. Both methods can raise ssl.SSLError.
 
@@ -526,36 +549,36 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         read = cast(ssl.SSLObject, self._tls).read
         parts = []
         with suppress(ssl.SSLWantReadError):
-            while self._incoming.pending and (part := read(RECORD_BYTES)):  # empty after the peer's close_notify
+            while self._incoming.pending and (part := read(TLS_RECORD_BYTES)):  # empty after the peer's close_notify
                 parts.append(part)
         return b"".join(parts)
 
     # Protocol callbacks, called by the socket's transport
 
     def data_received(self, data: bytes) -> None:
-        if not self._above.is_closed:
-            self._receive(data)
+        if not self._connection.is_closed:
+            self._handle_incoming(data)
 
     def pause_writing(self) -> None:
-        self._above.pause_writing()
+        self._connection.pause_writing()
 
     def resume_writing(self) -> None:
-        self._above.resume_writing()
+        self._connection.resume_writing()
 
     def connection_lost(self, exception: Exception | None) -> None:
-        self._above.connection_lost(exception)
+        self._connection.connection_lost(exception)
 
     # Handshake and record processing
 
     def _write_plain(self, data: bytes | bytearray | memoryview) -> None:
         """Discard `data`: nothing may be written until it is known whether the peer uses TLS."""
 
-    def _shake(self, data: bytes) -> None:
+    def _on_handshake_data(self, data: bytes) -> None:
         """Feed received bytes to the TLS handshake."""
         self._incoming.write(data)
-        self._step()
+        self._advance_handshake()
 
-    def _step(self) -> None:
+    def _advance_handshake(self) -> None:
         """Advance the TLS handshake as far as the received data allows."""
         tls = cast(ssl.SSLObject, self._tls)
         try:
@@ -563,137 +586,139 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLWantReadError:
             self._flush()
         except ssl.SSLError as error:
-            self._break_off(error)
+            self._close_with_error(error)
         else:
-            self._receive = self._take_in
-            if self._is_named:
-                self._above.principal = principal_of(tls.getpeercert())
-            self._secured()
+            self._handle_incoming = self._on_encrypted_data
+            if self._uses_principals:
+                self._connection.principal = principal_from_certificate(tls.getpeercert())
+            self._on_handshake_complete()
 
-    def _secured(self) -> None:
+    def _on_handshake_complete(self) -> None:
         """Send the end of the completed handshake, and decrypt any data that arrived with it."""
         self._flush()
-        self._read()
+        self._deliver_plaintext()
 
-    def _take_in(self, data: bytes) -> None:
+    def _on_encrypted_data(self, data: bytes) -> None:
         self._incoming.write(data)
-        self._read()
+        self._deliver_plaintext()
 
-    def _read(self) -> None:
+    def _deliver_plaintext(self) -> None:
         """Decrypt all complete TLS records, and pass their plaintext to the connection in a single call."""
         read = cast(ssl.SSLObject, self._tls).read
         incoming = self._incoming
         parts = []
         try:
             while incoming.pending:
-                part = read(RECORD_BYTES)
+                part = read(TLS_RECORD_BYTES)
                 if not part:  # the peer sent close_notify
-                    self.below.close()
+                    self.socket_transport.close()
                     break
                 parts.append(part)
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._break_off(error)
+            self._close_with_error(error)
         if parts:
-            self._above.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
+            self._connection.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
 
     def _flush(self) -> None:
         if self._outgoing.pending:
-            self.below.write(self._outgoing.read())
+            self.socket_transport.write(self._outgoing.read())
 
-    def _break_off(self, error: ssl.SSLError) -> None:
+    def _close_with_error(self, error: ssl.SSLError) -> None:
         """Send any pending TLS alert to the peer, and close the connection because of `error`."""
         self._flush()
-        self._above.break_off(self._explain(error))
+        self._connection.close_with_error(self._to_transport_error(error))
 
-    def _explain(self, error: ssl.SSLError) -> TransportError:
+    def _to_transport_error(self, error: ssl.SSLError) -> TransportError:
         """Convert an SSL error to a transport error whose message is phrased to follow the peer's name."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return ProtocolError(f"showed a certificate that is not taken: {error.verify_message}")
-        if (words := _alert_of(error)) is not None:
+        if (words := _certificate_rejection_reason(error)) is not None:
             return ProtocolError(f"does not take the certificate of this side: {words}")
         return ProtocolError(describe_error(error))
 
 
-class DialledTls(TlsLayer):
+class ClientTlsLayer(TlsLayer):
     """The client end of a TLS connection.
 
     The `FramedConnection` starts only after the TLS handshake. With `uses_principals`, the server must also have
     presented a member's certificate, so that no other process can read the hello.
 
     Attributes:
-        secured: A future that completes when the connection starts, or fails with AuthenticationError, NotTlsError or
-            ssl.SSLError.
+        handshake_done: A future that completes when the connection starts, or fails with AuthenticationError,
+            NotTlsError or ssl.SSLError.
     """
 
-    def __init__(self, above: FramedConnection, context: ssl.SSLContext, host: str, *, is_named: bool) -> None:
-        super().__init__(above, is_named=is_named)
-        self.secured: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    def __init__(
+        self, connection: FramedConnection, context: ssl.SSLContext, host: str, *, uses_principals: bool
+    ) -> None:
+        super().__init__(connection, uses_principals=uses_principals)
+        self.handshake_done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         # Whether `connection_made` has been called on the FramedConnection.
-        self._is_begun = False
-        self._has_heard = False
+        self._is_connection_started = False
+        self._has_received_data = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.below = with_short_reads(transport)
-        self._step()
+        self.socket_transport = limit_read_size(transport)
+        self._advance_handshake()
 
     def abandon(self) -> None:
         """Cancel the `secured` future, because the connection attempt has been abandoned."""
-        if self.secured.done() and not self.secured.cancelled():
-            self.secured.exception()  # so that asyncio does not report it as never retrieved
-        self.secured.cancel()
+        if self.handshake_done.done() and not self.handshake_done.cancelled():
+            self.handshake_done.exception()  # so that asyncio does not report it as never retrieved
+        self.handshake_done.cancel()
 
-    def _shake(self, data: bytes) -> None:
-        self._has_heard = True
-        super()._shake(data)
+    def _on_handshake_data(self, data: bytes) -> None:
+        self._has_received_data = True
+        super()._on_handshake_data(data)
 
-    def _secured(self) -> None:
-        principal = self._above.principal
-        if self._is_named and (principal is None or principal.role is not Role.MEMBER):
+    def _on_handshake_complete(self) -> None:
+        principal = self._connection.principal
+        if self._uses_principals and (principal is None or principal.role is not Role.MEMBER):
             shown = f"the certificate of {principal}" if principal is not None else "one without a Copycat name"
-            self._give_up(
+            self._fail_handshake(
                 AuthenticationError(f"{NOT_ALLOWED}the server has to show a member's certificate, not {shown}")
             )
             return
-        self._is_begun = True
-        self._above.connection_made(self)  # the hello is sent together with the end of the TLS handshake
-        if not self.secured.done():
-            self.secured.set_result(None)
-        super()._secured()
+        self._is_connection_started = True
+        self._connection.connection_made(self)  # the hello is sent together with the end of the TLS handshake
+        if not self.handshake_done.done():
+            self.handshake_done.set_result(None)
+        super()._on_handshake_complete()
 
-    def _break_off(self, error: ssl.SSLError) -> None:
-        if self._is_begun:
-            super()._break_off(error)
+    def _close_with_error(self, error: ssl.SSLError) -> None:
+        if self._is_connection_started:
+            super()._close_with_error(error)
         else:
             self._flush()
-            self._give_up(self._explain(error) if self._is_named else error)
+            self._fail_handshake(self._to_transport_error(error) if self._uses_principals else error)
 
-    def _give_up(self, error: Exception) -> None:
-        if not self.secured.done():
-            self.secured.set_exception(error)
-        self.below.close()
+    def _fail_handshake(self, error: Exception) -> None:
+        if not self.handshake_done.done():
+            self.handshake_done.set_exception(error)
+        self.socket_transport.close()
 
-    def _explain(self, error: ssl.SSLError) -> TransportError:
-        if self._is_named and isinstance(error, ssl.SSLCertVerificationError):
+    def _to_transport_error(self, error: ssl.SSLError) -> TransportError:
+        if self._uses_principals and isinstance(error, ssl.SSLCertVerificationError):
             return AuthenticationError(f"{NOT_ALLOWED}the server's certificate is not taken: {error.verify_message}")
-        if self._is_named and (words := _alert_of(error)) is not None:
+        if self._uses_principals and (words := _certificate_rejection_reason(error)) is not None:
             return AuthenticationError(f"{NOT_ALLOWED}the server does not take the certificate shown: {words}")
         return ProtocolError(describe_error(error))
 
     def connection_lost(self, exception: Exception | None) -> None:
-        if self._is_begun:
+        if self._is_connection_started:
             super().connection_lost(exception)
-        elif not self.secured.done():
-            self.secured.set_exception(
+        elif not self.handshake_done.done():
+            self.handshake_done.set_exception(
                 exception or ConnectionAbortedError("closed during the handshake of TLS")
-                if self._has_heard
+                if self._has_received_data
                 else NotTlsError("hung up on TLS, as a server without it does")
             )
 
 
-class AcceptedTls(TlsLayer):
+class ServerTlsLayer(TlsLayer):
     """The server end of a TLS connection.
 
     The `FramedConnection` starts before the TLS handshake, so that the connection limit and the handshake timeout
@@ -705,78 +730,83 @@ class AcceptedTls(TlsLayer):
     """
 
     def __init__(
-        self, above: FramedConnection, context: Callable[[], ssl.SSLContext], turnstile: "Turnstile", *, is_named: bool
+        self,
+        connection: FramedConnection,
+        context: Callable[[], ssl.SSLContext],
+        limiter: "HandshakeLimiter",
+        *,
+        uses_principals: bool,
     ) -> None:
-        super().__init__(above, is_named=is_named)
+        super().__init__(connection, uses_principals=uses_principals)
         self._context = context
-        self._turnstile = turnstile
-        self._is_waiting = False
-        self._is_plain = False
-        self._receive = self._begin
+        self._handshake_limiter = limiter
+        self._is_step_deferred = False
+        self._is_plaintext = False
+        self._handle_incoming = self._detect_tls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.below = with_short_reads(transport)
-        self._above.connection_made(self)
+        self.socket_transport = limit_read_size(transport)
+        self._connection.connection_made(self)
 
-    def _begin(self, data: bytes) -> None:
+    def _detect_tls(self, data: bytes) -> None:
         """Detect from the client's first byte whether it uses TLS or plaintext, and process `data` accordingly.
 
         Plaintext is passed on, so that the code that reads the hello can accept it or send a readable refusal. With an
         application's own SSL context, TLS is always required.
         """
-        if data[:1] == FIRST_BYTE or not self._is_named:
+        if data[:1] == TLS_HANDSHAKE_FIRST_BYTE or not self._uses_principals:
             self._tls = self._context().wrap_bio(self._incoming, self._outgoing, server_side=True)
-            self._receive = self._shake
+            self._handle_incoming = self._on_handshake_data
         else:
-            self._is_plain = True
-            self._receive = self._above.data_received
-        self._receive(data)
+            self._is_plaintext = True
+            self._handle_incoming = self._connection.data_received
+        self._handle_incoming(data)
 
     def _write_plain(self, data: bytes | bytearray | memoryview) -> None:
-        if self._is_plain:
-            self.below.write(data)
+        if self._is_plaintext:
+            self.socket_transport.write(data)
 
-    def _shake(self, data: bytes) -> None:
+    def _on_handshake_data(self, data: bytes) -> None:
         self._incoming.write(data)
-        if not self._turnstile.let_through(self._step):
-            self.below.pause_reading()
-            self._is_waiting = True
+        if not self._handshake_limiter.run_or_defer(self._advance_handshake):
+            self.socket_transport.pause_reading()
+            self._is_step_deferred = True
 
-    def _step(self) -> None:
-        if self._above.is_closed:
+    def _advance_handshake(self) -> None:
+        if self._connection.is_closed:
             return
-        if self._is_waiting:
-            self._is_waiting = False
-            self.below.resume_reading()
-        super()._step()
+        if self._is_step_deferred:
+            self._is_step_deferred = False
+            self.socket_transport.resume_reading()
+        super()._advance_handshake()
 
 
-class Turnstile:
+class HandshakeLimiter:
     """Limits the TLS handshake steps per event-loop iteration, and defers the excess to later iterations, in order."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._passed = 0
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._steps_this_iteration = 0
+        self._deferred_steps: deque[Callable[[], None]] = deque()
 
-    def let_through(self, step: Callable[[], None]) -> bool:
+    def run_or_defer(self, step: Callable[[], None]) -> bool:
         """Run `step` now if the limit allows, or else queue it. Return whether it was run."""
-        if self._passed == STEPS_MAX:
-            self._waiting.append(step)
+        if self._steps_this_iteration == HANDSHAKE_STEPS_PER_ITERATION_MAX:
+            self._deferred_steps.append(step)
             return False
-        if not self._passed:
-            self._loop.call_soon(self._turn)
-        self._passed += 1
+        if not self._steps_this_iteration:
+            self._loop.call_soon(self._run_deferred_steps)
+        self._steps_this_iteration += 1
         step()
         return True
 
-    def _turn(self) -> None:
-        self._passed = 0
-        for _ in range(min(STEPS_MAX, len(self._waiting))):
-            self.let_through(self._waiting.popleft())
+    def _run_deferred_steps(self) -> None:
+        self._steps_this_iteration = 0
+        for _ in range(min(HANDSHAKE_STEPS_PER_ITERATION_MAX, len(self._deferred_steps))):
+            self.run_or_defer(self._deferred_steps.popleft())
 
 
-def _alert_of(error: ssl.SSLError) -> str | None:
+def _certificate_rejection_reason(error: ssl.SSLError) -> str | None:
     """Return the reason if `error` is a TLS alert in which the peer rejected this side's certificate, or else None."""
     reason = error.reason or ""
     if "ALERT" not in reason or not any(word in reason for word in ("CERTIFICATE", "UNKNOWN_CA", "ACCESS_DENIED")):

@@ -27,9 +27,9 @@ from copycat.util.data_struct import DataStruct
 TlsSource = str | os.PathLike[str] | ssl.SSLContext
 """A source of TLS credentials: a PEM file, a directory, or an SSL context that the application has created."""
 
-SCHEME = "copycat:"
+PRINCIPAL_URI_SCHEME = "copycat:"
 
-PRINCIPAL = "copycat.principal"
+PRINCIPAL_SCOPE_KEY = "copycat.principal"
 """The ASGI scope key for the client's `Principal`. The value is None if the client has no Copycat certificate."""
 
 
@@ -66,12 +66,12 @@ class Principal(Struct, frozen=True):
         return f"{self.role.value} {self.name!r}"
 
 
-def uri_of(role: Role, name: str) -> str:
+def principal_uri(role: Role, name: str) -> str:
     """Return the subject alternative name URI that identifies a member or user in a certificate."""
-    return f"{SCHEME}{role.value}/{quote(name, safe='')}"
+    return f"{PRINCIPAL_URI_SCHEME}{role.value}/{quote(name, safe='')}"
 
 
-def principal_of(certificate: Mapping[str, Any] | None) -> Principal | None:
+def principal_from_certificate(certificate: Mapping[str, Any] | None) -> Principal | None:
     """Return the member or user that a verified certificate identifies, given the result of `getpeercert()`.
 
     Return None unless the certificate has exactly one valid Copycat URI.
@@ -79,7 +79,7 @@ def principal_of(certificate: Mapping[str, Any] | None) -> Principal | None:
     if not certificate:
         return None
     names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
-    ours = [value.removeprefix(SCHEME) for value in names if value.startswith(SCHEME)]
+    ours = [value.removeprefix(PRINCIPAL_URI_SCHEME) for value in names if value.startswith(PRINCIPAL_URI_SCHEME)]
     if len(ours) != 1:
         return None
     role, _, name = ours[0].partition("/")
@@ -103,7 +103,7 @@ class DialError(ConnectError):
         self.refused = refused
 
 
-def reason_of(error: Exception, address: Address | str) -> str:
+def connection_error_reason(error: Exception, address: Address | str) -> str:
     """Return the message of a connection error without its `address` prefix."""
     return error.reason if isinstance(error, DialError) else str(error).removeprefix(f"{address}: ")
 

@@ -31,7 +31,7 @@ from copycat.errors import (
 )
 from copycat.io.storage.disk import Disk, OsDisk
 from copycat.io.storage.snapshots import BackupFile
-from copycat.io.transport.transport import Connection, Transport, reason_of
+from copycat.io.transport.transport import Connection, Transport, connection_error_reason
 from copycat.raft.client.in_flight import HELLO
 from copycat.raft.protocol.members import decode_hello
 from copycat.raft.protocol.wire import (
@@ -46,14 +46,14 @@ from copycat.raft.protocol.wire import (
     unpack,
 )
 from copycat.util.address import Address
-from copycat.util.loop_thread import on_own_thread
+from copycat.util.loop_thread import run_in_new_thread
 from copycat.util.tasks import shielded
 
-PIECE_BYTES = 256 << 10
-BEGINNINGS_MAX = 5  # a cluster that changes its leader more often has bigger problems
-PAUSE_SECONDS = 0.1
+CHUNK_BYTES = 256 << 10
+TRANSFER_ATTEMPTS_MAX = 5  # a cluster that changes its leader more often has bigger problems
+RETRY_DELAY_SECONDS = 0.1
 # Once its cluster has formed, a server sends a leader notice immediately after the handshake.
-GREETING_SECONDS = 2.0
+LEADER_NOTICE_TIMEOUT_SECONDS = 2.0
 
 RunJob = Callable[[Callable[[], object]], Awaitable[None]]
 
@@ -68,16 +68,16 @@ class Backup:
     cluster_id: bytes
 
 
-class _LostError(Exception):
+class _ServerUnusableError(Exception):
     """The current server cannot provide the backup, so another server should be tried.
 
     Attributes:
         transfer_started: Whether the download had already started.
     """
 
-    def __init__(self, reason: str, *, is_begun: bool = False) -> None:
+    def __init__(self, reason: str, *, transfer_started: bool = False) -> None:
         super().__init__(reason)
-        self.is_begun = is_begun
+        self.transfer_started = transfer_started
 
 
 async def fetch_backup(
@@ -109,10 +109,10 @@ async def fetch_backup(
     """
     known = list(dict.fromkeys(addresses))
     disk = disk if disk is not None else OsDisk()
-    return await _Fetcher(transport, known, str(path), force, timeout, disk, run_job or _beside).run()
+    return await _BackupFetcher(transport, known, str(path), force, timeout, disk, run_job or _run_in_thread).run()
 
 
-class _Fetcher(Struct):
+class _BackupFetcher(Struct):
     """Downloads one backup, trying the servers in turn until it finds the leader."""
 
     transport: Transport
@@ -122,52 +122,54 @@ class _Fetcher(Struct):
     timeout: float
     disk: Disk
     run_job: RunJob
-    tried: dict[str, str] = {}
-    members: dict[str, str] = {}  # for the members that have responded
-    leader: str | None = None  # from the most recent leader notice
+    failure_by_address: dict[str, str] = {}
+    address_by_member: dict[str, str] = {}  # for the members that have responded
+    leader_address: str | None = None  # from the most recent leader notice
 
     async def run(self) -> Backup:
         BackupFile(self.disk, self.path, force=self.force)  # raises now if the file cannot be written
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.timeout
-        beginnings = 0
+        attempts = 0
         while True:
             refusal: AuthenticationError | None = None  # in this round
             asked = set[str]()  # in this round
-            for address in self._in_order():
+            for address in self._addresses_in_dial_order():
                 asked.add(address)
                 try:
                     return await self._fetch(address)
-                except _LostError as lost:
-                    self.tried[address] = str(lost)
+                except _ServerUnusableError as lost:
+                    self.failure_by_address[address] = str(lost)
                     if isinstance(lost.__cause__, AuthenticationError):
                         refusal = lost.__cause__
-                    if lost.is_begun:
-                        beginnings += 1
+                    if lost.transfer_started:
+                        attempts += 1
                         deadline = loop.time() + self.timeout
-                    if self.leader is not None and self.leader not in asked:
+                    if self.leader_address is not None and self.leader_address not in asked:
                         # Try the leader next, unless its advertised address has already failed in this round. This
                         # client may have to reach it at another address than the members do.
                         break
-            if refusal is not None and not self.members:
+            if refusal is not None and not self.address_by_member:
                 raise refusal  # retrying cannot fix a rejected certificate
-            if beginnings >= BEGINNINGS_MAX or loop.time() >= deadline:
-                raise self._error(beginnings)
-            await asyncio.sleep(PAUSE_SECONDS)
+            if attempts >= TRANSFER_ATTEMPTS_MAX or loop.time() >= deadline:
+                raise self._build_error(attempts)
+            await asyncio.sleep(RETRY_DELAY_SECONDS)
 
-    def _in_order(self) -> list[str]:
-        known = [self.leader] if self.leader is not None else []
-        self.leader = None
+    def _addresses_in_dial_order(self) -> list[str]:
+        known = [self.leader_address] if self.leader_address is not None else []
+        self.leader_address = None
         return list(dict.fromkeys([*known, *self.addresses]))
 
-    def _error(self, beginnings: int) -> CopycatError:
-        tried = "; ".join(f"{address}: {reason}" for address, reason in self.tried.items())
+    def _build_error(self, attempts: int) -> CopycatError:
+        tried = "; ".join(f"{address}: {reason}" for address, reason in self.failure_by_address.items())
         advice = f"Run: copycat status {','.join(self.addresses)}"
-        if beginnings:
-            return ConnectError(f"the backup was interrupted {beginnings} times. {tried}. {advice}")
-        if self.members:
+        if attempts:
+            return ConnectError(f"the backup was interrupted {attempts} times. {tried}. {advice}")
+        if self.address_by_member:
             return NoLeaderError(f"no leader gave a backup within {self.timeout:g} s. {tried}. {advice}")
-        return ConnectError(f"no server answered within {self.timeout:g} s. {tried}. {advice}", tried=self.tried)
+        return ConnectError(
+            f"no server answered within {self.timeout:g} s. {tried}. {advice}", tried=self.failure_by_address
+        )
 
     async def _fetch(self, address: str) -> Backup:
         """Download the backup from the server at `address`.
@@ -175,45 +177,47 @@ class _Fetcher(Struct):
         Raises:
             _ServerUnusableError: If another server should be tried. Any other error is final.
         """
-        answers = _Answers(address)
+        answers = _ResponseQueue(address)
         try:
             connection = await self.transport.connect(
-                Address.parse(address), HELLO, answers.take, timeout=min(5.0, self.timeout)
+                Address.parse(address), HELLO, answers.on_frames, timeout=min(5.0, self.timeout)
             )
         except CopycatError as error:
-            raise _LostError(reason_of(error, address)) from error
+            raise _ServerUnusableError(connection_error_reason(error, address)) from error
         try:
-            connection.on_close.append(answers.lost)
+            connection.on_close.append(answers.on_close)
             if connection.is_closed:
-                answers.lost(connection, None)
+                answers.on_close(connection, None)
             hello = decode_hello(connection.peer_hello)
-            self.members[hello.member_id] = address
-            index, size = await self._begin(connection, answers, hello.member_id)
+            self.address_by_member[hello.member_id] = address
+            index, size = await self._request_snapshot(connection, answers, hello.member_id)
             return await self._transfer(connection, answers, index, size, hello.cluster_id)
         except ProtocolError as error:
-            raise _LostError(reason_of(error, address)) from error
+            raise _ServerUnusableError(connection_error_reason(error, address)) from error
         finally:
             connection.close()
 
-    async def _begin(self, connection: Connection, answers: "_Answers", member: str) -> tuple[int, int]:
+    async def _request_snapshot(
+        self, connection: Connection, answers: "_ResponseQueue", member: str
+    ) -> tuple[int, int]:
         """Request a snapshot, wait until it is ready, and return its log index and size."""
         term = 0
         while True:
-            frame = await answers.next(self.timeout if term else min(GREETING_SECONDS, self.timeout))
+            frame = await answers.next(self.timeout if term else min(LEADER_NOTICE_TIMEOUT_SECONDS, self.timeout))
             if frame[0] == Tag.LEADER:
-                heard = self._hear(frame, member)
+                heard = self._handle_leader_notice(frame, member)
                 if heard > term:  # a leader forgets the requests of earlier terms
                     term = heard
-                    answers.request += 1
-                    connection.send(HEADER_BACKUP.pack(Tag.BACKUP, answers.request))
+                    answers.last_request += 1
+                    connection.send(HEADER_BACKUP.pack(Tag.BACKUP, answers.last_request))
             elif frame[0] == Tag.BACKUP_REFUSED:
-                raise _refused(frame)
+                raise _refusal_error(frame)
             elif frame[0] == Tag.BACKUP_READY:
                 _, request, index, size = unpack(HEADER_BACKUP_READY, frame)
-                if request == answers.request:
+                if request == answers.last_request:
                     return index, size
 
-    def _hear(self, frame: bytes, member: str) -> int:
+    def _handle_leader_notice(self, frame: bytes, member: str) -> int:
         """Return the term from a leader notice that names `member` as the leader.
 
         Raises:
@@ -222,27 +226,27 @@ class _Fetcher(Struct):
         notice = decode_notice(frame)
         leader = notice.leader
         if not leader:
-            raise _LostError(f"{member} knows of no leader")
+            raise _ServerUnusableError(f"{member} knows of no leader")
         if leader != member:
-            self.leader = self.members.get(leader, notice.members.get(leader) or None)
-            raise _LostError(f"{member} is not the leader; {leader} is")
+            self.leader_address = self.address_by_member.get(leader, notice.members.get(leader) or None)
+            raise _ServerUnusableError(f"{member} is not the leader; {leader} is")
         return notice.term
 
     async def _transfer(
-        self, connection: Connection, answers: "_Answers", index: int, size: int, cluster_id: bytes
+        self, connection: Connection, answers: "_ResponseQueue", index: int, size: int, cluster_id: bytes
     ) -> Backup:
         """Download the snapshot chunk by chunk, and write it to the backup file."""
         file = BackupFile(self.disk, self.path, force=self.force)
         try:
             while file.size < size:
-                length = min(PIECE_BYTES, size - file.size)
-                connection.send(HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, answers.request, file.size, length))
-                data = await self._piece(answers, file.size, length)
+                length = min(CHUNK_BYTES, size - file.size)
+                connection.send(HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, answers.last_request, file.size, length))
+                data = await self._receive_chunk(answers, file.size, length)
                 await self.run_job(partial(file.append, data))
             await self.run_job(partial(file.finish, index))
-        except (_LostError, ProtocolError) as lost:
+        except (_ServerUnusableError, ProtocolError) as lost:
             await self.run_job(file.remove)
-            raise _LostError(str(lost), is_begun=True) from None
+            raise _ServerUnusableError(str(lost), transfer_started=True) from None
         except OSError as error:
             await self.run_job(file.remove)
             raise StorageError(f"{self.path} cannot be written: {error.strerror or error}; nothing is left") from error
@@ -251,11 +255,11 @@ class _Fetcher(Struct):
             raise
         return Backup(path=self.path, index=index, size=size, cluster_id=cluster_id)
 
-    async def _piece(self, answers: "_Answers", offset: int, length: int) -> bytes:
+    async def _receive_chunk(self, answers: "_ResponseQueue", offset: int, length: int) -> bytes:
         while True:
             frame = await answers.next(self.timeout)
             if frame[0] == Tag.BACKUP_REFUSED:
-                raise _refused(frame)
+                raise _refusal_error(frame)
             if frame[0] == Tag.BACKUP_PIECE:
                 _, _, begins = unpack(HEADER_BACKUP_PIECE, frame)
                 data = frame[HEADER_BACKUP_PIECE.size :]
@@ -264,9 +268,9 @@ class _Fetcher(Struct):
                 return data
 
 
-async def _beside(job: Callable[[], object]) -> None:
+async def _run_in_thread(job: Callable[[], object]) -> None:
     """Run `job` on a thread. If cancelled, wait for it anyway, because the file must not be closed during a write."""
-    future = on_own_thread(job, "copycat-backup")
+    future = run_in_new_thread(job, "copycat-backup")
     try:
         await shielded(future)
     except asyncio.CancelledError:
@@ -274,21 +278,23 @@ async def _beside(job: Callable[[], object]) -> None:
         raise
 
 
-class _Answers:
+class _ResponseQueue:
     """Queues the frames that arrive on a connection, followed by an error when the connection closes."""
 
     def __init__(self, address: str) -> None:
-        self.request = 0
+        self.last_request = 0
         self._address = address
-        self._frames: asyncio.Queue[bytes | _LostError] = asyncio.Queue()
+        self._frames: asyncio.Queue[bytes | _ServerUnusableError] = asyncio.Queue()
 
-    def take(self, _connection: Connection, frames: list[bytes]) -> None:
+    def on_frames(self, _connection: Connection, frames: list[bytes]) -> None:
         for frame in frames:
             if frame:
                 self._frames.put_nowait(frame)
 
-    def lost(self, _connection: Connection, error: Exception | None) -> None:
-        self._frames.put_nowait(_LostError(reason_of(error, self._address) if error else "closed the connection"))
+    def on_close(self, _connection: Connection, error: Exception | None) -> None:
+        self._frames.put_nowait(
+            _ServerUnusableError(connection_error_reason(error, self._address) if error else "closed the connection")
+        )
 
     async def next(self, timeout: float) -> bytes:
         """Return the next frame.
@@ -300,17 +306,17 @@ class _Answers:
             async with asyncio.timeout(timeout):
                 frame = await self._frames.get()
         except TimeoutError:
-            raise _LostError(f"{self._address} did not answer within {timeout:g} s") from None
-        if isinstance(frame, _LostError):
+            raise _ServerUnusableError(f"{self._address} did not answer within {timeout:g} s") from None
+        if isinstance(frame, _ServerUnusableError):
             raise frame
         return frame
 
 
-def _refused(frame: bytes) -> Exception:
+def _refusal_error(frame: bytes) -> Exception:
     _, _, reason = unpack(HEADER_BACKUP_REFUSED, frame)
     detail = frame[HEADER_BACKUP_REFUSED.size :].decode(errors="replace")
     if detail.startswith(NOT_ALLOWED):
         return PermissionDeniedError(detail)
     if reason == Reason.UNAVAILABLE:
         return StorageError(f"the leader cannot take a backup: {detail}")
-    return _LostError(detail)
+    return _ServerUnusableError(detail)

@@ -24,40 +24,40 @@ from weakref import WeakValueDictionary
 from msgspec import Struct
 
 from copycat.errors import CopycatError, ProtocolError, TransportError
+from copycat.io.transport.borrowed_socket import BorrowedSocket
 from copycat.io.transport.connection import FairQueue, FramedConnection
-from copycat.io.transport.tap import Tap
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Connection, TlsSource, Transport
 from copycat.raft.client.in_flight import HELLO
 from copycat.raft.protocol.members import decode_hello
 from copycat.raft.protocol.wire import (
     HEADER_KEEP_ALIVE,
-    HEADER_KEPT,
+    HEADER_KEEP_ALIVE_ACK,
     HEADER_REGISTERED,
-    KEPT_SESSION,
+    KEEP_ALIVE_ACK_ENTRY,
     REQUEST_BITS,
     Tag,
-    instead_of,
+    oversized_frame_replacement,
 )
 from copycat.util.address import Address
 
 _log = logging.getLogger(__name__)
 
-TOGETHER_BYTES_MAX = 16 * 1024
+COALESCE_BYTES_MAX = 16 * 1024
 """The frames of one event-loop iteration are coalesced into one write, up to this many bytes.
 
 Beyond that, the connection is flushed to find out whether it can accept more.
 """
 
-KEPT_MAX = 1000
+SESSIONS_PER_KEEP_ALIVE_MAX = 1000
 
-TOGETHER_SECONDS = 0.05
+KEEP_ALIVE_DELAY_SECONDS = 0.05
 """How long a keep-alive that is not urgent is delayed, so that it can share a frame with those of other clients."""
 
 CHANNELS_MAX = 1 << (63 - REQUEST_BITS)
 """The maximum number of channels over a connection's lifetime. Each channel needs its own range of request numbers."""
 
-_NUMBER = struct_Struct("<Q")
+_UINT64 = struct_Struct("<Q")
 
 ChannelHandler = Callable[[list[bytes]], object]
 """A callback that receives the frames that arrived together on a channel."""
@@ -65,16 +65,16 @@ ChannelHandler = Callable[[list[bytes]], object]
 _KEEP_ALIVE = int(Tag.KEEP_ALIVE)
 _REGISTER = int(Tag.REGISTER)
 _UNREGISTER = int(Tag.UNREGISTER)
-_LEADER = bytes([Tag.LEADER])
-_KEPT = bytes([Tag.KEPT])
-_NOTED = frozenset({_LEADER, bytes([Tag.REGISTERED])})
-_ONE_KEPT = HEADER_KEPT.pack(Tag.KEPT, 1)
-_ONE_KEPT_SIZE = HEADER_KEPT.size + KEPT_SESSION.size
-_OF_SESSIONS = frozenset({Tag.RESULTS, Tag.REJECTED, Tag.ENDED, Tag.EVENTS, Tag.EVENTS_PART})
-_OF_REQUESTS = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
+_LEADER_TAG = bytes([Tag.LEADER])
+_KEPT_TAG = bytes([Tag.KEPT])
+_ALWAYS_ROUTED_TAGS = frozenset({_LEADER_TAG, bytes([Tag.REGISTERED])})
+_SINGLE_KEPT_HEADER = HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 1)
+_SINGLE_KEPT_FRAME_BYTES = HEADER_KEEP_ALIVE_ACK.size + KEEP_ALIVE_ACK_ENTRY.size
+_TAGS_ROUTED_BY_SESSION = frozenset({Tag.RESULTS, Tag.REJECTED, Tag.ENDED, Tag.EVENTS, Tag.EVENTS_PART})
+_TAGS_ROUTED_BY_REQUEST = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
 
 
-class Carried(Struct, frozen=True):
+class TrafficCounters(Struct, frozen=True):
     """A sample of a connection's traffic counters, used to detect whether a transfer is making progress.
 
     Attributes:
@@ -85,16 +85,16 @@ class Carried(Struct, frozen=True):
         round_trip: An upper bound on the time that an acknowledgement takes, in seconds, or 0 if it is unknown.
     """
 
-    received: int = 0
-    heard: int = 0
+    received_bytes: int = 0
+    acknowledged_bytes: int = 0
     is_receiving: bool = False
     is_sending: bool = False
     round_trip: float = 0.0
 
-    def goes_on(self, before: "Carried") -> bool:
+    def has_progressed_since(self, before: "TrafficCounters") -> bool:
         """Return whether a transfer is still in progress and has advanced since the sample `before`."""
-        return (self.is_receiving and self.received > before.received) or (
-            self.is_sending and self.heard > before.heard
+        return (self.is_receiving and self.received_bytes > before.received_bytes) or (
+            self.is_sending and self.acknowledged_bytes > before.acknowledged_bytes
         )
 
 
@@ -116,8 +116,8 @@ class Channel(Struct, eq=False):
     on_close: list[Callable[[Exception | None], object]] = []
     on_writable: list[Callable[[], object]] = []
     is_closed: bool = False
-    is_told: bool = False
-    names: list[int | bytes] = []
+    has_leader_notice: bool = False
+    routing_keys: list[int | bytes] = []
 
     @property
     def first_request(self) -> int:
@@ -132,12 +132,12 @@ class Channel(Struct, eq=False):
     @property
     def writable(self) -> bool:
         """False while this channel's frames are queued for buffer space. Only keep-alives should be sent then."""
-        return self not in self.shared.queue.lines
+        return self not in self.shared.queue.sender_queues
 
     @property
-    def flow(self) -> Carried:
+    def traffic(self) -> TrafficCounters:
         """The traffic counters of the underlying connection, which include the traffic of other clients."""
-        return self.shared.flow
+        return self.shared.traffic
 
     def send(self, frames: list[bytes]) -> None:
         """Send frames in order: immediately, or at the end of this loop iteration if the connection is shared.
@@ -148,120 +148,126 @@ class Channel(Struct, eq=False):
         if not self.is_closed:
             self.shared.send(self, frames)
 
-    def send_when_convenient(self, keep_alive: bytes) -> None:
+    def send_deferred_keep_alive(self, keep_alive: bytes) -> None:
         """Send a keep-alive after a short delay, in one frame with the keep-alives of other clients."""
         if not self.is_closed:
-            self.shared.send_when_convenient(self, keep_alive)
+            self.shared.send_deferred_keep_alive(self, keep_alive)
 
     def close(self) -> None:
         """Close the channel. When its last channel is closed, the connection is closed cleanly."""
         if not self.is_closed:
             self.is_closed = True
-            self.shared.leave(self)
+            self.shared.remove_channel(self)
 
     def abandon(self) -> None:
         """Close the channel, and stop new clients from using the connection, which the server may have lost."""
-        self.shared.is_in_doubt = True
+        self.shared.is_suspect = True
         self.close()
 
 
 class SharedConnection:
     """Multiplexes the channels of several clients over one connection. `attach` sets `connection` after dialling."""
 
-    def __init__(self, on_end: Callable[["SharedConnection"], object], turn_end: "TurnEnd") -> None:
-        self._turn_end = turn_end
+    def __init__(self, on_end: Callable[["SharedConnection"], object], iteration_end: "IterationEndScheduler") -> None:
+        self._iteration_end = iteration_end
         self.connection: Connection
         self.queue: FairQueue
-        self.is_in_doubt = False
+        self.is_suspect = False
         self._on_end = on_end
         self._channels: dict[int, Channel] = {}
-        self._owners: dict[int | bytes, Channel] = {}  # keyed by session id or registration nonce
+        self._channels_by_routing_key: dict[int | bytes, Channel] = {}  # keyed by session id or registration nonce
         # The channels whose `on_writable` callbacks must run once all their queued frames have been sent.
-        self._waiting: dict[Channel, None] = {}
+        self._blocked_channels: dict[Channel, None] = {}
         self._next_number = 0
-        self._notice = b""  # the latest LEADER frame
-        self._kept: list[bytes] = []  # the bodies, without headers
-        self._alarm: asyncio.TimerHandle | None = None
+        self._leader_notice = b""  # the latest LEADER frame
+        self._deferred_keep_alives: list[bytes] = []  # the bodies, without headers
+        self._keep_alive_timer: asyncio.TimerHandle | None = None
         self._heartbeat: Heartbeat | None = None
-        self._tap: Tap | None = None
-        self.may_have_tap = True  # until an attempt to borrow the socket fails
+        self._borrowed_socket: BorrowedSocket | None = None
+        self.may_support_direct_mode = True  # until an attempt to borrow the socket fails
 
-    def begin(self, connection: Connection) -> None:
+    def attach(self, connection: Connection) -> None:
         """Start using a newly established connection."""
         self.connection = connection
         if isinstance(connection, FramedConnection):
             # An oversized response then fails only the call that requested it.
-            connection.replace_large(instead_of)
-            if _takes_parts(connection):
-                connection.send_ahead_little()
-                self._heartbeat = Heartbeat(connection, self._close_tap)
-        self.queue = FairQueue(connection, together=TOGETHER_BYTES_MAX)
-        connection.on_close.append(self._closed)
-        connection.on_writable.append(self._writable)
+            connection.set_oversized_frame_handler(oversized_frame_replacement)
+            if _supports_frame_parts(connection):
+                connection.enable_flow_control()
+                self._heartbeat = Heartbeat(connection, self._reclaim_socket)
+        self.queue = FairQueue(connection, flush_bytes=COALESCE_BYTES_MAX)
+        connection.on_close.append(self._on_closed)
+        connection.on_writable.append(self._on_writable)
 
     @property
-    def flow(self) -> Carried:
+    def traffic(self) -> TrafficCounters:
         """The connection's traffic counters. They are all zero if the transport does not report them."""
         connection = self.connection
         if not isinstance(connection, FramedConnection):
-            return Carried()
+            return TrafficCounters()
         received = connection.received_bytes
         is_receiving = connection.is_receiving
         # With a server of an older release, only the number of unsent bytes is known.
         if (window := connection.window) is None:
-            return Carried(received, -connection.buffered_bytes, is_receiving, connection.buffered_bytes > 0)
-        return Carried(received, window.heard, is_receiving, window.is_awaited, window.round_trip)
+            return TrafficCounters(received, -connection.buffered_bytes, is_receiving, connection.buffered_bytes > 0)
+        return TrafficCounters(
+            received, window.acknowledged_bytes, is_receiving, window.is_awaiting_echo, window.round_trip
+        )
 
     @property
-    def takes_more(self) -> bool:
+    def accepts_channels(self) -> bool:
         """Whether another client may add a channel to this connection."""
-        return not (self.is_in_doubt or self.connection.is_closed or self._next_number == CHANNELS_MAX)
+        return not (self.is_suspect or self.connection.is_closed or self._next_number == CHANNELS_MAX)
 
-    def tap(self) -> Tap | None:
+    def borrow_socket(self) -> BorrowedSocket | None:
         """Return the object through which other threads can use the socket directly.
 
         Return None unless the connection is idle, has a real socket, and serves only one client.
         """
         connection = self.connection
-        if self._tap is None and self.may_have_tap:
+        if self._borrowed_socket is None and self.may_support_direct_mode:
             with suppress(OSError):
-                self._tap = Tap(connection) if isinstance(connection, FramedConnection) else None
-            self.may_have_tap = self._tap is not None
-        is_alone = len(self._channels) == 1 and not (self._kept or self.queue.lines)
-        return self._tap if is_alone and self._tap is not None and self._tap.may_open else None
+                self._borrowed_socket = BorrowedSocket(connection) if isinstance(connection, FramedConnection) else None
+            self.may_support_direct_mode = self._borrowed_socket is not None
+        is_alone = len(self._channels) == 1 and not (self._deferred_keep_alives or self.queue.sender_queues)
+        return (
+            self._borrowed_socket
+            if is_alone and self._borrowed_socket is not None and self._borrowed_socket.can_lend
+            else None
+        )
 
-    def _close_tap(self) -> None:
-        if self._tap is not None:
-            self._tap.close()
+    def _reclaim_socket(self) -> None:
+        if self._borrowed_socket is not None:
+            self._borrowed_socket.close()
 
-    def join(self, handler: ChannelHandler) -> Channel:
+    def add_channel(self, handler: ChannelHandler) -> Channel:
         """Create a channel on this connection. `handler` is not called before the next event-loop iteration."""
-        self._close_tap()
+        self._reclaim_socket()
         channel = self._channels[self._next_number] = Channel(self, self._next_number, handler)
         self._next_number += 1
         if self.connection.is_closed:
             channel.is_closed = True
-        elif self._notice:
-            asyncio.get_running_loop().call_soon(self._tell, channel)
+        elif self._leader_notice:
+            asyncio.get_running_loop().call_soon(self._replay_leader_notice, channel)
         return channel
 
-    def _tell(self, channel: Channel) -> None:
-        if not channel.is_closed and not channel.is_told:
-            channel.is_told = True
-            channel.handler([self._notice])
+    def _replay_leader_notice(self, channel: Channel) -> None:
+        if not channel.is_closed and not channel.has_leader_notice:
+            channel.has_leader_notice = True
+            channel.handler([self._leader_notice])
 
-    def leave(self, channel: Channel) -> None:
+    def remove_channel(self, channel: Channel) -> None:
         """Remove a closed channel, and close the connection if no channel remains."""
-        self._close_tap()
+        self._reclaim_socket()
         self._channels.pop(channel.number, None)
-        self._disown(channel)
-        self._waiting.pop(channel, None)
-        for frame in self.queue.forget(channel):
+        self._remove_routes(channel)
+        self._blocked_channels.pop(channel, None)
+        for frame in self.queue.remove_sender(channel):
             if frame[0] == _UNREGISTER:
                 # Still end the session, although the frames that were queued before this one are dropped.
                 self.connection.send(frame)
         if not self._channels:
-            self._ended()
+            self._clean_up()
             self.connection.close()
 
     def send(self, channel: Channel, frames: list[bytes]) -> None:
@@ -269,136 +275,138 @@ class SharedConnection:
         connection = self.connection
         queue = self.queue
         first = frames[0]
-        if self._kept:
+        if self._deferred_keep_alives:
             # A client's frames must not overtake its own deferred keep-alive.
-            self._send_kept()
+            self._flush_keep_alives()
         if first[0] == _KEEP_ALIVE:  # a session's first frame on any connection
-            self._own(_NUMBER.unpack_from(first, HEADER_KEEP_ALIVE.size)[0], channel)
-            if queue.lines or not connection.writable:
+            self._add_route(_UINT64.unpack_from(first, HEADER_KEEP_ALIVE.size)[0], channel)
+            if queue.sender_queues or not connection.writable:
                 # The keep-alive may overtake this channel's queued frames too, because they do not depend on it.
                 connection.send(first)
                 if len(frames) == 1:
                     return
                 frames = frames[1:]
         elif first[0] == _REGISTER:
-            if first[1:17] not in self._owners:
-                self._disown(channel)  # the previous session has ended
-            self._own(first[1:17], channel)
+            if first[1:17] not in self._channels_by_routing_key:
+                self._remove_routes(channel)  # the previous session has ended
+            self._add_route(first[1:17], channel)
         is_alone = len(self._channels) == 1
-        if len(frames) > 1 or not queue.passes(first):
+        if len(frames) > 1 or not queue.can_send_directly(first):
             queue.send(channel, frames)
-            if channel in queue.lines:
-                self._waiting[channel] = None
+            if channel in queue.sender_queues:
+                self._blocked_channels[channel] = None
         else:
             connection.send(first)  # the common case
-        if is_alone or connection.buffered_bytes > TOGETHER_BYTES_MAX:
+        if is_alone or connection.buffered_bytes > COALESCE_BYTES_MAX:
             connection.flush()
 
-    def send_when_convenient(self, channel: Channel, keep_alive: bytes) -> None:
+    def send_deferred_keep_alive(self, channel: Channel, keep_alive: bytes) -> None:
         """Send a keep-alive. On a shared connection, delay it briefly to combine it with those of other clients."""
         if len(self._channels) == 1:
             self.send(channel, [keep_alive])
             return
-        self._kept.append(keep_alive[HEADER_KEEP_ALIVE.size :])
-        if self._alarm is None:
-            self._alarm = asyncio.get_running_loop().call_later(TOGETHER_SECONDS, self._send_kept)
+        self._deferred_keep_alives.append(keep_alive[HEADER_KEEP_ALIVE.size :])
+        if self._keep_alive_timer is None:
+            self._keep_alive_timer = asyncio.get_running_loop().call_later(
+                KEEP_ALIVE_DELAY_SECONDS, self._flush_keep_alives
+            )
 
-    def _send_kept(self) -> None:
-        kept, self._kept = self._kept, []
-        if self._alarm is not None:
-            self._alarm.cancel()
-            self._alarm = None
-        for at in range(0, len(kept), KEPT_MAX):
-            some = kept[at : at + KEPT_MAX]
+    def _flush_keep_alives(self) -> None:
+        kept, self._deferred_keep_alives = self._deferred_keep_alives, []
+        if self._keep_alive_timer is not None:
+            self._keep_alive_timer.cancel()
+            self._keep_alive_timer = None
+        for at in range(0, len(kept), SESSIONS_PER_KEEP_ALIVE_MAX):
+            some = kept[at : at + SESSIONS_PER_KEEP_ALIVE_MAX]
             self.connection.send(HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, len(some)) + b"".join(some))
 
-    def _own(self, name: int | bytes, channel: Channel) -> None:
-        if name not in self._owners:
-            self._owners[name] = channel
-            channel.names.append(name)
+    def _add_route(self, name: int | bytes, channel: Channel) -> None:
+        if name not in self._channels_by_routing_key:
+            self._channels_by_routing_key[name] = channel
+            channel.routing_keys.append(name)
 
-    def _disown(self, channel: Channel) -> None:
-        for name in channel.names:
-            self._owners.pop(name, None)
-        channel.names.clear()
+    def _remove_routes(self, channel: Channel) -> None:
+        for name in channel.routing_keys:
+            self._channels_by_routing_key.pop(name, None)
+        channel.routing_keys.clear()
 
     def on_frames(self, _connection: Connection, frames: list[bytes]) -> None:
         """Route incoming frames to their channels, calling each channel's handler once with all of its frames."""
         channels = self._channels
-        if len(channels) == 1 and _NOTED.isdisjoint([frame[:1] for frame in frames]):
+        if len(channels) == 1 and _ALWAYS_ROUTED_TAGS.isdisjoint([frame[:1] for frame in frames]):
             (alone,) = channels.values()
             alone.handler(frames)
             return
-        shares: dict[Channel, list[bytes]] = {}
+        frames_by_channel: dict[Channel, list[bytes]] = {}
         for frame in frames:
             tag = frame[:1]
-            if tag == _LEADER:
-                self._notice = frame
+            if tag == _LEADER_TAG:
+                self._leader_notice = frame
                 # The notice may arrive with the server's hello, before `attach` has created the queue.
                 if channels:
-                    self.queue.forget_all()  # the clients resend these frames
+                    self.queue.remove_all_senders()  # the clients resend these frames
                 for channel in channels.values():
-                    channel.is_told = True
-                    shares.setdefault(channel, []).append(frame)
-            elif tag == _KEPT and len(frame) > _ONE_KEPT_SIZE:
-                self._share_kept(frame, shares)
-            elif (owner := self._owner_of(frame)) is not None:
-                shares.setdefault(owner, []).append(frame)
-        self._turn_end.hold()
+                    channel.has_leader_notice = True
+                    frames_by_channel.setdefault(channel, []).append(frame)
+            elif tag == _KEPT_TAG and len(frame) > _SINGLE_KEPT_FRAME_BYTES:
+                self._split_keep_alive_response(frame, frames_by_channel)
+            elif (owner := self._find_channel(frame)) is not None:
+                frames_by_channel.setdefault(owner, []).append(frame)
+        self._iteration_end.hold()
         try:
-            for channel, its in shares.items():
+            for channel, channel_frames in frames_by_channel.items():
                 if not channel.is_closed:
-                    channel.handler(its)
+                    channel.handler(channel_frames)
         finally:
-            self._turn_end.release()
+            self._iteration_end.release()
 
-    def _owner_of(self, frame: bytes) -> Channel | None:
+    def _find_channel(self, frame: bytes) -> Channel | None:
         """Return the channel that a frame belongs to, or None if that channel has been closed.
 
         An unknown or malformed frame goes to an arbitrary channel, whose session rejects it.
         """
         tag = frame[0] if frame else 0
         try:
-            if tag in _OF_SESSIONS:
-                return self._owners.get(_NUMBER.unpack_from(frame, 1)[0])
-            if tag in _OF_REQUESTS:
-                return self._channels.get(_NUMBER.unpack_from(frame, 1)[0] >> REQUEST_BITS)
+            if tag in _TAGS_ROUTED_BY_SESSION:
+                return self._channels_by_routing_key.get(_UINT64.unpack_from(frame, 1)[0])
+            if tag in _TAGS_ROUTED_BY_REQUEST:
+                return self._channels.get(_UINT64.unpack_from(frame, 1)[0] >> REQUEST_BITS)
             if tag == Tag.KEPT:
-                return self._owners.get(_NUMBER.unpack_from(frame, HEADER_KEPT.size)[0])
+                return self._channels_by_routing_key.get(_UINT64.unpack_from(frame, HEADER_KEEP_ALIVE_ACK.size)[0])
             if tag == Tag.REGISTERED:
                 _, nonce, session, _, _ = HEADER_REGISTERED.unpack_from(frame)
-                if (owner := self._owners.get(nonce)) is not None:
-                    self._own(session, owner)
+                if (owner := self._channels_by_routing_key.get(nonce)) is not None:
+                    self._add_route(session, owner)
                 return owner
             if tag == Tag.REGISTER_REFUSED:
-                return self._owners.get(frame[1:17])
+                return self._channels_by_routing_key.get(frame[1:17])
         except StructError:  # the frame is too short for its tag
             pass
         return next(iter(self._channels.values()), None)
 
-    def _share_kept(self, frame: bytes, shares: dict[Channel, list[bytes]]) -> None:
+    def _split_keep_alive_response(self, frame: bytes, frames_by_channel: dict[Channel, list[bytes]]) -> None:
         """Split a KEPT frame that confirms several sessions into one frame for each session's channel."""
-        body = frame[HEADER_KEPT.size :]
-        for at in range(0, len(body), KEPT_SESSION.size):
-            one = _ONE_KEPT + body[at : at + KEPT_SESSION.size]
-            if (owner := self._owner_of(one)) is not None:
-                shares.setdefault(owner, []).append(one)
+        body = frame[HEADER_KEEP_ALIVE_ACK.size :]
+        for at in range(0, len(body), KEEP_ALIVE_ACK_ENTRY.size):
+            one = _SINGLE_KEPT_HEADER + body[at : at + KEEP_ALIVE_ACK_ENTRY.size]
+            if (owner := self._find_channel(one)) is not None:
+                frames_by_channel.setdefault(owner, []).append(one)
 
-    def _writable(self, _connection: Connection) -> None:
+    def _on_writable(self, _connection: Connection) -> None:
         self.queue.send_waiting()
-        for channel in [each for each in self._waiting if each.writable]:
-            del self._waiting[channel]
+        for channel in [each for each in self._blocked_channels if each.writable]:
+            del self._blocked_channels[channel]
             for callback in channel.on_writable:
                 callback()
 
-    def _ended(self) -> None:
+    def _clean_up(self) -> None:
         self._on_end(self)
         if self._heartbeat is not None:
             self._heartbeat.stop()
-        self._send_kept()  # on a closed connection, this only cancels the timer
+        self._flush_keep_alives()  # on a closed connection, this only cancels the timer
 
-    def _closed(self, _connection: Connection, error: Exception | None) -> None:
-        self._ended()
+    def _on_closed(self, _connection: Connection, error: Exception | None) -> None:
+        self._clean_up()
         channels, self._channels = self._channels, {}
         for channel in channels.values():
             if channel.is_closed:
@@ -408,7 +416,7 @@ class SharedConnection:
                 callback(error)
 
 
-def _takes_parts(connection: Connection) -> bool:
+def _supports_frame_parts(connection: Connection) -> bool:
     try:
         return decode_hello(connection.peer_hello).parts
     except ProtocolError:
@@ -431,20 +439,20 @@ class ConnectionPool:
         self.is_closed = False
         self._is_owned = is_owned
         self._loop = asyncio.get_running_loop()
-        self.turn_end = TurnEnd(self._loop)
-        self.contact = Contact()
-        self._users = 0
-        self._open: dict[Address, SharedConnection] = {}
-        self._dialling: dict[Address, asyncio.Future[CopycatError | None]] = {}
+        self.iteration_end = IterationEndScheduler(self._loop)
+        self.contact_logger = ContactLogger()
+        self._client_count = 0
+        self._connections: dict[Address, SharedConnection] = {}
+        self._pending_dials: dict[Address, asyncio.Future[CopycatError | None]] = {}
 
-    def enter(self) -> None:
+    def add_client(self) -> None:
         """Record that another client uses this pool."""
-        self._users += 1
+        self._client_count += 1
 
-    async def leave(self) -> None:
+    async def remove_client(self) -> None:
         """Record that a client has stopped using this pool. After the last client, close an owned transport."""
-        self._users -= 1
-        if not self._users and self._is_owned:
+        self._client_count -= 1
+        if not self._client_count and self._is_owned:
             self.is_closed = True
             await self.transport.close()
 
@@ -456,33 +464,33 @@ class ConnectionPool:
         Args:
             timeout: The time limit for dialling, in seconds.
         """
-        while (shared := self._open.get(address)) is None or not shared.takes_more:
-            if (dialling := self._dialling.get(address)) is None:
+        while (shared := self._connections.get(address)) is None or not shared.accepts_channels:
+            if (dialling := self._pending_dials.get(address)) is None:
                 shared = await self._dial(address, timeout)
                 break
             if (error := await asyncio.shield(dialling)) is not None:
                 raise error
-        return shared.join(handler)
+        return shared.add_channel(handler)
 
     async def _dial(self, address: Address, timeout: float) -> SharedConnection:
-        shared = SharedConnection(lambda ended: self._forget(address, ended), self.turn_end)
-        dialled = self._dialling[address] = self._loop.create_future()
+        shared = SharedConnection(lambda ended: self._remove_connection(address, ended), self.iteration_end)
+        dialled = self._pending_dials[address] = self._loop.create_future()
         failure: CopycatError | None = None
         try:
-            shared.begin(await self.transport.connect(address, HELLO, shared.on_frames, timeout=timeout))
-            self._open[address] = shared
+            shared.attach(await self.transport.connect(address, HELLO, shared.on_frames, timeout=timeout))
+            self._connections[address] = shared
             return shared
         except CopycatError as error:
             failure = error
             raise
         finally:
-            del self._dialling[address]
+            del self._pending_dials[address]
             # The result is also None if the dialling client was cancelled. Another client then dials.
             dialled.set_result(failure)
 
-    def _forget(self, address: Address, ended: SharedConnection) -> None:
-        if self._open.get(address) is ended:
-            del self._open[address]
+    def _remove_connection(self, address: Address, ended: SharedConnection) -> None:
+        if self._connections.get(address) is ended:
+            del self._connections[address]
 
 
 _pools: "WeakValueDictionary[tuple[int, int, object], ConnectionPool]" = WeakValueDictionary()
@@ -492,7 +500,7 @@ The ids cannot be reused while a pool exists, because the pool refers to both ob
 """
 
 
-def pool_of(transport: Transport | None, tls: TlsSource | None = None) -> ConnectionPool:
+def get_pool(transport: Transport | None, tls: TlsSource | None = None) -> ConnectionPool:
     """Return the connection pool for the running event loop and `transport`, creating it if necessary.
 
     Clients whose `transport` is None share a TCP pool if they have the same `tls`.
@@ -509,7 +517,7 @@ def pool_of(transport: Transport | None, tls: TlsSource | None = None) -> Connec
     return pool
 
 
-class TurnEnd:
+class IterationEndScheduler:
     """Runs callbacks after all other work that is currently ready on the event loop.
 
     All clients of a pool share one event-loop callback for this.
@@ -520,7 +528,7 @@ class TurnEnd:
         self._callbacks: list[Callable[[], object]] = []
         self._is_held = False
 
-    def call(self, callback: Callable[[], object]) -> None:
+    def schedule(self, callback: Callable[[], object]) -> None:
         """Run `callback` once, after the work that is currently ready on the event loop."""
         self._callbacks.append(callback)
         if len(self._callbacks) == 1 and not self._is_held:
@@ -550,13 +558,13 @@ class TurnEnd:
 
 # -- silence -----------------------------------------------------------------------------------------------------------
 
-SILENT_SECONDS = 2.0
+SILENCE_THRESHOLD_SECONDS = 2.0
 """How long a server may be silent before the client pings it or logs a loss of contact.
 
 Shorter gaps are normal: after any server restart, a client needs a moment to find another server.
 """
 
-ANSWER_SECONDS = 2.0
+PING_TIMEOUT_SECONDS = 2.0
 """How long the client waits for the response to a ping, in addition to the round-trip time."""
 
 
@@ -572,34 +580,38 @@ class Heartbeat:
         reclaim_socket: Takes the socket back from threads that use it in direct mode.
     """
 
-    def __init__(self, connection: FramedConnection, close_tap: Callable[[], object]) -> None:
+    def __init__(self, connection: FramedConnection, reclaim_socket: Callable[[], object]) -> None:
         self._connection = connection
-        self._close_tap = close_tap
-        self._received = connection.received_bytes
-        self._is_asked = False
-        self._timer = asyncio.get_running_loop().call_later(SILENT_SECONDS, self._look)
+        self._reclaim_socket = reclaim_socket
+        self._last_received_bytes = connection.received_bytes
+        self._is_ping_outstanding = False
+        self._timer = asyncio.get_running_loop().call_later(SILENCE_THRESHOLD_SECONDS, self._check_connection)
 
     def stop(self) -> None:
         """Stop monitoring the connection."""
         self._timer.cancel()
 
-    def _look(self) -> None:
+    def _check_connection(self) -> None:
         # After a stall, the event loop reads the data waiting in its sockets before it runs this timer.
         connection = self._connection
-        is_silent = connection.received_bytes == self._received
-        if is_silent and self._is_asked:
-            connection.abort(TransportError(f"{connection.remote}: silent for {SILENT_SECONDS + ANSWER_SECONDS:g} s"))
+        is_silent = connection.received_bytes == self._last_received_bytes
+        if is_silent and self._is_ping_outstanding:
+            connection.abort(
+                TransportError(
+                    f"{connection.remote}: silent for {SILENCE_THRESHOLD_SECONDS + PING_TIMEOUT_SECONDS:g} s"
+                )
+            )
             return
         if is_silent:
-            self._close_tap()
-            connection.ask()
-        self._received = connection.received_bytes
-        self._is_asked = is_silent
-        seconds = ANSWER_SECONDS + connection.round_trip if is_silent else SILENT_SECONDS
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._look)
+            self._reclaim_socket()
+            connection.send_ping()
+        self._last_received_bytes = connection.received_bytes
+        self._is_ping_outstanding = is_silent
+        seconds = PING_TIMEOUT_SECONDS + connection.round_trip if is_silent else SILENCE_THRESHOLD_SECONDS
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._check_connection)
 
 
-class Contact:
+class ContactLogger:
     """Logs when contact with the cluster is lost and when it is restored, once for all clients of a pool.
 
     Times are in seconds, on the event loop's clock.
@@ -608,7 +620,7 @@ class Contact:
     def __init__(self) -> None:
         self._lost_at: float | None = None
 
-    def lost(self, since: float, now: float, why: str) -> None:
+    def log_lost(self, since: float, now: float, why: str) -> None:
         """Log that the cluster is unreachable, unless that has already been logged.
 
         Args:
@@ -619,7 +631,7 @@ class Contact:
             self._lost_at = since
             _log.warning("no contact with the cluster for %.1f s: %s", now - since, why, extra={"why": why})
 
-    def found(self, now: float, server: str) -> None:
+    def log_restored(self, now: float, server: str) -> None:
         """Log that contact with the cluster is restored, if its loss was logged. `server` names the new server."""
         if self._lost_at is not None:
             _log.warning("in contact with the cluster again after %.1f s: %s", now - self._lost_at, server)

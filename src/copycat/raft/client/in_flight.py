@@ -32,7 +32,7 @@ from copycat.errors import (
     application_error,
     check,
 )
-from copycat.io.msgpack import FLAT, is_deeper, is_of_signal_handler
+from copycat.io.msgpack import SCALAR_OR_NONE_TYPES, is_from_signal_handler, is_nested_deeper
 from copycat.io.transport.frame import MAX_FRAME
 from copycat.raft.protocol.members import Hello, encode_hello
 from copycat.raft.protocol.operations import (
@@ -50,7 +50,7 @@ from copycat.raft.protocol.wire import (
     HEADER_EVENTS_AFTER,
     HEADER_QUERY,
     HEADER_RESULTS,
-    NOTHING,
+    NO_OP_COMMAND,
     REQUEST_BITS,
     Reason,
     Tag,
@@ -72,7 +72,7 @@ Token = Any
 """An opaque value that the caller passes with an operation and gets back with its result. In practice, a future."""
 
 
-class Resolved(Struct):
+class ResultsReady(Struct):
     """Reports the results of several commands or queries, in call order. A result may be an `OperationFailure`.
 
     Attributes:
@@ -85,7 +85,7 @@ class Resolved(Struct):
     index: int = 0
 
 
-class SessionBegun(Struct):
+class SessionStarted(Struct):
     """Reports that the servers have registered the session."""
 
 
@@ -98,14 +98,14 @@ class RegistrationRefused(Struct):
     """
 
     detail: str
-    is_full: bool = False
+    is_over_quota: bool = False
 
 
-class KeptAlive(Struct):
+class KeepAliveConfirmed(Struct):
     """Reports that the servers have responded to a keep-alive."""
 
 
-class Delivered(Struct):
+class EventsReceived(Struct):
     """Reports events that are ready for delivery to their handlers.
 
     Attributes:
@@ -137,7 +137,7 @@ class QueriesRefused(Struct):
     detail: str
 
 
-class SessionOver(Struct, kw_only=True):
+class SessionTerminated(Struct, kw_only=True):
     """Reports that the session has ended. Pending queries are not affected, and continue in the next session.
 
     Attributes:
@@ -154,14 +154,14 @@ class SessionOver(Struct, kw_only=True):
 
 
 SessionReport = (
-    Resolved
-    | SessionBegun
+    ResultsReady
+    | SessionStarted
     | RegistrationRefused
-    | KeptAlive
-    | Delivered
+    | KeepAliveConfirmed
+    | EventsReceived
     | CommandsRefused
     | QueriesRefused
-    | SessionOver
+    | SessionTerminated
 )
 """A report from the session to the engine. Each report covers a whole frame or batch of operations."""
 
@@ -173,12 +173,12 @@ BATCH_COUNT_MAX = 1024
 """The maximum number of operations in a batch. Larger batches are no faster, and the results must fit in a frame."""
 
 # The limit until the size of results is known. Many large results in one batch would delay other calls.
-BATCH_COUNT_FIRST = 16
+BATCH_COUNT_INITIAL = 16
 
 # Batches are made smaller if earlier results suggest that a batch's results would exceed this size.
-RESULTS_BYTES_AIM = 512 << 10
+BATCH_RESULTS_BYTES_TARGET = 512 << 10
 # Results up to this size never make batches smaller.
-RESULT_BYTES_SMALL = RESULTS_BYTES_AIM // BATCH_COUNT_MAX
+RESULT_BYTES_SMALL = BATCH_RESULTS_BYTES_TARGET // BATCH_COUNT_MAX
 
 HEADER_BYTES_MAX = 64
 """The number of bytes in a frame that are reserved for headers rather than operations."""
@@ -196,9 +196,9 @@ def join_operations(operations: list[bytes]) -> bytes:
     return join_array(operations)
 
 
-def next_count_max(count_max: int, count: int, results_bytes: int) -> int:
+def next_batch_count_max(count_max: int, count: int, results_bytes: int) -> int:
     """Return the operation limit for the next batch, given that the last `count` results took `results_bytes` bytes."""
-    return max(1, min(2 * count_max, BATCH_COUNT_MAX, RESULTS_BYTES_AIM * count // max(1, results_bytes)))
+    return max(1, min(2 * count_max, BATCH_COUNT_MAX, BATCH_RESULTS_BYTES_TARGET * count // max(1, results_bytes)))
 
 
 def count_that_fits(operations: list[bytes], limit: int, bytes_max: int = ENTRY_BYTES_MAX) -> int:
@@ -212,7 +212,7 @@ def count_that_fits(operations: list[bytes], limit: int, bytes_max: int = ENTRY_
     return max(count, 1)
 
 
-_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split_operations = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Batch(Struct, eq=False):
@@ -238,53 +238,55 @@ class Batch(Struct, eq=False):
     frame: bytes
     tokens: list[Token]
     sent_at: float
-    copies: int = 1
+    send_count: int = 1
     is_refused: bool = False
-    given_up: str = ""
-    forgone: list[bytes] = []
-    is_final: bool = False
+    no_op_reason: str = ""
+    original_operations: list[bytes] = []
+    fails_without_retry: bool = False
     index: int = 0
     event_index: int = 0
     results: list[object] | None = None
-    parts: dict[int, list[object]] = {}
+    partial_results: dict[int, list[object]] = {}
 
     @property
-    def received(self) -> int:
+    def last_received_sequence(self) -> int:
         """The highest sequence number up to which all partial results have arrived."""
         at = self.first
-        while at in self.parts:
-            at += len(self.parts[at])
+        while at in self.partial_results:
+            at += len(self.partial_results[at])
         return at - 1
 
-    def whole(self) -> list[object]:
+    def take_complete_results(self) -> list[object]:
         """Join and return the partial results if all of them have arrived. Otherwise, return an empty list."""
-        if self.received < self.last:
+        if self.last_received_sequence < self.last:
             return []
-        parts, self.parts = self.parts, {}
+        parts, self.partial_results = self.partial_results, {}
         return [result for first in sorted(parts) for result in parts[first]]
 
-    def send_again(self) -> bytes:
+    def frame_for_resend(self) -> bytes:
         """Record that the batch is being resent, and return its frame."""
-        self.copies += 1
+        self.send_count += 1
         self.is_refused = False
         return self.frame
 
-    def give_up(self, why: str) -> int:
+    def replace_with_no_ops(self, why: str) -> int:
         """Replace the commands with no-ops under the same sequence numbers. Return the number of bytes saved."""
         size = len(self.frame)
-        self.forgone = self.operations()
-        self.given_up = why
-        self.frame = self.frame[: HEADER_BATCH.size] + join_array([NOTHING] * len(self.tokens))
+        self.original_operations = self.operations()
+        self.no_op_reason = why
+        self.frame = self.frame[: HEADER_BATCH.size] + join_array([NO_OP_COMMAND] * len(self.tokens))
         return size - len(self.frame)
 
     def operations(self) -> list[bytes]:
         """Return the batch's original encoded operations, even if they were replaced by no-ops."""
-        return self.forgone or [bytes(operation) for operation in _split(self.frame[HEADER_BATCH.size :])]
+        return self.original_operations or [
+            bytes(operation) for operation in _split_operations(self.frame[HEADER_BATCH.size :])
+        ]
 
 
 # -- operations and their results --------------------------------------------------------------------------------------
 
-_ARE_FLAT = FLAT.issuperset
+_ARE_ALL_FLAT_TYPES = SCALAR_OR_NONE_TYPES.issuperset
 
 
 def encode_operation(
@@ -307,7 +309,7 @@ def encode_operation(
         data = encode_msgpack([target, instance, operation_id, *arguments])
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise SerializationError(f"{what}: the arguments cannot be sent: {error}") from error
-    if len(data) > DEPTH_MAX and not _ARE_FLAT(map(type, arguments)) and is_deeper(data, DEPTH_MAX):
+    if len(data) > DEPTH_MAX and not _ARE_ALL_FLAT_TYPES(map(type, arguments)) and is_nested_deeper(data, DEPTH_MAX):
         try:
             # Run the servers' check here, because a server would refuse the whole batch.
             decode_operations(join_array([data]))
@@ -316,11 +318,11 @@ def encode_operation(
                 f"{what}: the arguments cannot be sent: they are nested deeper than {DEPTH_MAX} levels"
             ) from None
     if len(data) > limit:
-        way_out = (
+        advice = (
             "send it in parts" if limit == ENTRY_BYTES_MAX else "send it in parts, or raise the transport's max_frame="
         )
         raise TooLargeError(
-            f"{what}: an operation of {len(data)} bytes exceeds the limit of {limit}: {way_out}",
+            f"{what}: an operation of {len(data)} bytes exceeds the limit of {limit}: {advice}",
             size_bytes=len(data),
             limit_bytes=limit,
         )
@@ -341,7 +343,7 @@ class RefusedError(Exception):
 
 # The errors that a server may return instead of executing an operation. A state machine's own exceptions may have the
 # same names.
-REFUSALS: dict[str, type[UsageError]] = {
+REFUSAL_ERRORS: dict[str, type[UsageError]] = {
     kind.__name__: kind
     for kind in (
         ConfigurationError,
@@ -356,13 +358,13 @@ REFUSALS: dict[str, type[UsageError]] = {
 }
 
 
-def resolve(outcome: Resolved) -> None:
+def resolve_futures(outcome: ResultsReady) -> None:
     """Decode each result, and set it (or its error) on the corresponding future. Skip futures that are already done."""
     for future, result in zip(outcome.tokens, outcome.results, strict=True):
         if future.done():
             continue
         if result.__class__ is OperationFailure:
-            error = _error_of(result, future.what, outcome.are_commands)
+            error = _failure_to_error(result, future.what, outcome.are_commands)
             future.set_exception(error_for_caller(error, future.decode))
             continue
         decode = future.decode
@@ -371,10 +373,10 @@ def resolve(outcome: Resolved) -> None:
         # The decoder is user code, so it may raise anything, and may even have cancelled the future.
         except Exception as error:
             if not future.done():
-                future.set_exception(_undecodable(future.what, error, outcome.are_commands))
+                future.set_exception(_decode_failure_to_error(future.what, error, outcome.are_commands))
 
 
-def _error_of(failure: OperationFailure, what: str, is_command: bool) -> CopycatError:
+def _failure_to_error(failure: OperationFailure, what: str, is_command: bool) -> CopycatError:
     if failure.kind == RESULT_TOO_LARGE:
         if is_command:
             message = (
@@ -387,7 +389,7 @@ def _error_of(failure: OperationFailure, what: str, is_command: bool) -> Copycat
             f"applied or not: the results of several calls were too large: {failure.message}; await them one by one"
         )
         return TooLargeError(message, outcome=Outcome.UNKNOWN)
-    refusal = REFUSALS.get(failure.kind)
+    refusal = REFUSAL_ERRORS.get(failure.kind)
     outcome = failure.outcome
     # An older release, which records no outcome, sent the response or wrote the log entry.
     if outcome is Outcome.UNKNOWN:
@@ -403,14 +405,14 @@ def _error_of(failure: OperationFailure, what: str, is_command: bool) -> Copycat
     return refusal(message, outcome=outcome)
 
 
-def _undecodable(what: str, error: Exception, is_command: bool) -> Exception:
+def _decode_failure_to_error(what: str, error: Exception, is_command: bool) -> Exception:
     outcome = Outcome.APPLIED if is_command else Outcome.NOT_APPLIED
     if isinstance(error, RefusedError):
         return error.reason
     if isinstance(error, CopycatError):
         error.outcome = outcome
         return error
-    if is_of_signal_handler(error):
+    if is_from_signal_handler(error):
         return error
     failure = DecodeError(f"{what}: the result cannot be decoded: {error!r}", outcome=outcome)
     failure.__cause__ = error
@@ -419,13 +421,13 @@ def _undecodable(what: str, error: Exception, is_command: bool) -> Exception:
 
 # -- events ------------------------------------------------------------------------------------------------------------
 
-ASK_SECONDS = 0.1
+EVENT_TIMEOUT_SECONDS = 0.1
 """How long to wait for an event that a response refers to, before requesting it again. About one heartbeat."""
 
-PART_SECONDS = 1.0
+EVENT_PART_TIMEOUT_SECONDS = 1.0
 """How long to wait for the next part of a partly received event batch. On a slow link, each part takes a while."""
 
-UNACKNOWLEDGED_MAX = 8192
+UNACKNOWLEDGED_EVENTS_MAX = 8192
 UNACKNOWLEDGED_BYTES_MAX = 1 << 20
 """The size of unacknowledged events that triggers an immediate keep-alive, which acknowledges them.
 
@@ -451,11 +453,11 @@ class EventInbox:
     """
 
     def __init__(self) -> None:
-        self.index = self.shown = 0
+        self.index = self.last_seen_index = 0
         # The number of events that were already delivered from the batch that follows `index`.
-        self._begun = 0
-        self.ask_at = inf
-        self._unacknowledged = 0
+        self._partial_event_count = 0
+        self.resend_request_at = inf
+        self._unacknowledged_count = 0
         self._unacknowledged_bytes = 0
 
     def receive(self, frame: bytes) -> list[list[Any]]:
@@ -466,80 +468,81 @@ class EventInbox:
         """
         _, _, previous = unpack(HEADER_EVENTS, frame)
         if previous > self.index:
-            self.ask_at = 0.0
+            self.resend_request_at = 0.0
             return []
         batches = self._next_part(frame) if frame[0] == Tag.EVENTS_PART else self._next_batches(frame)
         if batches:
-            self.shown = batches[-1][0]
-            self._unacknowledged += sum(map(len, batches)) - len(batches)
+            self.last_seen_index = batches[-1][0]
+            self._unacknowledged_count += sum(map(len, batches)) - len(batches)
             self._unacknowledged_bytes += len(frame)
-            self.ask_at = inf
+            self.resend_request_at = inf
         return batches
 
     def _next_batches(self, frame: bytes) -> list[list[Any]]:
         batches = [batch for batch in decode_events(frame) if batch[0] > self.index]
         if batches:
-            del batches[0][1 : 1 + self._begun]
+            del batches[0][1 : 1 + self._partial_event_count]
             self.index = batches[-1][0]
-            self._begun = 0
+            self._partial_event_count = 0
         return batches
 
     def _next_part(self, frame: bytes) -> list[list[Any]]:
         index, before, is_last, events = decode_events_part(frame)
         if index <= self.index:
             return []
-        if before > self._begun:
-            self.ask_at = 0.0
+        if before > self._partial_event_count:
+            self.resend_request_at = 0.0
             return []
-        new = events[self._begun - before :]
+        new = events[self._partial_event_count - before :]
         if not new:
             return []
-        self._begun += len(new)
+        self._partial_event_count += len(new)
         if is_last:
             self.index = index
-            self._begun = 0
+            self._partial_event_count = 0
         return [[index, *new]]
 
     @property
-    def are_many(self) -> bool:
+    def needs_acknowledgement(self) -> bool:
         """Whether so many events are unacknowledged that a keep-alive should be sent early to acknowledge them.
 
         This is false in the middle of a batch, because only whole batches can be acknowledged.
         """
-        return not self._begun and (
-            self._unacknowledged >= UNACKNOWLEDGED_MAX or self._unacknowledged_bytes >= UNACKNOWLEDGED_BYTES_MAX
+        return not self._partial_event_count and (
+            self._unacknowledged_count >= UNACKNOWLEDGED_EVENTS_MAX
+            or self._unacknowledged_bytes >= UNACKNOWLEDGED_BYTES_MAX
         )
 
     def acknowledge(self) -> int:
         """Mark the delivered events as acknowledged, and return the event index to put in the outgoing keep-alive."""
-        self._unacknowledged = self._unacknowledged_bytes = 0
+        self._unacknowledged_count = self._unacknowledged_bytes = 0
         return self.index
 
-    def wait_for(self, index: int, now: float) -> bool:
+    def must_wait_for(self, index: int, now: float) -> bool:
         """Return whether the event at `index` is still missing. If so, schedule a request to resend it."""
         if index <= self.index:
             return False
-        if self.ask_at == inf:
-            self.ask_at = now + self._patience
+        if self.resend_request_at == inf:
+            self.resend_request_at = now + self._timeout_seconds
         return True
 
-    def ask(self, session: int, now: float) -> bytes:
+    def build_resend_request(self, session: int, now: float) -> bytes:
         """Return the frame that asks the server to resend all events after the last delivered event."""
-        self.ask_at = now + self._patience
-        begun = self._begun.to_bytes(4, "little") if self._begun else b""
+        self.resend_request_at = now + self._timeout_seconds
+        begun = self._partial_event_count.to_bytes(4, "little") if self._partial_event_count else b""
         return HEADER_EVENTS_AFTER.pack(Tag.EVENTS_AFTER, session, self.index) + begun
 
     @property
-    def _patience(self) -> float:
-        return PART_SECONDS if self._begun else ASK_SECONDS
+    def _timeout_seconds(self) -> float:
+        return EVENT_PART_TIMEOUT_SECONDS if self._partial_event_count else EVENT_TIMEOUT_SECONDS
 
 
 # -- queries -----------------------------------------------------------------------------------------------------------
 
 RESULT_BYTES_LARGE = 4 << 10
 # The assumed size of each result after a server has refused a group because its results are too large.
-RESULT_BYTES_GUESS = 256 << 10
-ANSWERS_BYTES_AIM = 4 << 20
+ASSUMED_LARGE_RESULT_BYTES = 256 << 10
+QUERY_RESPONSES_BYTES_TARGET = 4 << 20
 """While query results are large, the approximate limit on the total expected size of the responses in flight.
 
 A server drops responses that do not fit in the connection's buffer, so further queries would only be executed
@@ -567,11 +570,11 @@ class QueryGroup(Struct, eq=False):
     tokens: list[Token] = []
     blob: bytes = b""
     request: int = 0
-    is_overtaken: bool = False
-    answer: tuple[int, int, list[object]] | None = None
+    was_overtaken_by_events: bool = False
+    response: tuple[int, int, list[object]] | None = None
 
 
-class Queries:
+class PendingQueries:
     """Tracks a client's queries until their results are released to the caller.
 
     Queries are sent in groups. Responses may arrive in any order, but are released in call order.
@@ -593,34 +596,34 @@ class Queries:
     def __init__(self, backoff: Backoff, bytes_max: int = ENTRY_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self.groups: deque[QueryGroup] = deque()  # in call order
-        self._growing: QueryGroup | None = None  # the last group, until it is sent
+        self._open_group: QueryGroup | None = None  # the last group, until it is sent
         self.to_send: list[QueryGroup] = []
-        self._later: list[QueryGroup] = []  # refused by a busy server; resent at `retry_at`
-        self._asked: dict[int, QueryGroup] = {}
+        self._groups_to_retry: list[QueryGroup] = []  # refused by a busy server; resent at `retry_at`
+        self._groups_by_request: dict[int, QueryGroup] = {}
         self.last_request = 0
         self._backoff = backoff
-        self._count_max = BATCH_COUNT_FIRST
-        self.result_bytes = 0  # per query
+        self._group_count_max = BATCH_COUNT_INITIAL
+        self.expected_result_bytes = 0  # per query
         self.retry_at = inf
 
     @property
-    def are_waiting(self) -> bool:
+    def is_awaiting_response(self) -> bool:
         """Whether any query is in flight."""
-        return bool(self._asked)
+        return bool(self._groups_by_request)
 
-    def has_asked(self, request: int) -> bool:
+    def is_in_flight(self, request: int) -> bool:
         """Whether the client is still waiting for the response to the request with this number."""
-        return request in self._asked
+        return request in self._groups_by_request
 
-    def number_from(self, first: int) -> None:
+    def set_request_base(self, first: int) -> None:
         """Move future request numbers into the range that starts at `first`."""
         self.last_request = first + self.last_request % (1 << REQUEST_BITS)
 
     def add(self, operation: bytes, token: Token, consistency: int, sequence: int) -> None:
         """Queue a query that must observe all commands up to the sequence number `sequence`."""
-        group = self._growing
+        group = self._open_group
         if group is None or group.consistency != consistency:
-            group = self._growing = QueryGroup(consistency)
+            group = self._open_group = QueryGroup(consistency)
             self.groups.append(group)
             self.to_send.append(group)
         group.sequence = sequence
@@ -630,74 +633,80 @@ class Queries:
     def take_frames(self, session: int, last_sent: int, floor: int, now: float) -> list[bytes]:
         """Return the query frames to send now. A query is never sent before the commands that precede it."""
         if now >= self.retry_at:
-            self.to_send += self._later
-            self._later = []
+            self.to_send += self._groups_to_retry
+            self._groups_to_retry = []
             self.retry_at = inf
         if not self.to_send:
             return []
-        groups, self.to_send, self._growing = self.to_send, [], None
-        room = inf  # how many more queries may be in flight
-        if self.result_bytes > RESULT_BYTES_LARGE:
-            room = ANSWERS_BYTES_AIM / self.result_bytes - sum(len(each.tokens) for each in self._asked.values())
+        groups, self.to_send, self._open_group = self.to_send, [], None
+        capacity = inf  # how many more queries may be in flight
+        if self.expected_result_bytes > RESULT_BYTES_LARGE:
+            capacity = QUERY_RESPONSES_BYTES_TARGET / self.expected_result_bytes - sum(
+                len(each.tokens) for each in self._groups_by_request.values()
+            )
             # Send the oldest groups first, because results are released in that order.
             groups = list(filter(set(groups).__contains__, self.groups))
         frames = []
         for group in groups:
-            for part in (group,) if group.blob or group.sequence > last_sent else self._parts(group):
-                if part.sequence > last_sent or (room <= 0 and part is not self.groups[0]):
+            for part in (group,) if group.blob or group.sequence > last_sent else self._split_to_fit(group):
+                if part.sequence > last_sent or (capacity <= 0 and part is not self.groups[0]):
                     self.to_send.append(part)
                 else:
-                    room -= len(part.tokens)
-                    frames.append(self._frame(part, session, floor))
+                    capacity -= len(part.tokens)
+                    frames.append(self._build_frame(part, session, floor))
         return frames
 
-    def _parts(self, group: QueryGroup) -> list[QueryGroup]:
+    def _split_to_fit(self, group: QueryGroup) -> list[QueryGroup]:
         """Split a group into as many groups as are needed for each to fit in a frame, and return them."""
         parts = [group]
-        while (count := count_that_fits(group.operations, self._count_max, self._bytes_max)) < len(group.operations):
-            group = self._cut(group, count)
+        while (count := count_that_fits(group.operations, self._group_count_max, self._bytes_max)) < len(
+            group.operations
+        ):
+            group = self._split_at(group, count)
             parts.append(group)
         return parts
 
-    def _cut(self, group: QueryGroup, count: int) -> QueryGroup:
+    def _split_at(self, group: QueryGroup, count: int) -> QueryGroup:
         """Move all but the first `count` queries of `group` into a new group after it, and return the new group."""
         rest = QueryGroup(group.consistency, group.sequence, group.operations[count:], group.tokens[count:])
         del group.operations[count:], group.tokens[count:]
         self.groups.insert(self.groups.index(group) + 1, rest)
         return rest
 
-    def _frame(self, group: QueryGroup, session: int, floor: int) -> bytes:
+    def _build_frame(self, group: QueryGroup, session: int, floor: int) -> bytes:
         if not group.blob:
             group.blob = join_operations(group.operations)
         # Use a new number for each attempt, so that a response to an earlier attempt is ignored.
         self.last_request += 1
         group.request = self.last_request
-        self._asked[group.request] = group
+        self._groups_by_request[group.request] = group
         header = HEADER_QUERY.pack(
             Tag.QUERY, group.request, session, group.sequence, floor, group.consistency, len(group.tokens)
         )
         return header + group.blob
 
-    def answered(self, frame: bytes) -> None:
+    def handle_response(self, frame: bytes) -> None:
         """Store the results of an ANSWER frame in the query group that requested them.
 
         Raises:
             ProtocolError: If the frame is malformed or has the wrong number of results.
         """
         _, request, index, event_index = unpack(HEADER_ANSWER, frame)
-        group = self._asked.get(request)
+        group = self._groups_by_request.get(request)
         if group is None:
             return
         results = decode_results(frame[HEADER_ANSWER.size :])
         if len(results) != len(group.tokens):
             raise ProtocolError(f"{len(group.tokens)} queries were answered with {len(results)} results")
-        del self._asked[request]
-        group.answer = (index, event_index, results)
-        self._count_max = next_count_max(self._count_max, len(results), len(frame))
-        self.result_bytes = max(len(frame) // len(results), self.result_bytes * 7 // 8)
+        del self._groups_by_request[request]
+        group.response = (index, event_index, results)
+        self._group_count_max = next_batch_count_max(self._group_count_max, len(results), len(frame))
+        self.expected_result_bytes = max(len(frame) // len(results), self.expected_result_bytes * 7 // 8)
         self._backoff.reset()
 
-    def release(self, floor: int, events: EventInbox, now: float, held_from: float = inf) -> tuple[list[Resolved], int]:
+    def release_results(
+        self, floor: int, events: EventInbox, now: float, held_from: float = inf
+    ) -> tuple[list[ResultsReady], int]:
         """Return the query results that can now be passed to the caller, and the new floor.
 
         A result waits for the events that precede it.
@@ -708,79 +717,79 @@ class Queries:
                 back.
         """
         released = []
-        while self.groups and self.groups[0].answer is not None and self.groups[0].sequence < held_from:
+        while self.groups and self.groups[0].response is not None and self.groups[0].sequence < held_from:
             group = self.groups[0]
-            index, event_index, results = group.answer or (0, 0, [])
-            if index < floor or (index < events.shown and not group.is_overtaken):
-                group.is_overtaken = index >= floor
-                self._ask_again(group)
+            index, event_index, results = group.response or (0, 0, [])
+            if index < floor or (index < events.last_seen_index and not group.was_overtaken_by_events):
+                group.was_overtaken_by_events = index >= floor
+                self._retry_as_linearizable(group)
                 break
-            if events.wait_for(event_index, now):
+            if events.must_wait_for(event_index, now):
                 break
             floor = max(floor, index)
             self.groups.popleft()
-            released.append(Resolved(group.tokens, results, are_commands=False))
+            released.append(ResultsReady(group.tokens, results, are_commands=False))
         return released, floor
 
-    def _ask_again(self, group: QueryGroup) -> None:
-        group.answer = None
+    def _retry_as_linearizable(self, group: QueryGroup) -> None:
+        group.response = None
         group.consistency = ConsistencyLevel.LINEARIZABLE
         self.to_send.append(group)
 
-    def refused(self, request: int, reason: Reason, detail: str, now: float) -> QueriesRefused | None:
+    def handle_refusal(self, request: int, reason: Reason, detail: str, now: float) -> QueriesRefused | None:
         """Handle a server's refusal of a query request. Return a report, or None if the queries will be retried."""
-        group = self._asked.pop(request, None)
+        group = self._groups_by_request.pop(request, None)
         if group is None:
             return None
         if reason is Reason.TOO_LARGE and len(group.tokens) > 1:
-            self._split(group)
+            self._retry_in_halves(group)
             return None
         if reason in (Reason.MALFORMED, Reason.TOO_LARGE):
             self.groups.remove(group)
             return QueriesRefused(group.tokens, reason, detail)
         if reason is Reason.OVERLOADED:
-            self._later.append(group)
+            self._groups_to_retry.append(group)
             self.retry_at = min(self.retry_at, now + self._backoff.next_delay())
         elif reason is Reason.STALE:
-            self._ask_again(group)
+            self._retry_as_linearizable(group)
         else:
             self.to_send.append(group)
         return None
 
-    def _split(self, group: QueryGroup) -> None:
+    def _retry_in_halves(self, group: QueryGroup) -> None:
         """Resend a group as two halves, because its results are too large for one response."""
-        self.result_bytes = max(self.result_bytes, RESULT_BYTES_GUESS)
+        self.expected_result_bytes = max(self.expected_result_bytes, ASSUMED_LARGE_RESULT_BYTES)
         half = len(group.tokens) // 2
-        self._count_max = max(1, min(self._count_max, half))
-        rest = self._cut(group, half)
+        self._group_count_max = max(1, min(self._group_count_max, half))
+        rest = self._split_at(group, half)
         group.blob, rest.blob = join_operations(group.operations), join_operations(rest.operations)
         self.to_send += [group, rest]
 
-    def send_again(self) -> None:
+    def resend_unanswered(self) -> None:
         """Queue all unanswered queries for resending, because they may have been lost."""
-        self._asked.clear()
-        self.to_send = [group for group in self.groups if group.answer is None]
-        self._later = []
+        self._groups_by_request.clear()
+        self.to_send = [group for group in self.groups if group.response is None]
+        self._groups_to_retry = []
         self.retry_at = inf
 
-    def forget_sequences(self) -> None:
+    def reset_sequences(self) -> None:
         """Stop queries from waiting for the commands and events of a session that has ended, and resend them."""
         for group in self.groups:
             group.sequence = 0
-            if group.answer is not None:
-                index, _, results = group.answer
-                group.answer = (index, 0, results)  # the old session's events will never arrive
-        self.send_again()
+            if group.response is not None:
+                index, _, results = group.response
+                group.response = (index, 0, results)  # the old session's events will never arrive
+        self.resend_unanswered()
 
-    def renumbered(self, first: float, shift: int) -> None:
+    def shift_sequences(self, first: float, shift: int) -> None:
         """Add `shift` to command sequence numbers from `first` on, and resend the queries that follow them."""
         for group in self.groups:
             if group.sequence >= first:
                 group.sequence += shift
-                group.answer = None
-        self.send_again()
+                group.response = None
+        self.resend_unanswered()
 
-    def withdrawn(self, sequences: list[int]) -> None:
+    def remove_sequences(self, sequences: list[int]) -> None:
         """Adjust the queries after commands were withdrawn, because later commands take over their sequence numbers.
 
         A query in flight is resent if its server may be waiting for a withdrawn command.
@@ -791,11 +800,11 @@ class Queries:
         for group in self.groups:
             fewer = bisect_right(sequences, group.sequence)
             group.sequence -= fewer
-            if fewer and self._asked.get(group.request) is group:
-                del self._asked[group.request]
+            if fewer and self._groups_by_request.get(group.request) is group:
+                del self._groups_by_request[group.request]
                 self.to_send.append(group)
 
-    def waiting(self) -> Iterator[list[Token]]:
+    def pending_tokens(self) -> Iterator[list[Token]]:
         """Return the token list of each pending query group, in call order."""
         return (group.tokens for group in self.groups)
 
@@ -803,15 +812,15 @@ class Queries:
         """Return the encoded operations of all pending queries, in call order."""
         return (operation for group in self.groups for operation in group.operations)
 
-    def drop(self, is_done: Callable[[Token], bool]) -> None:
+    def drop_done(self, is_done: Callable[[Token], bool]) -> None:
         """Drop the groups whose tokens are all done, so that later groups need not wait for their responses."""
         gone = [group for group in self.groups if all(map(is_done, group.tokens))]
         for group in gone:
             self.groups.remove(group)
-            if group is self._growing:
-                self._growing = None
-            self._asked.pop(group.request, None)
-            for waiting in (self.to_send, self._later):
+            if group is self._open_group:
+                self._open_group = None
+            self._groups_by_request.pop(group.request, None)
+            for waiting in (self.to_send, self._groups_to_retry):
                 if group in waiting:
                     waiting.remove(group)
 
@@ -819,8 +828,8 @@ class Queries:
         """Remove all pending queries, and return their tokens."""
         tokens = [token for group in self.groups for token in group.tokens]
         self.groups.clear()
-        self._growing = None
-        self.send_again()
+        self._open_group = None
+        self.resend_unanswered()
         return tokens
 
 
@@ -829,7 +838,7 @@ class Queries:
 _BATCH, _RESULTS, _QUERY, _ANSWER = map(int, (Tag.BATCH, Tag.RESULTS, Tag.QUERY, Tag.ANSWER))  # enum lookups are slow
 
 
-class LentSession(Struct):
+class DirectSessionState(Struct):
     """The session counters that a thread needs to make calls directly on the socket, bypassing the event loop.
 
     It supports one call at a time, and only calls that get an ordinary response.
@@ -847,7 +856,7 @@ class LentSession(Struct):
     floor: int
     event_index: int
 
-    def frame(self, operation: bytes, consistency: int | None) -> bytes:
+    def build_frame(self, operation: bytes, consistency: int | None) -> bytes:
         """Return the frame that `ClientSession` would send for this operation. `consistency` is None for a command."""
         if consistency is None:
             header = HEADER_BATCH.pack(_BATCH, self.id, self.sequence + 1, self.sequence, 1)
@@ -855,7 +864,7 @@ class LentSession(Struct):
             header = HEADER_QUERY.pack(_QUERY, self.request + 1, self.id, self.sequence, self.floor, consistency, 1)
         return header + join_array([operation])
 
-    def results(self, frame: bytes, consistency: int | None) -> list[Any] | None:
+    def accept_response(self, frame: bytes, consistency: int | None) -> list[Any] | None:
         """If `frame` is the response to the current call, advance the counters and return the result in a list.
 
         Return None, and change nothing, for any other frame or if the result cannot be released immediately.
@@ -864,13 +873,13 @@ class LentSession(Struct):
         try:
             if consistency is None:
                 tag, session, first, count, index, event_index = HEADER_RESULTS.unpack_from(frame)
-                is_its = (tag, session, first, count) == (_RESULTS, self.id, self.sequence + 1, 1)
+                is_match = (tag, session, first, count) == (_RESULTS, self.id, self.sequence + 1, 1)
                 start = HEADER_RESULTS.size
             else:
                 tag, request, index, event_index = HEADER_ANSWER.unpack_from(frame)
-                is_its = tag == _ANSWER and request == self.request + 1 and index >= self.floor
+                is_match = tag == _ANSWER and request == self.request + 1 and index >= self.floor
                 start = HEADER_ANSWER.size
-            if not is_its or event_index > self.event_index or len(results := decode_results(frame[start:])) != 1:
+            if not is_match or event_index > self.event_index or len(results := decode_results(frame[start:])) != 1:
                 return None
         except (StructError, ProtocolError):
             return None
@@ -882,6 +891,6 @@ class LentSession(Struct):
             self.request += 1
         return results
 
-    def before(self, sequence: int, request: int) -> "LentSession":
+    def rewound_to(self, sequence: int, request: int) -> "DirectSessionState":
         """Return a copy whose counters are set back to the given values, so that the last call counts as unanswered."""
-        return LentSession(self.id, sequence, request, self.floor, self.event_index)
+        return DirectSessionState(self.id, sequence, request, self.floor, self.event_index)

@@ -12,7 +12,7 @@ margin for clock drift.
 from math import inf
 
 KEEP_ALIVES_PER_TIMEOUT = 3
-LOST_SHARE = 0.95
+LOST_TIMEOUT_FRACTION = 0.95
 """The fraction of the session timeout after which the client considers its session lost.
 
 The remainder allows for clock drift, and gives lock holders time to stop before the lock is granted to another client.
@@ -33,60 +33,67 @@ class KeepAlive:
     """
 
     __slots__ = (
-        "_interval", "_lost_after", "confirmed_at", "due", "events_since", "is_waiting", "lost_at", "sent_at",
+        "_interval",
+        "_lost_after_seconds",
+        "confirmed_at",
+        "is_awaiting_response",
+        "lost_at",
+        "next_send_at",
+        "oldest_unacked_event_at",
+        "sent_at",
         "timeout",
     )  # fmt: skip
 
     def __init__(self, timeout: float) -> None:
         self._set_timeout(timeout)
         self.sent_at = self.confirmed_at = -inf
-        self.events_since = inf
-        self.due = self.lost_at = -inf
-        self.is_waiting = False
+        self.oldest_unacked_event_at = inf
+        self.next_send_at = self.lost_at = -inf
+        self.is_awaiting_response = False
 
-    def events_wait(self, now: float) -> None:
+    def record_events(self, now: float) -> None:
         """Record that events have arrived, which the next keep-alive must acknowledge."""
-        if now < self.events_since:
-            self.events_since = now
-            self._work_out()
+        if now < self.oldest_unacked_event_at:
+            self.oldest_unacked_event_at = now
+            self._update_deadlines()
 
-    def granted(self, timeout: float) -> None:
+    def set_granted_timeout(self, timeout: float) -> None:
         """Use the session timeout, in seconds, that the cluster granted."""
         self._set_timeout(timeout)
-        self._work_out()
+        self._update_deadlines()
 
-    def sent(self, now: float) -> int:
+    def record_sent(self, now: float) -> int:
         """Record that a keep-alive is being sent, and return its timestamp, which the response will echo."""
         self.sent_at = now
-        self.events_since = inf
-        self.is_waiting = True
-        self._work_out()
+        self.oldest_unacked_event_at = inf
+        self.is_awaiting_response = True
+        self._update_deadlines()
         return max(0, int(now * 1e6))
 
-    def kept(self, stamp: int) -> None:
+    def record_response(self, stamp: int) -> None:
         """Record a keep-alive response, which confirms that the keep-alive with timestamp `stamp` reached the cluster.
 
         A timestamp of 0 means that the current leader has not received any keep-alive yet.
         """
-        self.is_waiting = False
+        self.is_awaiting_response = False
         self.confirm(min(stamp / 1e6, self.sent_at))
 
     def confirm(self, sent_at: float) -> None:
         """Record that a frame that was sent at `sent_at` has reached the cluster."""
         if sent_at > self.confirmed_at:
             self.confirmed_at = sent_at
-            if self.events_since == inf and sent_at > self.sent_at:  # the common case
-                self.due = sent_at + self._interval
-                self.lost_at = sent_at + self._lost_after
+            if self.oldest_unacked_event_at == inf and sent_at > self.sent_at:  # the common case
+                self.next_send_at = sent_at + self._interval
+                self.lost_at = sent_at + self._lost_after_seconds
             else:
-                self._work_out()
+                self._update_deadlines()
 
     def _set_timeout(self, timeout: float) -> None:
         self.timeout = timeout
         self._interval = timeout / KEEP_ALIVES_PER_TIMEOUT
-        self._lost_after = timeout * LOST_SHARE
+        self._lost_after_seconds = timeout * LOST_TIMEOUT_FRACTION
 
-    def _work_out(self) -> None:
-        since = min(max(self.sent_at, self.confirmed_at), self.events_since)
-        self.due = since + self._interval
-        self.lost_at = self.confirmed_at + self._lost_after
+    def _update_deadlines(self) -> None:
+        since = min(max(self.sent_at, self.confirmed_at), self.oldest_unacked_event_at)
+        self.next_send_at = since + self._interval
+        self.lost_at = self.confirmed_at + self._lost_after_seconds

@@ -14,7 +14,7 @@ from itertools import chain
 from math import inf
 from typing import Any
 
-from copycat.raft.client.connections import Carried
+from copycat.raft.client.connections import TrafficCounters
 from copycat.raft.client.connector import Connector
 from copycat.raft.client.session import ClientSession
 
@@ -29,78 +29,85 @@ class OutageDetector:
     """
 
     __slots__ = (
-        "_away_since", "_connector", "_flow", "_heard_at", "_probed_at", "_refused", "_refused_at", "_session",
+        "_connector",
+        "_last_activity_at",
+        "_last_traffic",
+        "_probed_at",
+        "_refused_at",
+        "_refused_command",
+        "_session",
+        "_unreachable_since",
         "_waiting_since",
     )  # fmt: skip
 
-    def __init__(self, session: ClientSession, connector: Connector, away_since: Callable[[], float]) -> None:
+    def __init__(self, session: ClientSession, connector: Connector, unreachable_since: Callable[[], float]) -> None:
         self._session = session
         self._connector = connector
-        self._away_since = away_since
-        self._heard_at = -inf
+        self._unreachable_since = unreachable_since
+        self._last_activity_at = -inf
         # The start time of the oldest call that has been waiting since `_last_activity_at`.
         self._waiting_since = inf
         self._probed_at = -inf
-        self._flow = Carried()
+        self._last_traffic = TrafficCounters()
         # A refused command that is waiting for capacity, and blocks all other calls.
-        self._refused: Future[Any] | None = None
+        self._refused_command: Future[Any] | None = None
         self._refused_at = -inf
 
-    def hear(self, now: float) -> None:
+    def record_activity(self, now: float) -> None:
         """Record that the server to which the session is bound has sent data."""
-        self._heard_at = now
+        self._last_activity_at = now
         self._waiting_since = inf
 
-    def note_refusal(self, now: float) -> None:
+    def record_refusal(self, now: float) -> None:
         """Record that the leader refused the oldest command for lack of disk space or memory."""
-        oldest = next(chain(chain.from_iterable(self._session.sent()), self._session.unsent), None)
-        if oldest is not self._refused:
-            self._refused = oldest
+        oldest = next(chain(chain.from_iterable(self._session.sent_tokens()), self._session.unsent_tokens), None)
+        if oldest is not self._refused_command:
+            self._refused_command = oldest
             self._refused_at = now
 
-    def check(self, patience: float, began: float, now: float) -> float:
+    def next_check_at(self, outage_timeout: float, started_at: float, now: float) -> float:
         """Return when a fail-fast call should next be checked. A time that is not after `now` means that it must fail.
 
         Args:
             outage_timeout: How many seconds of outage the call tolerates.
             started_at: When the call started to wait.
         """
-        self._waiting_since = min(self._waiting_since, began)
-        due = self._check_silence(patience, now)
-        return min(due, self._refused_at + patience) if self._is_refusing else due
+        self._waiting_since = min(self._waiting_since, started_at)
+        due = self._check_silence(outage_timeout, now)
+        return min(due, self._refused_at + outage_timeout) if self._is_blocked_by_refusal else due
 
-    def _check_silence(self, patience: float, now: float) -> float:
+    def _check_silence(self, outage_timeout: float, now: float) -> float:
         since = self._silent_since
         connection = self._connector.connection
         if connection is not None and self._session.is_bound:
             if self._probed_at <= since:
-                if now < since + patience / 2:
-                    return since + patience / 2
+                if now < since + outage_timeout / 2:
+                    return since + outage_timeout / 2
                 self._probed_at = now
-                self._flow = connection.flow
-                if not self._session.keep_alive.is_waiting:
-                    self._session.keep_alive.due = -inf
-            elif now >= since + patience:
-                before = self._flow
-                self._flow = connection.flow
-                if self._flow.goes_on(before):
-                    self.hear(now)
-                    return now + patience / 2
+                self._last_traffic = connection.traffic
+                if not self._session.keep_alive.is_awaiting_response:
+                    self._session.keep_alive.next_send_at = -inf
+            elif now >= since + outage_timeout:
+                before = self._last_traffic
+                self._last_traffic = connection.traffic
+                if self._last_traffic.has_progressed_since(before):
+                    self.record_activity(now)
+                    return now + outage_timeout / 2
         # If this process was paused, the probe was sent late. The server still gets half of the timeout to respond.
-        return max(since + patience, self._probed_at + patience / 2)
+        return max(since + outage_timeout, self._probed_at + outage_timeout / 2)
 
     @property
     def _silent_since(self) -> float:
-        return max(self._heard_at, min(self._waiting_since, self._away_since()))
+        return max(self._last_activity_at, min(self._waiting_since, self._unreachable_since()))
 
     @property
-    def _is_refusing(self) -> bool:
-        return self._refused is not None and not self._refused.done() and self._session.is_bound
+    def _is_blocked_by_refusal(self) -> bool:
+        return self._refused_command is not None and not self._refused_command.done() and self._session.is_bound
 
-    def cause(self, now: float) -> str:
+    def describe_cause(self, now: float) -> str:
         """Return a human-readable explanation of why a fail-fast call failed."""
-        if self._is_refusing:
-            return f"an earlier command is waiting for free space: {self._session.obstacle}"
+        if self._is_blocked_by_refusal:
+            return f"an earlier command is waiting for free space: {self._session.refusal_reason}"
         state = self._connector.describe()
         silent_since = self._silent_since
         if self._session.is_bound and silent_since < now:

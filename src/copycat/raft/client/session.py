@@ -30,37 +30,37 @@ from random import Random
 
 from copycat.errors import Outcome, ProtocolError
 from copycat.raft.client.in_flight import (
-    BATCH_COUNT_FIRST,
+    BATCH_COUNT_INITIAL,
     BATCH_COUNT_MAX,
     ENTRY_BYTES_MAX,
     RESULT_BYTES_SMALL,
     Batch,
     CommandsRefused,
-    Delivered,
+    DirectSessionState,
     EventInbox,
-    KeptAlive,
-    LentSession,
-    Queries,
+    EventsReceived,
+    KeepAliveConfirmed,
+    PendingQueries,
     RegistrationRefused,
-    Resolved,
-    SessionBegun,
-    SessionOver,
+    ResultsReady,
     SessionReport,
+    SessionStarted,
+    SessionTerminated,
     Token,
     count_that_fits,
-    next_count_max,
+    next_batch_count_max,
 )
-from copycat.raft.client.keep_alive import LOST_SHARE as LOST_SHARE
+from copycat.raft.client.keep_alive import LOST_TIMEOUT_FRACTION as LOST_TIMEOUT_FRACTION
 from copycat.raft.client.keep_alive import KeepAlive
-from copycat.raft.protocol.entries import CLIENT_LEVEL, SESSION_WINDOW, End
-from copycat.raft.protocol.levels import NEWEST
+from copycat.raft.protocol.entries import CLIENT_LEVEL, SESSION_WINDOW, SessionEndReason
+from copycat.raft.protocol.levels import NEWEST_LEVEL
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, RESULTS_TOO_LARGE, OperationFailure
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
     HEADER_ENDED,
     HEADER_EVENTS,
     HEADER_KEEP_ALIVE,
-    HEADER_KEPT,
+    HEADER_KEEP_ALIVE_ACK,
     HEADER_QUERY_REFUSED,
     HEADER_REGISTER,
     HEADER_REGISTER_REFUSED,
@@ -68,8 +68,8 @@ from copycat.raft.protocol.wire import (
     HEADER_REJECTED,
     HEADER_RESULTS,
     HEADER_UNREGISTER,
-    KEPT_ALIVE,
-    KEPT_SESSION,
+    KEEP_ALIVE_ACK_ENTRY,
+    KEEP_ALIVE_ENTRY,
     NO_RESOURCE,
     LeaderNotice,
     Reason,
@@ -89,11 +89,13 @@ Further batches wait until earlier ones are answered.
 """
 
 # The timestamp in a keep-alive is rounded down by less than this.
-STAMP_SECONDS = 2e-6
+TIMESTAMP_ROUNDING_SECONDS = 2e-6
 # A session with a shorter timeout never defers a keep-alive.
-PATIENT_SECONDS = 1.0
+DEFERRABLE_TIMEOUT_SECONDS_MIN = 1.0
 
-UNKNOWN_SESSION = "the servers do not know it: it expired while this client was unreachable, or is another user's"
+UNKNOWN_SESSION_MESSAGE = (
+    "the servers do not know it: it expired while this client was unreachable, or is another user's"
+)
 
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 0.01, 0.5  # a busy server catches up within a few fsyncs
 
@@ -115,11 +117,43 @@ class ClientSession:
     """
 
     __slots__ = (
-        "_backoff", "_bytes_max", "_count_max", "_floor", "_in_flight", "_in_flight_bytes", "_is_awaited", "_movable",
-        "_moves_commands", "_name", "_new_nonce", "_nonce", "_operations", "_outbox", "_registering_at", "_resend_from",
-        "_retry_at", "_secret", "_skipped", "_suspected_at", "_timeout_ms", "_tokens", "ack", "before_commands",
-        "events", "gives_way", "id", "is_bound", "is_leaving", "is_lent", "is_ready", "is_suspect", "keep_alive",
-        "last_sent", "notice", "obstacle", "queries",
+        "_backoff",
+        "_batch_bytes_max",
+        "_batch_count_max",
+        "_floor",
+        "_in_flight",
+        "_in_flight_bytes",
+        "_is_event_ack_urgent",
+        "_movable_count",
+        "_name",
+        "_new_commands_are_movable",
+        "_new_nonce",
+        "_nonce",
+        "_outbox",
+        "_register_sent_at",
+        "_resend_from",
+        "_retry_at",
+        "_secret",
+        "_skipped_batches",
+        "_suspected_at",
+        "_timeout_ms",
+        "_unsent_operations",
+        "_unsent_tokens",
+        "ack",
+        "before_commands",
+        "events",
+        "has_leader",
+        "id",
+        "is_bound",
+        "is_closing",
+        "is_in_direct_mode",
+        "is_suspect",
+        "keep_alive",
+        "last_sent",
+        "leader_notice",
+        "queries",
+        "refusal_reason",
+        "should_stop_waiting",
     )  # fmt: skip
 
     def __init__(
@@ -137,47 +171,47 @@ class ClientSession:
         # The results of all commands up to this sequence number have been received.
         self.ack = 0
         self.last_sent = 0
-        self.notice = LeaderNotice(0, "", {})
+        self.leader_notice = LeaderNotice(0, "", {})
         # Whether the connected server knows a leader.
-        self.is_ready = False
+        self.has_leader = False
         # Whether the server has confirmed the session on the current connection.
         self.is_bound = False
         # Once this is true, unsent commands are no longer sent.
-        self.is_leaving = False
+        self.is_closing = False
         # While this is true, nothing may be submitted or sent. `leave_direct_mode` resets it.
-        self.is_lent = False
+        self.is_in_direct_mode = False
         # While this is true, commands are held back until a keep-alive confirms the session.
         self.is_suspect = False
         # A hook that runs once before each group of commands that are sent together. It may call `mark_suspect`.
         self.before_commands: Callable[[], object] = int
         self._suspected_at = inf
-        self._moves_commands = False
+        self._new_commands_are_movable = False
         # The number of commands, at the end of the unsent ones, that move to the next session if this session ends.
-        self._movable = 0
+        self._movable_count = 0
         # The reason why the leader refused commands. It is cleared when a command is executed.
-        self.obstacle = ""
+        self.refusal_reason = ""
         # A hook that decides whether a refused command should stop waiting for disk space.
-        self.gives_way: Callable[[Token], bool] = lambda _: False
-        self.queries = Queries(Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random), bytes_max)
+        self.should_stop_waiting: Callable[[Token], bool] = lambda _: False
+        self.queries = PendingQueries(Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random), bytes_max)
         self.keep_alive = KeepAlive(timeout_ms / 1000)
         self.events = EventInbox()
         # Whether a server is waiting for the newest keep-alive before it sends more events.
-        self._is_awaited = False
+        self._is_event_ack_urgent = False
         self._new_nonce = nonces
         self._nonce = nonces(NONCE_BYTES)
         # When the registration was first sent.
-        self._registering_at = inf
+        self._register_sent_at = inf
         self._secret = b""
         self._timeout_ms = timeout_ms
         self._name = name.encode()
-        self._bytes_max = bytes_max
+        self._batch_bytes_max = bytes_max
         self._in_flight: deque[Batch] = deque()
         self._in_flight_bytes = 0
         # Batches whose commands were replaced by no-ops. They wait for the outcome of the batches in flight.
-        self._skipped: list[Batch] = []
-        self._count_max = BATCH_COUNT_FIRST
-        self._operations: list[bytes] = []
-        self._tokens: list[Token] = []
+        self._skipped_batches: list[Batch] = []
+        self._batch_count_max = BATCH_COUNT_INITIAL
+        self._unsent_operations: list[bytes] = []
+        self._unsent_tokens: list[Token] = []
         self._outbox: list[bytes] = []
         # The sequence number that a server last asked for, until that command is answered.
         self._resend_from = 0
@@ -187,24 +221,24 @@ class ClientSession:
     @property
     def floor(self) -> int:
         """The highest log index that this client has seen in a command result, a query result or an event."""
-        return max(self._floor, self.events.shown)
+        return max(self._floor, self.events.last_seen_index)
 
     # -- submitting calls ----------------------------------------------------------------------------------------------
 
-    def command(self, operation: bytes, token: Token) -> None:
+    def add_command(self, operation: bytes, token: Token) -> None:
         """Queue a command for sending. `token` is returned with the command's result."""
-        if not (self._operations and self.is_ready) or self.obstacle:
+        if not (self._unsent_operations and self.has_leader) or self.refusal_reason:
             self.before_commands()
-        self._operations.append(operation)
-        self._tokens.append(token)
-        if self._moves_commands:
-            self._movable += 1
+        self._unsent_operations.append(operation)
+        self._unsent_tokens.append(token)
+        if self._new_commands_are_movable:
+            self._movable_count += 1
 
-    def query(self, operation: bytes, token: Token, consistency: int) -> None:
+    def add_query(self, operation: bytes, token: Token, consistency: int) -> None:
         """Queue a query for sending. `token` is returned with the query's result."""
-        self.queries.add(operation, token, consistency, self.last_sent + len(self._tokens))
+        self.queries.add(operation, token, consistency, self.last_sent + len(self._unsent_tokens))
 
-    def suspect(self, now: float, *, moves_commands: bool) -> None:
+    def mark_suspect(self, now: float, *, moves_commands: bool) -> None:
         """Send a keep-alive now, and hold back commands until its response confirms that the session is alive.
 
         Args:
@@ -213,51 +247,51 @@ class ClientSession:
         """
         self.is_suspect = True
         self._suspected_at = now
-        self._moves_commands = moves_commands
-        if self.is_ready:
-            self._outbox.append(self._keep_alive(now))
+        self._new_commands_are_movable = moves_commands
+        if self.has_leader:
+            self._outbox.append(self._build_keep_alive(now))
 
     def _end_suspicion(self) -> None:
         self.is_suspect = False
-        self._moves_commands = False
-        self._movable = 0
+        self._new_commands_are_movable = False
+        self._movable_count = 0
 
-    def leave(self) -> None:
+    def start_closing(self) -> None:
         """Close the session cleanly, after the commands that were already sent. Unsent commands are never sent."""
-        self.is_leaving = True
-        if self.is_ready and self.id:
-            self._outbox.append(self.farewell())
+        self.is_closing = True
+        if self.has_leader and self.id:
+            self._outbox.append(self.close_session_frame())
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
     def take_frames(self, now: float) -> list[bytes]:
         """Return the frames to send now, in order, on the connection that delivered the last frame."""
-        if not self.is_ready:
+        if not self.has_leader:
             return []
-        if now >= self._retry_at or (self.obstacle and self._is_giving_way):
+        if now >= self._retry_at or (self.refusal_reason and self._next_command_stops_waiting):
             self._retry(now)
         frames, self._outbox = self._outbox, []
         if not self.id:
-            self._registering_at = min(self._registering_at, now)
+            self._register_sent_at = min(self._register_sent_at, now)
             return frames
         keep_alive = self.keep_alive
-        if now >= keep_alive.due or keep_alive.events_since != inf:
+        if now >= keep_alive.next_send_at or keep_alive.oldest_unacked_event_at != inf:
             frames += self.take_keep_alive(now)
-        if now >= self.events.ask_at:
-            frames.append(self.events.ask(self.id, now))
-        if self._operations and self._retry_at == inf and not (self.is_leaving or self.is_suspect):
+        if now >= self.events.resend_request_at:
+            frames.append(self.events.build_resend_request(self.id, now))
+        if self._unsent_operations and self._retry_at == inf and not (self.is_closing or self.is_suspect):
             frames += self.take_commands(now)
         if self.queries.to_send or now >= self.queries.retry_at:
             frames += self.queries.take_frames(self.id, self.last_sent, self.floor, now)
         return frames
 
     @property
-    def _is_giving_way(self) -> bool:
+    def _next_command_stops_waiting(self) -> bool:
         """Whether the next unsent command would stop waiting for disk space if it were refused now.
 
         If so, the calls behind it need not wait for the retry delay.
         """
-        return bool(self._tokens) and not self._in_flight and self.gives_way(self._tokens[0])
+        return bool(self._unsent_tokens) and not self._in_flight and self.should_stop_waiting(self._unsent_tokens[0])
 
     def take_keep_alive(self, now: float) -> list[bytes]:
         """Return a keep-alive frame if one is due. Keep-alives are sent even if the connection's send buffer is full.
@@ -266,50 +300,56 @@ class ClientSession:
         that started before the cluster was upgraded: from then on, the leader reports immediately which commands it has
         no capacity for, so that all other calls need not wait with them.
         """
-        is_asked_for = self.is_ready and self.events.are_many and not self.keep_alive.is_waiting
-        if not is_asked_for and now < self.keep_alive_due:
+        is_ack_needed = (
+            self.has_leader and self.events.needs_acknowledgement and not self.keep_alive.is_awaiting_response
+        )
+        if not is_ack_needed and now < self.next_keep_alive_at:
             return []
-        return [self._keep_alive(now), self._register()] if self.obstacle else [self._keep_alive(now)]
-
-    @property
-    def due(self) -> float:
-        """The time at which `take_frames` must next be called if nothing else happens, or infinity for never."""
-        if not self.is_ready:
-            return inf
-        if not self.id:
-            return min(self._retry_at, self.queries.retry_at)
-        return min(self._retry_at, self.queries.retry_at, self.keep_alive.due, self.events.ask_at)
-
-    @property
-    def keep_alive_due(self) -> float:
-        """The time at which the next keep-alive is due, or infinity if no keep-alive can be sent."""
-        return self.keep_alive.due if self.is_ready and self.id else inf
-
-    @property
-    def has_calls(self) -> bool:
-        """Whether any commands, queries or other frames are waiting to be sent."""
-        return bool(self._operations or self.queries.to_send or self._outbox)
-
-    @property
-    def is_patient(self) -> bool:
-        """Whether a keep-alive may be delayed briefly, so that it can share a frame with those of other clients."""
-        is_urgent = self._is_awaited or self.is_suspect
-        return self.is_bound and not is_urgent and self.keep_alive.timeout >= PATIENT_SECONDS
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether the session is waiting for any response from a server, including a leader notice."""
         return (
-            bool(self._in_flight)
-            or not self.is_ready
-            or not self.id
-            or self.keep_alive.is_waiting
-            or self.is_leaving
-            or self.queries.are_waiting
+            [self._build_keep_alive(now), self._register_frame()]
+            if self.refusal_reason
+            else [self._build_keep_alive(now)]
         )
 
     @property
-    def is_owed_results(self) -> bool:
+    def next_send_at(self) -> float:
+        """The time at which `take_frames` must next be called if nothing else happens, or infinity for never."""
+        if not self.has_leader:
+            return inf
+        if not self.id:
+            return min(self._retry_at, self.queries.retry_at)
+        return min(self._retry_at, self.queries.retry_at, self.keep_alive.next_send_at, self.events.resend_request_at)
+
+    @property
+    def next_keep_alive_at(self) -> float:
+        """The time at which the next keep-alive is due, or infinity if no keep-alive can be sent."""
+        return self.keep_alive.next_send_at if self.has_leader and self.id else inf
+
+    @property
+    def has_unsent_calls(self) -> bool:
+        """Whether any commands, queries or other frames are waiting to be sent."""
+        return bool(self._unsent_operations or self.queries.to_send or self._outbox)
+
+    @property
+    def can_defer_keep_alive(self) -> bool:
+        """Whether a keep-alive may be delayed briefly, so that it can share a frame with those of other clients."""
+        is_urgent = self._is_event_ack_urgent or self.is_suspect
+        return self.is_bound and not is_urgent and self.keep_alive.timeout >= DEFERRABLE_TIMEOUT_SECONDS_MIN
+
+    @property
+    def is_awaiting_response(self) -> bool:
+        """Whether the session is waiting for any response from a server, including a leader notice."""
+        return (
+            bool(self._in_flight)
+            or not self.has_leader
+            or not self.id
+            or self.keep_alive.is_awaiting_response
+            or self.is_closing
+            or self.queries.is_awaiting_response
+        )
+
+    @property
+    def is_awaiting_results(self) -> bool:
         """Whether commands are in flight and the server has not asked the client to back off."""
         return bool(self._in_flight) and self._retry_at == inf
 
@@ -319,20 +359,20 @@ class ClientSession:
         Do not call this while the session is backing off at a server's request.
         """
         frames: list[bytes] = []
-        while self._operations and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX:
-            operations = self._operations
-            tokens = self._tokens
+        while self._unsent_operations and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX:
+            operations = self._unsent_operations
+            tokens = self._unsent_tokens
             first = self.last_sent + 1
-            room = min(self.ack + SESSION_WINDOW - self.last_sent, self._count_max)
+            capacity = min(self.ack + SESSION_WINDOW - self.last_sent, self._batch_count_max)
             # Probe with a single command to find out whether the leader still refuses commands.
-            if self.obstacle:
-                room = min(room, 0 if self._in_flight else 1)
-            if room <= 0:
+            if self.refusal_reason:
+                capacity = min(capacity, 0 if self._in_flight else 1)
+            if capacity <= 0:
                 break
-            count = 1 if len(operations) == 1 else count_that_fits(operations, room, self._bytes_max)
-            self._operations = operations[count:]
-            self._tokens = tokens[count:]
-            if self._tokens:
+            count = 1 if len(operations) == 1 else count_that_fits(operations, capacity, self._batch_bytes_max)
+            self._unsent_operations = operations[count:]
+            self._unsent_tokens = tokens[count:]
+            if self._unsent_tokens:
                 operations = operations[:count]
                 tokens = tokens[:count]
             frame = HEADER_BATCH.pack(_BATCH, self.id, first, self.ack, count) + join_array(operations)
@@ -342,18 +382,20 @@ class ClientSession:
             frames.append(frame)
         return frames
 
-    def _keep_alive(self, now: float) -> bytes:
-        self._is_awaited = self.events.are_many
-        stamp = self.keep_alive.sent(now)
-        kept = KEPT_ALIVE.pack(self.id, self._secret, self.ack, self.events.acknowledge(), stamp)
+    def _build_keep_alive(self, now: float) -> bytes:
+        self._is_event_ack_urgent = self.events.needs_acknowledgement
+        stamp = self.keep_alive.record_sent(now)
+        kept = KEEP_ALIVE_ENTRY.pack(self.id, self._secret, self.ack, self.events.acknowledge(), stamp)
         return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 1) + kept
 
-    def _register(self) -> bytes:
+    def _register_frame(self) -> bytes:
         return (
-            HEADER_REGISTER.pack(Tag.REGISTER, self._nonce, self._timeout_ms) + CLIENT_LEVEL.pack(NEWEST) + self._name
+            HEADER_REGISTER.pack(Tag.REGISTER, self._nonce, self._timeout_ms)
+            + CLIENT_LEVEL.pack(NEWEST_LEVEL)
+            + self._name
         )
 
-    def farewell(self) -> bytes:
+    def close_session_frame(self) -> bytes:
         """Encode the frame that ends the session."""
         return HEADER_UNREGISTER.pack(Tag.UNREGISTER, self.id, self._secret)
 
@@ -361,14 +403,14 @@ class ClientSession:
         """Resend the registration or the unanswered batches, now that the backoff delay is over."""
         self._retry_at = inf
         if not self.id:
-            self._outbox.append(self._register())
-        elif (batch := self._batch_at(self._resend_from)) is not None:
+            self._outbox.append(self._register_frame())
+        elif (batch := self._find_batch(self._resend_from)) is not None:
             # Some of the results have arrived. The keep-alive acknowledges them, so that the server sends the rest.
-            if batch.parts:
-                self._outbox.append(self._keep_alive(now))
-            self._send_batches_again()
+            if batch.partial_results:
+                self._outbox.append(self._build_keep_alive(now))
+            self._resend_batches()
 
-    def _send_batches_again(self) -> None:
+    def _resend_batches(self) -> None:
         """Queue exactly one copy of each unanswered batch, replacing any copies that are already in the outbox.
 
         The batches go after the keep-alive, because a leader accepts batches only from a session that is bound to its
@@ -376,25 +418,29 @@ class ClientSession:
         """
         last = [frame for frame in self._outbox if frame[0] == Tag.UNREGISTER]
         first = [frame for frame in self._outbox if frame[0] not in (Tag.BATCH, Tag.UNREGISTER)]
-        self._outbox = [*first, *(batch.send_again() for batch in self._in_flight if batch.results is None), *last]
+        self._outbox = [
+            *first,
+            *(batch.frame_for_resend() for batch in self._in_flight if batch.results is None),
+            *last,
+        ]
 
-    def _send_all_again(self, now: float) -> None:
+    def _resend_all(self, now: float) -> None:
         self._retry_at = inf
         self._resend_from = 0
         if not self.id:
-            self._outbox = [] if self.is_leaving else [self._register()]
+            self._outbox = [] if self.is_closing else [self._register_frame()]
             return
-        self._outbox = [self._keep_alive(now)]
-        self._send_batches_again()
-        if self.is_leaving:
-            self._outbox.append(self.farewell())
-        self.queries.send_again()
+        self._outbox = [self._build_keep_alive(now)]
+        self._resend_batches()
+        if self.is_closing:
+            self._outbox.append(self.close_session_frame())
+        self.queries.resend_unanswered()
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
     def suspend(self) -> None:
         """Stop sending until the next leader notice, because the connection is lost or its server knows no leader."""
-        self.is_ready = self.is_bound = self.keep_alive.is_waiting = False
+        self.has_leader = self.is_bound = self.keep_alive.is_awaiting_response = False
         self._outbox = []
 
     def receive(self, frame: bytes, now: float) -> list[SessionReport]:
@@ -408,16 +454,16 @@ class ClientSession:
             raise ProtocolError(f"a server sent a frame with tag {frame[:1].hex() or 'none'}, unknown to clients")
         return handler(self, frame, now)
 
-    def _on_leader(self, frame: bytes, now: float) -> list[SessionReport]:
+    def _on_leader_notice(self, frame: bytes, now: float) -> list[SessionReport]:
         notice = decode_notice(frame)
-        is_news = (notice.term, notice.leader) != (self.notice.term, self.notice.leader)
-        self.notice = notice
+        is_new_leader = (notice.term, notice.leader) != (self.leader_notice.term, self.leader_notice.leader)
+        self.leader_notice = notice
         if not notice.leader:
             self.suspend()
             return []
-        self.is_bound = self.is_bound and not is_news
-        self.is_ready = True
-        self._send_all_again(now)
+        self.is_bound = self.is_bound and not is_new_leader
+        self.has_leader = True
+        self._resend_all(now)
         return []
 
     def _on_registered(self, frame: bytes, now: float) -> list[SessionReport]:
@@ -426,17 +472,17 @@ class ClientSession:
             return []
         self.id = session
         self._secret = secret
-        self.keep_alive.granted(timeout_ms / 1000)
-        self.keep_alive.confirm(self._registering_at)
+        self.keep_alive.set_granted_timeout(timeout_ms / 1000)
+        self.keep_alive.confirm(self._register_sent_at)
         self.is_bound = True
         self._backoff.reset()
-        return [SessionBegun()]
+        return [SessionStarted()]
 
     def _on_register_refused(self, frame: bytes, now: float) -> list[SessionReport]:
         _, nonce, number = unpack(HEADER_REGISTER_REFUSED, frame)
         if self.id or nonce != self._nonce:
             return []
-        reason = _reason(number)
+        reason = _decode_reason(number)
         if reason is Reason.NO_LEADER:
             self.suspend()
             return []
@@ -444,37 +490,43 @@ class ClientSession:
             self._retry_at = now + self._backoff.next_delay()
         if reason is Reason.OVERLOADED:
             return []
-        return [RegistrationRefused(_detail(frame, HEADER_REGISTER_REFUSED.size), is_full=reason is Reason.QUOTA)]
+        return [
+            RegistrationRefused(
+                _decode_detail(frame, HEADER_REGISTER_REFUSED.size), is_over_quota=reason is Reason.QUOTA
+            )
+        ]
 
     def _on_results(self, frame: bytes, now: float) -> list[SessionReport]:
         _, session, first, count, index, event_index = unpack(HEADER_RESULTS, frame)
         in_flight = self._in_flight
         batch = in_flight[0] if in_flight else None
         if batch is None or batch.first != first or session != self.id:
-            batch = self._batch_at(first) if session == self.id else None
+            batch = self._find_batch(first) if session == self.id else None
         if batch is None:
             return []  # a duplicate response to a batch that was resent
         results = decode_results(frame[HEADER_RESULTS.size :])
         if first != batch.first or not count == len(results) == len(batch.tokens):
-            self._add_part(batch, first, count, results)
+            self._add_partial_results(batch, first, count, results)
             index = max(index, batch.index)
             event_index = max(event_index, batch.event_index)
-            results = batch.whole()
+            results = batch.take_complete_results()
         batch.index = index
         batch.event_index = event_index
         if not results:
             return []
         batch.results = results
-        if batch.given_up and not all(map(_has_not_happened, results)):
-            batch.given_up = ""  # another leader accepted an earlier copy
-        if self._count_max < BATCH_COUNT_MAX or len(frame) > count * RESULT_BYTES_SMALL:
-            self._count_max = next_count_max(self._count_max, count, len(frame))
+        if batch.no_op_reason and not all(map(_is_not_applied, results)):
+            batch.no_op_reason = ""  # another leader accepted an earlier copy
+        if self._batch_count_max < BATCH_COUNT_MAX or len(frame) > count * RESULT_BYTES_SMALL:
+            self._batch_count_max = next_batch_count_max(self._batch_count_max, count, len(frame))
         if results[-1].__class__ is OperationFailure and results[-1].kind in (RESULT_TOO_LARGE, RESULTS_TOO_LARGE):
-            self._count_max = max(1, min(self._count_max, count // 2))  # the results of a smaller batch may fit
+            self._batch_count_max = max(
+                1, min(self._batch_count_max, count // 2)
+            )  # the results of a smaller batch may fit
         self.is_bound = True
-        return self._release(now)
+        return self._release_results(now)
 
-    def _add_part(self, batch: Batch, first: int, count: int, part: list[object]) -> None:
+    def _add_partial_results(self, batch: Batch, first: int, count: int, part: list[object]) -> None:
         """Store some of a batch's results, and acknowledge them if possible so that the servers can discard them.
 
         Raises:
@@ -485,14 +537,14 @@ class ClientSession:
                 f"{len(batch.tokens)} commands were answered with {len(part)} results from {first - batch.first + 1} on"
             )
         self.is_bound = True
-        batch.parts[first] = part
+        batch.partial_results[first] = part
         if batch is self._in_flight[0]:
-            self.ack = max(self.ack, batch.received)
+            self.ack = max(self.ack, batch.last_received_sequence)
 
-    def _batch_at(self, sequence: int) -> Batch | None:
+    def _find_batch(self, sequence: int) -> Batch | None:
         return next((batch for batch in self._in_flight if batch.first <= sequence <= batch.last), None)
 
-    def _release(self, now: float) -> list[SessionReport]:
+    def _release_results(self, now: float) -> list[SessionReport]:
         """Return the reports of completed batches, in the order in which the batches were sent.
 
         A batch waits for all earlier batches, whose responses may have been lost, and for the events that precede its
@@ -501,9 +553,9 @@ class ClientSession:
         released: list[SessionReport] = []
         in_flight = self._in_flight
         events = self.events
-        obstacle = self.obstacle
+        obstacle = self.refusal_reason
         while in_flight and (results := (batch := in_flight[0]).results) is not None:
-            if batch.event_index > events.index and events.wait_for(batch.event_index, now):
+            if batch.event_index > events.index and events.must_wait_for(batch.event_index, now):
                 break
             in_flight.popleft()
             self._in_flight_bytes -= len(batch.frame)
@@ -511,20 +563,20 @@ class ClientSession:
             if batch.index > self._floor:
                 self._floor = batch.index
             self.keep_alive.confirm(batch.sent_at)
-            if batch.given_up:
-                if batch.is_final and not self._skipped:
-                    released.append(_given_up(batch))
+            if batch.no_op_reason:
+                if batch.fails_without_retry and not self._skipped_batches:
+                    released.append(_refusal_report(batch))
                 else:
-                    self._skipped.append(batch)
+                    self._skipped_batches.append(batch)
                 continue
             # A later command was executed, so the skipped commands can no longer run in call order and must fail.
-            if self._skipped:
-                released += map(_given_up, self._skipped)
-                self._skipped = []
+            if self._skipped_batches:
+                released += map(_refusal_report, self._skipped_batches)
+                self._skipped_batches = []
             # Keep the refusal while a no-op batch is in flight, or new commands would overtake the skipped ones.
-            if not (obstacle and in_flight and in_flight[-1].given_up):
-                self.obstacle = ""
-            released.append(Resolved(batch.tokens, results, True, batch.index))
+            if not (obstacle and in_flight and in_flight[-1].no_op_reason):
+                self.refusal_reason = ""
+            released.append(ResultsReady(batch.tokens, results, True, batch.index))
         if released:
             self._backoff.reset()
         if obstacle:
@@ -534,34 +586,34 @@ class ClientSession:
 
     def _requeue_skipped(self) -> None:
         """Requeue the commands that were replaced by no-ops, once it is certain that no later command was executed."""
-        if self._skipped and not self._in_flight:
-            skipped, self._skipped = self._skipped, []
-            self.queries.renumbered(skipped[0].first, self.last_sent + 1 - skipped[0].first)
+        if self._skipped_batches and not self._in_flight:
+            skipped, self._skipped_batches = self._skipped_batches, []
+            self.queries.shift_sequences(skipped[0].first, self.last_sent + 1 - skipped[0].first)
             for batch in reversed(skipped):
                 self._requeue(batch)
             self._retry_at = inf
 
     def _requeue(self, batch: Batch) -> None:
-        self._operations = batch.operations() + self._operations
-        self._tokens = batch.tokens + self._tokens
+        self._unsent_operations = batch.operations() + self._unsent_operations
+        self._unsent_tokens = batch.tokens + self._unsent_tokens
 
     def _on_rejected(self, frame: bytes, now: float) -> list[SessionReport]:
         _, session, sequence, number = unpack(HEADER_REJECTED, frame)
         if session != self.id or sequence <= self.ack:
             return []
-        reason = _reason(number)
-        detail = _detail(frame, HEADER_REJECTED.size)
+        reason = _decode_reason(number)
+        detail = _decode_detail(frame, HEADER_REJECTED.size)
         if reason is Reason.NO_LEADER:
             self.suspend()
         elif reason is Reason.UNKNOWN_SESSION:
-            return self.end(detail or UNKNOWN_SESSION)
-        elif reason in (Reason.TOO_LARGE, Reason.MALFORMED) and not self._is_given_up(sequence):
+            return self.end(detail or UNKNOWN_SESSION_MESSAGE)
+        elif reason in (Reason.TOO_LARGE, Reason.MALFORMED) and not self._is_replaced_by_no_ops(sequence):
             return self.end(detail, refused_from=sequence, reason=reason)
         elif reason in (Reason.NO_SPACE, Reason.NO_MEMORY):
-            return self._on_no_room(sequence, detail, now, may_wait=reason is Reason.NO_SPACE)
+            return self._on_capacity_refusal(sequence, detail, now, may_wait=reason is Reason.NO_SPACE)
         elif reason is Reason.GAP and self._resend_from != sequence:
             self._resend_from = sequence
-            self._send_batches_again()
+            self._resend_batches()
         elif self._retry_at == inf:
             # Every batch after a rejected batch is rejected too, so only the first rejection may trigger an immediate
             # resend.
@@ -569,7 +621,7 @@ class ClientSession:
             self._retry_at = now + self._backoff.next_delay()
         return []
 
-    def _put_back(self, first: int, why: str, now: float, *, may_wait: bool) -> None:
+    def _requeue_refused(self, first: int, why: str, now: float, *, may_wait: bool) -> None:
         """Return the commands of a refused batch to the unsent queue, as soon as that is safe.
 
         A batch that was sent only once can be treated as never sent. Because sequence numbers must have no gaps, it is
@@ -579,18 +631,18 @@ class ClientSession:
         leader always accepts, under the sequence numbers of all batches in flight. Either the original or the no-op is
         executed, whichever comes first.
         """
-        self.obstacle = why
-        refused = self._batch_at(first)
-        if refused is not None and refused.copies == 1:
+        self.refusal_reason = why
+        refused = self._find_batch(first)
+        if refused is not None and refused.send_count == 1:
             refused.is_refused = True
         else:
             self._resend_from = first
             unanswered = [batch for batch in self._in_flight if batch.results is None]
             # Act only on the oldest batch. Later batches are refused because of it, regardless of their contents.
             if unanswered and unanswered[0] is refused:
-                self._in_flight_bytes -= sum(batch.give_up(why) for batch in unanswered)
+                self._in_flight_bytes -= sum(batch.replace_with_no_ops(why) for batch in unanswered)
                 # Do not retry such a command: if refusals are slow, every retry could again be sent twice, forever.
-                unanswered[0].is_final = not may_wait and len(unanswered[0].tokens) == 1
+                unanswered[0].fails_without_retry = not may_wait and len(unanswered[0].tokens) == 1
         while self._in_flight and self._in_flight[-1].is_refused:
             batch = self._in_flight.pop()
             self._in_flight_bytes -= len(batch.frame)
@@ -600,85 +652,85 @@ class ClientSession:
         if self._retry_at == inf:
             self._retry_at = now + self._backoff.next_delay()
 
-    def _is_given_up(self, first: int) -> bool:
+    def _is_replaced_by_no_ops(self, first: int) -> bool:
         """Whether the batch with this sequence number now contains no-ops, so that its old copies are irrelevant."""
-        batch = self._batch_at(first)
-        return batch is not None and bool(batch.given_up)
+        batch = self._find_batch(first)
+        return batch is not None and bool(batch.no_op_reason)
 
-    def _on_no_room(self, first: int, why: str, now: float, *, may_wait: bool) -> list[SessionReport]:
+    def _on_capacity_refusal(self, first: int, why: str, now: float, *, may_wait: bool) -> list[SessionReport]:
         """Handle a batch that the leader refused for lack of disk space or memory.
 
         The first command may keep waiting for disk space. Otherwise, later commands get a chance, because they may free
         some space: a batch of one command fails, and a larger batch is resent one command at a time, without delay.
         """
-        was_alone = len(self._in_flight) == 1 and self.last_sent == first and not self._skipped
-        self._put_back(first, why, now, may_wait=may_wait)
-        if self._in_flight or (may_wait and not self._is_giving_way):
+        was_alone = len(self._in_flight) == 1 and self.last_sent == first and not self._skipped_batches
+        self._requeue_refused(first, why, now, may_wait=may_wait)
+        if self._in_flight or (may_wait and not self._next_command_stops_waiting):
             return []
         self._retry_at = inf
         if not was_alone:
             return []
-        operation = self._operations.pop(0)
-        self.queries.withdrawn([first])
-        return [CommandsRefused([self._tokens.pop(0)], why, [operation] if may_wait else [])]
+        operation = self._unsent_operations.pop(0)
+        self.queries.remove_sequences([first])
+        return [CommandsRefused([self._unsent_tokens.pop(0)], why, [operation] if may_wait else [])]
 
-    def _on_kept(self, frame: bytes, now: float) -> list[SessionReport]:
-        _, count = unpack(HEADER_KEPT, frame)
-        if len(frame) != HEADER_KEPT.size + count * KEPT_SESSION.size:
+    def _on_keep_alive_response(self, frame: bytes, now: float) -> list[SessionReport]:
+        _, count = unpack(HEADER_KEEP_ALIVE_ACK, frame)
+        if len(frame) != HEADER_KEEP_ALIVE_ACK.size + count * KEEP_ALIVE_ACK_ENTRY.size:
             raise ProtocolError(f"a list of {count} kept sessions does not fit {len(frame)} bytes")
-        stamp = dict(KEPT_SESSION.iter_unpack(frame[HEADER_KEPT.size :])).get(self.id)
+        stamp = dict(KEEP_ALIVE_ACK_ENTRY.iter_unpack(frame[HEADER_KEEP_ALIVE_ACK.size :])).get(self.id)
         if stamp is None:
             return []
-        self.keep_alive.kept(stamp)
-        if self.is_suspect and self.keep_alive.confirmed_at + STAMP_SECONDS >= self._suspected_at:
+        self.keep_alive.record_response(stamp)
+        if self.is_suspect and self.keep_alive.confirmed_at + TIMESTAMP_ROUNDING_SECONDS >= self._suspected_at:
             self._end_suspicion()
         self.is_bound = True
-        return [KeptAlive()]
+        return [KeepAliveConfirmed()]
 
     def _on_events(self, frame: bytes, now: float) -> list[SessionReport]:
         _, session, _ = unpack(HEADER_EVENTS, frame)
         batches = self.events.receive(frame) if self.id and session == self.id else []
         if not batches:
             return []
-        self.keep_alive.events_wait(now)
-        return [Delivered(batches), *self._release(now), *self._release_queries(now)]
+        self.keep_alive.record_events(now)
+        return [EventsReceived(batches), *self._release_results(now), *self._release_queries(now)]
 
-    def _on_ended(self, frame: bytes, now: float) -> list[SessionReport]:
+    def _on_session_ended(self, frame: bytes, now: float) -> list[SessionReport]:
         _, session, number = unpack(HEADER_ENDED, frame)
         if not self.id or session != self.id:
             return []
         try:
-            why = End(number).name.lower()
+            why = SessionEndReason(number).name.lower()
         except ValueError:
             raise ProtocolError(f"a session ended for reason {number}, which is unknown") from None
         # Since release 0.9, servers append an explanation if they have one.
-        told = frame[HEADER_ENDED.size :].decode("utf-8", "replace")
-        return self.end(told or (UNKNOWN_SESSION if number == End.UNKNOWN else why))
+        detail = frame[HEADER_ENDED.size :].decode("utf-8", "replace")
+        return self.end(detail or (UNKNOWN_SESSION_MESSAGE if number == SessionEndReason.UNKNOWN else why))
 
-    def _on_answer(self, frame: bytes, now: float) -> list[SessionReport]:
-        self.queries.answered(frame)
+    def _on_query_response(self, frame: bytes, now: float) -> list[SessionReport]:
+        self.queries.handle_response(frame)
         return [*self._release_queries(now)]
 
-    def _release_queries(self, now: float) -> list[Resolved]:
-        held_from = self._first_given_up() if self.obstacle else inf
-        released, self._floor = self.queries.release(self._floor, self.events, now, held_from)
+    def _release_queries(self, now: float) -> list[ResultsReady]:
+        held_from = self._first_no_op_sequence() if self.refusal_reason else inf
+        released, self._floor = self.queries.release_results(self._floor, self.events, now, held_from)
         return released
 
-    def _first_given_up(self) -> float:
+    def _first_no_op_sequence(self) -> float:
         """Return the lowest sequence number whose command was replaced by a no-op, or infinity if there is none."""
-        return next((batch.first for batch in chain(self._skipped, self._in_flight) if batch.given_up), inf)
+        return next((batch.first for batch in chain(self._skipped_batches, self._in_flight) if batch.no_op_reason), inf)
 
     def _on_query_refused(self, frame: bytes, now: float) -> list[SessionReport]:
         _, request, number = unpack(HEADER_QUERY_REFUSED, frame)
-        reason = _reason(number)
-        detail = _detail(frame, HEADER_QUERY_REFUSED.size)
-        if not self.queries.has_asked(request):
+        reason = _decode_reason(number)
+        detail = _decode_detail(frame, HEADER_QUERY_REFUSED.size)
+        if not self.queries.is_in_flight(request):
             return []
         if reason is Reason.UNKNOWN_SESSION:
             return self.end(detail)
         if reason is Reason.NO_LEADER:
             self.suspend()
-        refused = self.queries.refused(request, reason, detail, now)
+        refused = self.queries.handle_refusal(request, reason, detail, now)
         if refused is None:
             return []
         return [refused, *self._release_queries(now)]  # later queries may already have their responses
@@ -695,155 +747,162 @@ class ClientSession:
             refused_from: The first sequence number of the refused batch, if a refusal ended the session.
             reason: The server's reason for refusing that batch.
         """
-        ended = SessionOver(why=why, sent=[], unsent=[], refused=[], reason=reason)
+        ended = SessionTerminated(why=why, sent=[], unsent=[], refused=[], reason=reason)
         outcomes: list[SessionReport] = []
         # Resend the queries that were held back behind no-ops, because no later response might arrive to release them.
-        self.queries.renumbered(self._first_given_up(), 0)
-        for batch in chain(self._skipped, self._in_flight):
+        self.queries.shift_sequences(self._first_no_op_sequence(), 0)
+        for batch in chain(self._skipped_batches, self._in_flight):
             if batch.results is not None:
                 self._floor = max(self._floor, batch.index)
-                resolved = Resolved(batch.tokens, batch.results, True, batch.index)
-                outcomes.append(_given_up(batch) if batch.given_up else resolved)
+                resolved = ResultsReady(batch.tokens, batch.results, True, batch.index)
+                outcomes.append(_refusal_report(batch) if batch.no_op_reason else resolved)
             elif reason is None or batch.first < refused_from:
                 ended.sent += batch.tokens
             elif batch.first == refused_from:
                 ended.refused += batch.tokens
             else:
                 ended.unsent += batch.tokens
-        failed = len(self._tokens) - (0 if self.is_leaving else self._movable)
-        ended.unsent += self._tokens[:failed]
+        failed = len(self._unsent_tokens) - (0 if self.is_closing else self._movable_count)
+        ended.unsent += self._unsent_tokens[:failed]
         outcomes.append(ended)
-        operations = self._operations[failed:]
-        tokens = self._tokens[failed:]
+        operations = self._unsent_operations[failed:]
+        tokens = self._unsent_tokens[failed:]
         # A query must still observe the moved commands that were submitted before it.
         sequences = [max(0, group.sequence - self.last_sent - failed) for group in self.queries.groups]
-        self._start_anew()
-        self._operations = operations
-        self._tokens = tokens
+        self._reset_for_next_session()
+        self._unsent_operations = operations
+        self._unsent_tokens = tokens
         for group, sequence in zip(self.queries.groups, sequences, strict=True):
             group.sequence = sequence
         return outcomes
 
-    def _start_anew(self) -> None:
+    def _reset_for_next_session(self) -> None:
         self.id = self.ack = self.last_sent = self._resend_from = 0
         self.is_bound = False
-        self.obstacle = ""
+        self.refusal_reason = ""
         self._secret, self._nonce = b"", self._new_nonce(NONCE_BYTES)
         self._floor = self.floor
         self.keep_alive, self.events = KeepAlive(self._timeout_ms / 1000), EventInbox()
-        self._registering_at = inf
+        self._register_sent_at = inf
         self._retry_at = inf
         self._in_flight.clear()
-        self._skipped = []
+        self._skipped_batches = []
         self._in_flight_bytes = 0
         self._end_suspicion()
-        self.queries.forget_sequences()
-        self._outbox = [self._register()] if self.is_ready and not self.is_leaving else []
+        self.queries.reset_sequences()
+        self._outbox = [self._register_frame()] if self.has_leader and not self.is_closing else []
 
     # -- pending calls, for deadline checks ----------------------------------------------------------------------------
 
-    def sent(self) -> Iterator[list[Token]]:
+    def sent_tokens(self) -> Iterator[list[Token]]:
         """Return the token list of each batch in flight. The caller may replace tokens in these lists."""
-        return (batch.tokens for batch in chain(self._skipped, self._in_flight))
+        return (batch.tokens for batch in chain(self._skipped_batches, self._in_flight))
 
     @property
-    def unsent(self) -> list[Token]:
+    def unsent_tokens(self) -> list[Token]:
         """The tokens of the unsent commands, in call order."""
-        return self._tokens
+        return self._unsent_tokens
 
-    def waiting(self) -> Iterator[bytes]:
+    def waiting_operations(self) -> Iterator[bytes]:
         """Return the encoded operations of all unsent commands and all pending queries."""
-        return chain(self._operations, self.queries.operations())
+        return chain(self._unsent_operations, self.queries.operations())
 
     def withdraw(self, is_withdrawn: Callable[[Token], bool]) -> None:
         """Remove the unsent commands whose tokens satisfy `is_withdrawn`, so that they are never sent."""
-        kept = [not is_withdrawn(token) for token in self._tokens]
-        self._movable = sum(kept[len(kept) - self._movable :])
+        kept = [not is_withdrawn(token) for token in self._unsent_tokens]
+        self._movable_count = sum(kept[len(kept) - self._movable_count :])
         first = self.last_sent + 1
-        if self.obstacle and kept and not kept[0] and not self._in_flight:
+        if self.refusal_reason and kept and not kept[0] and not self._in_flight:
             # The backoff applied to the refused command. The next command may be a removal, which needs no space.
             self._retry_at = inf
-        self.queries.withdrawn([first + at for at, is_kept in enumerate(kept) if not is_kept])
-        self._operations = [each for each, is_kept in zip(self._operations, kept, strict=True) if is_kept]
-        self._tokens = [each for each, is_kept in zip(self._tokens, kept, strict=True) if is_kept]
+        self.queries.remove_sequences([first + at for at, is_kept in enumerate(kept) if not is_kept])
+        self._unsent_operations = [each for each, is_kept in zip(self._unsent_operations, kept, strict=True) if is_kept]
+        self._unsent_tokens = [each for each, is_kept in zip(self._unsent_tokens, kept, strict=True) if is_kept]
 
-    def drop_queries(self, is_done: Callable[[Token], bool], now: float) -> list[Resolved]:
+    def drop_queries(self, is_done: Callable[[Token], bool], now: float) -> list[ResultsReady]:
         """Drop the queries whose tokens satisfy `is_done`, and return the results that were waiting behind them."""
-        self.queries.drop(is_done)
+        self.queries.drop_done(is_done)
         return self._release_queries(now)
 
     # -- direct mode ---------------------------------------------------------------------------------------------------
 
     @property
-    def has_commands(self) -> bool:
+    def has_pending_commands(self) -> bool:
         """Whether any command is still waiting for its result."""
-        return bool(self._in_flight or self._operations)
+        return bool(self._in_flight or self._unsent_operations)
 
     @property
-    def is_busy(self) -> bool:
+    def has_pending_calls(self) -> bool:
         """Whether any command or query is still waiting for its result."""
-        return bool(self._in_flight or self._operations or self.queries.groups)
+        return bool(self._in_flight or self._unsent_operations or self.queries.groups)
 
-    def lend(self) -> LentSession | None:
+    def enter_direct_mode(self) -> DirectSessionState | None:
         """Let other threads make calls in this session, bypassing the event loop, until `leave_direct_mode`.
 
         Returns:
             The counters that those threads need, or None if the session is not both confirmed and idle.
         """
-        if self.is_waiting or self.is_busy or self._outbox or self.obstacle or self.is_suspect or not self.is_bound:
+        if (
+            self.is_awaiting_response
+            or self.has_pending_calls
+            or self._outbox
+            or self.refusal_reason
+            or self.is_suspect
+            or not self.is_bound
+        ):
             return None
-        self.is_lent = True
-        return LentSession(self.id, self.last_sent, self.queries.last_request, self.floor, self.events.index)
+        self.is_in_direct_mode = True
+        return DirectSessionState(self.id, self.last_sent, self.queries.last_request, self.floor, self.events.index)
 
-    def take_back(self, lent: LentSession) -> None:
+    def leave_direct_mode(self, direct: DirectSessionState) -> None:
         """Leave direct mode, and advance the session's counters past the calls that other threads completed."""
-        self.is_lent = False
-        self.ack = self.last_sent = lent.sequence
-        self.queries.last_request = lent.request
-        self._floor = max(self._floor, lent.floor)
+        self.is_in_direct_mode = False
+        self.ack = self.last_sent = direct.sequence
+        self.queries.last_request = direct.request
+        self._floor = max(self._floor, direct.floor)
 
-    def count_as_sent(self, sent_at: float) -> None:
+    def mark_call_as_sent(self, sent_at: float) -> None:
         """Mark the only pending call as sent, because a thread already wrote the same frame in direct mode.
 
         Args:
             sent_at: The earliest time at which the thread can have sent the frame.
         """
         self.take_commands(sent_at)
-        self._movable = 0
+        self._movable_count = 0
         self.queries.take_frames(self.id, self.last_sent, self.floor, sent_at)
 
 
-def _given_up(batch: Batch) -> CommandsRefused:
-    return CommandsRefused(batch.tokens, batch.given_up, batch.forgone)
+def _refusal_report(batch: Batch) -> CommandsRefused:
+    return CommandsRefused(batch.tokens, batch.no_op_reason, batch.original_operations)
 
 
-def _has_not_happened(result: object) -> bool:
+def _is_not_applied(result: object) -> bool:
     if not isinstance(result, OperationFailure):
         return False
     # At feature level 1, a failure has no outcome, and only its message identifies a no-op.
     return result.outcome is Outcome.NOT_APPLIED or f"no resource {NO_RESOURCE}" in result.message
 
 
-def _reason(number: int) -> Reason:
+def _decode_reason(number: int) -> Reason:
     try:
         return Reason(number)
     except ValueError:
         raise ProtocolError(f"a server refused for reason {number}, which is unknown") from None
 
 
-def _detail(frame: bytes, start: int) -> str:
+def _decode_detail(frame: bytes, start: int) -> str:
     return frame[start:].decode(errors="replace")
 
 
 HANDLERS: dict[int, Callable[[ClientSession, bytes, float], list[SessionReport]]] = {
-    Tag.LEADER: ClientSession._on_leader,
+    Tag.LEADER: ClientSession._on_leader_notice,
     Tag.REGISTERED: ClientSession._on_registered,
     Tag.REGISTER_REFUSED: ClientSession._on_register_refused,
     Tag.RESULTS: ClientSession._on_results,
     Tag.REJECTED: ClientSession._on_rejected,
-    Tag.KEPT: ClientSession._on_kept,
-    Tag.ENDED: ClientSession._on_ended,
-    Tag.ANSWER: ClientSession._on_answer,
+    Tag.KEPT: ClientSession._on_keep_alive_response,
+    Tag.ENDED: ClientSession._on_session_ended,
+    Tag.ANSWER: ClientSession._on_query_response,
     Tag.QUERY_REFUSED: ClientSession._on_query_refused,
     Tag.EVENTS: ClientSession._on_events,
     Tag.EVENTS_PART: ClientSession._on_events,

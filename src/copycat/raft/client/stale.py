@@ -25,13 +25,13 @@ from copycat.errors import (
     UsageError,
 )
 from copycat.io.transport.tcp import TcpTransport
-from copycat.io.transport.transport import Transport, reason_of
+from copycat.io.transport.transport import Transport, connection_error_reason
 from copycat.raft.client.client import RaftClient
-from copycat.raft.client.in_flight import Resolved, count_that_fits, encode_operation, resolve
+from copycat.raft.client.in_flight import ResultsReady, count_that_fits, encode_operation, resolve_futures
 from copycat.raft.client.submitter import CopycatFuture
-from copycat.raft.inquiry import ask_status
+from copycat.raft.inquiry import request_status
 from copycat.raft.protocol.operations import ConsistencyLevel
-from copycat.raft.protocol.status import Details, StaleAnswer
+from copycat.raft.protocol.status import StaleAnswer, StatusDetailsRequest
 from copycat.raft.protocol.wire import decode_results
 from copycat.util.address import Address
 from copycat.util.tasks import TaskOwner
@@ -39,10 +39,10 @@ from copycat.util.waiting import check_timeout
 
 R = TypeVar("R")
 
-OTHERS_SECONDS = 1.0
+OTHER_MEMBERS_TIMEOUT_SECONDS = 1.0
 """After the first member has responded, how long to wait for other members, which may have a newer state."""
 
-TOGETHER_MAX = 256
+QUERIES_PER_REQUEST_MAX = 256
 """The maximum number of queries in one request. The member does nothing else while it executes them."""
 
 
@@ -51,7 +51,7 @@ async def read_stale(
 ) -> tuple[str, StaleAnswer]:
     """Run queries against the local state of the member at `address`, and return its id and its response.
 
-    Errors of `ask_status` are raised too.
+    Errors of `request_status` are raised too.
 
     Args:
         queries: The encoded operations.
@@ -62,7 +62,9 @@ async def read_stale(
         NotYetSupportedError: If the member runs a release that does not support stale reads.
     """
     try:
-        status = await ask_status(transport, address, timeout, Details(queries=[*map(msgspec.Raw, queries)]))
+        status = await request_status(
+            transport, address, timeout, StatusDetailsRequest(queries=[*map(msgspec.Raw, queries)])
+        )
     except OSError as error:
         if isinstance(error, CopycatError):
             raise
@@ -86,14 +88,14 @@ class StaleClient(RaftClient):
     """
 
     source: str
-    seen: StaleAnswer
+    last_response: StaleAnswer
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
         given = self._given_transport
-        self._dialler: Transport = TcpTransport(tls=self._tls) if given is None else given
-        self._reads = TaskOwner("stale-reads")
-        self._waiting: list[tuple[bytes, CopycatFuture[Any]]] = []
+        self._transport: Transport = TcpTransport(tls=self._tls) if given is None else given
+        self._read_tasks = TaskOwner("stale-reads")
+        self._unsent_queries: list[tuple[bytes, CopycatFuture[Any]]] = []
 
     async def open(self, timeout: float | None = 30.0) -> Self:
         """Choose the reachable member with the highest applied index.
@@ -104,45 +106,45 @@ class StaleClient(RaftClient):
             NotYetSupportedError: If no member responds, and one runs a release that does not support stale reads.
         """
         if self.is_closing:
-            raise self._misuse()
+            raise self._misuse_error()
         self._loop = asyncio.get_running_loop()
         try:
-            await self._find(inf if timeout is None else timeout)
+            await self._choose_member(inf if timeout is None else timeout)
         except BaseException:
             await self.close()
             raise
         return self
 
-    async def _find(self, seconds: float) -> None:
+    async def _choose_member(self, seconds: float) -> None:
         found: list[tuple[StaleAnswer, str, Address]] = []
         failures: dict[str, CopycatError] = {}
 
         async def ask(address: Address) -> None:
             try:
-                source, seen = await read_stale(self._dialler, address, [], seconds)
+                source, seen = await read_stale(self._transport, address, [], seconds)
             except CopycatError as error:
                 failures[str(address)] = error
                 return
             if not found:
-                patience.reschedule(asyncio.get_running_loop().time() + OTHERS_SECONDS)
+                deadline.reschedule(asyncio.get_running_loop().time() + OTHER_MEMBERS_TIMEOUT_SECONDS)
             found.append((seen, source, address))
 
         try:
-            async with asyncio.timeout(None) as patience, asyncio.TaskGroup() as questions:
+            async with asyncio.timeout(None) as deadline, asyncio.TaskGroup() as requests:
                 for member in self.members:
-                    questions.create_task(ask(member.endpoint))
+                    requests.create_task(ask(member.endpoint))
         except TimeoutError:
             pass  # do not wait for the remaining members
         if not found:
-            raise _why_none(failures)
-        self.seen, self.source, self._address = max(found, key=lambda each: each[0].index)
+            raise _no_member_error(failures)
+        self.last_response, self.source, self._address = max(found, key=lambda each: each[0].index)
 
     async def close(self) -> None:
         """Close the client, and fail any pending queries. It is safe to call this twice."""
         await super().close()
-        await self._reads.close()
-        if self._dialler is not self._given_transport:
-            await self._dialler.close()
+        await self._read_tasks.close()
+        if self._transport is not self._given_transport:
+            await self._transport.close()
 
     def listen(self, target: int, instance: int, handler: object) -> None:
         """Do nothing, because events need a session. Every new handle calls this, so it must not raise."""
@@ -170,63 +172,65 @@ class StaleClient(RaftClient):
         """
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
-            raise self._misuse()
+            raise self._misuse_error()
         seconds = check_timeout(self.timeout if timeout is ... else timeout)
         operation = encode_operation(target, instance, operation_id, arguments, what)
         future: CopycatFuture[R] = CopycatFuture(loop=loop)
         future.what, future.decode, future.deadline = what, decode, inf if seconds is None else loop.time() + seconds
-        if not self._waiting:
+        if not self._unsent_queries:
             loop.call_soon(self._send)
-        self._waiting.append((operation, future))
+        self._unsent_queries.append((operation, future))
         return future
 
     def _send(self) -> None:
         """Start a task that sends all queries that were submitted in this event-loop iteration."""
-        waiting, self._waiting = self._waiting, []
-        if self._reads.is_closed:
-            _fail([future for _, future in waiting], ClosedError("the client was closed before the query was sent"))
+        waiting, self._unsent_queries = self._unsent_queries, []
+        if self._read_tasks.is_closed:
+            _fail_futures(
+                [future for _, future in waiting], ClosedError("the client was closed before the query was sent")
+            )
         else:
-            self._reads.start(self._ask_all(waiting))
+            self._read_tasks.start(self._run_queries(waiting))
 
-    async def _ask_all(self, calls: list[tuple[bytes, CopycatFuture[Any]]]) -> None:
+    async def _run_queries(self, calls: list[tuple[bytes, CopycatFuture[Any]]]) -> None:
         try:
             at = 0
             while at < len(calls):
-                operations = [operation for operation, _ in calls[at : at + TOGETHER_MAX]]
-                count = count_that_fits(operations, TOGETHER_MAX)
-                await self._ask(operations[:count], [future for _, future in calls[at : at + count]])
+                operations = [operation for operation, _ in calls[at : at + QUERIES_PER_REQUEST_MAX]]
+                count = count_that_fits(operations, QUERIES_PER_REQUEST_MAX)
+                await self._run_batch(operations[:count], [future for _, future in calls[at : at + count]])
                 at += count
         finally:
-            _fail([future for _, future in calls], ClosedError("the client was closed before the answer came"))
+            _fail_futures([future for _, future in calls], ClosedError("the client was closed before the answer came"))
 
-    async def _ask(self, operations: list[bytes], futures: list[CopycatFuture[Any]]) -> None:
+    async def _run_batch(self, operations: list[bytes], futures: list[CopycatFuture[Any]]) -> None:
         """Run the queries in one request. If the results are too large for one response, run each half separately."""
         left = min(future.deadline for future in futures) - asyncio.get_running_loop().time()
         try:
-            _, answer = await read_stale(self._dialler, self._address, operations, max(left, 0.0))
-            if answer.index < self.seen.index:
+            _, answer = await read_stale(self._transport, self._address, operations, max(left, 0.0))
+            if answer.index < self.last_response.index:
                 raise ConnectError(f"{self.source} has restarted, and its state is now older: read again")
         except CopycatError as error:
-            _fail(futures, error)
+            _fail_futures(futures, error)
             return
-        self.seen = answer
+        self.last_response = answer
         if answer.results is not None:
-            resolve(Resolved(futures, decode_results(answer.results), are_commands=False))
+            resolve_futures(ResultsReady(futures, decode_results(answer.results), are_commands=False))
         elif len(operations) > 1:
             half = len(operations) // 2
-            await self._ask(operations[:half], futures[:half])
-            await self._ask(operations[half:], futures[half:])
+            await self._run_batch(operations[:half], futures[:half])
+            await self._run_batch(operations[half:], futures[half:])
         else:
-            _fail(futures, TooLargeError(f"{futures[0].what}: the result does not fit a frame"))
+            _fail_futures(futures, TooLargeError(f"{futures[0].what}: the result does not fit a frame"))
 
 
-def _fail(futures: list[CopycatFuture[Any]], error: CopycatError) -> None:
+def _fail_futures(futures: list[CopycatFuture[Any]], error: CopycatError) -> None:
     for future in futures:
         if not future.done():
             future.set_exception(error)
 
 
-def _why_none(failures: dict[str, CopycatError]) -> CopycatError:
+def _no_member_error(failures: dict[str, CopycatError]) -> CopycatError:
     """Return the error to raise when no member has responded.
 
     Authentication and version errors are returned unchanged, because they probably apply to all members.
@@ -234,5 +238,5 @@ def _why_none(failures: dict[str, CopycatError]) -> CopycatError:
     for kind in (AuthenticationError, NotYetSupportedError):
         if found := [error for error in failures.values() if isinstance(error, kind)]:
             return found[0]
-    tried = {address: reason_of(error, address) for address, error in failures.items()}
+    tried = {address: connection_error_reason(error, address) for address, error in failures.items()}
     return ConnectError(f"no member answered: {'; '.join(f'{at}: {why}' for at, why in tried.items())}", tried=tried)

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from copycat.raft.core.member_lists import Membership
+from copycat.raft.core.membership_log import Membership
 from copycat.raft.protocol.messages import BlockHead, Message, SnapshotId
 
 
-class Store(Struct, kw_only=True):
+class AppendToLog(Struct, kw_only=True):
     """Append a block that this leader has proposed to the log.
 
     The block must be readable immediately. It counts as durable once the driver reports `Flushed`.
@@ -27,7 +27,7 @@ class Store(Struct, kw_only=True):
     body: bytes
 
 
-class StoreReceived(Struct):
+class AppendReceivedBlocks(Struct):
     """Append blocks received from the leader to the log, unchanged."""
 
     blocks: Sequence[BlockHead]
@@ -42,8 +42,8 @@ class Truncate(Struct):
     index: int
 
 
-class ClearFault(Struct):
-    """Durably remove the marker that flags the log as damaged or rolled back, then report `FaultCleared`.
+class ClearFaultMarker(Struct):
+    """Durably remove the marker that flags the log as damaged or rolled back, then report `FaultMarkerCleared`.
 
     A recovering member requests this once it has caught up with the leader.
     """
@@ -89,8 +89,8 @@ class Replicate(Struct, kw_only=True):
     lease_ms: int
     echo_ms: int
     confirm: bool
-    settled: bool
-    held_index: int
+    has_committed_in_term: bool
+    leader_durable_index: int
 
 
 class SendSnapshot(Struct, kw_only=True):
@@ -126,7 +126,7 @@ class InstallSnapshot(Struct):
     state: object  # the `state` of the `SnapshotReceived` event
 
 
-class Discard(Struct):
+class CompactLog(Struct):
     """Compact the log: discard the entries up to `index`, which are applied and covered by a snapshot."""
 
     index: int
@@ -185,17 +185,17 @@ class RoleChanged(Struct, kw_only=True):
 
 
 Effect = (
-    Store
-    | StoreReceived
+    AppendToLog
+    | AppendReceivedBlocks
     | Truncate
-    | ClearFault
+    | ClearFaultMarker
     | Persist
     | Send
     | Replicate
     | SendSnapshot
     | StoreChunk
     | InstallSnapshot
-    | Discard
+    | CompactLog
     | Committed
     | MembershipChanged
     | ChangeRefused

@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from copycat.raft.core.member_lists import Membership
+from copycat.raft.core.membership_log import Membership
 from copycat.raft.protocol.messages import Message, SnapshotId
 
 
@@ -34,7 +34,7 @@ class ChangeProposed(Struct):
     body: bytes
 
 
-class TransferRequested(Struct):
+class LeadershipTransferRequested(Struct):
     """A request for a leadership transfer to `member`, or to the most up-to-date voter if `member` is None.
 
     It is ignored unless this member is the leader.
@@ -58,11 +58,11 @@ class Persisted(Struct):
     lease_ms: int = 0
 
 
-class FaultCleared(Struct):
+class FaultMarkerCleared(Struct):
     """The on-disk marker that flagged the log as damaged or rolled back has been removed."""
 
 
-class Outdated(Struct):
+class RollbackDetected(Struct):
     """This member's data directory was rolled back: it lacks entries or a vote that the member had acknowledged.
 
     The member must not vote until it has caught up with a leader.
@@ -82,13 +82,13 @@ class LogAnnounced(Struct):
     last_index: int
 
 
-class RoomChanged(Struct):
+class DiskSpaceChanged(Struct):
     """This member's disk has become full, or has free space for new entries again.
 
     Until the first such event, the core assumes that there is space.
     """
 
-    has_room: bool
+    has_space: bool
 
 
 class Applied(Struct):
@@ -134,13 +134,13 @@ class SnapshotReceived(Struct):
     state: object = None
 
 
-class SnapshotLost(Struct):
+class SnapshotUnreadable(Struct):
     """This member's own snapshot cannot be sent, because its file is missing or corrupt."""
 
     snapshot: SnapshotId
 
 
-class SnapshotSpoiled(Struct):
+class SnapshotReceiveFailed(Struct):
     """A snapshot from the leader cannot be used, because it is corrupt or the disk had no space for it."""
 
     snapshot: SnapshotId
@@ -155,7 +155,7 @@ class ReadRequested(Struct):
     token: object
 
 
-class LeaseWanted(Struct):
+class LeaseRequested(Struct):
     """Clients are using lease reads, so the leader should maintain a leader lease.
 
     The driver repeats this event periodically while lease reads continue.
@@ -174,7 +174,7 @@ class Unreachable(Struct):
     refused: bool
 
 
-class SignOfLife(Struct):
+class PeerActivity(Struct):
     """Part of a large message from a member has arrived, which shows that the member is alive (protocol §3.9)."""
 
     member: str
@@ -190,23 +190,23 @@ Event = (
     Received
     | Proposed
     | ChangeProposed
-    | TransferRequested
+    | LeadershipTransferRequested
     | Flushed
     | Persisted
-    | FaultCleared
-    | Outdated
+    | FaultMarkerCleared
+    | RollbackDetected
     | LogAnnounced
-    | RoomChanged
+    | DiskSpaceChanged
     | Applied
     | CommitAwaited
     | SnapshotTaken
     | ChunkStored
     | SnapshotReceived
-    | SnapshotLost
-    | SnapshotSpoiled
+    | SnapshotUnreadable
+    | SnapshotReceiveFailed
     | ReadRequested
-    | LeaseWanted
+    | LeaseRequested
     | Unreachable
-    | SignOfLife
+    | PeerActivity
     | Reachable
 )

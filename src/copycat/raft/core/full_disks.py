@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from copycat.raft.core.member_lists import majority
-from copycat.raft.core.snapshot_transfer import TRIES
+from copycat.raft.core.membership_log import quorum_size
+from copycat.raft.core.snapshot_transfer import ATTEMPTS_BEFORE_BACKOFF
 
 if TYPE_CHECKING:
     from copycat.raft.core.follower import Follower
@@ -29,44 +29,54 @@ if TYPE_CHECKING:
 # -- follower side -----------------------------------------------------------------------------------------------------
 
 
-def is_full(raft: Raft) -> bool:
-    return raft.member_id in raft.full
+def is_own_disk_full(raft: Raft) -> bool:
+    return raft.member_id in raft.full_disk_members
 
 
-def passes_over(raft: Raft, role: Follower, request: Append) -> bool:
+def follows_dropped_entries(raft: Raft, role: Follower, request: Append) -> bool:
     """Return whether `request` continues after entries that this member dropped because its disk is full.
 
     In that case the local log matches the leader's log, but ends before the append's previous index.
     """
-    return is_full(raft) and request.previous_index > raft.log.last_index == role.verified_index
+    return is_own_disk_full(raft) and request.previous_index > raft.log.last_index == role.verified_index
 
 
-def hint(raft: Raft) -> int:
+def full_disk_hint(raft: Raft) -> int:
     """Return the `hint_index` for a successful response: the first unstored index if the disk is full, otherwise 0."""
-    return raft.log.last_index + 1 if is_full(raft) else 0
+    return raft.log.last_index + 1 if is_own_disk_full(raft) else 0
 
 
 # -- leader side -------------------------------------------------------------------------------------------------------
 
 
-def note(raft: Raft, member: str, response: AppendResponse) -> None:
+def record_disk_state(raft: Raft, member: str, response: AppendResponse) -> None:
     """Record whether a follower's disk is full, from the `hint_index` of its successful append response."""
     if response.hint_index:
-        raft.full.add(member)
+        raft.full_disk_members.add(member)
     else:
-        raft.full.discard(member)
+        raft.full_disk_members.discard(member)
 
 
-def lacking(raft: Raft, role: Leader) -> tuple[list[str], bool]:
+def find_full_followers(raft: Raft, role: Leader) -> tuple[list[str], bool]:
     """Return the followers that cannot store entries, and whether they keep the leader from reaching a quorum."""
-    names = [name for name, progress in role.members.items() if name in raft.full or _gets_nowhere(progress)]
+    names = [
+        name
+        for name, progress in role.members.items()
+        if name in raft.full_disk_members or _is_snapshot_stuck(progress)
+    ]
     if not names:
         return names, False
     since = raft.now - raft.config.election_timeout_ms
-    able = [name for name in raft.electors if name not in names and role.members[name].contact_ms >= since]
-    return names, len(able) + raft.is_voter < majority(len(raft.voters)) and not {*names}.isdisjoint(raft.electors)
+    storing_voters = [
+        name for name in raft.other_voters if name not in names and role.members[name].contact_ms >= since
+    ]
+    return names, len(storing_voters) + raft.is_voter < quorum_size(len(raft.voters)) and not {*names}.isdisjoint(
+        raft.other_voters
+    )
 
 
-def _gets_nowhere(progress: Progress) -> bool:
+def _is_snapshot_stuck(progress: Progress) -> bool:
     """Return whether a follower needs a snapshot and has repeatedly failed to store it."""
-    return progress.transfer is not None and progress.transfer.tries >= TRIES
+    return (
+        progress.outgoing_snapshot is not None and progress.outgoing_snapshot.failed_attempts >= ATTEMPTS_BEFORE_BACKOFF
+    )

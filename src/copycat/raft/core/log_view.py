@@ -20,14 +20,14 @@ class LogView:
     check of the append that follows it. Index 0 precedes the first entry, and has term 0 and chain 0.
     """
 
-    __slots__ = ("_chains", "_firsts", "_sizes", "_terms", "base_chain", "base_index", "base_term", "last_index")
+    __slots__ = ("_chains", "_first_indexes", "_sizes", "_terms", "base_chain", "base_index", "base_term", "last_index")
 
     def __init__(self, base_index: int = 0, base_term: int = 0, base_chain: int = 0) -> None:
         self.base_index = base_index
         self.base_term = base_term
         self.base_chain = base_chain
         self.last_index = base_index
-        self._firsts = array("Q")
+        self._first_indexes = array("Q")
         self._terms = array("Q")
         self._chains = array("I")
         self._sizes = array("I")
@@ -48,7 +48,7 @@ class LogView:
             raise broken("a block holds at least one entry", first_index)
         if term < (self._terms[-1] if self._terms else self.base_term):
             raise broken("terms in a log must not decrease", term, self.last_term)
-        self._firsts.append(first_index)
+        self._first_indexes.append(first_index)
         self._terms.append(term)
         self._chains.append(chain)
         self._sizes.append(size)
@@ -56,9 +56,9 @@ class LogView:
 
     def truncate_after(self, index: int) -> None:
         """Drop the blocks after `index`, which must be the last index of a block."""
-        keep = bisect_right(self._firsts, index)
+        keep = bisect_right(self._first_indexes, index)
         check(self.boundary_at_or_below(index) == index, "truncation must fall between blocks", index)
-        for column in (self._firsts, self._terms, self._chains, self._sizes):
+        for column in (self._first_indexes, self._terms, self._chains, self._sizes):
             del column[keep:]
         self.last_index = index
 
@@ -68,16 +68,16 @@ class LogView:
         chain = self.chain_at(index)
         if term is None or chain is None:
             raise InvariantError(f"a log is discarded up to the end of a block, which {index} is not")
-        gone = bisect_right(self._firsts, index)
-        for column in (self._firsts, self._terms, self._chains, self._sizes):
-            del column[:gone]
+        discarded_count = bisect_right(self._first_indexes, index)
+        for column in (self._first_indexes, self._terms, self._chains, self._sizes):
+            del column[:discarded_count]
         self.base_index = index
         self.base_term = term
         self.base_chain = chain
 
     def reset(self, index: int, term: int, chain: int) -> None:
         """Drop all blocks, and restart the log after `index`, the last entry covered by a snapshot."""
-        for column in (self._firsts, self._terms, self._chains, self._sizes):
+        for column in (self._first_indexes, self._terms, self._chains, self._sizes):
             del column[:]
         self.base_index = index
         self.base_term = term
@@ -92,18 +92,18 @@ class LogView:
             return self.base_term
         if not self.base_index < index <= self.last_index:
             return None
-        return self._terms[bisect_right(self._firsts, index) - 1]
+        return self._terms[bisect_right(self._first_indexes, index) - 1]
 
     def chain_at(self, index: int) -> int | None:
         """Return the running checksum after the block that ends at `index`, or None if no block ends there."""
         if index == self.base_index:
             return self.base_chain
-        block = bisect_right(self._firsts, index) - 1
-        return self._chains[block] if block >= 0 and self._end(block) == index else None
+        block = bisect_right(self._first_indexes, index) - 1
+        return self._chains[block] if block >= 0 and self._block_last_index(block) == index else None
 
     def boundary_at(self, index: int) -> tuple[int, int] | None:
         """Return the term and running checksum of the block that ends at `index`, or None if no block ends there."""
-        firsts = self._firsts
+        firsts = self._first_indexes
         if index == self.last_index and firsts:  # fast path for the common case
             return self._terms[-1], self._chains[-1]
         if index == self.base_index:
@@ -116,12 +116,12 @@ class LogView:
         """Return the highest index at or below `index` at which a block ends, or `base_index` if there is none."""
         if index >= self.last_index:
             return self.last_index
-        block = bisect_right(self._firsts, index) - 1
+        block = bisect_right(self._first_indexes, index) - 1
         if block < 0:
             return self.base_index
-        return index if self._end(block) == index else self._firsts[block] - 1
+        return index if self._block_last_index(block) == index else self._first_indexes[block] - 1
 
-    def before_term_of(self, index: int) -> int:
+    def index_before_term(self, index: int) -> int:
         """Return the index just before the first entry that has the same term as the entry at `index`.
 
         A follower sends this as a hint, so that the leader can skip a whole conflicting term when it backtracks.
@@ -129,14 +129,16 @@ class LogView:
         check(self.base_index <= index <= self.last_index, "no term at an index outside the log", index)
         if index == self.base_index:
             return index
-        return self._firsts[bisect_left(self._terms, self._terms[bisect_right(self._firsts, index) - 1])] - 1
+        return (
+            self._first_indexes[bisect_left(self._terms, self._terms[bisect_right(self._first_indexes, index) - 1])] - 1
+        )
 
-    def run(self, first_index: int, size_max: int) -> tuple[int, int]:
+    def span_within_size(self, first_index: int, size_max: int) -> tuple[int, int]:
         """Return the last index and total size of the blocks from `first_index` on that fit in `size_max` bytes.
 
         The first block is always included, even if it is larger than `size_max`.
         """
-        firsts = self._firsts
+        firsts = self._first_indexes
         sizes = self._sizes
         if firsts and firsts[-1] == first_index:  # fast path for the common case
             return self.last_index, sizes[-1]
@@ -150,9 +152,9 @@ class LogView:
             block += 1
         return firsts[block] - 1 if block < len(firsts) else self.last_index, size
 
-    def size_after(self, index: int, least: int = 0) -> int:
+    def size_after(self, index: int, block_bytes_min: int = 0) -> int:
         """Return the total size of the blocks that start after `index`, counting each as at least `block_bytes_min`."""
-        return sum(max(size, least) for size in self._sizes[bisect_right(self._firsts, index) :])
+        return sum(max(size, block_bytes_min) for size in self._sizes[bisect_right(self._first_indexes, index) :])
 
-    def _end(self, block: int) -> int:
-        return self._firsts[block + 1] - 1 if block + 1 < len(self._firsts) else self.last_index
+    def _block_last_index(self, block: int) -> int:
+        return self._first_indexes[block + 1] - 1 if block + 1 < len(self._first_indexes) else self.last_index

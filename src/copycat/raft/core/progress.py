@@ -25,20 +25,20 @@ if TYPE_CHECKING:
     from copycat.raft.core.raft import Raft
 
 
-PACE_FIRST = 1250.0
+INITIAL_BYTES_PER_MS = 1250.0
 """The bandwidth assumed for a link until a round trip measures more, in bytes per millisecond (10 Mbit/s)."""
 
-WINDOW_FIRST = 125_000  # 100 ms at the initial bandwidth
+INITIAL_WINDOW_BYTES = 125_000  # 100 ms at the initial bandwidth
 
-PACE_LEAST = 1.0
+BYTES_PER_MS_MIN = 1.0
 # This few bytes cause no queueing: their round trip takes as long as on an idle link.
-SMALL_BYTES = 4096
+SMALL_MESSAGE_BYTES = 4096
 # How long a bandwidth estimate stays valid without being confirmed. This is longer than a slow disk takes to flush.
-REMEMBERED_MS = 1000
-FRAME_BYTES = 100  # the approximate size of an append without blocks
+BANDWIDTH_EXPIRY_MS = 1000
+APPEND_OVERHEAD_BYTES = 100  # the approximate size of an append without blocks
 
 
-class Flow(Struct):
+class FlowControl(Struct):
     """Limits the bytes in flight to one follower, based on the measured bandwidth of the link.
 
     Heartbeats share the connection with blocks, and queue behind them. Eight megabytes take no time on one link, and a
@@ -57,93 +57,99 @@ class Flow(Struct):
         idle_rtt_ms: The round-trip time of a small message.
     """
 
-    pace: float = PACE_FIRST
-    window: int = WINDOW_FIRST
-    under_way: int = 0
-    usual_ms: int = 0
-    answered_round: int = 0
+    bytes_per_ms: float = INITIAL_BYTES_PER_MS
+    window_bytes: int = INITIAL_WINDOW_BYTES
+    in_transit_bytes: int = 0
+    idle_rtt_ms: int = 0
+    acknowledged_round: int = 0
     _transit_ms: int = 100
-    _unasked: int = 0  # bytes sent since the last append that requested confirmation
-    _arrived: int = 0  # total bytes known to have arrived
-    _arrived_ms: int = 0  # time of the last confirmation, or of the first send on an idle link
-    _reached_ms: int = 0  # when a measurement last confirmed the bandwidth estimate
-    _latest: float = 0.0  # the latest measurement, even if the link was not saturated
-    _asked: deque[tuple[int, int, int, int]] = field(default_factory=deque)
+    _bytes_since_confirm_request: int = 0  # bytes sent since the last append that requested confirmation
+    _delivered_bytes: int = 0  # total bytes known to have arrived
+    _delivered_at_ms: int = 0  # time of the last confirmation, or of the first send on an idle link
+    _bandwidth_confirmed_ms: int = 0  # when a measurement last confirmed the bandwidth estimate
+    _last_bytes_per_ms: float = 0.0  # the latest measurement, even if the link was not saturated
+    _pending_confirmations: deque[tuple[int, int, int, int]] = field(default_factory=deque)
     """One tuple for each append in flight that requested confirmation.
 
     The tuple holds the append's round, the bytes sent since the previous such append, and the values of
     `_delivered_bytes` and `_delivered_at_ms` when the append was sent.
     """
 
-    def asks(self, size: int) -> bool:
+    def needs_confirmation(self, size: int) -> bool:
         """Return whether an append of `size` bytes should request confirmation, which is needed every half window."""
-        return 2 * (self._unasked + size) >= self.window
+        return 2 * (self._bytes_since_confirm_request + size) >= self.window_bytes
 
-    def send(self, size: int, round: int, now: int, *, asked: bool) -> None:
+    def record_append(self, size: int, round: int, now: int, *, confirm: bool) -> None:
         """Record that an append with `size` bytes of blocks was sent. It must be the only append of its round."""
-        if now - self._reached_ms > REMEMBERED_MS and (self.pace > PACE_FIRST or not self.under_way):
-            self._take_for(max(PACE_FIRST, self._latest))
-        if not self.under_way:
-            self._arrived_ms = now
-        size += FRAME_BYTES
-        self.under_way += size
-        self._unasked += size
-        if asked:
-            self._asked.append((round, self._unasked, self._arrived, self._arrived_ms))
-            self._unasked = 0
+        if now - self._bandwidth_confirmed_ms > BANDWIDTH_EXPIRY_MS and (
+            self.bytes_per_ms > INITIAL_BYTES_PER_MS or not self.in_transit_bytes
+        ):
+            self._set_bandwidth(max(INITIAL_BYTES_PER_MS, self._last_bytes_per_ms))
+        if not self.in_transit_bytes:
+            self._delivered_at_ms = now
+        size += APPEND_OVERHEAD_BYTES
+        self.in_transit_bytes += size
+        self._bytes_since_confirm_request += size
+        if confirm:
+            self._pending_confirmations.append(
+                (round, self._bytes_since_confirm_request, self._delivered_bytes, self._delivered_at_ms)
+            )
+            self._bytes_since_confirm_request = 0
 
-    def send_beside(self, size: int) -> None:
+    def record_other_traffic(self, size: int) -> None:
         """Record that `size` bytes of other traffic, such as a snapshot chunk, were sent on the same connection.
 
         They count as delivered once a later append is confirmed.
         """
-        self.under_way += size
-        self._unasked += size
+        self.in_transit_bytes += size
+        self._bytes_since_confirm_request += size
 
-    def answer(self, round: int, delay_ms: int, now: int, transit_ms: int) -> None:
+    def record_response(self, round: int, delay_ms: int, now: int, transit_ms: int) -> None:
         """Record the response to `round`, which shows that its append and all earlier data have arrived.
 
         Args:
             delay_ms: The time from sending the round to receiving the response.
             transit_ms: How long the data in flight may delay the next message.
         """
-        self.answered_round = round
-        while self._asked and self._asked[0][0] <= round:
-            number, size, arrived, since_ms = self._asked.popleft()
-            self.under_way -= size
-            self._arrived += size
-            if not self._asked or self._asked[0][0] > round:
-                self._learn(
-                    self._arrived - arrived, now - since_ms, delay_ms if number == round else 0, transit_ms, now
+        self.acknowledged_round = round
+        while self._pending_confirmations and self._pending_confirmations[0][0] <= round:
+            number, size, arrived, since_ms = self._pending_confirmations.popleft()
+            self.in_transit_bytes -= size
+            self._delivered_bytes += size
+            if not self._pending_confirmations or self._pending_confirmations[0][0] > round:
+                self._update_estimates(
+                    self._delivered_bytes - arrived, now - since_ms, delay_ms if number == round else 0, transit_ms, now
                 )
 
-    def _learn(self, carried: int, took_ms: int, delay_ms: int, transit_ms: int, now: int) -> None:
+    def _update_estimates(
+        self, delivered_bytes: int, elapsed_ms: int, delay_ms: int, transit_ms: int, now: int
+    ) -> None:
         """Update the bandwidth and round-trip estimates, given that `delivered_bytes` arrived in `elapsed_ms`.
 
         Args:
             delay_ms: The time from requesting confirmation to the response, or 0 if the response was to a different
                 append.
         """
-        self._arrived_ms = now
-        if delay_ms and (delay_ms < self.usual_ms or not self.usual_ms):
-            self.usual_ms = delay_ms
-        elif carried <= SMALL_BYTES and delay_ms > self.usual_ms:  # the link may have become slower
-            self.usual_ms += (delay_ms - self.usual_ms + 7) // 8
-        self._latest = pace = max(carried / max(took_ms, 1), PACE_LEAST)
+        self._delivered_at_ms = now
+        if delay_ms and (delay_ms < self.idle_rtt_ms or not self.idle_rtt_ms):
+            self.idle_rtt_ms = delay_ms
+        elif delivered_bytes <= SMALL_MESSAGE_BYTES and delay_ms > self.idle_rtt_ms:  # the link may have become slower
+            self.idle_rtt_ms += (delay_ms - self.idle_rtt_ms + 7) // 8
+        self._last_bytes_per_ms = bytes_per_ms = max(delivered_bytes / max(elapsed_ms, 1), BYTES_PER_MS_MIN)
         self._transit_ms = transit_ms
-        is_late = delay_ms > transit_ms + self.usual_ms
-        self._take_for(pace if is_late else max(pace, self.pace))
-        if is_late or (carried > SMALL_BYTES and 2 * pace >= self.pace):
-            self._reached_ms = now
+        is_late = delay_ms > transit_ms + self.idle_rtt_ms
+        self._set_bandwidth(bytes_per_ms if is_late else max(bytes_per_ms, self.bytes_per_ms))
+        if is_late or (delivered_bytes > SMALL_MESSAGE_BYTES and 2 * bytes_per_ms >= self.bytes_per_ms):
+            self._bandwidth_confirmed_ms = now
 
-    def _take_for(self, pace: float) -> None:
-        self.pace = pace
-        self.window = max(int(pace * (self._transit_ms + self.usual_ms)), SMALL_BYTES)
+    def _set_bandwidth(self, bytes_per_ms: float) -> None:
+        self.bytes_per_ms = bytes_per_ms
+        self.window_bytes = max(int(bytes_per_ms * (self._transit_ms + self.idle_rtt_ms)), SMALL_MESSAGE_BYTES)
 
     @property
-    def room(self) -> int:
+    def available_bytes(self) -> int:
         """The number of bytes that can be sent now without delaying later messages for too long."""
-        return max(0, self.window - self.under_way)
+        return max(0, self.window_bytes - self.in_transit_bytes)
 
 
 class Progress(Struct, kw_only=True):
@@ -172,45 +178,53 @@ class Progress(Struct, kw_only=True):
     probing: bool = True
     probe_sent: bool = False
     reachable: bool = True
-    refilling: bool = False
+    is_recovering: bool = False
     acknowledged_round: int = 0
-    told_commit: int = 0
+    sent_commit_index: int = 0
     echo_ms: int = 0
-    proven_by: int = 0
+    leadership_proof_round: int = 0
     inflight_bytes: int = 0
-    transfer: OutgoingSnapshot | None = None
+    outgoing_snapshot: OutgoingSnapshot | None = None
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
-    flow: Flow = field(default_factory=Flow)
-    heard_ms: int = 0
+    flow: FlowControl = field(default_factory=FlowControl)
+    last_activity_ms: int = 0
 
     @property
-    def under_way(self) -> int:
+    def in_transit_bytes(self) -> int:
         """The number of bytes sent to the follower that may not have arrived yet.
 
         Blocks that the follower has stored have certainly arrived, so a follower with a fast disk need not be asked to
         confirm their arrival.
         """
-        return self.flow.under_way if self.transfer is not None else min(self.inflight_bytes, self.flow.under_way)
+        return (
+            self.flow.in_transit_bytes
+            if self.outgoing_snapshot is not None
+            else min(self.inflight_bytes, self.flow.in_transit_bytes)
+        )
 
     @property
-    def is_put_back(self) -> bool:
+    def is_rolled_back(self) -> bool:
         """Whether the follower's data directory was rolled back, so that its responses must not count for a quorum."""
         return self.echo_ms < 0
 
-    def room_bytes(self, config: RaftConfig) -> int:
+    def sendable_bytes(self, config: RaftConfig) -> int:
         """Return how many bytes of blocks can be sent now without delaying a heartbeat that is queued behind them.
 
         A block that exceeds the window is sent when nothing else is in flight.
         """
-        if not self.inflight_bytes and self.transfer is None:
-            return self.flow.window
-        return max(0, self.flow.window - self.under_way) if self.inflight_bytes < config.inflight_bytes_max else 0
+        if not self.inflight_bytes and self.outgoing_snapshot is None:
+            return self.flow.window_bytes
+        return (
+            max(0, self.flow.window_bytes - self.in_transit_bytes)
+            if self.inflight_bytes < config.inflight_bytes_max
+            else 0
+        )
 
-    def sent_beside(self, size: int) -> None:
+    def record_other_traffic(self, size: int) -> None:
         """Record that `size` bytes of traffic other than appends were sent on the follower's connection."""
-        self.flow.send_beside(size)
+        self.flow.record_other_traffic(size)
 
-    def sent(self, last_index: int, size: int) -> None:
+    def record_sent(self, last_index: int, size: int) -> None:
         """Record that `size` bytes of blocks, up to `last_index`, were sent to the follower."""
         self.inflight.append((last_index, size))
         self.inflight_bytes += size
@@ -219,25 +233,25 @@ class Progress(Struct, kw_only=True):
         else:
             self.next_index = last_index + 1
 
-    def matched(self, index: int) -> None:
+    def advance_match_index(self, index: int) -> None:
         """Record that the follower has durably stored all entries up to `index`. A stale, lower index has no effect."""
         self.match_index = max(self.match_index, index)
         self.next_index = max(self.next_index, self.match_index + 1)
         while self.inflight and self.inflight[0][0] <= self.match_index:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
-    def lost(self, index: int) -> None:
+    def lower_match_index(self, index: int) -> None:
         """Lower the match index to `index`, because the follower has lost entries that it had acknowledged."""
         self.match_index = min(self.match_index, index)
 
-    def pipeline(self) -> None:
+    def start_pipelining(self) -> None:
         """Switch from probing to pipelining, because the follower has accepted an append."""
         if self.probing:
             self.probing = self.probe_sent = False
             if self.inflight:
                 self.next_index = max(self.next_index, self.inflight[-1][0] + 1)
 
-    def probe(self, next_index: int) -> None:
+    def start_probing(self, next_index: int) -> None:
         """Switch to sending one append at a time, starting at `next_index` but always above the match index."""
         self.probing = True
         self.probe_sent = False
@@ -249,35 +263,37 @@ class Progress(Struct, kw_only=True):
 # -- sending appends ---------------------------------------------------------------------------------------------------
 
 
-def to_be_told(raft: Raft, role: Leader) -> list[str]:
+def followers_to_update(raft: Raft, role: Leader) -> list[str]:
     """Return the reachable followers that should be sent new blocks or a new commit index now."""
     last = raft.log.last_index
-    notice = raft.now >= role.notice_ms
+    commit_notice_due = raft.now >= role.commit_notice_due_ms
     return [
         member
         for member, progress in role.members.items()
-        if (notice or progress.next_index <= last) and progress.reachable and has_news(raft, progress, notice)
+        if (commit_notice_due or progress.next_index <= last)
+        and progress.reachable
+        and needs_append(raft, progress, commit_notice_due)
     ]
 
 
-def all_are_told(raft: Raft, role: Leader) -> bool:
+def all_have_commit_index(raft: Raft, role: Leader) -> bool:
     """Return whether every reachable follower has been sent the current commit index."""
     for progress in role.members.values():
-        if progress.reachable and progress.told_commit < raft.commit_index:
+        if progress.reachable and progress.sent_commit_index < raft.commit_index:
             return False
     return True
 
 
-def has_news(raft: Raft, progress: Progress, notice: bool) -> bool:
+def needs_append(raft: Raft, progress: Progress, commit_notice_due: bool) -> bool:
     """Return whether blocks can be sent to a follower now, or a commit index that it has not been sent is due."""
-    if progress.transfer is not None or (progress.probing and progress.probe_sent):
+    if progress.outgoing_snapshot is not None or (progress.probing and progress.probe_sent):
         return False
     if progress.next_index <= raft.log.last_index:
-        return progress.room_bytes(raft.config) > 0
-    return notice and progress.told_commit < raft.commit_index
+        return progress.sendable_bytes(raft.config) > 0
+    return commit_notice_due and progress.sent_commit_index < raft.commit_index
 
 
-def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, due: bool, is_fresh: bool) -> None:
+def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, heartbeat_due: bool, is_fresh: bool) -> None:
     """Send a follower as many blocks as flow control allows, or a heartbeat if there are no blocks to send.
 
     The blocks are split into appends of at most `append_bytes_max`.
@@ -291,25 +307,27 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, due: bool
     progress = role.members[member]
     config = raft.config
     log = raft.log
-    room = progress.room_bytes(config)
-    if progress.probing and due and 2 * progress.flow.under_way < progress.flow.window:
-        progress.probe(progress.next_index)  # the previous probe has arrived or was lost
-        room = progress.room_bytes(config)
-    if progress.transfer is not None or (progress.probing and progress.probe_sent):
-        room = 0
+    sendable = progress.sendable_bytes(config)
+    if progress.probing and heartbeat_due and 2 * progress.flow.in_transit_bytes < progress.flow.window_bytes:
+        progress.start_probing(progress.next_index)  # the previous probe has arrived or was lost
+        sendable = progress.sendable_bytes(config)
+    if progress.outgoing_snapshot is not None or (progress.probing and progress.probe_sent):
+        sendable = 0
     first = progress.next_index
     while True:
         previous = last = first - 1
         size = 0
-        if room and first <= log.last_index:
-            last, size = log.run(first, min(config.append_bytes_max, room))
-            progress.sent(last, size)
+        if sendable and first <= log.last_index:
+            last, size = log.span_within_size(first, min(config.append_bytes_max, sendable))
+            progress.record_sent(last, size)
         # A confirmation is sent on arrival, before the flush, and so reopens the flow-control window sooner.
-        asks = confirm or (2 * progress.inflight_bytes >= progress.flow.window and progress.flow.asks(size))
+        must_confirm = confirm or (
+            2 * progress.inflight_bytes >= progress.flow.window_bytes and progress.flow.needs_confirmation(size)
+        )
         boundary = log.boundary_at(previous)
         if boundary is None:
             raise broken("an append must follow a block", previous)
-        progress.flow.send(size, role.round, raft.now, asked=asks)
+        progress.flow.record_append(size, role.round, raft.now, confirm=must_confirm)
         raft.effects.append(
             Replicate(
                 member=member,
@@ -324,22 +342,27 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, due: bool
                 round=role.round,
                 lease_ms=config.lease_ms if role.round >= role.lease_round else 0,
                 echo_ms=progress.echo_ms if is_fresh else 0,
-                confirm=asks,
-                settled=raft.commit_index >= role.first_index,
-                held_index=raft.durable_index,
+                confirm=must_confirm,
+                has_committed_in_term=raft.commit_index >= role.first_index,
+                leader_durable_index=raft.durable_index,
             )
         )
         first = last + 1
-        if last == previous or first > log.last_index or progress.probing or not (room := progress.room_bytes(config)):
+        if (
+            last == previous
+            or first > log.last_index
+            or progress.probing
+            or not (sendable := progress.sendable_bytes(config))
+        ):
             break
         # Give each append its own round, so that a response shows how much data has arrived.
         role.round += 1
-    progress.told_commit = raft.commit_index
+    progress.sent_commit_index = raft.commit_index
 
 
-def probe(raft: Raft, progress: Progress, next_index: int) -> None:
+def probe_follower(raft: Raft, progress: Progress, next_index: int) -> None:
     """Probe a follower at `next_index`, or at the first index of the log if `next_index` was compacted.
 
     A follower that rejects a probe at the first index is sent a snapshot.
     """
-    progress.probe(max(next_index, raft.log.base_index + 1))
+    progress.start_probing(max(next_index, raft.log.base_index + 1))

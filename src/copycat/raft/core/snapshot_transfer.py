@@ -24,29 +24,35 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from copycat.errors import broken, check
-from copycat.raft.core.effects import Discard, SendSnapshot, StoreChunk
+from copycat.raft.core.effects import CompactLog, SendSnapshot, StoreChunk
 from copycat.raft.protocol.messages import Install, InstallResponse, SnapshotId
 
 if TYPE_CHECKING:
-    from copycat.raft.core.events import ChunkStored, SnapshotLost, SnapshotReceived, SnapshotSpoiled, SnapshotTaken
+    from copycat.raft.core.events import (
+        ChunkStored,
+        SnapshotReceived,
+        SnapshotReceiveFailed,
+        SnapshotTaken,
+        SnapshotUnreadable,
+    )
     from copycat.raft.core.follower import Follower
     from copycat.raft.core.leader import Leader
     from copycat.raft.core.progress import Progress
     from copycat.raft.core.raft import Raft
 
 
-FIRST_BYTES = 16 << 10  # for a link of unknown speed: 64 ms at 2 Mbit/s
-WAITING_MS = 50  # tolerated delay beyond the shortest round trip: half a heartbeat
-PIECE_MS = 10  # one more chunk may be in flight for each such span of round-trip time
-PIECES_MAX = 32
+INITIAL_WINDOW_BYTES = 16 << 10  # for a link of unknown speed: 64 ms at 2 Mbit/s
+QUEUEING_DELAY_MS_MAX = 50  # tolerated delay beyond the shortest round trip: half a heartbeat
+RTT_MS_PER_CHUNK = 10  # one more chunk may be in flight for each such span of round-trip time
+INFLIGHT_CHUNKS_MAX = 32
 
 # After this many attempts without progress, the leader backs off and stops retaining entries for the follower.
-TRIES = 2
-PAUSE_MS_MAX = 10_000
-PAUSES = 8  # each step doubles the backoff
-PATIENCE_MS = 60_000
+ATTEMPTS_BEFORE_BACKOFF = 2
+BACKOFF_MS_MAX = 10_000
+BACKOFF_STEPS_MAX = 8  # each step doubles the backoff
+PROGRESS_TIMEOUT_MS = 60_000
 # Extends the timeout for large snapshots, because a follower loads the snapshot before its final response.
-PATIENCE_BYTES_A_MS = 1_000
+SNAPSHOT_LOAD_BYTES_PER_MS = 1_000
 
 
 class SendWindow(Struct):
@@ -58,30 +64,30 @@ class SendWindow(Struct):
     pipelined.
     """
 
-    window_bytes: int = FIRST_BYTES
-    shortest_ms: int | None = None
-    pieces_max: int = PIECES_MAX  # reduced to 1 if the follower drops chunks while it is storing another
+    window_bytes: int = INITIAL_WINDOW_BYTES
+    shortest_rtt_ms: int | None = None
+    chunks_max: int = INFLIGHT_CHUNKS_MAX  # reduced to 1 if the follower drops chunks while it is storing another
 
     @property
-    def pieces(self) -> int:
+    def window_chunks(self) -> int:
         """The number of chunks that may be in flight at once."""
-        return min(self.pieces_max, 1 + (self.shortest_ms or 0) // PIECE_MS)
+        return min(self.chunks_max, 1 + (self.shortest_rtt_ms or 0) // RTT_MS_PER_CHUNK)
 
-    def piece_bytes(self, bytes_max: int) -> int:
-        return max(1, min(bytes_max, max(FIRST_BYTES, self.window_bytes // min(self.pieces, 4))))
+    def chunk_bytes(self, bytes_max: int) -> int:
+        return max(1, min(bytes_max, max(INITIAL_WINDOW_BYTES, self.window_bytes // min(self.window_chunks, 4))))
 
-    def answered(self, size: int, took_ms: int, bytes_max: int) -> None:
+    def record_acknowledgement(self, size: int, rtt_ms: int, bytes_max: int) -> None:
         """Grow or shrink the window after a chunk of `size` bytes was acknowledged in `rtt_ms`.
 
         Args:
             bytes_max: The maximum size of a chunk.
         """
-        self.shortest_ms = took_ms if self.shortest_ms is None else min(self.shortest_ms, took_ms)
-        change = size // 2 if took_ms - self.shortest_ms <= WAITING_MS else -size // 2
-        self.window_bytes = max(FIRST_BYTES, min(self.window_bytes + change, self.pieces * bytes_max))
+        self.shortest_rtt_ms = rtt_ms if self.shortest_rtt_ms is None else min(self.shortest_rtt_ms, rtt_ms)
+        change = size // 2 if rtt_ms - self.shortest_rtt_ms <= QUEUEING_DELAY_MS_MAX else -size // 2
+        self.window_bytes = max(INITIAL_WINDOW_BYTES, min(self.window_bytes + change, self.window_chunks * bytes_max))
 
 
-class Flight(Struct):
+class InflightChunk(Struct):
     """A snapshot chunk that has been sent but not yet acknowledged.
 
     Attributes:
@@ -115,31 +121,33 @@ class OutgoingSnapshot(Struct, kw_only=True):
     offset: int = 0
     serial: int = 0
     sent_ms: int = 0
-    moved_ms: int
-    reached: int = 0
-    tries: int = 0
-    resumes_ms: int = 0
+    last_progress_ms: int
+    highest_offset: int = 0
+    failed_attempts: int = 0
+    backoff_until_ms: int = 0
     next_offset: int = 0
-    answered: int = 0
-    flights: deque[Flight] = field(default_factory=deque)
-    pace: SendWindow = field(default_factory=SendWindow)
+    acknowledged_serial: int = 0
+    inflight: deque[InflightChunk] = field(default_factory=deque)
+    window: SendWindow = field(default_factory=SendWindow)
 
-    def room(self, bytes_max: int) -> int:
+    def next_chunk_size(self, bytes_max: int) -> int:
         """Return the size of the next chunk, at most `bytes_max`, or 0 if the window is full or all data was sent."""
-        pieces = [flight.size for flight in self.flights if flight.size]
-        size = min(self.pace.piece_bytes(bytes_max), self.snapshot.size - self.next_offset)
-        if pieces and (len(pieces) >= self.pace.pieces or sum(pieces) + size > self.pace.window_bytes):
+        chunk_sizes = [flight.size for flight in self.inflight if flight.size]
+        size = min(self.window.chunk_bytes(bytes_max), self.snapshot.size - self.next_offset)
+        if chunk_sizes and (
+            len(chunk_sizes) >= self.window.window_chunks or sum(chunk_sizes) + size > self.window.window_bytes
+        ):
             return 0
         return size
 
-    def sent(self, size: int, now_ms: int) -> None:
+    def record_sent(self, size: int, now_ms: int) -> None:
         """Record that a chunk of `size` bytes was sent. A size of 0 is a request for the follower's offset."""
         self.serial += 1
         self.sent_ms = now_ms
         self.next_offset += size
-        self.flights.append(Flight(self.serial, self.next_offset, size, now_ms))
+        self.inflight.append(InflightChunk(self.serial, self.next_offset, size, now_ms))
 
-    def heard(self, serial: int, offset: int, now_ms: int, bytes_max: int) -> None:
+    def record_response(self, serial: int, offset: int, now_ms: int, bytes_max: int) -> None:
         """Record that the follower has `offset` bytes after handling all chunks up to `serial`.
 
         If any of those chunks was lost, the transfer rewinds to `offset`, and all later chunks in flight are resent as
@@ -147,37 +155,37 @@ class OutgoingSnapshot(Struct, kw_only=True):
         resends immediately, unless earlier attempts have failed too.
         """
         is_lost = False
-        while self.flights and self.flights[0].serial <= serial:
-            flight = self.flights.popleft()
+        while self.inflight and self.inflight[0].serial <= serial:
+            flight = self.inflight.popleft()
             if flight.end > offset:
                 is_lost = True
             elif flight.size:
-                self.pace.answered(flight.size, now_ms - flight.sent_ms, bytes_max)
+                self.window.record_acknowledgement(flight.size, now_ms - flight.sent_ms, bytes_max)
         if is_lost:
             if offset and offset >= self.offset:
-                self.pace.pieces_max = 1
-            self.flights.clear()
+                self.window.chunks_max = 1
+            self.inflight.clear()
             serial = self.serial
             self.next_offset = offset
-            self.tries += 1
-        if offset > self.reached:
-            self.reached = offset
-            self.moved_ms = now_ms
-            self.tries = 0
-        self.answered, self.offset, self.next_offset = serial, offset, max(offset, self.next_offset)
+            self.failed_attempts += 1
+        if offset > self.highest_offset:
+            self.highest_offset = offset
+            self.last_progress_ms = now_ms
+            self.failed_attempts = 0
+        self.acknowledged_serial, self.offset, self.next_offset = serial, offset, max(offset, self.next_offset)
 
-    def interrupt(self) -> None:
+    def abandon_inflight(self) -> None:
         """Treat all chunks in flight as lost, and ignore any later responses to them."""
-        self.flights.clear()
-        self.answered, self.next_offset = self.serial, self.offset
+        self.inflight.clear()
+        self.acknowledged_serial, self.next_offset = self.serial, self.offset
 
-    def holds_entries(self, now_ms: int) -> bool:
+    def retains_log_entries(self, now_ms: int) -> bool:
         """Return whether the leader should retain the log entries that follow this snapshot.
 
         It retains them only while the follower is making progress.
         """
-        patience = PATIENCE_MS + self.snapshot.size // PATIENCE_BYTES_A_MS
-        return self.tries < TRIES and now_ms - self.moved_ms <= patience
+        timeout_ms = PROGRESS_TIMEOUT_MS + self.snapshot.size // SNAPSHOT_LOAD_BYTES_PER_MS
+        return self.failed_attempts < ATTEMPTS_BEFORE_BACKOFF and now_ms - self.last_progress_ms <= timeout_ms
 
 
 class IncomingSnapshot(Struct, kw_only=True):
@@ -188,9 +196,9 @@ class IncomingSnapshot(Struct, kw_only=True):
     serial: int  # all chunks up to this serial number are handled or being written
     offset: int = 0  # the number of bytes stored so far
     is_storing: bool = True  # whether a chunk is being written
-    waiting: deque[Install] = field(default_factory=deque)  # chunks that arrived during the write, in order
+    queued_chunks: deque[Install] = field(default_factory=deque)  # chunks that arrived during the write, in order
 
-    def is_next(self, request: Install) -> bool:
+    def is_next_chunk(self, request: Install) -> bool:
         return bool(request.data) and request.offset == self.offset
 
 
@@ -210,120 +218,125 @@ def on_snapshot_taken(raft: Raft, role: Leader | None, event: SnapshotTaken) -> 
         raft.snapshot = event.snapshot
     index = min(event.discard_index, event.snapshot.index, raft.applied_index, raft.durable_index)
     if role is not None:
-        transfers = [progress.transfer for progress in role.members.values() if progress.transfer is not None]
-        index = min([index, *(each.snapshot.index for each in transfers if each.holds_entries(raft.now))])
+        transfers = [
+            progress.outgoing_snapshot for progress in role.members.values() if progress.outgoing_snapshot is not None
+        ]
+        index = min([index, *(each.snapshot.index for each in transfers if each.retains_log_entries(raft.now))])
     index = raft.log.boundary_at_or_below(index)
     if index <= raft.log.base_index:
         return
     raft.log.discard_to(index)
     raft.memberships.discard_to(index)
-    raft.effects.append(Discard(index))
+    raft.effects.append(CompactLog(index))
     if role is not None:
         for progress in role.members.values():
             if progress.next_index <= index:
-                progress.probe(index + 1)
+                progress.start_probing(index + 1)
 
 
 # -- leader side -------------------------------------------------------------------------------------------------------
 
 
-def begin(raft: Raft, member: str, progress: Progress) -> None:
+def start_transfer(raft: Raft, member: str, progress: Progress) -> None:
     """Start sending the newest snapshot to a follower, unless a snapshot is already being sent to it."""
-    if progress.transfer is None:
-        progress.transfer = OutgoingSnapshot(snapshot=_newest(raft), moved_ms=raft.now)
-        _send(raft, member, progress, progress.transfer)
+    if progress.outgoing_snapshot is None:
+        progress.outgoing_snapshot = OutgoingSnapshot(snapshot=_newest_snapshot(raft), last_progress_ms=raft.now)
+        _send_chunks(raft, member, progress, progress.outgoing_snapshot)
 
 
-def _newest(raft: Raft) -> SnapshotId:
+def _newest_snapshot(raft: Raft) -> SnapshotId:
     snapshot = raft.snapshot
     if snapshot is None or snapshot.index < raft.log.base_index:
         raise broken("no snapshot covers the compacted entries", snapshot, raft.log.base_index)
     return snapshot
 
 
-def ask_again(raft: Raft, role: Leader) -> None:
+def retry_transfers(raft: Raft, role: Leader) -> None:
     """Resume snapshot transfers whose backoff has expired, and ask silent followers how much they have received.
 
     This runs at every heartbeat, because a chunk or its response may have been lost, or the follower may still be busy.
     """
     for member, progress in role.members.items():
-        transfer = progress.transfer
-        if transfer is None or not progress.reachable or raft.now < transfer.resumes_ms:
+        transfer = progress.outgoing_snapshot
+        if transfer is None or not progress.reachable or raft.now < transfer.backoff_until_ms:
             continue
         if transfer.offset and transfer.snapshot.index < raft.log.base_index:
             # The entries after this snapshot have been compacted. The follower gets the newest snapshot once it rejects
             # another append.
-            progress.transfer = None
+            progress.outgoing_snapshot = None
             continue
-        if transfer.resumes_ms:
-            transfer.resumes_ms = 0
-            _send(raft, member, progress, transfer)
+        if transfer.backoff_until_ms:
+            transfer.backoff_until_ms = 0
+            _send_chunks(raft, member, progress, transfer)
         elif raft.now - transfer.sent_ms >= raft.config.heartbeat_ms:
-            _send_piece(raft, member, progress, transfer, 0)
+            _send_chunk(raft, member, progress, transfer, 0)
 
 
 def on_install_response(raft: Raft, role: Leader, member: str, response: InstallResponse) -> None:
     """Send the next chunks of the snapshot, or resume log replication if the follower has the whole snapshot."""
     progress = role.members.get(member)
-    transfer = progress.transfer if progress is not None else None
+    transfer = progress.outgoing_snapshot if progress is not None else None
     if progress is None or transfer is None or response.term < raft.term:
         return
-    if response.index != transfer.snapshot.index or not transfer.answered <= response.serial <= transfer.serial:
+    if (
+        response.index != transfer.snapshot.index
+        or not transfer.acknowledged_serial <= response.serial <= transfer.serial
+    ):
         return
     check(response.offset <= transfer.snapshot.size, "a member has more of a snapshot than there is", member)
     if response.offset == transfer.snapshot.size:
-        progress.transfer = None
-        progress.probe(max(transfer.snapshot.index, raft.log.base_index) + 1)
+        progress.outgoing_snapshot = None
+        progress.start_probing(max(transfer.snapshot.index, raft.log.base_index) + 1)
         return
-    if response.serial == transfer.answered and response.offset <= transfer.offset:
+    if response.serial == transfer.acknowledged_serial and response.offset <= transfer.offset:
         return  # a duplicate response
-    transfer.heard(response.serial, response.offset, raft.now, raft.config.install_bytes_max)
-    if transfer.tries >= TRIES:
-        pause_ms = min(PAUSE_MS_MAX, raft.config.heartbeat_ms << min(transfer.tries, PAUSES))
-        transfer.resumes_ms = raft.now + pause_ms
+    transfer.record_response(response.serial, response.offset, raft.now, raft.config.install_bytes_max)
+    if transfer.failed_attempts >= ATTEMPTS_BEFORE_BACKOFF:
+        backoff_ms = min(BACKOFF_MS_MAX, raft.config.heartbeat_ms << min(transfer.failed_attempts, BACKOFF_STEPS_MAX))
+        transfer.backoff_until_ms = raft.now + backoff_ms
     else:
-        _send(raft, member, progress, transfer)
+        _send_chunks(raft, member, progress, transfer)
 
 
-def interrupt(raft: Raft, progress: Progress) -> None:
+def suspend_transfer(raft: Raft, progress: Progress) -> None:
     """Suspend a snapshot transfer because the connection broke, or cancel it if it was not making progress.
 
     A suspended transfer resumes with the same snapshot, even if there is a newer snapshot by then. Otherwise a transfer
     that takes longer than a connection lasts would never finish.
     """
-    transfer = progress.transfer
-    if transfer is None or not transfer.offset or not transfer.holds_entries(raft.now):
-        progress.transfer = None
+    transfer = progress.outgoing_snapshot
+    if transfer is None or not transfer.offset or not transfer.retains_log_entries(raft.now):
+        progress.outgoing_snapshot = None
     else:
-        transfer.interrupt()
+        transfer.abandon_inflight()
 
 
-def on_snapshot_lost(_raft: Raft, role: Leader, event: SnapshotLost) -> None:
+def on_snapshot_unreadable(_raft: Raft, role: Leader, event: SnapshotUnreadable) -> None:
     """Cancel the transfers of a snapshot whose file is unreadable.
 
     Each affected follower gets the newest snapshot once it rejects another append.
     """
     for progress in role.members.values():
-        if progress.transfer is not None and progress.transfer.snapshot == event.snapshot:
-            progress.transfer = None
+        if progress.outgoing_snapshot is not None and progress.outgoing_snapshot.snapshot == event.snapshot:
+            progress.outgoing_snapshot = None
 
 
-def _send(raft: Raft, member: str, progress: Progress, transfer: OutgoingSnapshot) -> None:
+def _send_chunks(raft: Raft, member: str, progress: Progress, transfer: OutgoingSnapshot) -> None:
     """Send as many snapshot chunks as the window allows.
 
     A transfer that restarts at offset 0 switches to the newest snapshot.
     """
     if transfer.next_offset == 0:
-        transfer.snapshot = _newest(raft)
-    while size := transfer.room(raft.config.install_bytes_max):
-        _send_piece(raft, member, progress, transfer, size)
+        transfer.snapshot = _newest_snapshot(raft)
+    while size := transfer.next_chunk_size(raft.config.install_bytes_max):
+        _send_chunk(raft, member, progress, transfer, size)
 
 
-def _send_piece(raft: Raft, member: str, progress: Progress, transfer: OutgoingSnapshot, size: int) -> None:
+def _send_chunk(raft: Raft, member: str, progress: Progress, transfer: OutgoingSnapshot, size: int) -> None:
     """Send the next `size` bytes of the snapshot. An empty chunk asks the follower how much it has received."""
     offset = transfer.next_offset if size else transfer.offset
-    transfer.sent(size, raft.now)
-    progress.sent_beside(size)
+    transfer.record_sent(size, raft.now)
+    progress.record_other_traffic(size)
     raft.effects.append(
         SendSnapshot(
             member=member,
@@ -346,44 +359,44 @@ def on_install(raft: Raft, role: Follower, member: str, request: Install) -> Non
     responds with its current offset without storing anything.
     """
     if request.term < raft.term:
-        refuse(raft, member, request)
+        reject_stale_chunk(raft, member, request)
         return
-    raft.follow(member)
+    raft.set_leader(member)
     snapshot = request.snapshot
-    reception = role.reception
+    incoming = role.incoming_snapshot
     if snapshot.index <= raft.commit_index:
-        _answer(raft, member, snapshot.index, request.serial, snapshot.size)
-    elif reception is None or (reception.snapshot, reception.term) != (snapshot, raft.term):
+        _send_response(raft, member, snapshot.index, request.serial, snapshot.size)
+    elif incoming is None or (incoming.snapshot, incoming.term) != (snapshot, raft.term):
         if request.offset != 0 or not request.data:
-            _answer(raft, member, snapshot.index, request.serial, 0)
+            _send_response(raft, member, snapshot.index, request.serial, 0)
         else:
-            role.reception = IncomingSnapshot(snapshot=snapshot, term=raft.term, serial=request.serial)
+            role.incoming_snapshot = IncomingSnapshot(snapshot=snapshot, term=raft.term, serial=request.serial)
             raft.effects.append(StoreChunk(snapshot, 0, request.data))
-    elif not reception.is_storing:
-        _take(raft, member, reception, request)
-    elif sum(len(each.data) for each in reception.waiting) < raft.config.inflight_bytes_max:
-        reception.waiting.append(request)
+    elif not incoming.is_storing:
+        _handle_chunk(raft, member, incoming, request)
+    elif sum(len(each.data) for each in incoming.queued_chunks) < raft.config.inflight_bytes_max:
+        incoming.queued_chunks.append(request)
 
 
-def _take(raft: Raft, member: str, reception: IncomingSnapshot, request: Install) -> None:
+def _handle_chunk(raft: Raft, member: str, incoming: IncomingSnapshot, request: Install) -> None:
     """Store a snapshot chunk if it is the expected one, and otherwise report the current offset to the leader.
 
     The caller ensures that no other chunk is being written.
     """
-    reception.serial = max(reception.serial, request.serial)
-    if reception.is_next(request):
-        reception.is_storing = True
-        raft.effects.append(StoreChunk(reception.snapshot, request.offset, request.data))
+    incoming.serial = max(incoming.serial, request.serial)
+    if incoming.is_next_chunk(request):
+        incoming.is_storing = True
+        raft.effects.append(StoreChunk(incoming.snapshot, request.offset, request.data))
     else:
-        _answer(raft, member, reception.snapshot.index, reception.serial, reception.offset)
+        _send_response(raft, member, incoming.snapshot.index, incoming.serial, incoming.offset)
 
 
-def refuse(raft: Raft, member: str, request: Install) -> None:
+def reject_stale_chunk(raft: Raft, member: str, request: Install) -> None:
     """Reject a snapshot chunk from the leader of an earlier term, with a response that carries the current term."""
-    _answer(raft, member, request.index, request.serial, 0)
+    _send_response(raft, member, request.index, request.serial, 0)
 
 
-def _answer(raft: Raft, member: str, index: int, serial: int, offset: int) -> None:
+def _send_response(raft: Raft, member: str, index: int, serial: int, offset: int) -> None:
     if raft.persisted_term == raft.term:
         raft.send(member, InstallResponse(term=raft.term, index=index, serial=serial, offset=offset))
 
@@ -393,28 +406,28 @@ def on_chunk_stored(raft: Raft, role: Follower, event: ChunkStored) -> None:
 
     The response also covers queued chunks that are empty or out of order, which are dropped.
     """
-    reception = role.reception
-    if reception is None or reception.snapshot != event.snapshot or not reception.is_storing:
+    incoming = role.incoming_snapshot
+    if incoming is None or incoming.snapshot != event.snapshot or not incoming.is_storing:
         return
-    reception.offset = event.offset
-    reception.is_storing = False
-    waiting = reception.waiting
-    while waiting and not reception.is_next(waiting[0]):
-        reception.serial = max(reception.serial, waiting.popleft().serial)
-    if raft.leader is not None and reception.term == raft.term:
-        _answer(raft, raft.leader, event.snapshot.index, reception.serial, event.offset)
+    incoming.offset = event.offset
+    incoming.is_storing = False
+    waiting = incoming.queued_chunks
+    while waiting and not incoming.is_next_chunk(waiting[0]):
+        incoming.serial = max(incoming.serial, waiting.popleft().serial)
+    if raft.leader is not None and incoming.term == raft.term:
+        _send_response(raft, raft.leader, event.snapshot.index, incoming.serial, event.offset)
         if waiting:
-            _take(raft, raft.leader, reception, waiting.popleft())
+            _handle_chunk(raft, raft.leader, incoming, waiting.popleft())
 
 
-def on_snapshot_spoiled(raft: Raft, role: Follower, event: SnapshotSpoiled) -> None:
+def on_snapshot_receive_failed(raft: Raft, role: Follower, event: SnapshotReceiveFailed) -> None:
     """Abandon an incoming snapshot that could not be stored or verified.
 
     The transfer restarts at the leader's next request rather than immediately, because a full disk stays full for a
     while.
     """
-    if role.reception is not None and role.reception.snapshot == event.snapshot:
-        role.reception = None
+    if role.incoming_snapshot is not None and role.incoming_snapshot.snapshot == event.snapshot:
+        role.incoming_snapshot = None
 
 
 def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) -> None:
@@ -423,7 +436,7 @@ def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) ->
     This is done even if the leader has changed during the transfer. This member refuses snapshots older than its own
     newest snapshot, and the new leader's snapshot may be older.
     """
-    reception = role.reception
+    incoming = role.incoming_snapshot
     snapshot = event.snapshot
     if snapshot.index > raft.commit_index:
         log = raft.log
@@ -433,10 +446,10 @@ def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) ->
         else:
             raft.install_snapshot(snapshot, event.membership, event.state)
             role.verified_index = snapshot.index
-            role.told_match = 0
-    if reception is None or reception.snapshot != snapshot:
+            role.reported_match_index = 0
+    if incoming is None or incoming.snapshot != snapshot:
         return
-    role.reception = None
-    if raft.leader is not None and reception.term == raft.term:
-        serial = max([reception.serial, *(each.serial for each in reception.waiting)])
-        _answer(raft, raft.leader, snapshot.index, serial, snapshot.size)
+    role.incoming_snapshot = None
+    if raft.leader is not None and incoming.term == raft.term:
+        serial = max([incoming.serial, *(each.serial for each in incoming.queued_chunks)])
+        _send_response(raft, raft.leader, snapshot.index, serial, snapshot.size)

@@ -29,41 +29,41 @@ from copycat.raft.machine.sessions import ServerSession, Sessions
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.rights import (
+    CLUSTER_WIDE_RIGHTS,
     ETCD_PATH,
-    LATER_RIGHTS,
-    OF_PATH,
-    OF_USER,
-    ONLY_EVERYWHERE,
+    PATH_QUOTA,
     QUOTAS_MAX,
+    REQUIRED_LEVEL_BY_RIGHT,
     UNKNOWN_CALLER,
     USER_PREFIX,
-    Act,
+    USER_QUOTA,
+    AdminCommand,
     Caller,
     Mode,
     Quota,
     Right,
-    checked_quota,
+    describe_scope,
+    format_admin_command,
+    format_rights,
     full_name,
-    in_line,
-    in_words,
-    is_almighty,
-    names_of,
-    place_of,
-    plain_serial,
-    team_of,
+    is_superuser,
+    normalize_serial,
+    quota_key,
+    quote_unprintable,
+    validate_quota,
 )
 from copycat.raft.protocol.state_machine import Derived, StateMachine
 
-Kind = tuple[int, int, int]
+OperationKey = tuple[int, int, int]
 """The (target, handle, operation id) prefix of an operation, by which permission checks are cached."""
 
-KINDS_MAX: Final = 4096
+CACHED_KEYS_MAX: Final = 4096
 """The maximum number of cached permission checks per user. A client may have any number of handles."""
 
-_AT_PATHS: Final = int(~Right.METRICS)
+_PATH_RIGHTS_MASK: Final = int(~Right.METRICS)
 
 
-class Target(Protocol):
+class ProtectedResource(Protocol):
     """The attributes of a state machine that permission checks need: its path, and the rights for each operation."""
 
     path: str
@@ -83,17 +83,17 @@ class UserRights(Struct, eq=False):
         targets: The state machines that operations can address, by target id.
         record_refusal: Called with the user's name, the required rights and the path when a check fails.
         is_enforced: False in WATCH mode, in which failed checks are recorded but not refused.
-        allowed: The cache of operation keys that `allows_all` has accepted.
+        allowed_keys: The cache of operation keys that `allows_all` has accepted.
     """
 
     name: str
     grants: Mapping[str, int]
-    targets: Mapping[int, Target]
-    note: Callable[[str, int, str], None]
-    refuses: bool
-    allowed: set[Kind] = set()
+    targets: Mapping[int, ProtectedResource]
+    record_refusal: Callable[[str, int, str], None]
+    is_enforced: bool
+    allowed_keys: set[OperationKey] = set()
 
-    def at(self, path: str) -> int:
+    def rights_at(self, path: str) -> int:
         """Return the rights that apply at `path`, including those granted at its ancestors.
 
         METRICS is never included, because it must not reveal which resources exist.
@@ -104,57 +104,59 @@ class UserRights(Struct, eq=False):
         while end >= 0:
             found |= grants.get(path[:end], 0)
             end = path.find("/", end + 1)
-        return found & _AT_PATHS
+        return found & _PATH_RIGHTS_MASK
 
-    def may(self, needed: int, path: str) -> bool:
+    def authorize(self, needed: int, path: str) -> bool:
         """Return whether the user may do something that requires the rights `needed` at `path`.
 
         A missing right is recorded as a refusal. If rights are not enforced, the result is True even so.
         """
-        if needed & ~self.at(path) == 0:
+        if needed & ~self.rights_at(path) == 0:
             return True
-        self.note(self.name, needed, path)
-        return not self.refuses
+        self.record_refusal(self.name, needed, path)
+        return not self.is_enforced
 
-    def has(self, needed: int, path: str) -> bool:
+    def has_rights(self, needed: int, path: str) -> bool:
         """Return whether the user has the rights `needed` at `path`, or rights are not enforced.
 
         Unlike `authorize`, this records no refusal. Use it where a missing right changes a response but refuses
         nothing.
         """
-        return not self.refuses or needed & ~self.at(path) == 0
+        return not self.is_enforced or needed & ~self.rights_at(path) == 0
 
-    def sees(self, path: str) -> bool:
+    def can_see_path(self, path: str) -> bool:
         """Return whether the resource at `path` is visible to this user, which requires any right at that path."""
-        return not self.refuses or self.at(path) != 0
+        return not self.is_enforced or self.rights_at(path) != 0
 
     def may_read_metrics(self) -> bool:
         """Return whether this user may read a member's metrics. A missing right is recorded as a refusal."""
-        return bool(self.grants.get("", 0) & (Right.METRICS | Right.ADMINISTER)) or self.may(Right.METRICS, "")
+        return bool(self.grants.get("", 0) & (Right.METRICS | Right.ADMINISTER)) or self.authorize(Right.METRICS, "")
 
-    def sees_quota(self, team: str) -> bool:
+    def can_see_quota(self, key: str) -> bool:
         """Return whether this user may see a quota and its usage, as it may for any quota that can limit its calls."""
-        kind, _, place = team.partition("/")
-        if self.has(Right.ADMINISTER, ""):
+        kind, _, place = key.partition("/")
+        if self.has_rights(Right.ADMINISTER, ""):
             return True
-        if kind == OF_USER:
-            return team == team_of(OF_USER, self.name)
+        if kind == USER_QUOTA:
+            return key == quota_key(USER_QUOTA, self.name)
         below = f"{place}/" if place else ""
-        return self.sees(place) or any(path.startswith(below) and self.sees(path) for path in self.grants)
+        return self.can_see_path(place) or any(
+            path.startswith(below) and self.can_see_path(path) for path in self.grants
+        )
 
-    def allow(self, kinds: Iterable[Kind]) -> bool:
+    def allows_all(self, keys: Iterable[OperationKey]) -> bool:
         """Return whether the user may run operations with all of the given keys, and cache the allowed keys.
 
         The result is False if a target does not exist yet. The caller then checks each operation just before running
         it.
         """
-        for kind in kinds:
+        for kind in keys:
             target = self.targets.get(kind[0])
-            if target is None or not self.may(target.needs.get(kind[2], Right.WRITE), target.path):
+            if target is None or not self.authorize(target.needs.get(kind[2], Right.WRITE), target.path):
                 return False
-            if len(self.allowed) >= KINDS_MAX:
-                self.allowed.clear()
-            self.allowed.add(kind)
+            if len(self.allowed_keys) >= CACHED_KEYS_MAX:
+                self.allowed_keys.clear()
+            self.allowed_keys.add(kind)
         return True
 
     def refusal(self, operation: list[Any]) -> OperationFailure | None:
@@ -166,38 +168,38 @@ class UserRights(Struct, eq=False):
         if target is None:
             return None
         needed = target.needs.get(operation[2], Right.WRITE)
-        if self.may(needed, target.path):
+        if self.authorize(needed, target.path):
             return None
         # A server's single state machine has no path, and its existence is no secret.
-        is_seen = self.at(target.path) != 0 or not target.path
-        return self.denied(needed, target.path) if is_seen else nothing_at(operation[0])
+        is_seen = self.rights_at(target.path) != 0 or not target.path
+        return self.denial_result(needed, target.path) if is_seen else unknown_resource_failure(operation[0])
 
-    def denied(self, needed: int, path: str) -> OperationFailure:
+    def denial_result(self, needed: int, path: str) -> OperationFailure:
         """Return the permission-denied result for an operation that requires the rights `needed` at `path`."""
-        return OperationFailure(PERMISSION_DENIED, why_denied(self.name, needed, path), Outcome.NOT_APPLIED)
+        return OperationFailure(PERMISSION_DENIED, denial_message(self.name, needed, path), Outcome.NOT_APPLIED)
 
 
-def why_denied(name: str, needed: int, path: str) -> str:
+def denial_message(name: str, needed: int, path: str) -> str:
     """Return the error message for a user who lacks the rights `needed` at `path`."""
     who = name or "a caller without a certificate"
-    what = names_of(needed)
-    return f"{who} has no right to {what} {place_of(path)}: an administrator gives it with `copycat grant`"
+    what = format_rights(needed)
+    return f"{who} has no right to {what} {describe_scope(path)}: an administrator gives it with `copycat grant`"
 
 
-ABSENT: Final = UnknownResourceError.__name__
+UNKNOWN_RESOURCE_KIND: Final = UnknownResourceError.__name__
 """The failure kind for an operation on a resource that does not exist or is hidden from the user."""
 
 
-def nothing_at(target: int) -> OperationFailure:
+def unknown_resource_failure(target: int) -> OperationFailure:
     """Return the failure for an operation whose target resource does not exist or is hidden from the user."""
     message = f"there is no resource {target}: it was deleted, or never was"
-    return OperationFailure(ABSENT, message, Outcome.NOT_APPLIED)
+    return OperationFailure(UNKNOWN_RESOURCE_KIND, message, Outcome.NOT_APPLIED)
 
 
 REFUSALS_MAX: Final = 1000
 
 
-class LackedRight(NamedTuple):
+class RefusalRecord(NamedTuple):
     """A refusal for lack of a right: the user's name, the required rights and the path.
 
     Attributes:
@@ -224,13 +226,13 @@ class Refusals(Derived):
     """
 
     def __init__(self) -> None:
-        self._by_name: dict[str, dict[LackedRight, int]] = {}
+        self._by_name: dict[str, dict[RefusalRecord, int]] = {}
         self._count = 0
-        self.noted = 0
+        self.total_count = 0
 
-    def note(self, refusal: LackedRight, now_ms: int) -> None:
+    def record(self, refusal: RefusalRecord, now_ms: int) -> None:
         """Record that `refusal` occurred at `now_ms`, replacing any earlier occurrence of the same refusal."""
-        self.noted += 1
+        self.total_count += 1
         of_user = self._by_name.setdefault(refusal.name, {})
         self._count += of_user.pop(refusal, None) is None
         of_user[refusal] = now_ms
@@ -239,7 +241,7 @@ class Refusals(Derived):
             del most[next(iter(most))]
             self._count -= 1
 
-    def latest(self) -> list[tuple[int, LackedRight]]:
+    def latest(self) -> list[tuple[int, RefusalRecord]]:
         """Return each distinct refusal with the time of its latest occurrence, oldest first."""
         found = [(time, refusal) for of_user in self._by_name.values() for refusal, time in of_user.items()]
         return sorted(found, key=itemgetter(0))
@@ -253,37 +255,47 @@ class Refusals(Derived):
 ATTEMPT_LENGTH_MAX: Final = 200
 
 
-def attempt(caller: Caller, act: str, arguments: object) -> LackedRight:
+def admin_refusal_record(caller: Caller, act: str, arguments: object) -> RefusalRecord:
     """Build the refusal record for an admin command that `caller` may not run. `arguments` may be malformed."""
     plain = [each for each in arguments if isinstance(each, str | int)] if isinstance(arguments, list | tuple) else []
-    needed = Right.BACKUP if act == Act.BACKUP else Right.ADMINISTER
-    return LackedRight(caller.name, int(needed), "", in_words(act, plain)[:ATTEMPT_LENGTH_MAX])
+    needed = Right.BACKUP if act == AdminCommand.BACKUP else Right.ADMINISTER
+    return RefusalRecord(caller.name, int(needed), "", format_admin_command(act, plain)[:ATTEMPT_LENGTH_MAX])
 
 
-ACCESS: Final = -5
+ACCESS_TARGET_ID: Final = -5
 """The target id of the access state machine, which comes last in snapshots and state checks.
 
 Client operations cannot address it.
 """
 
-OWN: Final = "own"
+SET_SESSION_OWNER: Final = "own"
 """The internal admin command with which the leader records the owner of a session in the log."""
 
-FREE_WHILE_OFF: Final = frozenset({Act.MEMBERS, Act.BACKUP, Act.END_SESSION, Act.QUOTA, Act.QUOTAS})
+UNRESTRICTED_WHILE_OFF: Final = frozenset(
+    {AdminCommand.MEMBERS, AdminCommand.BACKUP, AdminCommand.END_SESSION, AdminCommand.QUOTA, AdminCommand.QUOTAS}
+)
 """The admin commands that any caller may run until permissions are turned on."""
 
-ONLY_SHOWING: Final = frozenset({Act.SHOW, Act.LOG, Act.QUOTAS})
+READ_ONLY_COMMANDS: Final = frozenset({AdminCommand.SHOW, AdminCommand.LOG, AdminCommand.QUOTAS})
 """The admin commands that change no state."""
 
-CHANGING_RULES: Final = frozenset({Act.GRANT, Act.REVOKE, Act.REVOKE_CERTIFICATE, Act.MODE, Act.OPEN_ETCD})
+PERMISSION_CHANGING_COMMANDS: Final = frozenset(
+    {
+        AdminCommand.GRANT,
+        AdminCommand.REVOKE,
+        AdminCommand.REVOKE_CERTIFICATE,
+        AdminCommand.MODE,
+        AdminCommand.OPEN_ETCD,
+    }
+)
 """The admin commands that change permissions."""
 
-ACTS_MAX: Final = 1000
+ADMIN_HISTORY_MAX: Final = 1000
 
-_PART_COUNT: Final = 500
+_SESSIONS_PER_PART: Final = 500
 
 
-class KnownRights(dict[str, UserRights], Derived):
+class UserRightsCache(dict[str, UserRights], Derived):
     """A cache of each user's `UserRights` by user name, derived from the permission mode and the grants."""
 
 
@@ -295,11 +307,11 @@ class AccessMachine(StateMachine, name="copycat.access"):
         has_level: Returns whether a feature level is active.
     """
 
-    targets: Mapping[int, Target]  # the state machines that operations can address; set by the executor
+    targets: Mapping[int, ProtectedResource]  # the state machines that operations can address; set by the executor
 
-    def __init__(self, sessions: Sessions, now_ms: Callable[[], int], has: Callable[[Level], bool]) -> None:
+    def __init__(self, sessions: Sessions, now_ms: Callable[[], int], has_level: Callable[[Level], bool]) -> None:
         self._sessions = sessions
-        self._has = has
+        self._has_level = has_level
         self._now_ms = now_ms
         # Until the first admin command, this state machine is omitted from the replicated state.
         self.is_used = False
@@ -308,14 +320,14 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.revoked: dict[str, str] = {}  # user name by certificate serial number
         self.revoked_earlier: dict[str, list[str]] = {}  # further users for whom a serial number is revoked
         self.owners: dict[int, Caller] = {}  # by session
-        self.left: set[int] = set()  # sessions to which no leader responds any more
+        self.evicted_sessions: set[int] = set()  # sessions to which no leader responds any more
         # Whether etcd clients need a right even though no user has one at the etcd path.
         self.etcd_stays_closed = False
         self.quotas: dict[str, Quota] = {}  # by `rights.quota_key`; replaced, never mutated
         # The latest admin commands, each as [index, time, user, serial number, command, arguments].
-        self.acts: list[list[Any]] = []
+        self.admin_history: list[list[Any]] = []
         self.refusals = Refusals()
-        self._known = KnownRights()
+        self._rights_cache = UserRightsCache()
 
     # -- permission checks ---------------------------------------------------------------------------------------------
 
@@ -324,21 +336,23 @@ class AccessMachine(StateMachine, name="copycat.access"):
         if not self.is_used:
             return None
         if self.is_revoked(caller):
-            return UserRights(caller.name, {}, self.targets, self._note, refuses=True)
-        if self.mode == Mode.OFF or is_almighty(caller.name):
+            return UserRights(caller.name, {}, self.targets, self._record_refusal, is_enforced=True)
+        if self.mode == Mode.OFF or is_superuser(caller.name):
             return None
-        known = self._known.get(caller.name)
+        known = self._rights_cache.get(caller.name)
         if known is None:
             grants = self.grants.get(caller.name, {})
-            known = UserRights(caller.name, grants, self.targets, self._note, refuses=self.mode == Mode.ON)
-            self._known[caller.name] = known
+            known = UserRights(
+                caller.name, grants, self.targets, self._record_refusal, is_enforced=self.mode == Mode.ON
+            )
+            self._rights_cache[caller.name] = known
         return known
 
     def is_revoked(self, caller: Caller) -> bool:
         """Return whether the caller's certificate has been revoked."""
-        return caller.serial in self.revoked and caller.name in self.revoked_for(caller.serial)
+        return caller.serial in self.revoked and caller.name in self.users_revoked_for(caller.serial)
 
-    def revoked_for(self, serial: str) -> list[str]:
+    def users_revoked_for(self, serial: str) -> list[str]:
         """Return the users for whom this certificate serial number is revoked.
 
         There can be several, because two certificate authorities may issue the same number.
@@ -348,17 +362,19 @@ class AccessMachine(StateMachine, name="copycat.access"):
     @property
     def rules_index(self) -> int:
         """A log index at or after the last change to the mode, grants or revocations, or 0 if there was no change."""
-        oldest = self.acts[0][0] if len(self.acts) >= ACTS_MAX else 0  # older commands were dropped
-        return next((act[0] for act in reversed(self.acts) if act[4] in CHANGING_RULES), oldest)
+        oldest = (
+            self.admin_history[0][0] if len(self.admin_history) >= ADMIN_HISTORY_MAX else 0
+        )  # older commands were dropped
+        return next((act[0] for act in reversed(self.admin_history) if act[4] in PERMISSION_CHANGING_COMMANDS), oldest)
 
-    def administers(self, caller: Caller) -> bool:
+    def is_administrator(self, caller: Caller) -> bool:
         """Return whether the caller may manage users and rights, regardless of the permission mode."""
-        return self._holds(caller, Right.ADMINISTER)
+        return self._has_cluster_right(caller, Right.ADMINISTER)
 
-    def _holds(self, caller: Caller, right: Right) -> bool:
+    def _has_cluster_right(self, caller: Caller, right: Right) -> bool:
         """Return whether the caller has `right` for the whole cluster, regardless of the permission mode."""
         granted = self.grants.get(caller.name, {}).get("", 0)
-        return not self.is_revoked(caller) and (is_almighty(caller.name) or bool(granted & right))
+        return not self.is_revoked(caller) and (is_superuser(caller.name) or bool(granted & right))
 
     @property
     def is_etcd_closed(self) -> bool:
@@ -370,17 +386,17 @@ class AccessMachine(StateMachine, name="copycat.access"):
         owner = self.owners.get(session_id)
         return owner is None or owner.name == caller.name
 
-    def _note(self, name: str, needed: int, path: str) -> None:
-        self.refusals.note(LackedRight(name if name != USER_PREFIX else "", needed, path), self._now_ms())
+    def _record_refusal(self, name: str, needed: int, path: str) -> None:
+        self.refusals.record(RefusalRecord(name if name != USER_PREFIX else "", needed, path), self._now_ms())
 
-    def renew(self) -> None:
+    def refresh_session_rights(self) -> None:
         """Recompute the rights of all sessions, after the mode, the grants or the required rights have changed."""
-        self._known.clear()
+        self._rights_cache.clear()
         if self.is_used:
             for session in self._sessions:
-                self.admit(session)
+                self.assign_rights(session)
 
-    def admit(self, session: ServerSession) -> None:
+    def assign_rights(self, session: ServerSession) -> None:
         """Set a session's user and rights from its owner.
 
         A session without an owner is unrestricted unless permissions are on, so no refusals are recorded for it in
@@ -392,42 +408,44 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     # -- sessions ----------------------------------------------------------------------------------------------------
 
-    def own(self, session: ServerSession, caller: Caller) -> None:
+    def set_owner(self, session: ServerSession, caller: Caller) -> None:
         """Record `caller` as the owner of an unowned session, or update the certificate of the existing owner."""
         if self.is_owner(session.id, caller):
             self.is_used = True
             self.owners[session.id] = caller
-            self.admit(session)
+            self.assign_rights(session)
 
-    def ended(self, session_id: int) -> None:
+    def forget_session(self, session_id: int) -> None:
         """Remove the records of a session that has ended."""
         self.owners.pop(session_id, None)
-        self.left.discard(session_id)
+        self.evicted_sessions.discard(session_id)
 
-    def whys_left(self) -> Callable[[int], str]:
+    def eviction_reason_lookup(self) -> Callable[[int], str]:
         """Return a function that maps the id of an evicted session to the reason to report to its client.
 
         The function is valid until the next admin command.
         """
-        enders = {act[5][0]: act[2] for act in self.acts if act[4] == Act.END_SESSION and act[5]}
+        enders = {act[5][0]: act[2] for act in self.admin_history if act[4] == AdminCommand.END_SESSION and act[5]}
 
         def why(session_id: int) -> str:
             owner = self.owners.get(session_id, UNKNOWN_CALLER)
             if session_id in enders:
-                return f"{in_line(enders[session_id]) or 'an operator'} ended it"
+                return f"{quote_unprintable(enders[session_id]) or 'an operator'} ended it"
             if self.is_revoked(owner):
-                return f"certificate {owner.serial} of {in_line(owner.name)} is revoked"
-            return f"{in_line(owner.name) or 'its user'} has lost a right, or permissions were turned on"
+                return f"certificate {owner.serial} of {quote_unprintable(owner.name)} is revoked"
+            return f"{quote_unprintable(owner.name) or 'its user'} has lost a right, or permissions were turned on"
 
         return why
 
-    def _leave(self, is_meant: Callable[[Caller], bool]) -> None:
+    def _evict_sessions(self, matches: Callable[[Caller], bool]) -> None:
         """Evict the sessions whose owner satisfies `matches`, so that leaders stop responding to them."""
-        self.left.update(session_id for session_id, owner in self.owners.items() if is_meant(owner))
+        self.evicted_sessions.update(session_id for session_id, owner in self.owners.items() if matches(owner))
 
     # -- admin commands ------------------------------------------------------------------------------------------------
 
-    def act(self, index: int, act: str, caller: Caller, arguments: list[Any]) -> tuple[OperationFailure | None, Any]:
+    def run_admin_command(
+        self, index: int, act: str, caller: Caller, arguments: list[Any]
+    ) -> tuple[OperationFailure | None, Any]:
         """Run an admin command if the caller is authorized.
 
         The outcome is the same on every member, even for malformed arguments.
@@ -437,88 +455,95 @@ class AccessMachine(StateMachine, name="copycat.access"):
         """
         if refusal := self._refusal(act, caller, arguments):
             return refusal, None
-        was_used, self.is_used = self.is_used, self.is_used or act not in ONLY_SHOWING
+        was_used, self.is_used = self.is_used, self.is_used or act not in READ_ONLY_COMMANDS
         try:
-            found = ACTS[act](self, *arguments)
+            found = ADMIN_COMMAND_HANDLERS[act](self, *arguments)
         except (ConfigurationError, TypeError) as error:  # TypeError means the wrong number of arguments
             self.is_used = was_used
             return OperationFailure(type(error).__name__, str(error), Outcome.NOT_APPLIED), None
-        if act not in ONLY_SHOWING:
+        if act not in READ_ONLY_COMMANDS:
             record = [index, self._now_ms(), *caller, act, arguments]
             # Skip consecutive duplicates, because a joining server repeats its request.
-            if not self.acts or self.acts[-1][2:] != record[2:]:
-                self.acts = [*self.acts[1 - ACTS_MAX :], record]
+            if not self.admin_history or self.admin_history[-1][2:] != record[2:]:
+                self.admin_history = [*self.admin_history[1 - ADMIN_HISTORY_MAX :], record]
         return None, found
 
     def _refusal(self, act: str, caller: Caller, arguments: list[Any]) -> OperationFailure | None:
         rights = self.rights_of(caller)
-        if self.administers(caller) or (rights is None and act in FREE_WHILE_OFF):
+        if self.is_administrator(caller) or (rights is None and act in UNRESTRICTED_WHILE_OFF):
             return None
-        if act == Act.BACKUP and self._holds(caller, Right.BACKUP):
+        if act == AdminCommand.BACKUP and self._has_cluster_right(caller, Right.BACKUP):
             return None
-        self.refusals.note(attempt(caller, act, arguments), self._now_ms())
-        if rights is not None and not rights.refuses and act in FREE_WHILE_OFF:
+        self.refusals.record(admin_refusal_record(caller, act, arguments), self._now_ms())
+        if rights is not None and not rights.is_enforced and act in UNRESTRICTED_WHILE_OFF:
             return None
         who = caller.name or "a caller without a certificate"
         message = f"{who} may not do this: members, user admin, and who has the right to administer may"
         return OperationFailure(PERMISSION_DENIED, message, Outcome.NOT_APPLIED)
 
-    def _checked(self, user: str, path: str, rights: int) -> tuple[str, str, int]:
+    def _validate_grant(self, user: str, path: str, rights: int) -> tuple[str, str, int]:
         """Validate a grant, and return its normalized user name, path and rights.
 
         Raises:
             ConfigurationError: If the grant is invalid.
         """
-        name = _checked_name(user)
-        if not name.startswith(USER_PREFIX) or is_almighty(name):
+        name = _validate_user_name(user)
+        if not name.startswith(USER_PREFIX) or is_superuser(name):
             raise ConfigurationError(f"{name} may do everything: rights are for other users")
-        path = _checked_path(path)
-        known = [each for each in Right if each not in LATER_RIGHTS or self._has(LATER_RIGHTS[each])]
+        path = _validate_path(path)
+        known = [
+            each
+            for each in Right
+            if each not in REQUIRED_LEVEL_BY_RIGHT or self._has_level(REQUIRED_LEVEL_BY_RIGHT[each])
+        ]
         if type(rights) is not int or not 0 < rights <= sum(known):
             raise ConfigurationError(f"rights are one or more of {', '.join(str(each.name) for each in known)}")
-        if path and (everywhere := rights & ONLY_EVERYWHERE):
+        if path and (everywhere := rights & CLUSTER_WIDE_RIGHTS):
             raise ConfigurationError(
-                f"the right {names_of(everywhere)} holds for the whole cluster: give it without {path!r}"
+                f"the right {format_rights(everywhere)} holds for the whole cluster: give it without {path!r}"
             )
         return name, path, rights
 
     def _grant(self, user: str, path: str, rights: int) -> None:
-        name, path, rights = self._checked(user, path, rights)
+        name, path, rights = self._validate_grant(user, path, rights)
         of_user = self.grants.get(name, {})
         self.grants = {**self.grants, name: {**of_user, path: of_user.get(path, 0) | rights}}
-        self.renew()
+        self.refresh_session_rights()
 
     def _revoke(self, user: str, path: str, rights: int) -> None:
         """Revoke the rights granted at exactly `path`. Rights inherited from an ancestor path are unaffected."""
-        name, path, rights = self._checked(user, path, rights)
+        name, path, rights = self._validate_grant(user, path, rights)
         before = self.grants.get(name, {})
         if not before.get(path, 0) & rights:
             raise ConfigurationError(
-                f"{name} was not granted {names_of(rights)} {place_of(path)}: `copycat access show` has all grants"
+                f"{name} was not granted {format_rights(rights)} {describe_scope(path)}: `copycat access show` has "
+                "all grants"
             )
         after = {each: held for each, held in {**before, path: before[path] & ~rights}.items() if held}
         self.grants = {each: held for each, held in {**self.grants, name: after}.items() if held}
-        if path == ETCD_PATH and self._has(Level.ETCD_STAYS_CLOSED):
+        if path == ETCD_PATH and self._has_level(Level.ETCD_STAYS_CLOSED):
             self.etcd_stays_closed = True
         if self.mode == Mode.ON:
-            self._leave(lambda owner: owner.name == name)
-        self.renew()
+            self._evict_sessions(lambda owner: owner.name == name)
+        self.refresh_session_rights()
 
     def _open_etcd(self) -> None:
         """Admit etcd clients without any right again, as before the first grant on the etcd path."""
         if users := [name for name, granted in self.grants.items() if ETCD_PATH in granted]:
-            raise ConfigurationError(f"{', '.join(users)} still has rights {place_of(ETCD_PATH)}: revoke them first")
+            raise ConfigurationError(
+                f"{', '.join(users)} still has rights {describe_scope(ETCD_PATH)}: revoke them first"
+            )
         self.etcd_stays_closed = False
 
     def _revoke_certificate(self, user: str, serial: str) -> None:
-        name = _checked_name(user)
-        serial = _checked_serial(serial)
-        others = [each for each in self.revoked_for(serial) if each != name]
-        if others and self._has(Level.REVOCATIONS_KEPT):
+        name = _validate_user_name(user)
+        serial = _validate_serial(serial)
+        others = [each for each in self.users_revoked_for(serial) if each != name]
+        if others and self._has_level(Level.REVOCATIONS_KEPT):
             self.revoked_earlier = {**self.revoked_earlier, serial: others}
         self.revoked = {**self.revoked, serial: name}
-        self._leave(self.is_revoked)
-        self.renew()
+        self._evict_sessions(self.is_revoked)
+        self.refresh_session_rights()
 
     def _set_mode(self, mode: str) -> None:
         if mode not in list(Mode):
@@ -530,10 +555,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
                     f"{strangers} sessions are not known to be anybody's: their clients show no certificate, or have "
                     "not been heard since permissions were first spoken of"
                 )
-            self._leave(lambda owner: not is_almighty(owner.name) and owner.name not in self.grants)
+            self._evict_sessions(lambda owner: not is_superuser(owner.name) and owner.name not in self.grants)
         self.mode = mode
         self.refusals.clear()
-        self.renew()
+        self.refresh_session_rights()
 
     def _end_session(self, session_id: int) -> None:
         """Evict a session so that it expires, which releases its locks only after its client has noticed.
@@ -545,16 +570,16 @@ class AccessMachine(StateMachine, name="copycat.access"):
         if self._sessions.get(session_id) is not None:
             # Snapshots store the eviction flag with the session's owner, so the session needs an owner entry.
             self.owners.setdefault(session_id, UNKNOWN_CALLER)
-            self.left.add(session_id)
+            self.evicted_sessions.add(session_id)
 
     def _set_quota(self, kind: str, name: str, *numbers: int) -> None:
         """Set the quota of a user or a path, or remove the quota if all limits are zero."""
-        quota = checked_quota(kind, name, numbers)
-        if kind == OF_PATH:
-            name = _checked_path(name)
+        quota = validate_quota(kind, name, numbers)
+        if kind == PATH_QUOTA:
+            name = _validate_path(name)
         elif name:
-            name = _checked_name(name)
-        team = team_of(kind, name)
+            name = _validate_user_name(name)
+        team = quota_key(kind, name)
         others = {each: held for each, held in self.quotas.items() if each != team}
         if any(quota) and len(others) >= QUOTAS_MAX:
             raise ConfigurationError(f"there are {QUOTAS_MAX} quotas already: remove one first")
@@ -570,15 +595,15 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return {**found, "etcd_stays_closed": True} if self.etcd_stays_closed else found
 
     def _log(self) -> dict[str, Any]:
-        return {"mode": self.mode, "acts": self.acts}
+        return {"mode": self.mode, "acts": self.admin_history}
 
-    def _take_note(self, *_arguments: Any) -> None:
+    def _audit_only(self, *_arguments: Any) -> None:
         """Do nothing: the command is logged only for auditing, and the server performs it once it is in the log."""
 
-    def open_to_all(self) -> None:
+    def turn_permissions_off(self) -> None:
         """Turn permissions off in the initial state of a new cluster, leaving grants and revocations in place."""
         self.mode = Mode.OFF.value
-        self.renew()
+        self.refresh_session_rights()
 
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
@@ -590,19 +615,19 @@ class AccessMachine(StateMachine, name="copycat.access"):
         owner, the certificate's serial number, and whether it is evicted.
         """
         owners = self.owners.copy()
-        left = self.left.copy()
+        left = self.evicted_sessions.copy()
         rows = ((session_id, *owner, session_id in left) for session_id, owner in owners.items())
-        parts = iter(lambda: [each for row in islice(rows, _PART_COUNT) for each in row], [])
+        parts = iter(lambda: [each for row in islice(rows, _SESSIONS_PER_PART) for each in row], [])
         quotas = self._show_quotas()["quotas"]
         later = [quotas, self.etcd_stays_closed, self.revoked_earlier]
         while later and not later[-1]:  # earlier releases must get exactly the fields that they write
             later.pop()
-        return chain([[self.mode, self.grants, self.revoked, self.acts, *later]], parts)
+        return chain([[self.mode, self.grants, self.revoked, self.admin_history, *later]], parts)
 
     def restore(self, parts: Iterable[Any]) -> None:
         """Load the state from the parts that `snapshot` returned. The sessions must already be restored."""
         rows = iter(parts)
-        self.mode, self.grants, self.revoked, self.acts, *later = next(rows)
+        self.mode, self.grants, self.revoked, self.admin_history, *later = next(rows)
         self.quotas = {team: Quota(*numbers) for team, numbers in later[0].items()} if later else {}
         self.etcd_stays_closed = len(later) > 1 and later[1]
         self.revoked_earlier = later[2] if len(later) > 2 else {}
@@ -611,9 +636,9 @@ class AccessMachine(StateMachine, name="copycat.access"):
             for session_id, name, serial, is_left in zip(*[fields] * 4, strict=True):
                 self.owners[session_id] = Caller(name, serial)
                 if is_left:
-                    self.left.add(session_id)
+                    self.evicted_sessions.add(session_id)
         self.is_used = True
-        self.renew()
+        self.refresh_session_rights()
 
 
 class StrangersError(ConfigurationError):
@@ -623,7 +648,7 @@ class StrangersError(ConfigurationError):
 NAME_BYTES_MAX: Final = 200
 
 
-def _checked_name(user: str) -> str:
+def _validate_user_name(user: str) -> str:
     if type(user) is not str or not user or len(user.encode()) > NAME_BYTES_MAX:
         raise ConfigurationError(f"a user's name is a text of 1 to {NAME_BYTES_MAX} bytes, not {user!r:.50}")
     return full_name(user)
@@ -632,7 +657,7 @@ def _checked_name(user: str) -> str:
 PATH_BYTES_MAX: Final = 512
 
 
-def _checked_path(path: str) -> str:
+def _validate_path(path: str) -> str:
     if type(path) is not str or len(path.encode()) > PATH_BYTES_MAX:
         raise ConfigurationError(f"a path is a text of at most {PATH_BYTES_MAX} bytes, not {path!r:.50}")
     return path.rstrip("/")
@@ -641,24 +666,24 @@ def _checked_path(path: str) -> str:
 SERIAL_LENGTH_MAX: Final = 40  # hexadecimal digits; a certificate's serial number has at most 20 bytes
 
 
-def _checked_serial(serial: str) -> str:
-    plain = plain_serial(serial) if type(serial) is str else ""
+def _validate_serial(serial: str) -> str:
+    plain = normalize_serial(serial) if type(serial) is str else ""
     if not 0 < len(plain) <= SERIAL_LENGTH_MAX or not set(plain) <= set("0123456789abcdef"):
         raise ConfigurationError(f"the number of a certificate is in hexadecimal, as 4f2a; not {serial!r:.50}")
     return plain
 
 
-ACTS: dict[str, Callable[..., Any]] = {
-    Act.GRANT: AccessMachine._grant,
-    Act.REVOKE: AccessMachine._revoke,
-    Act.REVOKE_CERTIFICATE: AccessMachine._revoke_certificate,
-    Act.MODE: AccessMachine._set_mode,
-    Act.SHOW: AccessMachine._show,
-    Act.LOG: AccessMachine._log,
-    Act.END_SESSION: AccessMachine._end_session,
-    Act.QUOTA: AccessMachine._set_quota,
-    Act.QUOTAS: AccessMachine._show_quotas,
-    Act.OPEN_ETCD: AccessMachine._open_etcd,
-    Act.MEMBERS: AccessMachine._take_note,
-    Act.BACKUP: AccessMachine._take_note,
+ADMIN_COMMAND_HANDLERS: dict[str, Callable[..., Any]] = {
+    AdminCommand.GRANT: AccessMachine._grant,
+    AdminCommand.REVOKE: AccessMachine._revoke,
+    AdminCommand.REVOKE_CERTIFICATE: AccessMachine._revoke_certificate,
+    AdminCommand.MODE: AccessMachine._set_mode,
+    AdminCommand.SHOW: AccessMachine._show,
+    AdminCommand.LOG: AccessMachine._log,
+    AdminCommand.END_SESSION: AccessMachine._end_session,
+    AdminCommand.QUOTA: AccessMachine._set_quota,
+    AdminCommand.QUOTAS: AccessMachine._show_quotas,
+    AdminCommand.OPEN_ETCD: AccessMachine._open_etcd,
+    AdminCommand.MEMBERS: AccessMachine._audit_only,
+    AdminCommand.BACKUP: AccessMachine._audit_only,
 }

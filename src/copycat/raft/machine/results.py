@@ -9,7 +9,7 @@ Source: protocol §5.2.
 from collections.abc import Callable
 from typing import Any, Final
 
-from copycat.raft.protocol.entries import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, RESULTS_TOGETHER_MAX
+from copycat.raft.protocol.entries import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, SPLIT_RESULTS_BYTES_MAX
 from copycat.raft.protocol.operations import OperationFailure, Oversized
 
 SCALARS: Final = frozenset({type(None), bool, int, float})
@@ -31,7 +31,7 @@ class ResultBudget:
         size_max: The size in bytes above which the next result is too large.
     """
 
-    __slots__ = ("_are_queries", "_count", "_size", "measure", "size_max", "small")
+    __slots__ = ("_are_queries", "_count", "_size", "measure", "size_max", "untracked_length_max")
 
     measure: Callable[[Any], int]
 
@@ -39,21 +39,21 @@ class ResultBudget:
         self._are_queries = False
         self._count = 1
         self._size = 0
-        self.small = RESULTS_BYTES_MAX
+        self.untracked_length_max = RESULTS_BYTES_MAX
         self.size_max = RESULT_BYTES_MAX
 
-    def begin(self, count: int, are_queries: bool) -> None:
+    def start_batch(self, count: int, are_queries: bool) -> None:
         """Start tracking the result sizes of a batch of `count` operations."""
         self._are_queries = are_queries
         self._count = count
-        self.small = RESULTS_BYTES_MAX // count
+        self.untracked_length_max = RESULTS_BYTES_MAX // count
 
-    def end(self) -> bool:
+    def finish_batch(self) -> bool:
         """Reset the budget, and return whether the batch's results are known to exceed RESULTS_BYTES_MAX in total."""
         size = self._size
         self._count = 1
         self._size = 0
-        self.small = RESULTS_BYTES_MAX
+        self.untracked_length_max = RESULTS_BYTES_MAX
         self.size_max = RESULT_BYTES_MAX
         return size > RESULTS_BYTES_MAX
 
@@ -66,13 +66,13 @@ class ResultBudget:
         Raises:
             AnswerTooLargeError: If the batch has several queries, and their results do not fit in one response.
         """
-        if len(result.message if result.__class__ is OperationFailure else result) <= self.small:
+        if len(result.message if result.__class__ is OperationFailure else result) <= self.untracked_length_max:
             return result
         size = self.measure(result)
         if self._count > 1:
             self._size += size
             if self._are_queries and self._size > RESULTS_BYTES_MAX:
                 raise AnswerTooLargeError
-            if self._size > RESULTS_TOGETHER_MAX:
-                self.size_max = RESULTS_TOGETHER_MAX // self._count
+            if self._size > SPLIT_RESULTS_BYTES_MAX:
+                self.size_max = SPLIT_RESULTS_BYTES_MAX // self._count
         return Oversized(size) if size > self.size_max else result

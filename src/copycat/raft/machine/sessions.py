@@ -59,8 +59,21 @@ class ServerSession:
     """
 
     __slots__ = (
-        "_state", "ack", "activity_index", "events", "id", "level", "name", "nonce", "rights", "runs", "secret",
-        "sequence", "timeout_ms", "used", "user",
+        "_state",
+        "ack",
+        "activity_index",
+        "events",
+        "id",
+        "level",
+        "name",
+        "nonce",
+        "rights",
+        "secret",
+        "sequence",
+        "stored_results",
+        "timeout_ms",
+        "used_targets",
+        "user",
     )  # fmt: skip
 
     def __init__(
@@ -73,11 +86,11 @@ class ServerSession:
         self.level = level
         self.name = name
         # A superset of the targets that this session has sent commands to. It is not replicated state.
-        self.used: set[int] | frozenset[int] = frozenset()
+        self.used_targets: set[int] | frozenset[int] = frozenset()
         self.sequence = 0
         self.ack = 0
         self.activity_index = session_id
-        self.runs: list[Results] = []  # a list, because even an empty deque would double a session's size
+        self.stored_results: list[Results] = []  # a list, because even an empty deque would double a session's size
         self.events: EventQueue | None = None  # created when the first event is published
         self.rights: UserRights | None = None  # the owner's rights, set by `access`; None means unrestricted
         self.user = ""  # the owner's name, set by `access`
@@ -97,23 +110,23 @@ class ServerSession:
 
     @property
     def hears_gaps(self) -> bool:
-        return self.level >= Level.GAPS_TOLD
+        return self.level >= Level.GAP_EVENTS
 
     @property
-    def _asks_again(self) -> bool:
+    def _retries_partial_restore(self) -> bool:
         return self.level >= Level.TIMERS_IN_PARTS
 
-    def use(self, target: int) -> None:
+    def mark_target_used(self, target: int) -> None:
         """Record that this session may have state in the state machine `target`."""
-        if isinstance(self.used, frozenset):  # created lazily, because most sessions are idle
-            self.used = set()
-        self.used.add(target)
+        if isinstance(self.used_targets, frozenset):  # created lazily, because most sessions are idle
+            self.used_targets = set()
+        self.used_targets.add(target)
 
     def end(self, expired: bool) -> None:
         """Mark the session as expired or closed, and drop its retained results and events."""
         check(self.is_open, "a session ends once", self.id)
         self._state = "expired" if expired else "closed"
-        self.runs.clear()
+        self.stored_results.clear()
         if self.events is not None:
             self.events.clear()
 
@@ -125,17 +138,17 @@ class ServerSession:
         """
         return 0 if self.events is None else self.events.missed_index or self.events.index
 
-    def begin_events(self) -> "EventQueue":
+    def create_event_queue(self) -> "EventQueue":
         """Create and return the session's event queue."""
         self.events = EventQueue(self.level)
         return self.events
 
-    def learn(self, level: int) -> None:
+    def raise_level(self, level: int) -> None:
         """Raise the session's feature level to `level`, which was not yet active when the session started."""
         if level > self.level:
             self.level = level
             if self.events is not None:
-                self.events.serve(level)
+                self.events.set_client_level(level)
 
     def acknowledge_events(self, index: int) -> None:
         """Drop the events up to log index `index`, which the client has acknowledged."""
@@ -149,17 +162,17 @@ class ServerSession:
         """
         if ack >= self.sequence:
             self.ack = self.sequence
-            self.runs.clear()
+            self.stored_results.clear()
         elif ack > self.ack:
             self.ack = ack
             known = 0
-            for run in self.runs:
+            for run in self.stored_results:
                 if run.first + run.count - 1 > ack:
                     break
                 known += 1
-            del self.runs[:known]
+            del self.stored_results[:known]
 
-    def executed(self, first: int, count: int, index: int, data: bytes) -> Results:
+    def store_results(self, first: int, count: int, index: int, data: bytes) -> Results:
         """Store a batch's results until the client acknowledges them, and return the stored record."""
         if first != self.sequence + 1:
             raise broken("sequences are executed in order", self.id, first, self.sequence)
@@ -167,12 +180,12 @@ class ServerSession:
         self.activity_index = index
         event_index = 0 if self.events is None else self.event_index
         run = _new_tuple(Results, (self.id, first, count, index, event_index, data))
-        self.runs.append(run)
+        self.stored_results.append(run)
         return run
 
-    def runs_of(self, first: int, count: int) -> list[Results]:
+    def stored_results_for(self, first: int, count: int) -> list[Results]:
         """Return the stored, unacknowledged results that lie within `count` sequence numbers starting at `first`."""
-        return [run for run in self.runs if first <= run.first and run.first + run.count <= first + count]
+        return [run for run in self.stored_results if first <= run.first and run.first + run.count <= first + count]
 
     def __repr__(self) -> str:
         return f"<Session {self.id} {self._state}>"
@@ -224,7 +237,7 @@ any of the three limits ends, at the same index on every server, so the values a
 the client supports GAP, droppable events are dropped instead, and the queue may hold twice as many other events.
 """
 
-SHARES = 8
+GUARANTEED_BATCH_COUNT = 8
 """The number of event batches that always fit in a queue, however large they are, if the client accepts split batches.
 
 This value is part of the replicated behaviour.
@@ -281,8 +294,18 @@ class EventQueue:
     """
 
     __slots__ = (
-        "_batches", "_count_share", "_room", "_size_share", "ack", "count", "gaps", "has_gaps", "in_parts", "index",
-        "missed_index", "size",
+        "_batch_count_cap",
+        "_batch_size_cap",
+        "_batches",
+        "_limit_multiplier",
+        "ack",
+        "count",
+        "gaps",
+        "index",
+        "missed_index",
+        "size",
+        "supports_gaps",
+        "supports_split_batches",
     )  # fmt: skip
 
     def __init__(self, level: int = Level.FIRST) -> None:
@@ -291,28 +314,31 @@ class EventQueue:
         self._batches: list[EventBatch] = []
         self.index = 0
         self.ack = 0
-        self.serve(level)
+        self.set_client_level(level)
 
-    def serve(self, level: int) -> None:
+    def set_client_level(self, level: int) -> None:
         """Configure the queue for a client that supports the feature level `level`."""
-        self.in_parts = level >= Level.EVENTS_IN_PARTS
-        self.has_gaps = level >= Level.GAPS_TOLD
-        self._room = 2 if self.has_gaps else 1
-        self._count_share = EVENTS_COUNT_MAX // SHARES if self.in_parts else UNBOUNDED
-        self._size_share = EVENTS_BYTES_MAX // SHARES if self.in_parts else UNBOUNDED
-        self.count = sum(min(len(batch.events), self._count_share) for batch in self._batches)
-        self.size = sum(min(batch.size, self._size_share) for batch in self._batches)
+        self.supports_split_batches = level >= Level.EVENTS_IN_PARTS
+        self.supports_gaps = level >= Level.GAP_EVENTS
+        self._limit_multiplier = 2 if self.supports_gaps else 1
+        self._batch_count_cap = EVENTS_COUNT_MAX // GUARANTEED_BATCH_COUNT if self.supports_split_batches else UNBOUNDED
+        self._batch_size_cap = EVENTS_BYTES_MAX // GUARANTEED_BATCH_COUNT if self.supports_split_batches else UNBOUNDED
+        self.count = sum(min(len(batch.events), self._batch_count_cap) for batch in self._batches)
+        self.size = sum(min(batch.size, self._batch_size_cap) for batch in self._batches)
 
     @property
     def overflows(self) -> bool:
         """Whether the unacknowledged events exceed the session's limits, or the newest batch cannot fit in frames."""
-        if self.count > self._room * EVENTS_COUNT_MAX or self.size > self._room * EVENTS_BYTES_MAX:
+        if (
+            self.count > self._limit_multiplier * EVENTS_COUNT_MAX
+            or self.size > self._limit_multiplier * EVENTS_BYTES_MAX
+        ):
             return True
         if not self._batches or self._batches[-1].size <= BATCH_BYTES_MAX:
             return False
-        return not self.in_parts or len(self._batches[-1].events[-1]) > BATCH_BYTES_MAX
+        return not self.supports_split_batches or len(self._batches[-1].events[-1]) > BATCH_BYTES_MAX
 
-    def takes(self, event: bytes) -> bool:
+    def accepts_droppable(self, event: bytes) -> bool:
         """Return whether the queue can accept a droppable event.
 
         After an event has been dropped, the result is False until the GAP that reports it has been queued.
@@ -324,18 +350,18 @@ class EventQueue:
             and len(event) <= BATCH_BYTES_MAX
         )
 
-    def miss(self, index: int, gap: bytes) -> None:
+    def record_dropped(self, index: int, gap: bytes) -> None:
         """Record that an event published at `index` was dropped. `gap` is the GAP event that will notify its handle."""
         self.gaps[gap] = None
         self.missed_index = index
-        self.tell_gaps(index)  # queues the GAP immediately if the event was merely too large
+        self.queue_gaps_if_space(index)  # queues the GAP immediately if the event was merely too large
 
-    def tell_gaps(self, index: int) -> None:
+    def queue_gaps_if_space(self, index: int) -> None:
         """Queue the pending GAP events at `index` if at least half of the queue is free."""
         if self.gaps and 2 * self.count <= EVENTS_COUNT_MAX and 2 * self.size <= EVENTS_BYTES_MAX:
-            self._tell_gaps(index)
+            self._queue_gaps(index)
 
-    def _tell_gaps(self, index: int) -> None:
+    def _queue_gaps(self, index: int) -> None:
         gaps, self.gaps, self.missed_index = self.gaps, {}, 0
         for gap in gaps:
             self.add(index, gap)
@@ -343,24 +369,24 @@ class EventQueue:
     def add(self, index: int, event: bytes) -> None:
         """Queue an event published at `index`, which must not be lower than the index of the previous event."""
         if self.gaps:
-            self._tell_gaps(index)
+            self._queue_gaps(index)
         if index > self.index or not self._batches:
             size = len(event)
             self._batches.append(EventBatch(index, self.index, [event], size))
             self.index = index
             self.count += 1
-            self.size += size if size < self._size_share else self._size_share
+            self.size += size if size < self._batch_size_cap else self._batch_size_cap
             return
         batch = self._batches[-1]
         batch.events.append(event)
         before = batch.size
         batch.size = size = before + len(event)
-        if len(batch.events) <= self._count_share:
+        if len(batch.events) <= self._batch_count_cap:
             self.count += 1
-        if size <= self._size_share:
+        if size <= self._batch_size_cap:
             self.size += size - before
-        elif before < self._size_share:
-            self.size += self._size_share - before
+        elif before < self._batch_size_cap:
+            self.size += self._batch_size_cap - before
 
     def acknowledge(self, index: int) -> None:
         """Drop the events up to `index`, which the client has acknowledged. `index` is capped at the latest event."""
@@ -369,11 +395,11 @@ class EventQueue:
         for batch in islice(self._batches, end):
             count = len(batch.events)
             size = batch.size
-            self.count -= count if count < self._count_share else self._count_share
-            self.size -= size if size < self._size_share else self._size_share
+            self.count -= count if count < self._batch_count_cap else self._batch_count_cap
+            self.size -= size if size < self._batch_size_cap else self._batch_size_cap
         del self._batches[:end]
 
-    def after(self, index: int, size_max: int) -> list[EventBatch]:
+    def batches_after(self, index: int, size_max: int) -> list[EventBatch]:
         """Return the batches after `index`, oldest first, up to a total of `size_max` bytes.
 
         The first batch is included even if it is larger.
@@ -388,19 +414,19 @@ class EventQueue:
     def _position_after(self, index: int) -> int:
         return bisect_right(self._batches, index, key=_index_of)
 
-    def waiting(self) -> list[EventBatch]:
+    def unacknowledged_batches(self) -> list[EventBatch]:
         """Return the unacknowledged batches, oldest first.
 
         The batches are not copied, because they no longer change once their log index has been applied.
         """
         return self._batches.copy()
 
-    def put_back(self, index: int, previous: int, events: list[bytes]) -> None:
+    def restore_batch(self, index: int, previous: int, events: list[bytes]) -> None:
         """Append a batch that was read from a snapshot. Batches must be restored in index order."""
         batch = EventBatch(index, previous, events, sum(map(len, events)))
         self._batches.append(batch)
-        self.count += min(len(events), self._count_share)
-        self.size += min(batch.size, self._size_share)
+        self.count += min(len(events), self._batch_count_cap)
+        self.size += min(batch.size, self._batch_size_cap)
 
     def clear(self) -> None:
         """Drop all events and pending gaps, because the session has ended."""

@@ -4,18 +4,18 @@ from collections.abc import Iterable
 from typing import Any
 
 from copycat.errors import Outcome, SerializationError
-from copycat.raft.machine.host import MachineHost, ReplicaContext, require_ordinary
+from copycat.raft.machine.host import MachineHost, ReplicaContext, raise_if_process_specific
 from copycat.raft.machine.results import SCALARS
 from copycat.raft.machine.sessions import NO_SESSION, ServerSession
 from copycat.raft.machine.timers import Timer
 from copycat.raft.protocol import levels
-from copycat.raft.protocol.entries import Recorded
-from copycat.raft.protocol.operations import Encoded, OperationFailure, Oversized, ValueCodec
-from copycat.raft.protocol.state_machine import Commit, StateMachine, levels_of
+from copycat.raft.protocol.entries import Capability
+from copycat.raft.protocol.operations import EncodedResult, OperationFailure, Oversized, ValueCodec
+from copycat.raft.protocol.state_machine import Commit, StateMachine, upgradable_versions
 
 TARGET = 0
 
-_FIXED = frozenset({str, bytes, OperationFailure, Oversized})
+_IMMUTABLE_RESULT_TYPES = frozenset({str, bytes, OperationFailure, Oversized})
 """The result types, other than SCALARS, that no later operation in a batch can mutate."""
 
 
@@ -45,47 +45,50 @@ class SingleMachine:
             commit = Commit(first_index, context.wall_ms, session, operations[0][1])
             results = host.execute_many(host.table.commands, commit, operations)
         # Stored results are replicated state, so a feature level decides when they are encoded.
-        as_returned = context.has(
+        as_returned = context.has_level(
             levels.Level.RESULTS_AS_RETURNED if len(operations) > 1 else levels.Level.DEPTH_LIMITED
         )
-        take = self._as_it_is if as_returned else self._unless_changeable
+        take = self._encode_immediately if as_returned else self._count_if_immutable
         results = list(map(take, results))
         done = len(results)
         for index, operation in enumerate(operations[done:], first_index + done):
             context.index = index
             if operation[0] != TARGET:
-                results.append(take(_nothing_at(operation[0])))
+                results.append(take(_unknown_resource_failure(operation[0])))
             else:
                 commit = Commit(index, context.wall_ms, session, operation[1])
                 results.append(take(host.execute(host.table.commands, commit, operation)))
         if as_returned:
             return results
-        return [result if result.__class__ in _FIXED else self._at_end_of_batch(result) for result in results]
+        return [
+            result if result.__class__ in _IMMUTABLE_RESULT_TYPES else self._encode_at_end_of_batch(result)
+            for result in results
+        ]
 
-    def _at_end_of_batch(self, result: Any) -> Any:
+    def _encode_at_end_of_batch(self, result: Any) -> Any:
         """Encode a result at the end of its batch, as older feature levels require.
 
         A result that cannot be encoded is returned unchanged, so that the executor produces the failure message.
         """
-        encoded = self._as_it_is(result)
+        encoded = self._encode_immediately(result)
         return result if encoded.__class__ is OperationFailure else encoded
 
-    def _unless_changeable(self, result: Any) -> Any:
+    def _count_if_immutable(self, result: Any) -> Any:
         """Add an immutable result to the size budget now. A mutable result is left until the end of the batch."""
-        return self._context.budget.add(result) if result.__class__ in _FIXED else result
+        return self._context.budget.add(result) if result.__class__ in _IMMUTABLE_RESULT_TYPES else result
 
-    def _as_it_is(self, result: Any) -> Any:
+    def _encode_immediately(self, result: Any) -> Any:
         """Encode a mutable result before a later command can change it, and add the result to the size budget."""
         if result.__class__ in SCALARS:
             return result
         budget = self._context.budget
-        if result.__class__ not in _FIXED:
+        if result.__class__ not in _IMMUTABLE_RESULT_TYPES:
             try:
                 result = self._host.encode(result, budget.size_max)
             except (SerializationError, TypeError, ValueError, OverflowError, RecursionError) as error:
                 result = OperationFailure("SerializationError", f"the result cannot be sent: {error}", Outcome.APPLIED)
             if result.__class__ is bytes:
-                result = Encoded(result)
+                result = EncodedResult(result)
         return budget.add(result)
 
     def query(self, session: ServerSession | None, operations: list[list[Any]], *, alike: bool) -> list[Any]:
@@ -95,17 +98,17 @@ class SingleMachine:
         results: list[Any] = []
         if alike and operations[0][0] == TARGET:
             commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operations[0][1])
-            results = list(map(self._as_it_is, host.execute_many(host.table.queries, commit, operations)))
+            results = list(map(self._encode_immediately, host.execute_many(host.table.queries, commit, operations)))
         for operation in operations[len(results) :]:
             if operation[0] != TARGET:
-                results.append(self._as_it_is(_nothing_at(operation[0])))
+                results.append(self._encode_immediately(_unknown_resource_failure(operation[0])))
             else:
                 commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operation[1])
-                results.append(self._as_it_is(host.execute(host.table.queries, commit, operation)))
+                results.append(self._encode_immediately(host.execute(host.table.queries, commit, operation)))
         return results
 
-    def session_began(self, session: ServerSession) -> None:
-        self._host.session_began(session)
+    def session_started(self, session: ServerSession) -> None:
+        self._host.session_started(session)
 
     def session_ended(self, session: ServerSession, expired: bool) -> None:
         self._host.session_ended(session, expired)
@@ -118,8 +121,8 @@ class SingleMachine:
         try:
             host.upgrade()
         except Exception as error:
-            require_ordinary(error)
-            self._context.on_mishap(host, "upgrade", error)
+            raise_if_process_specific(error)
+            self._context.report_error(host, "upgrade", error)
 
     def paths_of(self, operations: list[list[Any]]) -> set[str]:
         """Return only the root path, because a single state machine has no resource paths."""
@@ -135,24 +138,24 @@ class SingleMachine:
         return []
 
     @property
-    def commands(self) -> list[Recorded]:
+    def commands(self) -> list[Capability]:
         """An empty list, because the commands of a single state machine are not recorded in the log."""
         return []
 
     @property
     def levels(self) -> dict[str, int]:
         """The highest feature levels that this replica supports, by name."""
-        return {levels.OWN: levels.NEWEST, **levels_of([type(self._host.machine)])}
+        return {levels.CORE_LEVEL_NAME: levels.NEWEST_LEVEL, **upgradable_versions([type(self._host.machine)])}
 
     @property
-    def allowed(self) -> list[Recorded]:
+    def recorded_capabilities(self) -> list[Capability]:
         """An empty list, because a server with a single state machine cannot create resources of any type."""
         return []
 
-    def allow(self, recorded: list[Recorded]) -> None:
+    def set_recorded_capabilities(self, recorded: list[Capability]) -> None:
         """Do nothing: a server with a single state machine cannot create resources."""
 
 
-def _nothing_at(target: int) -> OperationFailure:
+def _unknown_resource_failure(target: int) -> OperationFailure:
     message = f"this server runs one state machine and has no resource {target}"
     return OperationFailure("UnknownResourceError", message, Outcome.NOT_APPLIED)

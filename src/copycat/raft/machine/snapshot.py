@@ -22,13 +22,13 @@ from itertools import chain
 from typing import Any
 
 from copycat.errors import CorruptionError, InvariantError, SnapshotError, check
-from copycat.raft.machine.access import ACCESS as ACCESS_TARGET
+from copycat.raft.machine.access import ACCESS_TARGET_ID as ACCESS_TARGET
 from copycat.raft.machine.executor import LogExecutor
-from copycat.raft.machine.host import MachineHost, Part, concerns_process
+from copycat.raft.machine.host import MachineHost, Part, is_process_specific
 from copycat.raft.machine.sessions import EventBatch, Results, ServerSession
-from copycat.raft.machine.tables import Steps, at_once
-from copycat.raft.machine.timers import Copies, Timer
-from copycat.raft.protocol.entries import NOT_YET, RECORDS
+from copycat.raft.machine.tables import Steps, run_to_completion
+from copycat.raft.machine.timers import IncrementalCopier, Timer
+from copycat.raft.protocol.entries import COMMAND_RECORDING_MARKER, RECORD_PENDING
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import ValueCodec
 
@@ -39,10 +39,10 @@ FORMAT_WITH_LEVELS = 2
 Until then, members of all releases write identical snapshots.
 """
 
-WEIGHED_AT_ONCE = 1000  # less than 1 ms of work
+RESOURCES_SIZED_PER_STEP = 1000  # less than 1 ms of work
 
 
-class Kind(enum.IntEnum):
+class SnapshotRecordKind(enum.IntEnum):
     """The type of a snapshot record, which determines its fields.
 
     Ids are never reused. A member halts if it meets an unknown id.
@@ -71,7 +71,7 @@ class Section(enum.IntEnum):
     CLOCK = -1
     SESSIONS = -2
     TIMERS = -3
-    REST = -4  # the remaining state machines, hashed together when there are too many
+    REMAINING_MACHINES = -4  # the remaining state machines, hashed together when there are too many
     ACCESS = ACCESS_TARGET  # users and permissions, see `access`
 
 
@@ -79,10 +79,17 @@ SectionView = tuple[int, Iterator[list[Any]]]
 """The id of a section of the state, paired with an iterator over its records."""
 
 
-_LENGTHS = {
-    Kind.HEAD: 9, Kind.SESSION: 12, Kind.RUN: 6, Kind.EVENTS: 4, Kind.TIMER: 7, Kind.MACHINE: 4, Kind.PART: 2,
-    Kind.END: 1, Kind.LEVELS: 2,
-}  # fmt: skip
+_RECORD_LENGTHS = {
+    SnapshotRecordKind.HEAD: 9,
+    SnapshotRecordKind.SESSION: 12,
+    SnapshotRecordKind.RUN: 6,
+    SnapshotRecordKind.EVENTS: 4,
+    SnapshotRecordKind.TIMER: 7,
+    SnapshotRecordKind.MACHINE: 4,
+    SnapshotRecordKind.PART: 2,
+    SnapshotRecordKind.END: 1,
+    SnapshotRecordKind.LEVELS: 2,
+}
 
 
 # -- capturing ---------------------------------------------------------------------------------------------------------
@@ -97,8 +104,8 @@ def capture(executor: LogExecutor) -> Iterator[list[Any]]:
         SnapshotError: If a resource's state cannot be captured or encoded. The message names the resource. The iterator
             may also raise it.
     """
-    found = at_once(_sections(executor, lambda host: _machine_view(host, host.look())))
-    return (record for _, records in found for record in records if record is not NOT_YET)
+    found = run_to_completion(_capture_sections(executor, lambda host: _capture_machine(host, host.encode_parts())))
+    return (record for _, records in found for record in records if record is not RECORD_PENDING)
 
 
 def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[list[Any]]]:
@@ -107,8 +114,8 @@ def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[list[Any]]]:
     The records include RECORD_PENDING markers, and a state machine's parts may be `FragmentedPart` objects.
     `encode_chunks` handles both.
     """
-    found = yield from _sections(executor, lambda host: _machine_view(host, host.capture()))
-    return chain.from_iterable(chain(records, [NOT_YET]) for _, records in found)
+    found = yield from _capture_sections(executor, lambda host: _capture_machine(host, host.capture()))
+    return chain.from_iterable(chain(records, [RECORD_PENDING]) for _, records in found)
 
 
 def sections(executor: LogExecutor) -> Steps[Iterator[SectionView]]:
@@ -117,11 +124,11 @@ def sections(executor: LogExecutor) -> Steps[Iterator[SectionView]]:
     Call this only between two blocks. The records include RECORD_PENDING markers. If a state machine cannot be captured
     or encoded, only the iterator of its own section raises SnapshotError.
     """
-    view = partial(_patient_view, to_compare=compares_without_defaults(executor))
-    return (yield from _sections(executor, view))
+    view = partial(_capture_deferring_errors, to_compare=compares_without_defaults(executor))
+    return (yield from _capture_sections(executor, view))
 
 
-def is_exact(executor: LogExecutor) -> bool:
+def is_snapshot_exact(executor: LogExecutor) -> bool:
     """Return whether a member that restores a snapshot taken now would behave exactly like this member.
 
     This is always true at the newest feature levels. Before version 5 of the queue, it is false while expired items are
@@ -135,32 +142,32 @@ def is_exact(executor: LogExecutor) -> bool:
 
 def compares_without_defaults(executor: LogExecutor) -> bool:
     """Return whether state comparisons omit fields with default values, as they do once all members support it."""
-    return RECORDS in executor.machines.allowed
+    return COMMAND_RECORDING_MARKER in executor.machines.recorded_capabilities
 
 
-def _sections(
+def _capture_sections(
     executor: LogExecutor, view: Callable[[MachineHost], Steps[Iterator[list[Any]]]]
 ) -> Steps[Iterator[SectionView]]:
     context = executor.context
     machines = executor.machines
     hosts = executor.hosts
-    check(not context.applying and not context.overflowing, "a snapshot is taken between two blocks")
+    check(not context.applying and not context.overflowing_sessions, "a snapshot is taken between two blocks")
     sessions = list[_SessionView]()
     for session in executor.sessions:
         sessions.append(_session_view(session))
         yield None
-    copies = Copies()
-    timers, dues = context.timers.view(copies)
-    yield from copies.make()
+    copies = IncrementalCopier()
+    timers, dues = context.timers.capture_pending(copies)
+    yield from copies.run_steps()
     targets = list(hosts)
-    looks = Looks(hosts, view)
-    for target in dict.fromkeys([targets[0], *context.own, ACCESS_TARGET]):
+    lazy_capture = LazyCapture(hosts, view)
+    for target in dict.fromkeys([targets[0], *context.user_defined_hosts, ACCESS_TARGET]):
         host = hosts.get(target)
         if host is not None and (target == targets[0] or not host.is_small):
-            looks.seen(host, (yield from view(host)))
+            lazy_capture.store_captured(host, (yield from view(host)))
             yield host.where
     head = [
-        Kind.HEAD,
+        SnapshotRecordKind.HEAD,
         FORMAT_WITH_LEVELS if context.levels else FORMAT,
         executor.applied_index,
         context.time,
@@ -170,28 +177,30 @@ def _sections(
         context.timers.sequence,
         len(targets),
     ]
-    levels = [[Kind.LEVELS, sorted(context.levels.items())]] if context.levels else []
+    levels = [[SnapshotRecordKind.LEVELS, sorted(context.levels.items())]] if context.levels else []
     first: list[SectionView] = [
-        (Section.CLOCK, chain([head, *levels], looks.weigh())),
+        (Section.CLOCK, chain([head, *levels], lazy_capture.classify_by_size())),
         (Section.SESSIONS, chain.from_iterable(map(_session_records, sessions))),
         (Section.TIMERS, _timer_records(timers, dues, dict(machines.hosts), machines.codec)),
     ]
-    found = _in_turn(first, targets, looks, context.looks)
+    found = _iterate_sections(first, targets, lazy_capture, context.running_snapshots)
     return chain([next(found)], found)
 
 
-def _in_turn(first: list[SectionView], targets: list[int], looks: "Looks", told: list[Any]) -> Iterator[SectionView]:
+def _iterate_sections(
+    first: list[SectionView], targets: list[int], lazy_capture: "LazyCapture", running_snapshots: list[Any]
+) -> Iterator[SectionView]:
     """Yield all sections, with `lazy_capture` registered for change notifications until the generator is closed."""
-    told.append(looks)
+    running_snapshots.append(lazy_capture)
     try:
         yield from first
         for target in targets:
-            yield target, looks.records(target)
+            yield target, lazy_capture.records(target)
     finally:
-        told.remove(looks)
+        running_snapshots.remove(lazy_capture)
 
 
-class Looks:
+class LazyCapture:
     """Captures each state machine of a running snapshot on demand: when it is written, or before it first changes.
 
     Code that changes a state machine must first call `ReplicaContext.before_change`.
@@ -207,48 +216,48 @@ class Looks:
     def __init__(
         self, hosts: dict[int, MachineHost], view: Callable[[MachineHost], Steps[Iterator[list[Any]]]]
     ) -> None:
-        self.large = set(hosts)
-        self._unseen = hosts
+        self.large_targets = set(hosts)
+        self._uncaptured_hosts = hosts
         self._view = view
-        self._begun: dict[int, Steps[Iterator[list[Any]]]] = {}
-        self._seen: dict[int, Iterator[list[Any]]] = {}
+        self._partial_captures: dict[int, Steps[Iterator[list[Any]]]] = {}
+        self._captured_records: dict[int, Iterator[list[Any]]] = {}
 
-    def seen(self, host: MachineHost, records: Iterator[list[Any]]) -> None:
+    def store_captured(self, host: MachineHost, records: Iterator[list[Any]]) -> None:
         """Store the records of a state machine that has been captured."""
-        del self._unseen[host.target]
-        self.large.discard(host.target)
-        self._begun.pop(host.target, None)
-        self._seen[host.target] = records
+        del self._uncaptured_hosts[host.target]
+        self.large_targets.discard(host.target)
+        self._partial_captures.pop(host.target, None)
+        self._captured_records[host.target] = records
 
-    def weigh(self) -> Iterator[list[Any]]:
+    def classify_by_size(self) -> Iterator[list[Any]]:
         """Remove the small state machines from `large_targets`, yielding RECORD_PENDING after each slice of work."""
-        for number, target in enumerate(list(self.large), 1):
-            if (host := self._unseen.get(target)) is None or not host.is_large:
-                self.large.discard(target)
-            if number % WEIGHED_AT_ONCE == 0:
-                yield NOT_YET
+        for number, target in enumerate(list(self.large_targets), 1):
+            if (host := self._uncaptured_hosts.get(target)) is None or not host.is_large:
+                self.large_targets.discard(target)
+            if number % RESOURCES_SIZED_PER_STEP == 0:
+                yield RECORD_PENDING
 
-    def steps(self, target: int) -> Iterator[None]:
+    def capture_steps(self, target: int) -> Iterator[None]:
         """Run the remaining steps of capturing `target`, yielding after each step.
 
         A SnapshotError is deferred until the state machine's records are read.
         """
-        while (host := self._unseen.get(target)) is not None:
-            if target not in self._begun:
-                self._begun[target] = self._view(host)
+        while (host := self._uncaptured_hosts.get(target)) is not None:
+            if target not in self._partial_captures:
+                self._partial_captures[target] = self._view(host)
             try:
-                next(self._begun[target])
+                next(self._partial_captures[target])
             except StopIteration as end:
-                self.seen(host, end.value)
+                self.store_captured(host, end.value)
             except SnapshotError as error:
-                self.seen(host, _refuse(error))
+                self.store_captured(host, _raise_when_iterated(error))
             else:
                 yield None
 
-    def look(self, target: int) -> None:
+    def capture_now(self, target: int) -> None:
         """Finish capturing `target` immediately, unless it has already been captured."""
-        if target in self._unseen:
-            for _ in self.steps(target):
+        if target in self._uncaptured_hosts:
+            for _ in self.capture_steps(target):
                 pass
 
     def records(self, target: int) -> Iterator[list[Any]]:
@@ -256,19 +265,19 @@ class Looks:
 
         While a large state machine is being captured, RECORD_PENDING is yielded after each step.
         """
-        for _ in self.steps(target):
-            if target in self.large:
-                yield NOT_YET
-        yield from self._seen.pop(target)
+        for _ in self.capture_steps(target):
+            if target in self.large_targets:
+                yield RECORD_PENDING
+        yield from self._captured_records.pop(target)
 
 
 _SessionView = tuple[list[Any], list[Results], list[EventBatch]]
 
 
 def _session_view(session: ServerSession) -> _SessionView:
-    runs = list(session.runs)
+    runs = list(session.stored_results)
     queue = session.events
-    batches = [] if queue is None else queue.waiting()
+    batches = [] if queue is None else queue.unacknowledged_batches()
     fields = [
         session.id,
         session.nonce,
@@ -288,16 +297,16 @@ def _session_view(session: ServerSession) -> _SessionView:
         fields.append([queue.missed_index, *queue.gaps])
     if session.name:
         fields.append(session.name)
-    return [Kind.SESSION, *fields], runs, batches
+    return [SnapshotRecordKind.SESSION, *fields], runs, batches
 
 
 def _session_records(view: _SessionView) -> Iterator[list[Any]]:
     head, runs, batches = view
     yield head
     for run in runs:
-        yield [Kind.RUN, *run[1:]]
+        yield [SnapshotRecordKind.RUN, *run[1:]]
     for batch in batches:
-        yield [Kind.EVENTS, batch.index, batch.previous, batch.events]
+        yield [SnapshotRecordKind.EVENTS, batch.index, batch.previous, batch.events]
 
 
 def _timer_records(
@@ -306,15 +315,23 @@ def _timer_records(
     for timer in timers:
         sequence = timer.sequence
         target = timer.target
-        due = _written_time(dues.get(sequence, timer.due), codec)
+        due = _encode_time(dues.get(sequence, timer.due), codec)
         try:
             arguments = codec.encode_state(list(timer.arguments))
         except Exception as error:
-            raise _not_taken(error, f"a timer of {hosts[target].where}") from error
-        yield [Kind.TIMER, sequence, target, timer.method, due, _written_time(timer.interval_ms, codec), arguments]
+            raise _capture_error(error, f"a timer of {hosts[target].where}") from error
+        yield [
+            SnapshotRecordKind.TIMER,
+            sequence,
+            target,
+            timer.method,
+            due,
+            _encode_time(timer.interval_ms, codec),
+            arguments,
+        ]
 
 
-def _written_time(time: float, codec: ValueCodec) -> float | bytes:
+def _encode_time(time: float, codec: ValueCodec) -> float | bytes:
     """Return `time` unchanged, or encoded as bytes if it exceeds MessagePack's 64-bit integers.
 
     A command may request any delay, and snapshots must be able to store it.
@@ -322,24 +339,24 @@ def _written_time(time: float, codec: ValueCodec) -> float | bytes:
     return codec.encode_state(time) if isinstance(time, int) and time >> 64 else time
 
 
-def _machine_view(host: MachineHost, looking: Steps[Iterator[Part]]) -> Steps[Iterator[list[Any]]]:
+def _capture_machine(host: MachineHost, looking: Steps[Iterator[Part]]) -> Steps[Iterator[list[Any]]]:
     try:
         parts = yield from looking
     except Exception as error:
-        raise _not_taken(error, host.where) from error
-    head = [Kind.MACHINE, host.target, host.machine.type_name, host.version]
-    return chain([head], _part_records(parts, host.where), [[Kind.END]])
+        raise _capture_error(error, host.where) from error
+    head = [SnapshotRecordKind.MACHINE, host.target, host.machine.type_name, host.version]
+    return chain([head], _part_records(parts, host.where), [[SnapshotRecordKind.END]])
 
 
-def _patient_view(host: MachineHost, *, to_compare: bool) -> Steps[Iterator[list[Any]]]:
+def _capture_deferring_errors(host: MachineHost, *, to_compare: bool) -> Steps[Iterator[list[Any]]]:
     """Capture a state machine's records, deferring any SnapshotError until the first record is read."""
     try:
-        return (yield from _machine_view(host, host.look(to_compare=to_compare)))
+        return (yield from _capture_machine(host, host.encode_parts(to_compare=to_compare)))
     except SnapshotError as error:
-        return _refuse(error)
+        return _raise_when_iterated(error)
 
 
-def _refuse(error: SnapshotError) -> Iterator[list[Any]]:
+def _raise_when_iterated(error: SnapshotError) -> Iterator[list[Any]]:
     yield from ()
     raise error
 
@@ -347,12 +364,12 @@ def _refuse(error: SnapshotError) -> Iterator[list[Any]]:
 def _part_records(parts: Iterator[Part], where: str) -> Iterator[list[Any]]:
     try:
         for part in parts:
-            yield NOT_YET if part is None else [Kind.PART, part]
+            yield RECORD_PENDING if part is None else [SnapshotRecordKind.PART, part]
     except Exception as error:
-        raise _not_taken(error, where) from error
+        raise _capture_error(error, where) from error
 
 
-def _not_taken(error: Exception, where: str) -> SnapshotError:
+def _capture_error(error: Exception, where: str) -> SnapshotError:
     """Wrap `error` in a SnapshotError that names the resource whose state could not be captured.
 
     Capturing changes no state, so no error in it halts the member. Otherwise a backup or a state check would halt all
@@ -377,73 +394,75 @@ def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
     check(executor.applied_index == 0 and not executor.sessions, "a snapshot is restored into a new executor")
     context = executor.context
     timers = executor.context.timers
-    left = iter(records)
-    form, index, context.time, context.wall_ms, sessions, waiting, newest, machines = _take(left, Kind.HEAD)
+    remaining = iter(records)
+    form, index, context.time, context.wall_ms, sessions, timer_count, newest, machines = _read_fields(
+        remaining, SnapshotRecordKind.HEAD
+    )
     if form not in (FORMAT, FORMAT_WITH_LEVELS):
         raise InvariantError(
             f"the snapshot has format {form}, and this version reads {FORMAT_WITH_LEVELS}: a newer one wrote it"
         )
     if form == FORMAT_WITH_LEVELS:
-        (levels,) = _take(left, Kind.LEVELS)
-        executor.require_fit(dict(levels), "the snapshot cannot be used")
+        (levels,) = _read_fields(remaining, SnapshotRecordKind.LEVELS)
+        executor.require_supported_levels(dict(levels), "the snapshot cannot be used")
         context.levels = dict(levels)
         for host in executor.machines.hosts.values():
-            while host.is_behind:
+            while host.needs_upgrade:
                 host.upgrade(again=True)
     executor.applied_index = context.index = index
-    left = _sharing_equal_bytes(left)
+    remaining = _deduplicate_records(remaining)
     for _ in range(sessions):
-        executor.sessions.add(_restored_session(left))
+        executor.sessions.add(_restored_session(remaining))
     decode = executor.machines.codec.decode_state
-    for _ in range(waiting):
-        sequence, target, method, *times, arguments = _take(left, Kind.TIMER)
+    for _ in range(timer_count):
+        sequence, target, method, *times, arguments = _read_fields(remaining, SnapshotRecordKind.TIMER)
         due, interval_ms = [decode(each) if each.__class__ is bytes else each for each in times]
         arguments = tuple(decode(arguments))
         timers.put(sequence, target, method, arguments, due, interval_ms)
     timers.sequence = newest
     for _ in range(machines):
-        _restore_machine(executor, left)
-    if next(left, None) is not None:
+        _restore_machine(executor, remaining)
+    if next(remaining, None) is not None:
         raise InvariantError("the snapshot continues after its end: a newer version wrote it")
 
 
-def _sharing_equal_bytes(records: Iterator[list[Any]]) -> Iterator[list[Any]]:
+def _deduplicate_records(records: Iterator[list[Any]]) -> Iterator[list[Any]]:
     """Yield `records` with identical results and events deduplicated in memory, as in the original executor."""
     copies: dict[bytes, bytes] = {}
     for record in records:
-        if record[:1] == [Kind.RUN] and record[-1].__class__ is bytes:
+        if record[:1] == [SnapshotRecordKind.RUN] and record[-1].__class__ is bytes:
             record[-1] = copies.setdefault(record[-1], record[-1])
-        elif record[:1] == [Kind.EVENTS] and record[-1].__class__ is list:
+        elif record[:1] == [SnapshotRecordKind.EVENTS] and record[-1].__class__ is list:
             record[-1] = [copies.setdefault(each, each) if each.__class__ is bytes else each for each in record[-1]]
         yield record
 
 
 def _restored_session(left: Iterator[list[Any]]) -> ServerSession:
-    record = _next(left)
-    size = _LENGTHS[Kind.SESSION]
+    record = _next_record(left)
+    size = _RECORD_LENGTHS[SnapshotRecordKind.SESSION]
     *record, name = record if record[-1:] and record[-1].__class__ is str else (*record, "")
     *record, missed = record if len(record) > size + 1 else (*record, [0])
     *record, level = record if len(record) > size else (*record, Level.FIRST)
-    head = _fields(record, Kind.SESSION)
+    head = _checked_fields(record, SnapshotRecordKind.SESSION)
     session = ServerSession(*head[:4])
     session.level = level
     session.name = name
     session.sequence, session.ack, session.activity_index, event_index, event_ack, runs, batches = head[4:]
     for _ in range(runs):
-        session.runs.append(Results(session.id, *_take(left, Kind.RUN)))
+        session.stored_results.append(Results(session.id, *_read_fields(left, SnapshotRecordKind.RUN)))
     if event_index:
-        queue = session.begin_events()
+        queue = session.create_event_queue()
         queue.index = event_index
         queue.ack = event_ack
         for _ in range(batches):
-            queue.put_back(*_take(left, Kind.EVENTS))
+            queue.restore_batch(*_read_fields(left, SnapshotRecordKind.EVENTS))
         queue.missed_index, *gaps = missed
         queue.gaps = dict.fromkeys(gaps)
     return session
 
 
 def _restore_machine(executor: LogExecutor, left: Iterator[list[Any]]) -> None:
-    target, name, version = _take(left, Kind.MACHINE)
+    target, name, version = _read_fields(left, SnapshotRecordKind.MACHINE)
     host = executor.find_host(target)
     if host is None:
         raise InvariantError(f"the snapshot holds a resource {target} that is not in its catalog")
@@ -453,46 +472,46 @@ def _restore_machine(executor: LogExecutor, left: Iterator[list[Any]]) -> None:
             f"{host.where}: start it with the same one"
         )
     try:
-        host.restore(_parts(left))
+        host.restore(_read_parts(left))
     except Exception as error:
-        raise _not_restored(error, host.where) from error
+        raise _restore_error(error, host.where) from error
 
 
-def _parts(left: Iterator[list[Any]]) -> Iterator[bytes]:
+def _read_parts(left: Iterator[list[Any]]) -> Iterator[bytes]:
     while True:
-        record = _next(left)
-        if record == [Kind.END]:
+        record = _next_record(left)
+        if record == [SnapshotRecordKind.END]:
             return
-        (part,) = _fields(record, Kind.PART)
+        (part,) = _checked_fields(record, SnapshotRecordKind.PART)
         yield part
 
 
-def _take(left: Iterator[list[Any]], kind: Kind) -> list[Any]:
-    return _fields(_next(left), kind)
+def _read_fields(left: Iterator[list[Any]], kind: SnapshotRecordKind) -> list[Any]:
+    return _checked_fields(_next_record(left), kind)
 
 
-def _next(left: Iterator[list[Any]]) -> list[Any]:
+def _next_record(left: Iterator[list[Any]]) -> list[Any]:
     record = next(left, None)
     if record is None:
         raise InvariantError("the snapshot ends before its end")
     return record
 
 
-def _fields(record: list[Any], kind: Kind) -> list[Any]:
+def _checked_fields(record: list[Any], kind: SnapshotRecordKind) -> list[Any]:
     """Return the fields of `record` after checking that it has the expected type and length."""
-    if record[:1] != [kind] or len(record) != _LENGTHS[kind]:
+    if record[:1] != [kind] or len(record) != _RECORD_LENGTHS[kind]:
         raise InvariantError(
             f"the snapshot holds a record of kind {record[:1]} and {len(record)} fields where {kind.name} of "
-            f"{_LENGTHS[kind]} is due: a newer version wrote it"
+            f"{_RECORD_LENGTHS[kind]} is due: a newer version wrote it"
         )
     return record[1:]
 
 
-def _not_restored(error: Exception, where: str) -> Exception:
+def _restore_error(error: Exception, where: str) -> Exception:
     """Wrap `error` in a SnapshotError that names the resource.
 
     Invariant violations, corruption and process-specific errors are returned unchanged.
     """
-    if isinstance(error, InvariantError | CorruptionError) or concerns_process(error):
+    if isinstance(error, InvariantError | CorruptionError) or is_process_specific(error):
         return error
     return SnapshotError(f"{where} cannot be restored from a snapshot: {str(error) or repr(error)}")

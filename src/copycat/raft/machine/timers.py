@@ -12,18 +12,18 @@ from typing import Any, Final
 
 from copycat.errors import broken
 
-_Entry = tuple[int, int, int]
+_HeapKey = tuple[int, int, int]
 """A timer's key in the replica-wide heap: (due time, sequence number, target)."""
 
 
 class Timer:
     """A scheduled call to `method` of the state machine `target`. It repeats unless `interval_ms` is 0."""
 
-    __slots__ = ("arguments", "calls", "due", "interval_ms", "method", "sequence", "target")
+    __slots__ = ("arguments", "due", "group", "interval_ms", "method", "sequence", "target")
 
     def __init__(
         self,
-        calls: "_Calls | None",
+        calls: "_MethodTimers | None",
         target: int,
         method: str,
         arguments: tuple[Any, ...],
@@ -31,7 +31,7 @@ class Timer:
         interval_ms: int,
         sequence: int,
     ) -> None:
-        self.calls = calls  # None once the timer is cancelled or has fired for the last time
+        self.group = calls  # None once the timer is cancelled or has fired for the last time
         self.target = target
         self.method = method
         self.arguments = arguments
@@ -45,13 +45,13 @@ class Timer:
         return self.sequence
 
     @property
-    def waits(self) -> bool:
+    def is_pending(self) -> bool:
         """Whether the timer is still going to fire."""
-        calls = self.calls
+        calls = self.group
         return calls is not None and calls.timers is not None
 
     @property
-    def entry(self) -> _Entry:
+    def heap_key(self) -> _HeapKey:
         """The key that orders this timer among all timers of the replica."""
         return self.due, self.sequence, self.target
 
@@ -60,11 +60,11 @@ class Timer:
 
     def cancel(self) -> None:
         """Cancel the timer. This does nothing if it has already fired for the last time or been cancelled."""
-        if self.calls is not None and self.calls.timers is not None:
-            self.calls.timers.forget(self)
+        if self.group is not None and self.group.timers is not None:
+            self.group.timers.remove_timer(self)
 
 
-class _Calls:
+class _MethodTimers:
     """The timers that call one method of one state machine.
 
     Attributes:
@@ -73,23 +73,23 @@ class _Calls:
         count_by_due_time: The number of pending timers that are due at each log time.
     """
 
-    __slots__ = ("dues", "repeats", "timers", "waiting")
+    __slots__ = ("count_by_due_time", "pending", "repeats", "timers")
 
     def __init__(self, timers: "Timers") -> None:
         self.timers: Timers | None = timers
         self.repeats = False  # whether any timer in the group has had an interval
-        self.waiting: dict[int, Timer] = {}
-        self.dues: dict[int, int] = {}
+        self.pending: dict[int, Timer] = {}
+        self.count_by_due_time: dict[int, int] = {}
 
-    def count(self, due: int, change: int) -> None:
+    def adjust_due_count(self, due: int, change: int) -> None:
         """Add `change` to the number of timers that are due at log time `due`."""
-        if number := self.dues.get(due, 0) + change:
-            self.dues[due] = number
+        if number := self.count_by_due_time.get(due, 0) + change:
+            self.count_by_due_time[due] = number
         else:
-            del self.dues[due]
+            del self.count_by_due_time[due]
 
 
-SPARE: Final = 64
+STALE_HEAP_ENTRIES_ALLOWED: Final = 64
 """The number of stale entries that a timer heap may accumulate before a rebuild is considered."""
 
 
@@ -101,19 +101,19 @@ class _Schedule:
             has since fired or been cancelled.
     """
 
-    __slots__ = ("calls", "count", "entry", "heap")
+    __slots__ = ("count", "heap", "heap_key", "timers_by_method")
 
     def __init__(self) -> None:
-        self.calls: dict[str, _Calls] = {}  # by method
+        self.timers_by_method: dict[str, _MethodTimers] = {}  # by method
         self.count = 0
         self.heap: list[Timer] = []
-        self.entry: _Entry | None = None
+        self.heap_key: _HeapKey | None = None
 
     @property
     def first(self) -> Timer:
         """The timer that fires next. The schedule must have at least one pending timer."""
-        for _ in range(SPARE):
-            if self.heap[0].waits:
+        for _ in range(STALE_HEAP_ENTRIES_ALLOWED):
+            if self.heap[0].is_pending:
                 return self.heap[0]
             heappop(self.heap)
         self.drop_cancelled()
@@ -122,19 +122,19 @@ class _Schedule:
     def drop_cancelled(self) -> list[Timer]:
         """Rebuild the heap from the pending timers only, and return the old heap."""
         before = self.heap
-        waiting = chain.from_iterable(calls.waiting.values() for calls in self.calls.values())
+        waiting = chain.from_iterable(calls.pending.values() for calls in self.timers_by_method.values())
         # A sorted list is a valid heap, and sorting twice by an integer key is much faster than comparing timers.
         self.heap = sorted(sorted(waiting, key=attrgetter("sequence")), key=attrgetter("due"))
         return before
 
 
-TIMERS_A_BLOCK: Final = 500
+TIMERS_PER_BLOCK_MAX: Final = 500
 """The maximum number of timers that one log block fires, which takes about 5 ms.
 
 This value is part of the replicated behaviour.
 """
 
-TIMERS_IN_TURN: Final = 10
+FAIR_SHARE_TIMERS: Final = 10
 """The number of due timers that each state machine may fire in a block before any state machine fires more.
 
 This value is part of the replicated behaviour.
@@ -157,9 +157,9 @@ class Timers:
     """
 
     def __init__(self) -> None:
-        self.remains = Remains()
+        self.deferred_free = DeferredFree()
         self._schedules: dict[int, _Schedule] = {}  # by target; only state machines that have timers
-        self._next: list[_Entry] = []  # a heap with each schedule's current key, plus stale keys
+        self._schedule_heap: list[_HeapKey] = []  # a heap with each schedule's current key, plus stale keys
         self._count = 0
         self.sequence = 0
 
@@ -174,22 +174,22 @@ class Timers:
     def get(self, target: int, sequence: int) -> Timer | None:
         """Return the pending timer of state machine `target` with this sequence number, or None."""
         schedule = self._schedules.get(target)
-        for calls in () if schedule is None else schedule.calls.values():
-            if (timer := calls.waiting.get(sequence)) is not None:
+        for calls in () if schedule is None else schedule.timers_by_method.values():
+            if (timer := calls.pending.get(sequence)) is not None:
                 return timer
         return None
 
     def targets_due(self, time: int) -> set[int]:
         """Return the targets of the state machines that may have a timer due at `time`."""
-        return {target for due, _, target in self._next if due <= time} if self.may_be_due(time) else set()
+        return {target for due, _, target in self._schedule_heap if due <= time} if self.may_be_due(time) else set()
 
     def overdue(self, target: int, method: str, time: int) -> int:
         """Return the number of timers for a state machine's `method` that are due at `time` but have not fired yet."""
         schedule = self._schedules.get(target)
         first = self.next_due()
-        if schedule is None or method not in schedule.calls or first is None or first > time:
+        if schedule is None or method not in schedule.timers_by_method or first is None or first > time:
             return 0
-        dues = schedule.calls[method].dues
+        dues = schedule.timers_by_method[method].count_by_due_time
         if time - first < len(dues):  # scan the shorter range; all timers due before `first` have fired
             return sum(dues.get(due, 0) for due in range(first, time + 1))
         return sum(number for due, number in dues.items() if due <= time)
@@ -198,12 +198,12 @@ class Timers:
 
     def may_be_due(self, time: int) -> bool:
         """Return whether a timer may be due at `time`. This is a fast check that can give false positives."""
-        entries = self._next
+        entries = self._schedule_heap
         return bool(entries) and entries[0][0] <= time
 
     def next_due(self) -> int | None:
         """Return the log time at which the next timer is due, or None if there are no timers."""
-        schedule = self._first()
+        schedule = self._earliest_schedule()
         return None if schedule is None else schedule.heap[0].due
 
     def pop_due(self, time: int) -> Timer | None:
@@ -211,111 +211,113 @@ class Timers:
 
         A repeating timer is rescheduled for its next interval.
         """
-        schedule = self._first()
+        schedule = self._earliest_schedule()
         return None if schedule is None or schedule.heap[0].due > time else self._pop(schedule)
 
-    def pop_some(self, time: int) -> Iterator[Timer]:
+    def pop_due_for_block(self, time: int) -> Iterator[Timer]:
         """Remove and yield the due timers that one log block may fire, giving each state machine a fair share first."""
-        left = TIMERS_A_BLOCK
-        for in_turn in (TIMERS_IN_TURN, TIMERS_A_BLOCK):
+        left = TIMERS_PER_BLOCK_MAX
+        for in_turn in (FAIR_SHARE_TIMERS, TIMERS_PER_BLOCK_MAX):
             fired: Counter[int] = Counter()  # by target
-            while left and (schedule := self._first()) is not None and schedule.heap[0].due <= time:
+            while left and (schedule := self._earliest_schedule()) is not None and schedule.heap[0].due <= time:
                 left -= 1
                 timer = self._pop(schedule)
                 fired[timer.target] += 1
                 if fired[timer.target] == in_turn:
-                    schedule.entry = None  # hide this schedule so that other state machines get their share
+                    schedule.heap_key = None  # hide this schedule so that other state machines get their share
                 yield timer
             for target in fired:
-                if (schedule := self._schedules.get(target)) is not None and schedule.entry is None:
-                    self._enter(schedule)
+                if (schedule := self._schedules.get(target)) is not None and schedule.heap_key is None:
+                    self._update_heap_key(schedule)
 
-    def _first(self) -> _Schedule | None:
+    def _earliest_schedule(self) -> _Schedule | None:
         """Return the schedule whose timer is due next, with that timer at the top of its heap, or None."""
-        entries = self._next
+        entries = self._schedule_heap
         while entries:
             entry = entries[0]
             schedule = self._schedules.get(entry[2])
-            if schedule is None or schedule.entry != entry:
+            if schedule is None or schedule.heap_key != entry:
                 heappop(entries)
                 continue
-            schedule.entry = schedule.first.entry
-            if schedule.entry == entry:
+            schedule.heap_key = schedule.first.heap_key
+            if schedule.heap_key == entry:
                 return schedule
-            heapreplace(entries, schedule.entry)
+            heapreplace(entries, schedule.heap_key)
         return None
 
     def _pop(self, schedule: _Schedule) -> Timer:
         timer = heappop(schedule.heap)
         if timer.interval_ms:
-            calls = schedule.calls[timer.method]
-            calls.count(timer.due, -1)
+            calls = schedule.timers_by_method[timer.method]
+            calls.adjust_due_count(timer.due, -1)
             timer.due += timer.interval_ms
-            calls.count(timer.due, 1)
+            calls.adjust_due_count(timer.due, 1)
             heappush(schedule.heap, timer)
         else:
-            self.forget(timer)
+            self.remove_timer(timer)
         return timer
 
-    def _enter(self, schedule: _Schedule) -> None:
+    def _update_heap_key(self, schedule: _Schedule) -> None:
         """Update the schedule's key in the replica-wide heap, because its first timer has changed."""
-        schedule.entry = schedule.first.entry
-        if len(self._next) > SPARE + 2 * len(self._schedules):
-            self._next = [each.entry for each in self._schedules.values() if each.entry is not None]
-            heapify(self._next)
+        schedule.heap_key = schedule.first.heap_key
+        if len(self._schedule_heap) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(self._schedules):
+            self._schedule_heap = [each.heap_key for each in self._schedules.values() if each.heap_key is not None]
+            heapify(self._schedule_heap)
         else:
-            heappush(self._next, schedule.entry)
+            heappush(self._schedule_heap, schedule.heap_key)
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
-    def forget(self, timer: Timer) -> None:
+    def remove_timer(self, timer: Timer) -> None:
         """Remove a timer that was cancelled or has fired for the last time."""
         schedule = self._schedules[timer.target]
-        calls = timer.calls
+        calls = timer.group
         if calls is None:
             raise broken("a timer must not be removed twice", timer.sequence)
-        timer.calls = None
-        del calls.waiting[timer.sequence]
-        calls.count(timer.due, -1)
+        timer.group = None
+        del calls.pending[timer.sequence]
+        calls.adjust_due_count(timer.due, -1)
         schedule.count -= 1
         self._count -= 1
-        if not calls.waiting:
-            self._end(timer.target, timer.method)
+        if not calls.pending:
+            self._remove_method_timers(timer.target, timer.method)
 
-    def drop(self, target: int, method: str = "") -> None:
+    def cancel_all(self, target: int, method: str = "") -> None:
         """Cancel all timers of the state machine `target`, or only those that call `method` if it is given."""
         schedule = self._schedules.get(target)
-        for name in [] if schedule is None else [method] if method else list(schedule.calls):
-            self._end(target, name)
+        for name in [] if schedule is None else [method] if method else list(schedule.timers_by_method):
+            self._remove_method_timers(target, name)
 
-    def _end(self, target: int, method: str) -> None:
+    def _remove_method_timers(self, target: int, method: str) -> None:
         """Remove the group of timers that call `method`, cancelling any that are still pending."""
         schedule = self._schedules[target]
-        calls = schedule.calls.pop(method, None)
+        calls = schedule.timers_by_method.pop(method, None)
         if calls is None:
             return
-        schedule.count -= len(calls.waiting)
-        self._count -= len(calls.waiting)
+        schedule.count -= len(calls.pending)
+        self._count -= len(calls.pending)
         calls.timers = None
-        self.remains.add(calls.waiting)
-        if not schedule.calls:
-            self.remains.add(schedule.heap)
+        self.deferred_free.add(calls.pending)
+        if not schedule.timers_by_method:
+            self.deferred_free.add(schedule.heap)
             del self._schedules[target]
-        elif len(schedule.heap) > SPARE + 2 * schedule.count:
-            self.remains.add(schedule.drop_cancelled())
+        elif len(schedule.heap) > STALE_HEAP_ENTRIES_ALLOWED + 2 * schedule.count:
+            self.deferred_free.add(schedule.drop_cancelled())
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def view(self, copies: "Copies | None" = None) -> tuple[Iterator[Timer], dict[int, int]]:
+    def capture_pending(self, copies: "IncrementalCopier | None" = None) -> tuple[Iterator[Timer], dict[int, int]]:
         """Capture the pending timers for a snapshot.
 
         Returns:
             An iterator over the timers in order of sequence number, and the current due time of each repeating timer by
             sequence number. The due time is the only field of a timer that can change later.
         """
-        methods = [calls for schedule in self._schedules.values() for calls in schedule.calls.values()]
-        timers = [map(itemgetter(1), (copies.of if copies else copy_at_once)(each.waiting)) for each in methods]
-        repeating = chain.from_iterable(each.waiting.values() for each in methods if each.repeats)
+        methods = [calls for schedule in self._schedules.values() for calls in schedule.timers_by_method.values()]
+        timers = [
+            map(itemgetter(1), (copies.schedule_copy if copies else copy_at_once)(each.pending)) for each in methods
+        ]
+        repeating = chain.from_iterable(each.pending.values() for each in methods if each.repeats)
         dues = {timer.sequence: timer.due for timer in repeating if timer.interval_ms}
         return merge(*timers, key=attrgetter("sequence")), dues
 
@@ -326,28 +328,28 @@ class Timers:
         schedule = self._schedules.get(target)
         if schedule is None:
             schedule = self._schedules[target] = _Schedule()
-        calls = schedule.calls.get(method)
+        calls = schedule.timers_by_method.get(method)
         if calls is None:
-            calls = schedule.calls[method] = _Calls(self)
-        timer = calls.waiting[sequence] = Timer(calls, target, method, arguments, due, interval_ms, sequence)
-        calls.count(due, 1)
+            calls = schedule.timers_by_method[method] = _MethodTimers(self)
+        timer = calls.pending[sequence] = Timer(calls, target, method, arguments, due, interval_ms, sequence)
+        calls.adjust_due_count(due, 1)
         calls.repeats = calls.repeats or interval_ms > 0
         schedule.count += 1
         self._count += 1
-        if len(schedule.heap) > SPARE + 2 * schedule.count:
-            self.remains.add(schedule.drop_cancelled())
+        if len(schedule.heap) > STALE_HEAP_ENTRIES_ALLOWED + 2 * schedule.count:
+            self.deferred_free.add(schedule.drop_cancelled())
         else:
             heappush(schedule.heap, timer)
         if schedule.heap[0] is timer:
-            self._enter(schedule)
+            self._update_heap_key(schedule)
         return timer
 
 
-FREED_AT_ONCE: Final = 10_000
+OBJECTS_FREED_PER_STEP: Final = 10_000
 """The number of objects freed in one step, which takes about 1 ms."""
 
 
-class Remains:
+class DeferredFree:
     """Frees large, otherwise unreferenced containers incrementally.
 
     Python frees an object as soon as nothing refers to it. For a million entries, that blocks the process for a tenth
@@ -356,29 +358,29 @@ class Remains:
     """
 
     def __init__(self) -> None:
-        self._left: list[Any] = []
+        self._containers: list[Any] = []
 
     def add(self, container: dict[Any, Any] | list[Any]) -> None:
         """Take ownership of a dict or list that the caller is about to drop, if it is too large to free in one step."""
-        if len(container) > FREED_AT_ONCE:
-            self._left.append(container)
+        if len(container) > OBJECTS_FREED_PER_STEP:
+            self._containers.append(container)
 
     def free_some(self) -> bool:
         """Free a bounded number of objects, and return whether any remain."""
-        if not self._left:
+        if not self._containers:
             return False
-        container = self._left[-1]
+        container = self._containers[-1]
         if isinstance(container, list):
-            del container[-FREED_AT_ONCE:]
+            del container[-OBJECTS_FREED_PER_STEP:]
         else:
-            for _ in range(min(FREED_AT_ONCE, len(container))):
+            for _ in range(min(OBJECTS_FREED_PER_STEP, len(container))):
                 container.popitem()
         if not container:
-            self._left.pop()
-        return bool(self._left)
+            self._containers.pop()
+        return bool(self._containers)
 
 
-COPIED_AT_ONCE: Final = 10_000
+ENTRIES_COPIED_PER_STEP: Final = 10_000
 """The number of dict entries copied in one step, which takes less than 1 ms."""
 
 
@@ -387,21 +389,21 @@ def copy_at_once(entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
     return zip(tuple(dict.keys(entries)), tuple(dict.values(entries)), strict=True)
 
 
-class Copies:
+class IncrementalCopier:
     """Copies large dicts incrementally for a snapshot, and frees each copy as it is read.
 
     The dicts must not change until the iterator from `run_steps` is exhausted.
     """
 
     def __init__(self) -> None:
-        self._making: list[Iterator[None]] = []
+        self._pending_copies: list[Iterator[None]] = []
 
-    def of(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    def schedule_copy(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
         """Schedule a copy of a dict, and return an iterator over the copied items.
 
         Reading the iterator before `run_steps` has finished completes the copy in one step.
         """
-        if len(entries) <= COPIED_AT_ONCE:
+        if len(entries) <= ENTRIES_COPIED_PER_STEP:
             return copy_at_once(entries)
         parts = deque[Iterator[tuple[Any, Any]]]()
 
@@ -409,8 +411,8 @@ class Copies:
             # Use the methods of `dict`, because those of an OrderedDict are ten times slower.
             keys, values = iter(dict.keys(entries)), iter(dict.values(entries))
             # The garbage collector soon stops tracking tuples of plain values.
-            while some := tuple(islice(keys, COPIED_AT_ONCE)):
-                parts.append(zip(some, tuple(islice(values, COPIED_AT_ONCE)), strict=True))
+            while some := tuple(islice(keys, ENTRIES_COPIED_PER_STEP)):
+                parts.append(zip(some, tuple(islice(values, ENTRIES_COPIED_PER_STEP)), strict=True))
                 yield None
 
         def read() -> Iterator[Iterator[tuple[Any, Any]]]:
@@ -418,9 +420,9 @@ class Copies:
             while parts:
                 yield parts.popleft()
 
-        self._making.append(making := make())
+        self._pending_copies.append(making := make())
         return chain.from_iterable(read())
 
-    def make(self) -> Iterator[None]:
+    def run_steps(self) -> Iterator[None]:
         """Return an iterator that performs the scheduled copies, one slice per step."""
-        return chain.from_iterable(self._making)
+        return chain.from_iterable(self._pending_copies)

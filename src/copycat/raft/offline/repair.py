@@ -24,32 +24,32 @@ from dataclasses import dataclass
 from copycat.errors import ConfigurationError, ForeignDirectoryError, LogError, StorageError, check
 from copycat.io.storage.base import LogBase
 from copycat.io.storage.disk import Disk
-from copycat.io.storage.inspection import Inspection, blocks_of
+from copycat.io.storage.inspection import Inspection, read_valid_blocks
 from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.snapshot_file import SnapshotEncoder, SnapshotFile, SnapshotHeader, parse_snapshot_file_name
 from copycat.io.storage.snapshots import BackupFile
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.log_view import LogView
-from copycat.raft.core.member_lists import majority
+from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.core.raft import Raft
-from copycat.raft.core.recovering import electable_end
+from copycat.raft.core.recovering import electable_log_end
 from copycat.raft.machine.snapshot import capture
-from copycat.raft.offline.replay import configuration_of, replay, where_there_are_states
+from copycat.raft.offline.replay import describe_replayable_indices, latest_configuration, replay
 from copycat.raft.protocol.entries import MemberStart
-from copycat.raft.protocol.members import ALONE, Configuration, Hello, Member
+from copycat.raft.protocol.members import STANDALONE_MEMBER, Configuration, Hello, Member
 from copycat.raft.protocol.messages import SnapshotId
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.wire import encode_chunks
 from copycat.raft.server.directory import (
-    acknowledged_in,
-    earlier_starts_in,
     identity_of,
+    read_earlier_starts,
     read_membership,
-    starts_in,
+    read_peer_acks,
+    read_starts,
     term_and_vote,
 )
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.incoming import why_outdated
+from copycat.raft.server.incoming import find_rollback_evidence
 from copycat.raft.server.machines import MakeMachines
 
 
@@ -64,22 +64,22 @@ class RepairCandidate:
         diverged_at: The index at which the member's state was found to differ from the others, or 0 if it never did.
     """
 
-    found: Inspection
-    end: LogBase
+    inspection: Inspection
+    log_end: LogBase
     configuration: Configuration
     configuration_index: int
     cluster_id: bytes
-    is_whole: bool
+    is_undamaged: bool
     diverged_at: int
 
     @property
     def member(self) -> str | None:
         """The id of the member that owns the directory, or None if its metadata is unreadable."""
-        return self.found.metadata.member_id if self.found.metadata is not None else None
+        return self.inspection.metadata.member_id if self.inspection.metadata is not None else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Salvage:
+class RepairPlan:
     """The best data directory for a repair, and the data that may be lost by using it.
 
     Attributes:
@@ -91,7 +91,7 @@ class Salvage:
     losses: list[str]
 
 
-def survey(disk: Disk, inspections: Sequence[Inspection]) -> Salvage:
+def plan_repair(disk: Disk, inspections: Sequence[Inspection]) -> RepairPlan:
     """Choose the most up-to-date directory among the stopped members of a cluster, and list possible losses.
 
     Raises:
@@ -101,38 +101,39 @@ def survey(disk: Disk, inspections: Sequence[Inspection]) -> Salvage:
     candidates: list[RepairCandidate] = []
     useless: list[str] = []
     for found in inspections:
-        candidate = _candidate(disk, found)
+        candidate = _make_candidate(disk, found)
         if candidate is None:
-            useless.append(f"{found.where}: {where_there_are_states(found)}")
+            useless.append(f"{found.path}: {describe_replayable_indices(found)}")
         else:
             candidates.append(candidate)
     if not candidates:
         raise LogError(f"nothing can be saved. {'; '.join(useless)}. Restore a backup: `copycat restore`")
     _require_one_cluster(candidates)
-    hellos = _hellos(inspections, candidates)
-    outgrown = [each for each in candidates if _why_outgrown(each, hellos)]
+    hellos = _simulate_hellos(inspections, candidates)
+    outgrown = [each for each in candidates if _why_predates_join(each, hellos)]
     current = [each for each in candidates if each not in outgrown] or candidates
     agreeing = [each for each in current if not each.diverged_at]
-    best = max(agreeing or current, key=_reach)
-    furthest = max(current, key=_reach)
+    best = max(agreeing or current, key=_log_position)
+    furthest = max(current, key=_log_position)
     forks = [
-        f"{each.found.where}: this older copy has continued alone, to index {each.end.index} of term {each.end.term}. "
-        "What only it has acknowledged is not taken"
+        f"{each.inspection.path}: this older copy has continued alone, to index {each.log_end.index} of term "
+        f"{each.log_end.term}. What only it has acknowledged is not taken"
         for each in outgrown
-        if _reach(each) > _reach(furthest)
+        if _log_position(each) > _log_position(furthest)
     ]
     forks += [
-        f"{each.found.where}: it was the only voter, and has entries that {furthest.found.where} lacks: one of the two "
-        "has continued from an older copy. These entries are not taken; to take them, name this directory alone"
+        f"{each.inspection.path}: it was the only voter, and has entries that {furthest.inspection.path} lacks: one "
+        "of the two has continued from an older copy. These entries are not taken; to take them, name this directory "
+        "alone"
         for each in current
-        if _has_forked_alone(disk, each, furthest)
+        if _has_forked_as_sole_voter(disk, each, furthest)
     ]
-    losses = _losses(best, furthest.configuration, candidates, inspections, hellos)
-    return Salvage(best=best, losses=_doubts(best, furthest) + forks + losses + useless)
+    losses = _list_possible_losses(best, furthest.configuration, candidates, inspections, hellos)
+    return RepairPlan(best=best, losses=_divergence_warnings(best, furthest) + forks + losses + useless)
 
 
 def write_backup(
-    disk: Disk, salvage: Salvage, make_machines: MakeMachines, codec: ValueCodec, target: BackupFile
+    disk: Disk, plan: RepairPlan, make_machines: MakeMachines, codec: ValueCodec, target: BackupFile
 ) -> SnapshotFile:
     """Replay the log of the best directory, and write the resulting state to `target` as a verified backup.
 
@@ -141,14 +142,14 @@ def write_backup(
     Raises:
         StorageError: When the backup cannot be written.
     """
-    best = salvage.best
-    executor = replay(disk, best.found, make_machines, codec)
-    check(executor.applied_index == best.end.index, "a replay reaches the end of the log", executor.applied_index)
+    best = plan.best
+    executor = replay(disk, best.inspection, make_machines, codec)
+    check(executor.applied_index == best.log_end.index, "a replay reaches the end of the log", executor.applied_index)
     encoder = SnapshotEncoder(
         SnapshotHeader(
-            index=best.end.index,
-            term=best.end.term,
-            chain=best.end.chain,
+            index=best.log_end.index,
+            term=best.log_end.term,
+            chain=best.log_end.chain,
             time=executor.context.time,
             cluster_id=best.cluster_id,
             configuration=best.configuration.encode(),
@@ -157,16 +158,16 @@ def write_backup(
     )
     try:
         for chunk in encode_chunks(capture(executor)):
-            target.append(encoder.chunk(chunk))
-        target.append(encoder.end())
-        return target.finish(best.end.index)
+            target.append(encoder.encode_chunks(chunk))
+        target.append(encoder.encode_end_mark())
+        return target.finish(best.log_end.index)
     except OSError as error:
         raise StorageError(f"{target.path} cannot be written: {error.strerror or error}; nothing is left") from error
     finally:
         target.remove()
 
 
-def _candidate(disk: Disk, found: Inspection) -> RepairCandidate | None:
+def _make_candidate(disk: Disk, found: Inspection) -> RepairCandidate | None:
     """Build a `RepairCandidate` from an inspected directory, or return None if no state can be rebuilt from it.
 
     Raises:
@@ -174,30 +175,32 @@ def _candidate(disk: Disk, found: Inspection) -> RepairCandidate | None:
     """
     if not found.last_index:
         return None
-    newest = found.newest
+    newest = found.newest_valid_snapshot
     if found.first_index > 1 and (newest is None or newest.header.index < found.first_index - 1):
         return None
-    configuration, index = configuration_of(disk, found)
+    configuration, index = latest_configuration(disk, found)
     if configuration is None:
-        raise ConfigurationError(f"{found.where}: nothing in it says who the members are; it cannot be repaired")
+        raise ConfigurationError(f"{found.path}: nothing in it says who the members are; it cannot be repaired")
     known = [found.metadata.cluster_id if found.metadata is not None else b"", configuration.cluster_id]
     return RepairCandidate(
-        found=found,
-        end=_end(disk, found),
+        inspection=found,
+        log_end=_find_log_end(disk, found),
         configuration=configuration,
         configuration_index=index,
         cluster_id=next((each for each in known if each), b""),
-        is_whole=found.faulty_from is None and not _lacks_a_snapshot(found) and not _is_contradictory(found),
+        is_undamaged=found.faulty_from is None
+        and not _has_lost_newer_snapshot(found)
+        and not _log_contradicts_snapshot(found),
         diverged_at=found.diverged_at,
     )
 
 
-def _reach(candidate: RepairCandidate) -> tuple[int, int]:
+def _log_position(candidate: RepairCandidate) -> tuple[int, int]:
     """Return the candidate's (last term, last index), by which logs are compared in a Raft election."""
-    return candidate.end.term, candidate.end.index
+    return candidate.log_end.term, candidate.log_end.index
 
 
-def _lacks_a_snapshot(found: Inspection) -> bool:
+def _has_lost_newer_snapshot(found: Inspection) -> bool:
     """Return whether a corrupt snapshot covered more entries than the directory's valid data.
 
     The member may have acknowledged those entries.
@@ -206,40 +209,40 @@ def _lacks_a_snapshot(found: Inspection) -> bool:
     return any(named is not None and named[0] > found.last_index for named in names)
 
 
-def _is_contradictory(found: Inspection) -> bool:
+def _log_contradicts_snapshot(found: Inspection) -> bool:
     """Return whether the directory's log does not match its snapshot.
 
     The inspection reports such damage under the path of the directory instead of a file.
     """
-    return any(damage.path == found.where for damage in found.damages)
+    return any(damage.path == found.path for damage in found.damages)
 
 
-def _end(disk: Disk, found: Inspection) -> LogBase:
+def _find_log_end(disk: Disk, found: Inspection) -> LogBase:
     """Return the position of the last entry in the valid part of the directory's log."""
     end = found.base
-    newest = found.newest
+    newest = found.newest_valid_snapshot
     if newest is not None and newest.header.index == found.last_index:
         return newest.header.base
-    for block in blocks_of(disk, found, found.first_index):
+    for block in read_valid_blocks(disk, found, found.first_index):
         end = LogBase(block.last_index, block.term, block.chain, block.time)
     check(end.index == found.last_index, "the valid log ends with its last block", end.index, found.last_index)
     return end
 
 
-def _doubts(best: RepairCandidate, furthest: RepairCandidate) -> list[str]:
+def _divergence_warnings(best: RepairCandidate, furthest: RepairCandidate) -> list[str]:
     """Return warnings if state divergence makes the chosen directory suspect, or has excluded a longer log."""
     if best.diverged_at:
         return [
-            f"{best.found.where}: at index {best.diverged_at} the state of this member was found not to be the "
+            f"{best.inspection.path}: at index {best.diverged_at} the state of this member was found not to be the "
             "others', and there is no way to tell whether what is saved is right. Name the directory of a member that "
             "did not differ as well; if no majority agreed, look at each state, and name the one that is right alone"
         ]
-    if _reach(furthest) > _reach(best):
+    if _log_position(furthest) > _log_position(best):
         return [
-            f"{furthest.found.where}: its log continues to index {furthest.end.index} of term {furthest.end.term}, and "
-            f"that of {best.found.where} to {best.end.index} of term {best.end.term}. What only the first has may have "
-            f"been acknowledged; but its state was found not to be the others' at index {furthest.diverged_at}, and is "
-            "not taken"
+            f"{furthest.inspection.path}: its log continues to index {furthest.log_end.index} of term "
+            f"{furthest.log_end.term}, and that of {best.inspection.path} to {best.log_end.index} of term "
+            f"{best.log_end.term}. What only the first has may have been acknowledged; but its state was found not to "
+            f"be the others' at index {furthest.diverged_at}, and is not taken"
         ]
     return []
 
@@ -262,23 +265,23 @@ def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
         if formed:
             belongs = any(_has_incarnation(other.configuration, each) for other in formed)
         else:
-            belongs = each.found.base == restored[0].found.base
+            belongs = each.inspection.base == restored[0].inspection.base
         if not belongs:
             raise ConfigurationError(
-                f"{each.found.where} was restored from a backup for another cluster than that of "
-                f"{(formed or restored)[0].found.where}: name only the directories of one cluster"
+                f"{each.inspection.path} was restored from a backup for another cluster than that of "
+                f"{(formed or restored)[0].inspection.path}: name only the directories of one cluster"
             )
 
 
 def _has_incarnation(configuration: Configuration, candidate: RepairCandidate) -> bool:
     """Return whether `configuration` lists the candidate's incarnation, and not just the same member id."""
-    metadata = candidate.found.metadata
+    metadata = candidate.inspection.metadata
     return metadata is not None and configuration.incarnations.get(metadata.member_id) == metadata.incarnation
 
 
-def _as_server(candidate: RepairCandidate, metadata: Metadata) -> tuple[Identity, Raft]:
+def _load_as_server(candidate: RepairCandidate, metadata: Metadata) -> tuple[Identity, Raft]:
     """Return the identity and the Raft core that a server would load from this directory."""
-    end = candidate.end
+    end = candidate.log_end
     term, vote = term_and_vote(metadata, end.term)
     raft = Raft(
         member_id=metadata.member_id,
@@ -292,26 +295,26 @@ def _as_server(candidate: RepairCandidate, metadata: Metadata) -> tuple[Identity
         random=lambda: 0.0,
         now_ms=0,
         snapshot=SnapshotId(index=end.index, term=end.term, chain=end.chain, time=end.time, size=0),
-        voting=candidate.is_whole,
-        put_back=metadata.outdated,
+        is_log_intact=candidate.is_undamaged,
+        is_rolled_back=metadata.outdated,
     )
-    own = Member(metadata.member_id, ALONE.host, ALONE.port)  # it is never dialled
+    own = Member(metadata.member_id, STANDALONE_MEMBER.host, STANDALONE_MEMBER.port)  # it is never dialled
     identity = identity_of(metadata, own, candidate.configuration.all_members, ())
     identity.starts.setdefault(own.id, MemberStart(0, b""))  # a restored directory may never have been started
     identity.raft = raft
     return identity, raft
 
 
-def _hellos(inspections: Sequence[Inspection], candidates: Sequence[RepairCandidate]) -> list[Hello]:
+def _simulate_hellos(inspections: Sequence[Inspection], candidates: Sequence[RepairCandidate]) -> list[Hello]:
     """Build the handshake message (hello) that a server on each directory would send to the other members.
 
     Directories without a usable log are included, because their metadata can still reveal a rollback of another
     directory.
     """
     log_ends = {
-        each.found.where: electable_end(_as_server(each, each.found.metadata)[1])
+        each.inspection.path: electable_log_end(_load_as_server(each, each.inspection.metadata)[1])
         for each in candidates
-        if each.found.metadata is not None
+        if each.inspection.metadata is not None
     }
     clusters = {each.cluster_id for each in candidates}
     return [
@@ -319,69 +322,69 @@ def _hellos(inspections: Sequence[Inspection], candidates: Sequence[RepairCandid
             role="member",
             cluster_id=metadata.cluster_id,
             member_id=metadata.member_id,
-            lives=starts_in(metadata),
-            earlier_starts=earlier_starts_in(metadata),
-            vouched=acknowledged_in(metadata),
-            log_end=log_ends.get(found.where, (0, 0)),
+            lives=read_starts(metadata),
+            earlier_starts=read_earlier_starts(metadata),
+            vouched=read_peer_acks(metadata),
+            log_end=log_ends.get(found.path, (0, 0)),
         )
         for found in inspections
         if (metadata := found.metadata) is not None and metadata.cluster_id in clusters
     ]
 
 
-def _why_outgrown(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
+def _why_predates_join(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
     """Return why the candidate is a stale copy from when its member was the sole voter, or None if it is not."""
-    if candidate.found.metadata is None:
+    if candidate.inspection.metadata is None:
         return None
-    identity, _ = _as_server(candidate, candidate.found.metadata)
+    identity, _ = _load_as_server(candidate, candidate.inspection.metadata)
     for hello in hellos:
         try:
-            identity.check_not_outgrown(hello)
+            identity.check_no_unknown_joiner(hello)
         except ForeignDirectoryError:
             return f"it is an older copy, from before {hello.member_id} joined"
     return None
 
 
-def _has_forked_alone(disk: Disk, candidate: RepairCandidate, furthest: RepairCandidate) -> bool:
+def _has_forked_as_sole_voter(disk: Disk, candidate: RepairCandidate, furthest: RepairCandidate) -> bool:
     """Return whether the candidate is a sole voter whose last entry is missing from the log of `furthest`.
 
     A sole voter commits every entry that it writes, so the two histories have forked.
     """
-    if candidate is furthest or [each.id for each in candidate.configuration.active_members] != [candidate.member]:
+    if candidate is furthest or [each.id for each in candidate.configuration.voter_members] != [candidate.member]:
         return False
-    end = candidate.end
-    return end.index > furthest.end.index or any(
+    end = candidate.log_end
+    return end.index > furthest.log_end.index or any(
         block.first_index <= end.index <= block.last_index and (block.term, block.chain) != (end.term, end.chain)
-        for block in blocks_of(disk, furthest.found, furthest.found.first_index)
+        for block in read_valid_blocks(disk, furthest.inspection, furthest.inspection.first_index)
     )
 
 
 def _why_not_counted(candidate: RepairCandidate, configuration: Configuration, hellos: Sequence[Hello]) -> str | None:
     """Return why the candidate does not count towards a quorum of `configuration`, or None if it counts."""
-    metadata = candidate.found.metadata
-    if not candidate.is_whole:
+    metadata = candidate.inspection.metadata
+    if not candidate.is_undamaged:
         return "its data is damaged"
     if metadata is None:
         names = [*(each.id for each in configuration.all_members), *configuration.removed]
         is_only_member = len({*names, *(hello.member_id for hello in hellos)}) == 1
         return None if is_only_member else "its metadata is damaged or missing, so its member is not known"
     name = metadata.member_id
-    if name in [each.id for each in configuration.passive_members]:
+    if name in [each.id for each in configuration.learner_members]:
         return f"{name} has no vote, so writes were acknowledged without it"
-    if name not in [each.id for each in configuration.active_members]:
+    if name not in [each.id for each in configuration.voter_members]:
         return f"{name} was removed" if name in configuration.removed else f"{name} is not among the members"
     if configuration.incarnations and not _has_incarnation(configuration, candidate):
         return f"the cluster knows another directory of {name}"
     if metadata.outdated:
         return "it is an older copy, and has not caught up"
-    identity, raft = _as_server(candidate, metadata)
+    identity, raft = _load_as_server(candidate, metadata)
     for hello in hellos:
-        if why := why_outdated(identity, raft, hello):
+        if why := find_rollback_evidence(identity, raft, hello):
             return f"it is an older copy, or lacks what was there: {why}"
-    return _why_outgrown(candidate, hellos)
+    return _why_predates_join(candidate, hellos)
 
 
-def _losses(
+def _list_possible_losses(
     best: RepairCandidate,
     configuration: Configuration,
     candidates: Sequence[RepairCandidate],
@@ -390,22 +393,26 @@ def _losses(
 ) -> list[str]:
     """Describe the data that may be lost, or return [] if the valid directories form a quorum of the voters."""
     reasons = [(each, _why_not_counted(each, configuration, hellos)) for each in candidates]
-    counted = {each.member or configuration.active_members[0].id for each, why in reasons if why is None}
+    counted = {each.member or configuration.voter_members[0].id for each, why in reasons if why is None}
     voters = len(configuration.members)
-    needed = majority(voters)
+    needed = quorum_size(voters)
     if len(counted) >= needed:
         return []
     losses = [
-        f"{each.where}: indices {max(each.faulty_from, best.end.index + 1)} to {each.lost_to} at least were durable "
-        "and are damaged or missing"
+        f"{each.path}: indices {max(each.faulty_from, best.log_end.index + 1)} to {each.lost_through_index} at least "
+        "were durable and are damaged or missing"
         for each in inspections
-        if each.faulty_from is not None and each.lost_to is not None and each.lost_to > best.end.index
+        if each.faulty_from is not None
+        and each.lost_through_index is not None
+        and each.lost_through_index > best.log_end.index
     ]
-    if voters == 1 and not any(each.is_whole for each in candidates):
-        return losses or [f"{best.found.where}: what was durable after index {best.end.index} is damaged or missing"]
-    losses += dict.fromkeys(f"{each.found.where} does not count: {why}" for each, why in reasons if why is not None)
+    if voters == 1 and not any(each.is_undamaged for each in candidates):
+        return losses or [
+            f"{best.inspection.path}: what was durable after index {best.log_end.index} is damaged or missing"
+        ]
+    losses += dict.fromkeys(f"{each.inspection.path} does not count: {why}" for each, why in reasons if why is not None)
     if voters == 1:
-        shortfall = f"only {configuration.active_members[0].id} has a vote, and no whole directory of it is here"
+        shortfall = f"only {configuration.voter_members[0].id} has a vote, and no whole directory of it is here"
     else:
         shortfall = (
             f"{voters} members have a vote and {needed} whole directories of theirs are needed for everything that "
@@ -413,6 +420,6 @@ def _losses(
         )
     return [
         *losses,
-        f"{shortfall}. What the others acknowledged after index {best.end.index} is lost, and there is no way to tell "
-        "how much that is",
+        f"{shortfall}. What the others acknowledged after index {best.log_end.index} is lost, and there is no way to "
+        "tell how much that is",
     ]

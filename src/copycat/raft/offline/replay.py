@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from copycat.errors import LogError, ProtocolError
 from copycat.io.storage.disk import Disk
-from copycat.io.storage.inspection import Inspection, blocks_of
+from copycat.io.storage.inspection import Inspection, read_valid_blocks
 from copycat.io.storage.record import Block
 from copycat.io.storage.snapshot_file import SnapshotFile
 from copycat.raft.machine.executor import LogExecutor
@@ -25,20 +25,20 @@ from copycat.raft.protocol.wire import decode_chunks
 from copycat.raft.server.machines import MakeMachines, new_executor
 
 
-def configuration_of(disk: Disk, found: Inspection) -> tuple[Configuration | None, int]:
+def latest_configuration(disk: Disk, found: Inspection) -> tuple[Configuration | None, int]:
     """Return the newest cluster configuration in the directory's log, snapshot or metadata, and its log index.
 
     The index is 0 for the configuration with which the cluster formed. The configuration is None if the directory has
     none.
     """
     newest: tuple[Configuration | None, int] = None, 0
-    for block in blocks_of(disk, found, found.first_index):
+    for block in read_valid_blocks(disk, found, found.first_index):
         if block.kind != BlockKind.ITEMS:
-            newest = _decode(block.body) or newest[0], block.first_index
+            newest = _try_decode_configuration(block.body) or newest[0], block.first_index
     if newest[0] is not None:
         return newest
-    file = found.newest
-    if file is not None and (known := _decode(file.header.configuration)) is not None:
+    file = found.newest_valid_snapshot
+    if file is not None and (known := _try_decode_configuration(file.header.configuration)) is not None:
         return known, file.header.configuration_index
     metadata = found.metadata
     if metadata is not None and metadata.members:
@@ -61,18 +61,18 @@ def replay(
         LogError: When the state at that index can no longer be rebuilt. The message lists the available indices.
     """
     wanted = found.last_index if index is None else index
-    begin = _beginning(found, wanted)
+    begin = _find_starting_snapshot(found, wanted)
     executor = new_executor(make_machines, codec)
     if begin is not None:
         restore(executor, decode_chunks(begin.chunks()))
     if executor.applied_index < wanted:
-        for block in blocks_of(disk, found, executor.applied_index + 1):
+        for block in read_valid_blocks(disk, found, executor.applied_index + 1):
             executor.apply(block)
             executor.take_published()
             if executor.applied_index >= wanted:
                 break
     if executor.applied_index < wanted:
-        raise LogError(f"{found.where}: index {wanted} is not there; {where_there_are_states(found)}")
+        raise LogError(f"{found.path}: index {wanted} is not there; {describe_replayable_indices(found)}")
     return executor
 
 
@@ -88,12 +88,12 @@ def oldest_state(found: Inspection, make_machines: MakeMachines, codec: ValueCod
     if found.first_index > 1 or found.last_index < found.first_index:
         files = [each.file for each in found.snapshots if each.is_sound and each.index >= found.first_index - 1]
         if not files or files[0] is None:
-            raise LogError(f"{found.where}: {where_there_are_states(found)}")
+            raise LogError(f"{found.path}: {describe_replayable_indices(found)}")
         restore(executor, decode_chunks(files[0].chunks()))
     return executor
 
 
-def where_there_are_states(found: Inspection) -> str:
+def describe_replayable_indices(found: Inspection) -> str:
     """Describe the log indices at which a state can be rebuilt from this directory, for an error message."""
     sound = sorted(report.index for report in found.snapshots if report.is_sound)
     starts = [each for each in ([0] if found.first_index == 1 else []) + sound if each >= found.first_index - 1]
@@ -104,25 +104,25 @@ def where_there_are_states(found: Inspection) -> str:
     return f"the state can be made at these: {', '.join(alone + ranges)}"
 
 
-def records_of(disk: Disk, found: Inspection, first: int, last: int | None) -> Iterator[Block]:
+def blocks_in_range(disk: Disk, found: Inspection, first: int, last: int | None) -> Iterator[Block]:
     """Yield the log blocks that contain the indices from `first` to `last`, or to the end if `last` is None.
 
     Raises:
         LogError: When the log does not contain `first`. The message states the range that it contains.
     """
     if found.last_index < found.first_index:
-        raise LogError(f"{found.where}: the log holds no records: it begins after index {found.last_index}")
+        raise LogError(f"{found.path}: the log holds no records: it begins after index {found.last_index}")
     if first < found.first_index or first > found.last_index:
         raise LogError(
-            f"{found.where}: index {first} is not in the log, which holds {found.first_index} to {found.last_index}"
+            f"{found.path}: index {first} is not in the log, which holds {found.first_index} to {found.last_index}"
         )
-    for block in blocks_of(disk, found, first):
+    for block in read_valid_blocks(disk, found, first):
         if last is not None and block.first_index > last:
             return
         yield block
 
 
-def _beginning(found: Inspection, wanted: int) -> SnapshotFile | None:
+def _find_starting_snapshot(found: Inspection, wanted: int) -> SnapshotFile | None:
     """Return the newest valid snapshot from which the log can be replayed up to index `wanted`.
 
     The result is None if the replay can start from an empty state.
@@ -137,11 +137,13 @@ def _beginning(found: Inspection, wanted: int) -> SnapshotFile | None:
     if fitting:
         return fitting[-1].file
     if found.first_index > 1 or not 0 < wanted <= found.last_index:
-        raise LogError(f"{found.where}: the state at index {wanted} cannot be made; {where_there_are_states(found)}")
+        raise LogError(
+            f"{found.path}: the state at index {wanted} cannot be made; {describe_replayable_indices(found)}"
+        )
     return None
 
 
-def _decode(configuration: bytes) -> Configuration | None:
+def _try_decode_configuration(configuration: bytes) -> Configuration | None:
     try:
         return decode_configuration(configuration)
     except ProtocolError:

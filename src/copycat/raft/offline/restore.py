@@ -26,35 +26,35 @@ import msgspec
 from copycat.errors import ConfigurationError, CopycatError, CorruptionError, StorageError
 from copycat.io.storage.base import LogBase
 from copycat.io.storage.disk import Disk
-from copycat.io.storage.metadata import Levels, Metadata, read_copies
+from copycat.io.storage.metadata import Levels, Metadata, read_metadata_copies
 from copycat.io.storage.record import Block, encode_record
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES, Segment, SegmentHeader
 from copycat.io.storage.snapshot_file import SnapshotHeader, open_snapshot
-from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, Storage, explain
+from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, Storage, to_storage_error
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import BlockKind, ItemKind, pack_item
 from copycat.raft.protocol.members import Configuration, Member
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.wire import decode_chunks, encode_chunks
-from copycat.raft.server.directory import digest_of
+from copycat.raft.server.directory import state_digest
 from copycat.raft.server.machines import MakeMachines, new_executor
 
-METADATA = "metadata-"
-OUR_FILES = (METADATA, "copycat-")
-NO_DATA = (LOCK_FILE, GITIGNORE_FILE)  # `rm data/*` leaves the latter
+METADATA_PREFIX = "metadata-"
+RESTORED_FILE_PREFIXES = (METADATA_PREFIX, "copycat-")
+NON_DATA_FILES = (LOCK_FILE, GITIGNORE_FILE)  # `rm data/*` leaves the latter
 
-INDICES_A_MS: Final = 1000
+INDICES_PER_MS: Final = 1000
 # The largest unit spans fewer than 2**32 indices, which is the limit of a block's count.
-PIECES_MS: Final = (4_000_000, 20_000, 100, 1)
-TERMS: Final = sum(larger // size for larger, size in pairwise(PIECES_MS))
-FIRST_MS: Final = 1_767_225_600_000  # the start of 2026, before the first release
+GAP_UNITS_MS: Final = (4_000_000, 20_000, 100, 1)
+GAP_TERMS: Final = sum(larger // size for larger, size in pairwise(GAP_UNITS_MS))
+EPOCH_MS: Final = 1_767_225_600_000  # the start of 2026, before the first release
 DAY_MS: Final = 86_400_000
-DAYS_MAX: Final = 100 * 366  # a clock that is further ahead is wrong
+DAYS_SINCE_EPOCH_MAX: Final = 100 * 366  # a clock that is further ahead is wrong
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Gap:
+class IndexGap:
     """The log indices that a restored cluster skips, so that it never reuses an index of the original cluster.
 
     Fencing tokens, versions and session ids are log indices. The original cluster may have continued after the backup,
@@ -83,11 +83,11 @@ class Gap:
     records: bytes
     last_index: int
     term: int
-    is_unsure: bool
+    is_clock_behind: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Restored:
+class RestoredState:
     """The state from a backup, prepared as the initial state of a new cluster.
 
     Attributes:
@@ -100,7 +100,7 @@ class Restored:
 
     backup: SnapshotHeader
     base: LogBase
-    gap: Gap
+    gap: IndexGap
     digest: bytes
     executor: LogExecutor
 
@@ -113,7 +113,7 @@ def read_backup(
     now_ms: int,
     *,
     without_permissions: bool = False,
-) -> Restored:
+) -> RestoredState:
     """Verify a backup file, and prepare its state for a new cluster, without writing anything.
 
     Errors that would halt a member propagate, such as a missing state machine type or a state that cannot be restored.
@@ -140,16 +140,16 @@ def read_backup(
     except OSError as error:
         raise StorageError(f"{path} cannot be read: {error.strerror or error}") from error
     header = file.header
-    executor.restart_as_new_cluster(index_of_state(header.index, executor.context.wall_ms))
+    executor.restart_as_new_cluster(restored_state_index(header.index, executor.context.wall_ms))
     if without_permissions and executor.access.is_used:
-        executor.access.open_to_all()
+        executor.access.turn_permissions_off()
     base = LogBase(executor.applied_index, header.term, header.chain, executor.context.time)
-    digest = digest_of(base, encode_chunks(capture(executor)))
-    return Restored(backup=header, base=base, gap=gap_behind(base, now_ms), digest=digest, executor=executor)
+    digest = state_digest(base, encode_chunks(capture(executor)))
+    return RestoredState(backup=header, base=base, gap=make_index_gap(base, now_ms), digest=digest, executor=executor)
 
 
 def write_directory(
-    storage: Storage, restored: Restored, member: Member, members: Sequence[Member], random: random.Random
+    storage: Storage, restored: RestoredState, member: Member, members: Sequence[Member], random: random.Random
 ) -> None:
     """Create a data directory for `member`, one of `members`, that starts from the restored state.
 
@@ -162,20 +162,20 @@ def write_directory(
     """
     storage.lock()
     try:
-        require_free(storage, restored)
+        require_empty_directory(storage, restored)
         try:
-            _clear(storage)
-            _write(storage, restored, member, members, random)
+            _remove_restored_files(storage)
+            _write_restored_files(storage, restored, member, members, random)
         except BaseException as error:
-            _clear(storage)
+            _remove_restored_files(storage)
             if isinstance(error, OSError) and not isinstance(error, CopycatError):
-                raise explain(storage.directory, error) from error
+                raise to_storage_error(storage.directory, error) from error
             raise
     finally:
         storage.close()
 
 
-def require_free(storage: Storage, restored: Restored) -> None:
+def require_empty_directory(storage: Storage, restored: RestoredState) -> None:
     """Check that restoring into the directory would not overwrite any data.
 
     A complete or partial restore of the same backup may be overwritten, as long as it has not formed a cluster.
@@ -186,31 +186,31 @@ def require_free(storage: Storage, restored: Restored) -> None:
     disk = storage.disk
     directory = storage.directory
     try:
-        there = [name for name in disk.list(directory) if name not in NO_DATA] if disk.exists(directory) else []
-        copies = read_copies(disk, directory).values() if there else []
+        there = [name for name in disk.list(directory) if name not in NON_DATA_FILES] if disk.exists(directory) else []
+        copies = read_metadata_copies(disk, directory).values() if there else []
     except OSError as error:
-        raise explain(directory, error) from error
-    is_ours = all(name.startswith(OUR_FILES) for name in there)
+        raise to_storage_error(directory, error) from error
+    is_ours = all(name.startswith(RESTORED_FILE_PREFIXES) for name in there)
     is_unused = any(copies) and all(
         copy is None or (copy.begins_with == restored.digest and not copy.cluster_id) for copy in copies
     )
-    if there and not (is_ours and (is_unused or all(name.startswith(METADATA) for name in there))):
+    if there and not (is_ours and (is_unused or all(name.startswith(METADATA_PREFIX) for name in there))):
         raise ConfigurationError(
             f"{directory} is not empty, it holds {there[0]}: restore into a new directory; nothing was written"
         )
 
 
-def _clear(storage: Storage) -> None:
+def _remove_restored_files(storage: Storage) -> None:
     """Delete the files of an earlier restore. The metadata goes last, because it identifies the other files."""
     disk = storage.disk
     directory = storage.directory
-    names = [name for name in disk.list(directory) if name not in NO_DATA]
-    for name in sorted(names, key=lambda name: name.startswith(METADATA)):
+    names = [name for name in disk.list(directory) if name not in NON_DATA_FILES]
+    for name in sorted(names, key=lambda name: name.startswith(METADATA_PREFIX)):
         disk.remove(f"{directory}/{name}")
 
 
-def _write(
-    storage: Storage, restored: Restored, member: Member, members: Sequence[Member], random: random.Random
+def _write_restored_files(
+    storage: Storage, restored: RestoredState, member: Member, members: Sequence[Member], random: random.Random
 ) -> None:
     disk = storage.disk
     directory = storage.directory
@@ -229,13 +229,13 @@ def _write(
         chain=base.chain,
         synced_index=gap.last_index,
         previous_time=base.time,
-        voids_older=True,
+        supersedes_all=True,
     )
     segment = Segment(disk, directory, "copycat", header, SEGMENT_HEADER_BYTES)
     segment.create(gap.records)
     segment.close()
     configuration = Configuration(cluster_id=b"", members=[str(each) for each in members])
-    writer = storage.open_snapshots().begin(
+    writer = storage.open_snapshots().start_writing(
         SnapshotHeader(
             index=base.index,
             term=base.term,
@@ -251,47 +251,47 @@ def _write(
     writer.finish()
 
 
-def index_of_state(last_index: int, written_ms: int) -> int:
+def restored_state_index(last_index: int, written_ms: int) -> int:
     """Return the log index at which a restored state is placed in the new cluster.
 
     Args:
         last_index: The last index that the backup covers.
         written_ms: When the backup's last entry was written, in milliseconds since 1970.
     """
-    since_ms = min(max(written_ms - FIRST_MS, 0), DAYS_MAX * DAY_MS)
-    return max(last_index, since_ms * INDICES_A_MS) + 1
+    since_ms = min(max(written_ms - EPOCH_MS, 0), DAYS_SINCE_EPOCH_MAX * DAY_MS)
+    return max(last_index, since_ms * INDICES_PER_MS) + 1
 
 
-def gap_behind(base: LogBase, now_ms: int) -> Gap:
+def make_index_gap(base: LogBase, now_ms: int) -> IndexGap:
     """Build the no-op log entries that lead from the restored state at `base` to the index for `now_ms`.
 
     Raises:
         ConfigurationError: When the local clock is implausibly far in the future.
     """
-    if (days := (now_ms - FIRST_MS) // DAY_MS) > DAYS_MAX:
+    if (days := (now_ms - EPOCH_MS) // DAY_MS) > DAYS_SINCE_EPOCH_MAX:
         raise ConfigurationError(f"the clock of this host is {days // 366} years ahead: set it, and restore again")
-    passed_ms = now_ms - FIRST_MS - base.index // INDICES_A_MS
+    passed_ms = now_ms - EPOCH_MS - base.index // INDICES_PER_MS
     is_unsure = passed_ms <= 0
     index = base.index
     chain = base.chain
     records = list[bytes]()
-    for piece_ms, term in _pieces(PIECES_MS[1] if is_unsure else passed_ms):
-        count = piece_ms * INDICES_A_MS
-        wall_ms = FIRST_MS + (index + count) // INDICES_A_MS
+    for piece_ms, term in _gap_blocks(GAP_UNITS_MS[1] if is_unsure else passed_ms):
+        count = piece_ms * INDICES_PER_MS
+        wall_ms = EPOCH_MS + (index + count) // INDICES_PER_MS
         body = pack_item(ItemKind.TICK, 0, 0, 0, count, b"")
         before, chain = chain, zlib.crc32(body, chain)
         block = Block(index + 1, count, base.term + term, BlockKind.ITEMS, base.time, wall_ms, before, chain, body)
         records.append(encode_record(block, base.index))
         index += count
-    return Gap(records=b"".join(records), last_index=index, term=base.term + TERMS, is_unsure=is_unsure)
+    return IndexGap(records=b"".join(records), last_index=index, term=base.term + GAP_TERMS, is_clock_behind=is_unsure)
 
 
-def _pieces(passed_ms: int) -> Iterator[tuple[int, int]]:
+def _gap_blocks(passed_ms: int) -> Iterator[tuple[int, int]]:
     """Split the elapsed time into blocks, and yield each block's milliseconds and its offset from the backup's term."""
-    blocks, rest = divmod(passed_ms, PIECES_MS[0])
-    yield from [(PIECES_MS[0], 0)] * blocks
+    blocks, rest = divmod(passed_ms, GAP_UNITS_MS[0])
+    yield from [(GAP_UNITS_MS[0], 0)] * blocks
     term = 0
-    for larger, size in pairwise(PIECES_MS):
+    for larger, size in pairwise(GAP_UNITS_MS):
         count, rest = divmod(rest, size)
         if count:
             yield count * size, term + count

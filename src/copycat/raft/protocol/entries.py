@@ -51,15 +51,15 @@ class ItemKind(enum.IntEnum):
 
 
 COMMANDS: Final = int(ItemKind.COMMANDS)  # a plain int for the hot path, because enum lookups are slow
-ITEM = Struct("<BQQQII")  # kind, session, first sequence, ack, count, blob length
-ITEM_BYTES = ITEM.size
+ITEM_HEADER = Struct("<BQQQII")  # kind, session, first sequence, ack, count, blob length
+ITEM_HEADER_BYTES = ITEM_HEADER.size
 Item = tuple[int, int, int, int, int, bytes]
 """One item of a block, with its blob not yet decoded: (kind, session, first sequence, ack, count, blob)."""
 
 
 def pack_item(kind: int, session: int, sequence: int, ack: int, count: int, blob: bytes) -> bytes:
     """Encode one item as its header followed by `blob`."""
-    return ITEM.pack(kind, session, sequence, ack, count, len(blob)) + blob
+    return ITEM_HEADER.pack(kind, session, sequence, ack, count, len(blob)) + blob
 
 
 def iterate_items(body: bytes) -> Iterator[Item]:
@@ -68,27 +68,27 @@ def iterate_items(body: bytes) -> Iterator[Item]:
     Raises:
         ProtocolError: If an item's header or blob is truncated.
     """
-    read_header = ITEM.unpack_from
+    read_header = ITEM_HEADER.unpack_from
     at = 0
     end = len(body)
     while at < end:
         try:
             kind, session, sequence, ack, count, length = read_header(body, at)
         except StructError:
-            raise ProtocolError(f"an item header needs {ITEM_BYTES} bytes, {end - at} are left") from None
-        start = at + ITEM_BYTES
+            raise ProtocolError(f"an item header needs {ITEM_HEADER_BYTES} bytes, {end - at} are left") from None
+        start = at + ITEM_HEADER_BYTES
         at = start + length
         if at > end:
             raise ProtocolError(f"an item names a blob of {length} bytes, {end - start} are left")
         yield kind, session, sequence, ack, count, body[start:at]
 
 
-def count_of(body: bytes) -> int:
+def count_indices(body: bytes) -> int:
     """Return the number of log indices that the items in a block's body occupy."""
     return sum(item[4] for item in iterate_items(body))
 
 
-class End(enum.IntEnum):
+class SessionEndReason(enum.IntEnum):
     """The reason why a session ended."""
 
     UNREGISTERED = 1
@@ -136,27 +136,27 @@ All replicas must use the same value.
 RESULTS_PART_BYTES = 64 << 10
 """The target size of each part when a batch's results are split. A larger result forms a part of its own."""
 
-RESULTS_TOGETHER_MAX = 32 << 20
+SPLIT_RESULTS_BYTES_MAX = 32 << 20
 """The maximum total size of a batch's results when they are split into parts.
 
 Members retain the results until the client acknowledges them. The results may also be relayed through a follower, whose
 connection is dropped once 64 MiB are queued for it.
 """
 
-RESULT_BYTES_MAX: Final = RESULTS_TOGETHER_MAX // 2
+RESULT_BYTES_MAX: Final = SPLIT_RESULTS_BYTES_MAX // 2
 """An upper bound on the size of any single result.
 
-It exceeds RESULTS_BYTES_MAX, because each result may take half of RESULTS_TOGETHER_MAX in a batch of two commands that
-exceeds that total.
+It exceeds RESULTS_BYTES_MAX, because each result may take half of SPLIT_RESULTS_BYTES_MAX in a batch of two commands
+that exceeds that total.
 """
 
-TYPE = Struct("<HH")  # version, length of the name; then the name
+TYPE_HEADER = Struct("<HH")  # version, length of the name; then the name
 
 
 def pack_types(types: Iterable[tuple[str, int]]) -> bytes:
     """Encode state machine types, given as (name, version) pairs."""
     named = [(name.encode(), version) for name, version in types]
-    return b"".join(TYPE.pack(version, len(name)) + name for name, version in named)
+    return b"".join(TYPE_HEADER.pack(version, len(name)) + name for name, version in named)
 
 
 def unpack_types(blob: bytes) -> list[tuple[str, int]]:
@@ -169,8 +169,8 @@ def unpack_types(blob: bytes) -> list[tuple[str, int]]:
     at = 0
     try:
         while at < len(blob):
-            version, length = TYPE.unpack_from(blob, at)
-            at += TYPE.size + length
+            version, length = TYPE_HEADER.unpack_from(blob, at)
+            at += TYPE_HEADER.size + length
             if at > len(blob):
                 raise ProtocolError(f"a type name of {length} bytes extends past the end of the list of types")
             types.append((blob[at - length : at].decode(), version))
@@ -179,7 +179,7 @@ def unpack_types(blob: bytes) -> list[tuple[str, int]]:
     return types
 
 
-Recorded = tuple[str, int]
+Capability = tuple[str, int]
 """A state machine type or command that all members support, as a (name, number) pair recorded in the log.
 
 If a member's class lacked a command, the member would skip calls to it when replaying the log, and silently lose their
@@ -198,13 +198,13 @@ accepts, as in `acme.bank 1: deposit with 2 arguments()`. Every member refuses a
 Source: protocol §4.3.
 """
 
-RECORDS: Final = ("copycat 1: record()", 1)
+COMMAND_RECORDING_MARKER: Final = ("copycat 1: record()", 1)
 """A pseudo-command that a member announces to show that it supports recording commands in the log."""
 
-_CALL: Final = re.compile(r"(.*) \d+: .* with (\d+) arguments\(\)", re.DOTALL)
+_ARGUMENT_COUNT_PATTERN: Final = re.compile(r"(.*) \d+: .* with (\d+) arguments\(\)", re.DOTALL)
 
 
-def recorded_command(type_name: str, version: int, name: str, operation_id: int) -> Recorded:
+def command_capability(type_name: str, version: int, name: str, operation_id: int) -> Capability:
     """Return the capability stating that a version of a state machine type has the given command.
 
     Args:
@@ -213,19 +213,19 @@ def recorded_command(type_name: str, version: int, name: str, operation_id: int)
     return f"{type_name} {version}: {name}()", operation_id
 
 
-def recorded_call(type_name: str, version: int, name: str, operation_id: int, count: int) -> Recorded:
+def argument_count_capability(type_name: str, version: int, name: str, operation_id: int, count: int) -> Capability:
     """Return the capability stating that a state machine's command accepts `count` arguments."""
-    return recorded_command(type_name, version, f"{name} with {count} arguments", operation_id)
+    return command_capability(type_name, version, f"{name} with {count} arguments", operation_id)
 
 
-def counts_of(recorded: Iterable[Recorded]) -> dict[str, dict[int, set[int] | None]]:
+def accepted_argument_counts(recorded: Iterable[Capability]) -> dict[str, dict[int, set[int] | None]]:
     """Return the argument counts that all members accept, by type name and operation id.
 
     The value is None for a command whose argument counts no member has announced.
     """
     found: dict[str, dict[int, set[int] | None]] = {}
     for name, operation_id in recorded:
-        if call := _CALL.fullmatch(name):
+        if call := _ARGUMENT_COUNT_PATTERN.fullmatch(name):
             counts = found.setdefault(call[1], {})
             counts[operation_id] = (counts.get(operation_id) or set()) | {int(call[2])}
     for name, operation_id in recorded:
@@ -234,33 +234,35 @@ def counts_of(recorded: Iterable[Recorded]) -> dict[str, dict[int, set[int] | No
     return found
 
 
-def is_call(recorded: Recorded) -> bool:
+def is_argument_count(recorded: Capability) -> bool:
     """Return whether a recorded capability states how many arguments a command accepts."""
-    return _CALL.fullmatch(recorded[0]) is not None
+    return _ARGUMENT_COUNT_PATTERN.fullmatch(recorded[0]) is not None
 
 
-def is_command(recorded: Recorded) -> bool:
+def is_command(recorded: Capability) -> bool:
     """Return whether a recorded capability describes a command rather than a state machine type."""
     return ": " in recorded[0] and recorded[0].endswith("()")
 
 
-def name_of_recorded(recorded: Iterable[Recorded], type_name: str, version: int, operation_id: int) -> str:
+def recorded_command_name(recorded: Iterable[Capability], type_name: str, version: int, operation_id: int) -> str:
     """Return the name under which a command is recorded in the log, or "" if not every member had the command."""
     begin = f"{type_name} {version}: "
     names = (name for name, number in recorded if number == operation_id and name.startswith(begin))
     return min((name[len(begin) : -len("()")] for name in names if name.endswith("()")), key=len, default="")
 
 
-def to_record(known: Sequence[Iterable[Recorded]], recorded: Iterable[Recorded]) -> list[Recorded]:
+def capabilities_to_record(
+    announced: Sequence[Iterable[Capability]], recorded: Iterable[Capability]
+) -> list[Capability]:
     """Return the sorted types and commands to record in the log, given those that each member has `announced`.
 
     A type is recorded while all members support it. A command is first recorded when all members support it, and stays
     recorded as long as any member does. A member that has lost the command then halts at its next call instead of
     diverging.
     """
-    anywhere = set[Recorded]().union(*known)
-    common = anywhere.intersection(*known)
-    if RECORDS not in common:
+    anywhere = set[Capability]().union(*announced)
+    common = anywhere.intersection(*announced)
+    if COMMAND_RECORDING_MARKER not in common:
         return sorted(each for each in common if not is_command(each))
     return sorted(common | {each for each in recorded if each in anywhere and is_command(each)})
 
@@ -312,7 +314,7 @@ def append_start(history: Sequence[MemberStart], start: MemberStart, limit: int)
     return (*history[: limit // 2], *history[limit // 2 + 1 :], start)
 
 
-class Acknowledged(NamedTuple):
+class Acknowledgement(NamedTuple):
     """The latest acknowledgement that one member has received from another, used to detect rolled-back directories.
 
     Only the latest term is retained. A leader's appends count as acknowledgements of its own durable index.
@@ -328,11 +330,11 @@ class Acknowledged(NamedTuple):
     voted: bool
 
 
-NOT_YET: Final[list[Any]] = []
+RECORD_PENDING: Final[list[Any]] = []
 """A sentinel yielded in place of a snapshot record that is not ready yet, so that the consumer can do other work."""
 
 
-class Pieces(NamedTuple):
+class FragmentedPart(NamedTuple):
     """A `[name, bytes]` part of a state machine's snapshot whose bytes are held as a list of fragments.
 
     A large part is encoded incrementally, and its fragments are never joined in memory.

@@ -128,7 +128,7 @@ class ClusterStatus(TypedDict):
     incidents: list[IncidentFields]
 
 
-def said_together(texts: Iterable[str]) -> str:
+def merge_problem_texts(texts: Iterable[str]) -> str:
     """Join several members' descriptions of one problem, omitting duplicates and repetitions of the leading label."""
     first, *others = dict.fromkeys(texts)
     label = f"{first.partition(': ')[0]}: "

@@ -17,50 +17,50 @@ import enum
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-OWN: Final = "copycat"
+CORE_LEVEL_NAME: Final = "copycat"
 
 
 class Level(enum.IntEnum):
     """Copycat's feature levels, one for each change to replicated behaviour. Released numbers never change."""
 
     FIRST = 1  # the behaviour of commit d370359
-    REFUSALS_MARKED = 2  # stored failures distinguish a refusal from an exception in the state machine
+    FAILURE_OUTCOMES = 2  # stored failures distinguish a refusal from an exception in the state machine
     RESULTS_AS_RETURNED = 3  # a single state machine's results are encoded before later commands change them
     EVENTS_IN_PARTS = 4  # large event batches are split, instead of ending the session of a capable client
     DEPTH_LIMITED = 5  # results and events nested too deeply for some Pythons are refused, and halt no member
-    GAPS_TOLD = 6  # a slow client drops droppable events, receives a GAP, and keeps its session
+    GAP_EVENTS = 6  # a slow client drops droppable events, receives a GAP, and keeps its session
     ACCESS = 7  # the log can record callers and permissions
-    TOGETHER = 8  # the catalog supports atomic operations across several state machines
+    TRANSACTIONS = 8  # the catalog supports atomic operations across several state machines
     SESSION_NAMES = 9  # the log records session names, and an administrator can end a session
-    MEMORY_TOLD = 10  # a client is notified of a refusal for lack of memory at once, instead of timing out
-    LISTENERS_TOLD = 11  # a listener that lost the right to read receives a flagged GAP in place of events
+    NO_MEMORY_REFUSALS = 10  # a client is notified of a refusal for lack of memory at once, instead of timing out
+    PERMISSION_GAP_EVENTS = 11  # a listener that lost the right to read receives a flagged GAP in place of events
     BACKUP_RIGHT = 12  # users can be granted the right to take backups without the right to administer
     QUOTAS = 13  # the log can record quotas for users and paths
     RESULTS_IN_PARTS = 14  # a batch's results are stored and sent in parts, so none fails because of the others
-    LEFT_HEAR_NOTHING = 15  # an evicted session receives no more events, even if its user regains the right
-    SESSIONS_LEARN = 16  # a repeated registration raises an existing session to its client's current level
+    NO_EVENTS_AFTER_EVICTION = 15  # an evicted session receives no more events, even if its user regains the right
+    SESSION_LEVEL_UPGRADES = 16  # a repeated registration raises an existing session to its client's current level
     ETCD_STAYS_CLOSED = 17  # etcd clients still need a right after the last grant on their keys is revoked
     TIMERS_IN_PARTS = 18  # a block fires a limited number of timers; the rest fire with later blocks
     METRICS_RIGHT = 19  # users can be granted the right to read metrics and nothing else
     REVOCATIONS_KEPT = 20  # revoking a serial number for a second user keeps it revoked for the first
 
 
-NEWEST = max(Level)
+NEWEST_LEVEL = max(Level)
 """The highest feature level that this release supports."""
 
 
-def above_first(levels: Mapping[str, int]) -> dict[str, int]:
+def non_default_levels(levels: Mapping[str, int]) -> dict[str, int]:
     """Return the feature levels that are above 1, sorted by name. An omitted level implicitly means 1."""
     return {name: level for name, level in sorted(levels.items()) if level > Level.FIRST}
 
 
-def within(levels: Mapping[str, int], level_max: int) -> dict[str, int]:
+def cap_levels(levels: Mapping[str, int], level_max: int) -> dict[str, int]:
     """Return `levels` with each level capped at `level_max`. A `level_max` of 0 means no cap."""
     return {name: min(level, level_max or level) for name, level in levels.items()}
 
 
-def why_unfit(
-    member: str, in_force: Mapping[str, int], levels: Mapping[str, int], types: Sequence[tuple[str, int]] = ()
+def unsupported_level_reason(
+    member: str, active_levels: Mapping[str, int], levels: Mapping[str, int], types: Sequence[tuple[str, int]] = ()
 ) -> str:
     """Return an error message if `member` does not support the cluster's active feature levels, otherwise "".
 
@@ -72,10 +72,10 @@ def why_unfit(
             that type, and halts if it meets one.
     """
     known = {**dict(sorted(types)), **levels}
-    for name, level in sorted(in_force.items()):
+    for name, level in sorted(active_levels.items()):
         highest = known.get(name, Level.FIRST)
-        if highest < level and (name == OWN or name in known or not types):
-            what = "release" if name == OWN else "version of that state machine"
+        if highest < level and (name == CORE_LEVEL_NAME or name in known or not types):
+            what = "release" if name == CORE_LEVEL_NAME else "version of that state machine"
             return (
                 f"the cluster is at level {level} of {name!r}, and {member} knows {highest:d}: "
                 f"start it with the {what} that the other members run"

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 import msgspec
 
 from copycat.errors import ConfigurationError, HandshakeError, ProtocolError
-from copycat.io.msgpack import UNREADABLE
-from copycat.raft.protocol.entries import Acknowledged, MemberStart
+from copycat.io.msgpack import DECODE_ERRORS
+from copycat.raft.protocol.entries import Acknowledgement, MemberStart
 from copycat.util.address import Address
 
 MEMBER_ID_BYTES_MAX = 64
-_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]*")
+_MEMBER_ID_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]*")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -79,17 +79,19 @@ class Member:
 
 def check_id(name: str) -> None:
     """Raise ConfigurationError if `name` is not a valid member id."""
-    if not _ID.fullmatch(name) or len(name.encode()) > MEMBER_ID_BYTES_MAX:
+    if not _MEMBER_ID_PATTERN.fullmatch(name) or len(name.encode()) > MEMBER_ID_BYTES_MAX:
         raise ConfigurationError(
             f"member id {name!r} is not usable: give 1 to {MEMBER_ID_BYTES_MAX} letters, digits or '._:-', "
             "starting with a letter or digit"
         )
 
 
-ALONE = Member("node-1", "local", 2)
+STANDALONE_MEMBER = Member("node-1", "local", 2)
 """The only member of a single-member cluster that has no network address."""
 
-NO_ADDRESS = "this replica was opened without an address and reaches no other: give id= and members=, as the others do"
+NO_ADDRESS_MESSAGE = (
+    "this replica was opened without an address and reaches no other: give id= and members=, as the others do"
+)
 
 
 def parse_members(members: str | Iterable[str | Member]) -> tuple[Member, ...]:
@@ -182,7 +184,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     types: tuple[tuple[str, int], ...] = ()
     begins_with: bytes = b""
     lives: dict[str, MemberStart] = {}
-    vouched: dict[str, Acknowledged] = {}
+    vouched: dict[str, Acknowledgement] = {}
     places: dict[str, str] = {}
     credentials: bytes = b""
     levels: dict[str, int] = {}
@@ -210,11 +212,11 @@ def decode_hello(data: bytes) -> Hello:
     """
     try:
         return _decode_hello(data)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"the handshake cannot be read: {error}") from None
 
 
-def agree_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
+def negotiate_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
     """Return the highest protocol version that lies in both sides' ranges.
 
     Raises:
@@ -228,13 +230,13 @@ def agree_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
     return version
 
 
-FORMER_MAX = 8
+FORMER_ADDRESSES_MAX = 8
 """The maximum number of former addresses remembered for a member that has moved.
 
 It is more than outdated command-line arguments are likely to need.
 """
 
-REMOVED_MAX = 1000
+REMOVED_IDS_MAX = 1000
 """The maximum number of ids of removed members that a configuration retains.
 
 They take at most 64 KiB of the 1 MiB that an entry may have. After this many removals, a removed member's
@@ -265,23 +267,23 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     former: dict[str, list[str]] = {}
 
     @property
-    def active_members(self) -> list[Member]:
+    def voter_members(self) -> list[Member]:
         return [Member.parse(text) for text in self.members]
 
     @property
-    def passive_members(self) -> list[Member]:
+    def learner_members(self) -> list[Member]:
         """The learners: members that replicate the log but have no vote."""
         return [Member.parse(text) for text in self.passive]
 
     @property
     def all_members(self) -> list[Member]:
         """The voters and learners, sorted by id."""
-        return sorted([*self.active_members, *self.passive_members])
+        return sorted([*self.voter_members, *self.learner_members])
 
-    def never_had(self, name: str) -> bool:
+    def was_never_member(self, name: str) -> bool:
         """Return whether `name` is certainly not the id of a current or former member."""
         known = [*(member.id for member in self.all_members), *self.removed]
-        return name not in known and len(self.removed) < REMOVED_MAX
+        return name not in known and len(self.removed) < REMOVED_IDS_MAX
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -306,52 +308,52 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             raise ConfigurationError(f"another member is at {member.address}")
         if member.id in known:
             return self
-        return self._with(
-            passive=[*self.passive_members, member], incarnations={**self.incarnations, member.id: incarnation}
+        return self._replace_fields(
+            passive=[*self.learner_members, member], incarnations={**self.incarnations, member.id: incarnation}
         )
 
-    def moved(self, places: Mapping[str, Member]) -> "Configuration":
+    def with_addresses(self, addresses: Mapping[str, Member]) -> "Configuration":
         """Return the configuration with the members' addresses updated from `addresses`.
 
         The configuration is returned unchanged if no address differs, or if two members would share an address.
         """
         known = {each.id: each for each in self.all_members}
-        left = {name: known[name] for name, place in places.items() if name in known and known[name] != place}
-        now = {name: places[name] if name in left else each for name, each in known.items()}
+        left = {name: known[name] for name, place in addresses.items() if name in known and known[name] != place}
+        now = {name: addresses[name] if name in left else each for name, each in known.items()}
         if not left or len({each.address for each in now.values()}) < len(now):
             return self
         former = dict(self.former)
         for name, before in left.items():
             others = [each for each in former.get(name, []) if each not in (before.address, now[name].address)]
-            former[name] = [*others, before.address][-FORMER_MAX:]
-        return self._with(
-            active=[now[each.id] for each in self.active_members],
-            passive=[now[each.id] for each in self.passive_members],
+            former[name] = [*others, before.address][-FORMER_ADDRESSES_MAX:]
+        return self._replace_fields(
+            active=[now[each.id] for each in self.voter_members],
+            passive=[now[each.id] for each in self.learner_members],
             former=former,
         )
 
-    def promoted(self, name: str) -> "Configuration":
+    def with_promoted(self, name: str) -> "Configuration":
         """Return the configuration with the learner `name` promoted to a voter. An existing voter stays as it is.
 
         Raises:
             ConfigurationError: If there is no such member.
         """
-        self._require(name)
-        moved = [each for each in self.passive_members if each.id == name]
-        passive = [each for each in self.passive_members if each.id != name]
-        return self._with(active=[*self.active_members, *moved], passive=passive)
+        self._require_member(name)
+        moved = [each for each in self.learner_members if each.id == name]
+        passive = [each for each in self.learner_members if each.id != name]
+        return self._replace_fields(active=[*self.voter_members, *moved], passive=passive)
 
-    def demoted(self, name: str) -> "Configuration":
+    def with_demoted(self, name: str) -> "Configuration":
         """Return the configuration with the voter `name` demoted to a learner. An existing learner stays as it is.
 
         Raises:
             ConfigurationError: If there is no such member, or it is the only voter.
         """
-        self._require(name)
-        self._require_another_vote(name)
-        moved = [each for each in self.active_members if each.id == name]
-        active = [each for each in self.active_members if each.id != name]
-        return self._with(active=active, passive=[*self.passive_members, *moved])
+        self._require_member(name)
+        self._require_another_voter(name)
+        moved = [each for each in self.voter_members if each.id == name]
+        active = [each for each in self.voter_members if each.id != name]
+        return self._replace_fields(active=active, passive=[*self.learner_members, *moved])
 
     def without(self, name: str) -> "Configuration":
         """Return the configuration with the member `name` permanently removed, or unchanged if it already was.
@@ -361,16 +363,16 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         """
         if name in self.removed:
             return self
-        self._require(name)
-        self._require_another_vote(name)
-        return self._with(
-            active=[each for each in self.active_members if each.id != name],
-            passive=[each for each in self.passive_members if each.id != name],
-            removed=[*self.removed, name][-REMOVED_MAX:],
+        self._require_member(name)
+        self._require_another_voter(name)
+        return self._replace_fields(
+            active=[each for each in self.voter_members if each.id != name],
+            passive=[each for each in self.learner_members if each.id != name],
+            removed=[*self.removed, name][-REMOVED_IDS_MAX:],
             incarnations={each: mark for each, mark in self.incarnations.items() if each != name},
         )
 
-    def _with(
+    def _replace_fields(
         self,
         *,
         active: list[Member] | None = None,
@@ -390,13 +392,13 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             former={name: former[name] for name in sorted(former) if name in incarnations},
         )
 
-    def _require(self, name: str) -> None:
+    def _require_member(self, name: str) -> None:
         known = [each.id for each in self.all_members]
         if name not in known:
             raise ConfigurationError(f"there is no member {name}; there are {', '.join(known)}")
 
-    def _require_another_vote(self, name: str) -> None:
-        if [each.id for each in self.active_members] == [name]:
+    def _require_another_voter(self, name: str) -> None:
+        if [each.id for each in self.voter_members] == [name]:
             raise ConfigurationError(f"{name} is the only member with a vote: give another one a vote first")
 
 
@@ -426,7 +428,7 @@ class ChangeRequest(msgspec.Struct, frozen=True):
     levels: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
 
     @classmethod
-    def to_add(cls, member: Member, incarnation: bytes, levels: dict[str, int]) -> "ChangeRequest":
+    def for_joining(cls, member: Member, incarnation: bytes, levels: dict[str, int]) -> "ChangeRequest":
         """Create the request with which `member` asks to join the cluster."""
         return cls(Change.ADD, str(member), incarnation, levels or msgspec.UNSET)
 
@@ -460,7 +462,7 @@ def decode_configuration(body: bytes) -> Configuration:
     """
     try:
         return _decode_configuration(body)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"a configuration cannot be read: {error}") from None
 
 
@@ -472,7 +474,7 @@ def decode_change_request(data: bytes) -> ChangeRequest:
     """
     try:
         return _decode_change(data)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"a change of members cannot be read: {error}") from None
 
 
@@ -484,5 +486,5 @@ def decode_change_outcome(data: bytes) -> ChangeOutcome:
     """
     try:
         return _decode_change_outcome(data)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"the outcome of a change of members cannot be read: {error}") from None

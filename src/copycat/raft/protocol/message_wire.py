@@ -12,24 +12,24 @@ from typing import Any, get_type_hints
 import msgspec
 
 from copycat.errors import ProtocolError
-from copycat.io.msgpack import UNREADABLE
+from copycat.io.msgpack import DECODE_ERRORS
 from copycat.raft.protocol.messages import (
     Append,
     AppendResponse,
     Install,
     InstallResponse,
     Message,
-    PollRequest,
-    PollResponse,
+    PreVoteRequest,
+    PreVoteResponse,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
 )
 from copycat.raft.protocol.wire import Tag, encode_msgpack
 
-_CLASSES: dict[int, type] = {
-    Tag.POLL_REQUEST: PollRequest,
-    Tag.POLL_RESPONSE: PollResponse,
+_MESSAGE_CLASSES: dict[int, type] = {
+    Tag.PRE_VOTE_REQUEST: PreVoteRequest,
+    Tag.PRE_VOTE_RESPONSE: PreVoteResponse,
     Tag.VOTE_REQUEST: VoteRequest,
     Tag.VOTE_RESPONSE: VoteResponse,
     Tag.APPEND: Append,
@@ -38,36 +38,36 @@ _CLASSES: dict[int, type] = {
     Tag.INSTALL_RESPONSE: InstallResponse,
     Tag.TIMEOUT_NOW: TimeoutNow,
 }
-_TAGS = {cls: bytes([tag]) for tag, cls in _CLASSES.items()}
+_TAGS = {cls: bytes([tag]) for tag, cls in _MESSAGE_CLASSES.items()}
 
 
-def _names(cls: type[msgspec.Struct]) -> list[str]:
+def _field_names(cls: type[msgspec.Struct]) -> list[str]:
     return [name for name in cls.__struct_fields__ if name != "blocks"]
 
 
-def _decoder(cls: type, count: int | None = None) -> Callable[[bytes], tuple[Any, ...]]:
+def _field_decoder(cls: type, count: int | None = None) -> Callable[[bytes], tuple[Any, ...]]:
     """Return a function that decodes the first `count` fields of a message, or all fields if `count` is None."""
     hints = get_type_hints(cls)
     # The type is built at run time.
-    return msgspec.msgpack.Decoder(tuple[tuple(hints[name] for name in _names(cls)[:count])]).decode  # type: ignore[misc]
+    return msgspec.msgpack.Decoder(tuple[tuple(hints[name] for name in _field_names(cls)[:count])]).decode  # type: ignore[misc]
 
 
-def _getter(names: list[str]) -> Callable[[Message], tuple[Any, ...]]:
+def _field_getter(names: list[str]) -> Callable[[Message], tuple[Any, ...]]:
     get = attrgetter(*names)
     # `attrgetter` returns a bare value, not a tuple, for a single name.
     return get if len(names) > 1 else lambda message: (get(message),)
 
 
-_GETTERS = {cls: _getter(_names(cls)) for cls in _CLASSES.values()}
-_DECODERS = {tag: (cls, _decoder(cls)) for tag, cls in _CLASSES.items()}
+_FIELD_GETTERS = {cls: _field_getter(_field_names(cls)) for cls in _MESSAGE_CLASSES.values()}
+_DECODERS = {tag: (cls, _field_decoder(cls)) for tag, cls in _MESSAGE_CLASSES.items()}
 # Keyed by the MessagePack array header.
-_APPEND_DECODERS = {0x90 | count: _decoder(Append, count) for count in (11, 12)}
+_APPEND_DECODERS = {0x90 | count: _field_decoder(Append, count) for count in (11, 12)}
 APPEND_LENGTH = Struct("<I")
 
 
 def encode_message(message: Message) -> bytes:
     """Encode a Raft message that carries no blocks. Use `encode_append` for an append with blocks."""
-    return _TAGS[type(message)] + encode_msgpack(_GETTERS[type(message)](message))
+    return _TAGS[type(message)] + encode_msgpack(_FIELD_GETTERS[type(message)](message))
 
 
 def encode_append(fields_in_order: tuple[Any, ...], records: bytes) -> bytes:
@@ -88,7 +88,7 @@ def decode_message(frame: bytes) -> Message:
     try:
         cls, decode = _DECODERS[frame[0]]
         values = decode(frame[1:])
-    except (KeyError, IndexError, *UNREADABLE) as error:
+    except (KeyError, IndexError, *DECODE_ERRORS) as error:
         raise ProtocolError(f"a consensus message cannot be read: {error}") from None
     message: Message = cls(*values)
     return message
@@ -107,6 +107,6 @@ def decode_append(frame: bytes) -> tuple[Append, bytes]:
             raise ProtocolError(f"an append names a head of {length} bytes, {len(frame)} came in all")
         head = frame[1 + APPEND_LENGTH.size : end]
         values = _APPEND_DECODERS[head[0]](head)
-    except (struct.error, LookupError, *UNREADABLE) as error:
+    except (struct.error, LookupError, *DECODE_ERRORS) as error:
         raise ProtocolError(f"an append cannot be read: {error}") from None
     return Append(*values), frame[end:]

@@ -37,7 +37,7 @@ class BlockHead(Protocol):
     def size(self) -> int: ...
 
 
-class PollRequest(Struct):
+class PreVoteRequest(Struct):
     """A pre-vote request, which asks whether the receiver would vote for the sender in `term`.
 
     It changes neither member's term or vote.
@@ -48,7 +48,7 @@ class PollRequest(Struct):
     last_term: int
 
 
-class PollResponse(Struct):
+class PreVoteResponse(Struct):
     """The response to a pre-vote request.
 
     Attributes:
@@ -57,7 +57,7 @@ class PollResponse(Struct):
     """
 
     term: int
-    proposed: int
+    proposed_term: int
     granted: bool
 
 
@@ -72,7 +72,7 @@ class VoteRequest(Struct):
     term: int
     last_index: int
     last_term: int
-    transfer: bool = False
+    is_leadership_transfer: bool = False
 
 
 class VoteResponse(Struct):
@@ -110,8 +110,8 @@ class Append(Struct):
     lease_ms: int
     echo_ms: int
     confirm: bool
-    settled: bool
-    held_index: int = 0
+    has_committed_in_term: bool
+    leader_durable_index: int = 0
     blocks: Sequence[BlockHead] = field(default_factory=list)
 
 
@@ -135,7 +135,7 @@ class AppendResponse(Struct):
     match_index: int
     hint_index: int
     sent_ms: int
-    refilling: bool = False
+    is_recovering: bool = False
 
 
 class SnapshotId(Struct, frozen=True, kw_only=True):
@@ -192,8 +192,8 @@ class TimeoutNow(Struct):
 
 
 Message = (
-    PollRequest
-    | PollResponse
+    PreVoteRequest
+    | PreVoteResponse
     | VoteRequest
     | VoteResponse
     | Append

@@ -118,7 +118,7 @@ class OperationFailure:
         return hash((self.kind, self.message))
 
 
-class Encoded:
+class EncodedResult:
     """A result that was encoded as soon as it was returned, so that later commands cannot mutate it."""
 
     __slots__ = ("data",)
@@ -153,17 +153,17 @@ class SharedEvent:
     once. `bytes(event)` joins the header and the payload.
     """
 
-    __slots__ = ("_header", "_rest")
+    __slots__ = ("_header", "_payload")
 
-    def __init__(self, header: bytes, rest: memoryview) -> None:
+    def __init__(self, header: bytes, payload: memoryview) -> None:
         self._header = header
-        self._rest = rest
+        self._payload = payload
 
     def __len__(self) -> int:
-        return len(self._header) + len(self._rest)
+        return len(self._header) + len(self._payload)
 
     def __bytes__(self) -> bytes:
-        return self._header + self._rest
+        return self._header + self._payload
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, bytes | SharedEvent) and bytes(self) == bytes(other)
@@ -191,16 +191,16 @@ class ResultDecoder:
     def __call__(self, result: Any) -> Any:
         return self._decode(result)
 
-    def within(self, decode: Callable[[Any], Any]) -> "ResultDecoder":
+    def with_decoder(self, decode: Callable[[Any], Any]) -> "ResultDecoder":
         """Return a decoder that uses `decode` for results, and has the same exception classes as this decoder."""
         return ResultDecoder(decode, self._errors)
 
-    def error(self, known: CopycatError) -> Exception:
+    def recreate_error(self, generic_error: CopycatError) -> Exception:
         """Recreate the state machine's exception from `generic_error`, or return that if the class is undeclared."""
-        return raised_again(known, [self._errors])
+        return recreate_exception(generic_error, [self._errors])
 
 
-def raised_again(known: CopycatError, errors: Iterable[ErrorClasses]) -> Exception:
+def recreate_exception(generic_error: CopycatError, errors: Iterable[ErrorClasses]) -> Exception:
     """Recreate the exception that a state machine raised, or return `generic_error` if its class is not declared.
 
     Args:
@@ -208,30 +208,30 @@ def raised_again(known: CopycatError, errors: Iterable[ErrorClasses]) -> Excepti
         errors: The declared exception classes of each state machine that may have raised it. If two of them have
             different classes with that name, neither class is used.
     """
-    if not isinstance(known, ApplicationError):
-        return known
-    kinds = {found for each in errors if (found := _class_of(known.kind, each)) is not None}
+    if not isinstance(generic_error, ApplicationError):
+        return generic_error
+    kinds = {found for each in errors if (found := _find_exception_class(generic_error.kind, each)) is not None}
     if len(kinds) != 1:
-        return known
-    (kind,), text = kinds, str(known)
-    other: Exception = known
+        return generic_error
+    (kind,), text = kinds, str(generic_error)
+    other: Exception = generic_error
     # The class's `__init__` may require other arguments, so also try to bypass it.
-    ways: tuple[Callable[[str], Exception], ...] = kind, partial(kind.__new__, kind)
-    for make in ways:
+    constructors: tuple[Callable[[str], Exception], ...] = kind, partial(kind.__new__, kind)
+    for make in constructors:
         try:
             raised = make(text)
             is_same = str(raised) == text
         except Exception:
             continue
-        raised.__cause__ = known  # the cause carries the operation's outcome
+        raised.__cause__ = generic_error  # the cause carries the operation's outcome
         if is_same:
             return raised
         # Keep a fallback for classes such as KeyError, whose `str()` is the `repr()` of the message.
-        other = raised if other is known else other
+        other = raised if other is generic_error else other
     return other
 
 
-def _class_of(name: str, errors: ErrorClasses) -> type[Exception] | None:
+def _find_exception_class(name: str, errors: ErrorClasses) -> type[Exception] | None:
     """Return the exception class called `name` among `errors` and their imported subclasses, or None."""
     left = list(errors.values())
     if name in errors:
@@ -244,12 +244,12 @@ def _class_of(name: str, errors: ErrorClasses) -> type[Exception] | None:
     return None
 
 
-def error_for_caller(known: CopycatError, decode: object) -> Exception:
+def error_for_caller(generic_error: CopycatError, decode: object) -> Exception:
     """Return the exception to raise for a failed call whose result decoder is `decode`.
 
     This is the state machine's own exception if the decoder declares its class, and otherwise `generic_error`.
     """
-    return decode.error(known) if isinstance(decode, ResultDecoder) else known
+    return decode.recreate_error(generic_error) if isinstance(decode, ResultDecoder) else generic_error
 
 
 class ValueCodec(Protocol):
@@ -268,11 +268,11 @@ class ValueCodec(Protocol):
     def value_decoder(self, kind: Any, /) -> Callable[[bytes], Any]:
         """Return a version of `decode_value` specialized for values of type `kind`."""
 
-    def encode_row(self, row: tuple[Any, ...], /) -> bytes:
+    def encode_scalar_tuple(self, row: tuple[Any, ...], /) -> bytes:
         """Encode a tuple that contains only None, bool, int, str and bytes values, as `encode_value` would."""
 
-    def row_decoder(self, kind: Any, otherwise: Callable[[bytes], Any], /) -> Callable[[bytes], Any]:
-        """Return a function that decodes the output of `encode_row` as the tuple type `kind`.
+    def scalar_tuple_decoder(self, kind: Any, otherwise: Callable[[bytes], Any], /) -> Callable[[bytes], Any]:
+        """Return a function that decodes the output of `encode_scalar_tuple` as the tuple type `kind`.
 
         The function falls back to `otherwise` for data that does not match.
         """
@@ -290,7 +290,7 @@ class ValueCodec(Protocol):
                 versions to decode.
         """
 
-    def encode_by_type(self, value: Any, kind: Any, /) -> bytes | None:
+    def encode_with_enum_values(self, value: Any, kind: Any, /) -> bytes | None:
         """Encode a value with unregistered Enums, which `encode_value` refuses, if the annotation `kind` names them.
 
         Returns:
@@ -323,7 +323,7 @@ class ValueCodec(Protocol):
         The result is for comparing states, and is never decoded.
         """
 
-    def encode_lasting(self, value: Any, kind: Any, /) -> bytes:
+    def encode_without_defaults(self, value: Any, kind: Any, /) -> bytes:
         """Encode a value for storage, to be decoded as type `kind`, omitting fields that have their default value."""
 
     def decode_state(self, data: bytes, kind: Any = Any, /) -> Any:
@@ -334,7 +334,7 @@ class ValueCodec(Protocol):
         """
 
 
-RESERVED: Final = frozenset({
+RESERVED_OPERATION_NAMES: Final = frozenset({
     *("check_open", "close", "command", "commit", "configure", "decode", "decode_key", "default_timeout", "delete"),
     *("executor", "expire", "is_closed", "latest_version", "machine", "machine_class", "on_event", "path", "query"),
     *("register", "restore", "serializer", "session", "snapshot", "submit", "subscription", "type_arguments"),
@@ -352,10 +352,10 @@ _GENERATOR = 0x20
 _COROUTINE = 0x80
 _ASYNC_GENERATOR = 0x200
 
-OF_ANNOTATIONS: Final = ("operation", "kinds", "_classes", "_hints")
+ANNOTATION_CACHE_ATTRIBUTES: Final = ("operation", "kinds", "_parameter_classes", "_hints")
 """The cached properties of `Method` that are derived from the method's type annotations."""
 
-_FLAT: Final = frozenset({str, bytes, int, bool, type(None)})
+_SCALAR_TYPES: Final = frozenset({str, bytes, int, bool, type(None)})
 
 
 class Method:
@@ -396,7 +396,7 @@ class Method:
         self.frees = frees
         self.since = since
         self.until = inf if until is None else until
-        self.name = self._where = getattr(function, "__name__", repr(function))
+        self.name = self._qualified_name = getattr(function, "__name__", repr(function))
         self._owner: type[Any] = object  # the class that defines the method
         self._id = id
         self._options = options
@@ -404,18 +404,18 @@ class Method:
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
         self.name = name
-        self._where = f"{owner.__name__}.{name}"
+        self._qualified_name = f"{owner.__name__}.{name}"
         self._owner = owner
 
     def __repr__(self) -> str:
-        return self._where
+        return self._qualified_name
 
     def within(self, machine: type[Any]) -> Self:
         """Return a copy of this method with the type variables bound by `machine`, such as `Users(Store[User])`."""
         own = object.__new__(type(self))
-        vars(own).update((name, each) for name, each in vars(self).items() if name not in OF_ANNOTATIONS)
+        vars(own).update((name, each) for name, each in vars(self).items() if name not in ANNOTATION_CACHE_ATTRIBUTES)
         own._type_arguments = type_arguments(machine).get(self._owner, {})
-        own._where = f"{machine.__name__}.{self.name}"
+        own._qualified_name = f"{machine.__name__}.{self.name}"
         return own
 
     @property
@@ -466,29 +466,31 @@ class Method:
         return tuple(map(self._hints.get, self.parameters))
 
     @cached_property
-    def _classes(self) -> tuple[frozenset[Any], ...]:
+    def _parameter_classes(self) -> tuple[frozenset[Any], ...]:
         """For each parameter, the classes whose instances match its annotation regardless of their contents."""
         unions = (Union, UnionType)
         return tuple(frozenset(get_args(kind) if get_origin(kind) in unions else [kind]) for kind in self.kinds)
 
     @cached_property
-    def _is_flat(self) -> bool:
+    def _has_only_scalar_parameters(self) -> bool:
         """Whether all parameters are annotated with simple scalar types, which are encoded without conversion."""
-        return all(classes <= _FLAT for classes in self._classes)
+        return all(classes <= _SCALAR_TYPES for classes in self._parameter_classes)
 
-    def _are_plain(self, arguments: tuple[Any, ...]) -> bool:
+    def _classes_match_annotations(self, arguments: tuple[Any, ...]) -> bool:
         """Return whether the arguments' classes alone show that they match the annotations.
 
         This is a fast check: False does not mean that the arguments are invalid.
         """
         classes = (*map(type, arguments),)
-        return classes == self.kinds or (len(classes) == len(self.kinds) and all(map(contains, self._classes, classes)))
+        return classes == self.kinds or (
+            len(classes) == len(self.kinds) and all(map(contains, self._parameter_classes, classes))
+        )
 
     @cached_property
     def _hints(self) -> dict[str, Any]:
         try:
             hints = get_type_hints(self.function)
-            return {name: resolved(kind, self._type_arguments) for name, kind in hints.items()}
+            return {name: substitute_type_variables(kind, self._type_arguments) for name, kind in hints.items()}
         except Exception as error:
             raise ConfigurationError(
                 f"the annotations of {self} cannot be read: {error}; they name what can be found from the module, also "
@@ -507,7 +509,7 @@ class Method:
         """Return `read` bound to `codec`, with a fast path if all parameters are simple scalars."""
         kinds: Any = self.kinds
         read = partial(self.read, codec)
-        return codec.row_decoder(tuple[kinds], read) if kinds and self._is_flat else read
+        return codec.scalar_tuple_decoder(tuple[kinds], read) if kinds and self._has_only_scalar_parameters else read
 
     def read(self, codec: ValueCodec, data: bytes) -> Any:
         """Decode the arguments of a call into the types that the method's annotations specify.
@@ -519,7 +521,7 @@ class Method:
             DecodeError: If the number or the types of the arguments do not match.
         """
         arguments = codec.decode_value(data, Any)
-        if arguments.__class__ is tuple and self._are_plain(arguments):
+        if arguments.__class__ is tuple and self._classes_match_annotations(arguments):
             return arguments
         if arguments.__class__ is not tuple or not self.count_min <= len(arguments) <= len(self.kinds):
             count = len(arguments) if arguments.__class__ is tuple else "no"
@@ -541,7 +543,7 @@ class Method:
         try:
             return codec._encode_result(result)
         except SerializationError:
-            data = codec.encode_by_type(result, self._hints["return"]) if by_type else None
+            data = codec.encode_with_enum_values(result, self._hints["return"]) if by_type else None
             if data is None:
                 raise
             return data
@@ -552,17 +554,17 @@ class Method:
         Raises:
             SerializationError: If the members could not decode the arguments.
         """
-        if self._is_flat and self._are_plain(arguments):
-            return codec.encode_row(arguments)
+        if self._has_only_scalar_parameters and self._classes_match_annotations(arguments):
+            return codec.encode_scalar_tuple(arguments)
         try:
             data = encode(arguments)
         except SerializationError:
             kinds: Any = self.kinds
-            by_type = codec.encode_by_type(arguments, tuple[kinds])
+            by_type = codec.encode_with_enum_values(arguments, tuple[kinds])
             if by_type is None:
                 raise
             return by_type
-        if not self._are_plain(arguments):
+        if not self._classes_match_annotations(arguments):
             try:
                 self.read(codec, data)
             except DecodeError as error:
@@ -590,7 +592,7 @@ class Method:
 
     def mistake(self, latest_version: int) -> str:
         """Return a message that explains why the method's definition is invalid and how to fix it, or "" if valid."""
-        if self.name in RESERVED or self.name.startswith("_"):
+        if self.name in RESERVED_OPERATION_NAMES or self.name.startswith("_"):
             return "has a name that Copycat uses itself: give it another"
         if not isinstance(self.function, FunctionType):
             return f"is made of {self.function!r}: decorate a plain method, without staticmethod or the like"
@@ -611,7 +613,7 @@ class Method:
             place = f"{code.co_filename.rpartition('/')[2]}:{code.co_firstlineno}"
             name = changing[0]
             return f"has one default of {name} for all calls, which may change it: write {name}=None, at {place}"
-        if self.precheck is not None and _parameters(self.precheck) != _parameters(self.function):
+        if self.precheck is not None and _parameter_signature(self.precheck) != _parameter_signature(self.function):
             return "has a check that takes something else: write a method above it, with the same parameters"
         if not 0 <= self.operation_id < 1 << 16:
             return f"has the id {self.operation_id}: take one from 0 to 65535, or none"
@@ -641,19 +643,19 @@ def type_arguments(machine: type[Any]) -> dict[type[Any], TypeArguments]:
         for base in vars(kind).get("__orig_bases__", kind.__bases__):
             ancestor = get_origin(base) or base
             if variables := getattr(ancestor, "__parameters__", ()):
-                filled = [resolved(each, own) for each in get_args(base)]
+                filled = [substitute_type_variables(each, own) for each in get_args(base)]
                 found[ancestor] = dict(zip(variables, filled, strict=False))
             if ancestor is not Generic:
                 left.append((ancestor, found.get(ancestor, {})))
     return found
 
 
-def resolved(kind: Any, arguments: TypeArguments) -> Any:
+def substitute_type_variables(annotation: Any, arguments: TypeArguments) -> Any:
     """Return `annotation` with its type variables replaced from `arguments`. Unbound variables become Any."""
-    if isinstance(kind, TypeVar):
-        return arguments.get(kind, Any)
-    variables = getattr(kind, "__parameters__", ()) if get_origin(kind) is not None else ()
-    return kind[tuple(arguments.get(each, Any) for each in variables)] if variables else kind
+    if isinstance(annotation, TypeVar):
+        return arguments.get(annotation, Any)
+    variables = getattr(annotation, "__parameters__", ()) if get_origin(annotation) is not None else ()
+    return annotation[tuple(arguments.get(each, Any) for each in variables)] if variables else annotation
 
 
 class MethodCall(Operation[Any]):
@@ -670,7 +672,7 @@ class MethodCall(Operation[Any]):
         return f"{self.method}({', '.join(map(repr, self._arguments))})"
 
 
-def _parameters(function: Any) -> tuple[int, tuple[str, ...]]:
+def _parameter_signature(function: Any) -> tuple[int, tuple[str, ...]]:
     """Return a function's number of positional parameters and all its parameter names.
 
     For an object that is not a function, return `(0, ())`.
@@ -681,7 +683,7 @@ def _parameters(function: Any) -> tuple[int, tuple[str, ...]]:
     )
 
 
-def methods_of(machine: type[Any]) -> list[Method]:
+def operation_methods(machine: type[Any]) -> list[Method]:
     """Return the command and query methods of a state machine class, including inherited ones.
 
     Raises:
@@ -733,7 +735,7 @@ class TypedOperations:
         self.errors = errors or {}
         self._codec = codec
         self._encode = codec.value_encoder(Any)
-        self._where = where
+        self._target_description = where
         self._decoders: dict[type, Callable[[Any], Any]] = {}
 
     def encode(self, operation: Operation[Any]) -> bytes:
@@ -768,7 +770,7 @@ class TypedOperations:
         try:
             return self._codec.decode_value(data, kind)
         except DecodeError as error:
-            raise self._mismatch(kind, what, outcome, error) from error
+            raise self._type_mismatch_error(kind, what, outcome, error) from error
 
     def decode_key(self, data: bytes, kind: Any, outcome: Outcome = Outcome.NOT_APPLIED) -> Any:
         """Decode `data` as a key of type `kind`.
@@ -779,12 +781,12 @@ class TypedOperations:
         try:
             return self._codec.decode_key(data, kind)
         except DecodeError as error:
-            raise self._mismatch(kind, "a key", outcome, error) from error
+            raise self._type_mismatch_error(kind, "a key", outcome, error) from error
 
-    def _mismatch(self, kind: Any, what: str, outcome: Outcome, error: DecodeError) -> DecodeError:
+    def _type_mismatch_error(self, kind: Any, what: str, outcome: Outcome, error: DecodeError) -> DecodeError:
         applied = "; the command was applied" if outcome is Outcome.APPLIED else ""
         problem = "cannot be read" if kind is Any else f"is no {getattr(kind, '__name__', str(kind))}"
-        return DecodeError(f"{self._where}: {what} {problem}: {error}{applied}", outcome=outcome)
+        return DecodeError(f"{self._target_description}: {what} {problem}: {error}{applied}", outcome=outcome)
 
     def _make_decoder(self, operation: Any) -> Callable[[Any], Any]:
         kind = type(operation)
@@ -804,7 +806,7 @@ class TypedOperations:
         try:
             return None if data is None else read(data)
         except DecodeError as error:
-            raise self._mismatch(kind, what, outcome, error) from error
+            raise self._type_mismatch_error(kind, what, outcome, error) from error
 
 
 def _result_type(kind: Any) -> Any:

@@ -38,10 +38,10 @@ class Right(enum.IntFlag):
     METRICS = 64  # from Level.METRICS_RIGHT on
 
 
-ONLY_EVERYWHERE: Final = Right.ADMINISTER | Right.BACKUP | Right.METRICS
+CLUSTER_WIDE_RIGHTS: Final = Right.ADMINISTER | Right.BACKUP | Right.METRICS
 """The rights that can be granted only for the whole cluster, not at a path."""
 
-LATER_RIGHTS: Final = {Right.BACKUP: Level.BACKUP_RIGHT, Right.METRICS: Level.METRICS_RIGHT}
+REQUIRED_LEVEL_BY_RIGHT: Final = {Right.BACKUP: Level.BACKUP_RIGHT, Right.METRICS: Level.METRICS_RIGHT}
 """The rights that were added in later releases, each with the feature level from which it can be granted."""
 
 ETCD_PATH: Final = "etcd"
@@ -63,7 +63,7 @@ class Mode(enum.StrEnum):
     ON = "on"
 
 
-class Act(enum.StrEnum):
+class AdminCommand(enum.StrEnum):
     """The types of admin command. Values are never reused, and an unknown value in the log halts the member.
 
     The comment on each member lists its arguments, or its result after `->`.
@@ -103,7 +103,7 @@ ADMINISTRATOR: Final = "user/admin"
 """The built-in user that has every right, like a member, so that whoever issues certificates is never locked out."""
 
 
-def is_almighty(name: str) -> bool:
+def is_superuser(name: str) -> bool:
     """Return whether the caller is the built-in administrator or a member, and so has every right without a grant."""
     return name == ADMINISTRATOR or name.startswith(MEMBER_PREFIX)
 
@@ -113,34 +113,34 @@ def full_name(name: str) -> str:
     return name if name.startswith((MEMBER_PREFIX, USER_PREFIX)) else USER_PREFIX + name
 
 
-def plain_serial(serial: str) -> str:
+def normalize_serial(serial: str) -> str:
     """Normalize a certificate's serial number for comparison: lower case, without colons or leading zeros."""
     return serial.replace(":", "").lower().lstrip("0")
 
 
-def names_of(rights: int) -> str:
+def format_rights(rights: int) -> str:
     """Format a set of rights as comma-separated names, such as `read,write`, or as "" if the set is empty."""
     return ",".join(str(each.name).lower() for each in Right if each & rights)
 
 
-def place_of(path: str) -> str:
+def describe_scope(path: str) -> str:
     """Return a phrase for messages that says where a right applies: at `path`, or in the whole cluster."""
     return f"at {path!r}" if path else "in the whole cluster"
 
 
-def in_words(act: str, arguments: Iterable[str | int]) -> str:
+def format_admin_command(act: str, arguments: Iterable[str | int]) -> str:
     """Format an admin command as a single line for logs and terminals, quoting any unprintable arguments."""
-    has_rights = act in (Act.GRANT, Act.REVOKE)
-    shown = [names_of(each) or each if has_rights and isinstance(each, int) else each for each in arguments]
-    return " ".join(in_line(word) for each in (act, *shown) if (word := str(each)))
+    has_rights = act in (AdminCommand.GRANT, AdminCommand.REVOKE)
+    shown = [format_rights(each) or each if has_rights and isinstance(each, int) else each for each in arguments]
+    return " ".join(quote_unprintable(word) for each in (act, *shown) if (word := str(each)))
 
 
-def in_line(word: str) -> str:
+def quote_unprintable(word: str) -> str:
     """Quote a user-supplied name that has unprintable characters, so that it cannot forge a line of output."""
     return word if word.isprintable() else repr(word)
 
 
-def one_line(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escape the unprintable characters in `text`, so that user-supplied names in it cannot forge a line of output."""
     return text if text.isprintable() else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
@@ -163,49 +163,49 @@ class Quota(NamedTuple):
     commands: int = 0
 
 
-OF_USER = "user"
-OF_PATH = "path"
-LIMITED: Final = {OF_USER: ("sessions", "commands"), OF_PATH: ("entries", "size_bytes", "commands")}
-UNITS: Final = ("entries", "bytes", "sessions", "commands a second")
+USER_QUOTA = "user"
+PATH_QUOTA = "path"
+QUOTA_FIELDS_BY_SCOPE: Final = {USER_QUOTA: ("sessions", "commands"), PATH_QUOTA: ("entries", "size_bytes", "commands")}
+QUOTA_UNITS: Final = ("entries", "bytes", "sessions", "commands a second")
 QUOTAS_MAX: Final = 1000
-NUMBER_MAX: Final = 1 << 53
+QUOTA_LIMIT_MAX: Final = 1 << 53
 """The largest quota limit. It exceeds any real usage, and every program can represent it exactly."""
 
 
-def checked_quota(kind: Any, name: Any, numbers: tuple[Any, ...]) -> Quota:
+def validate_quota(kind: Any, name: Any, numbers: tuple[Any, ...]) -> Quota:
     """Validate the arguments of a quota admin command, and return them as a `Quota`.
 
     Raises:
         ConfigurationError: If the arguments are invalid.
     """
-    if kind not in LIMITED or type(name) is not str or len(numbers) != len(Quota._fields):
+    if kind not in QUOTA_FIELDS_BY_SCOPE or type(name) is not str or len(numbers) != len(Quota._fields):
         raise ConfigurationError("a quota is that of a user or of a path, and has four numbers")
     quota = Quota(*numbers)
-    for field, number, unit in zip(Quota._fields, quota, UNITS, strict=True):
-        if type(number) is not int or not 0 <= number <= NUMBER_MAX:
+    for field, number, unit in zip(Quota._fields, quota, QUOTA_UNITS, strict=True):
+        if type(number) is not int or not 0 <= number <= QUOTA_LIMIT_MAX:
             raise ConfigurationError(
-                f"a quota of {unit} is a whole number from 1 to {NUMBER_MAX:,}, not {number!r:.50}"
+                f"a quota of {unit} is a whole number from 1 to {QUOTA_LIMIT_MAX:,}, not {number!r:.50}"
             )
-        if number and field not in LIMITED[kind]:
-            why = "what is stored belongs to a path" if kind == OF_USER else "a path has none of its own"
+        if number and field not in QUOTA_FIELDS_BY_SCOPE[kind]:
+            why = "what is stored belongs to a path" if kind == USER_QUOTA else "a path has none of its own"
             raise ConfigurationError(f"a quota of {unit} is no {kind}'s: {why}")
-    if kind == OF_USER and name and is_almighty(full_name(name)):
+    if kind == USER_QUOTA and name and is_superuser(full_name(name)):
         raise ConfigurationError(f"{name} may do everything: quotas are for other users")
     return quota
 
 
-def team_of(kind: str, name: str) -> str:
+def quota_key(kind: str, name: str) -> str:
     """Return the key that identifies a quota, such as `user/orders` or `path/shop/carts`.
 
     The key for callers without a certificate is `user/`.
     """
-    return f"{kind}/{name.removeprefix('user/') if kind == OF_USER else name}"
+    return f"{kind}/{name.removeprefix('user/') if kind == USER_QUOTA else name}"
 
 
-def quotas_in_words(team: str) -> str:
+def describe_quota_key(key: str) -> str:
     """Describe the user or path that a quota key refers to, for use in messages."""
-    kind, _, place = team.partition("/")
-    name = in_line(place)
-    if kind == OF_USER:
+    kind, _, place = key.partition("/")
+    name = quote_unprintable(place)
+    if kind == USER_QUOTA:
         return f"user {name}" if name else "callers without a certificate"
     return f"path {name}" if name else "the whole cluster"

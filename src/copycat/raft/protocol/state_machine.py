@@ -11,7 +11,13 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, Self, TypeVar
 
 from copycat.errors import ConfigurationError
-from copycat.raft.protocol.operations import ConsistencyLevel, Operation, check_methods, methods_of, type_arguments
+from copycat.raft.protocol.operations import (
+    ConsistencyLevel,
+    Operation,
+    check_methods,
+    operation_methods,
+    type_arguments,
+)
 from copycat.raft.protocol.rights import Right
 
 GAP: Final = -1 << 63
@@ -46,7 +52,7 @@ class Session(Protocol):
         """Whether the client supports GAP events, which report missed events. See `Executor.publish`."""
 
     @property
-    def _asks_again(self) -> bool:
+    def _retries_partial_restore(self) -> bool:
         """Whether the client repeats its request when only some of its ephemeral entries have been restored."""
 
 
@@ -370,7 +376,7 @@ class StatePart:
         """Handle the restore of the state into a new cluster. See `StateMachine.restored_from_backup`."""
 
 
-class Attributes(Protocol):
+class AttributeSnapshotter(Protocol):
     """Takes and restores snapshots of a state machine's annotated attributes. See `StateMachine.snapshot`."""
 
     def snapshot(self, machine: "StateMachine") -> list[Any]: ...
@@ -378,12 +384,12 @@ class Attributes(Protocol):
     def restore(self, machine: "StateMachine", parts: Iterable[Any]) -> None: ...
 
 
-def is_shipped(type_name: str) -> bool:
+def is_builtin_type(type_name: str) -> bool:
     """Return whether `type_name` is the name of one of Copycat's built-in state machines."""
     return type_name.rpartition(".")[0] == "copycat"
 
 
-def levels_of(machines: "Iterable[type[StateMachine]]") -> dict[str, int]:
+def upgradable_versions(machines: "Iterable[type[StateMachine]]") -> dict[str, int]:
     """Return the latest version of each upgradable state machine type, by type name."""
     return {each.type_name: each.latest_version for each in machines if each.latest_version > each.type_version}
 
@@ -402,20 +408,20 @@ def _errors_by_name(machine: str, errors: Iterable[Any]) -> dict[str, type[Excep
     return found
 
 
-HANDED_IN: Final = frozenset({"commit", "executor"})
+INJECTED_ATTRIBUTES: Final = frozenset({"commit", "executor"})
 
 
-class _HandedIn:
+class _InjectedAttribute:
     """A placeholder for `self.commit` or `self.executor` that raises a helpful AttributeError while it is unset."""
 
     def __init__(self, when: str) -> None:
-        self._when = when
+        self._availability = when
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
         self._name = name
 
     def __get__(self, machine: object | None, owner: type[Any]) -> Any:
-        raise AttributeError(f"{owner.__name__} has a self.{self._name} {self._when}")
+        raise AttributeError(f"{owner.__name__} has a self.{self._name} {self._availability}")
 
 
 class StateMachine:
@@ -447,7 +453,7 @@ class StateMachine:
     type_version: ClassVar[int] = 1
     latest_version: ClassVar[int] = 1
     _errors: ClassVar[dict[str, type[Exception]]] = {}  # by name
-    _attributes: Attributes  # set by the host that runs the machine
+    _attributes: AttributeSnapshotter  # set by the host that runs the machine
 
     # These attributes are injected into state machines whose operations are methods. Other classes may use the names.
     if TYPE_CHECKING:
@@ -459,8 +465,8 @@ class StateMachine:
         def with_consistency(self, consistency: ConsistencyLevel) -> Self: ...
         def with_guard(self, guard: Any) -> Self: ...
     else:
-        commit = _HandedIn("only while one of its operations runs: timers and hooks have no caller")
-        executor = _HandedIn("when __init__ has returned, if it has a @command or a @query")
+        commit = _InjectedAttribute("only while one of its operations runs: timers and hooks have no caller")
+        executor = _InjectedAttribute("when __init__ has returned, if it has a @command or a @query")
 
     def __init_subclass__(
         cls,
@@ -473,14 +479,14 @@ class StateMachine:
         super().__init_subclass__(**options)
         cls._errors = {**cls._errors, **_errors_by_name(cls.__name__, errors)}
         if type_arguments(cls):
-            for method in methods_of(cls):
+            for method in operation_methods(cls):
                 setattr(cls, method.name, method.within(cls))
-        methods = methods_of(cls)
+        methods = operation_methods(cls)
         if methods:
             name = name or cls.__name__
             check_methods(methods, version)
             for base in cls.__mro__[: cls.__mro__.index(StateMachine)]:
-                if taken := vars(base).keys() & HANDED_IN:
+                if taken := vars(base).keys() & INJECTED_ATTRIBUTES:
                     raise ConfigurationError(
                         f"{base.__name__}.{min(taken)} needs another name: a machine with a @command or a @query finds "
                         "the commit or the executor there"

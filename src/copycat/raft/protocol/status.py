@@ -11,11 +11,11 @@ from typing import Any
 import msgspec
 
 from copycat.errors import ProtocolError
-from copycat.io.msgpack import UNREADABLE
-from copycat.raft.protocol.rights import Act
+from copycat.io.msgpack import DECODE_ERRORS
+from copycat.raft.protocol.rights import AdminCommand
 
 
-class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class StatusDetailsRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The optional details that a client can request along with a server's status.
 
     They are appended to the status request, where earlier releases ignore them. The response has a `details` map with
@@ -54,10 +54,10 @@ class StaleAnswer(msgspec.Struct, frozen=True, kw_only=True):
     results: bytes | None
 
 
-_decode_details = msgspec.msgpack.Decoder(Details).decode
+_decode_details = msgspec.msgpack.Decoder(StatusDetailsRequest).decode
 
 
-def decode_details(data: bytes) -> Details | None:
+def decode_details(data: bytes) -> StatusDetailsRequest | None:
     """Decode the details appended to a status request, or return None if `data` is empty.
 
     Raises:
@@ -65,7 +65,7 @@ def decode_details(data: bytes) -> Details | None:
     """
     try:
         return _decode_details(data) if data else None
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"the details of a status request cannot be read: {error}") from None
 
 
@@ -84,7 +84,7 @@ AttributeHash = tuple[int, str, bytes]
 """A (section id, attribute name, digest) tuple, which locates a divergence within one state machine."""
 
 
-class Finding(enum.IntEnum):
+class StateCheckResult(enum.IntEnum):
     """The leader's conclusion from comparing a member's state hashes with the other members'. Ids are never reused."""
 
     EQUAL = 1
@@ -125,7 +125,7 @@ class StateVerdict(msgspec.Struct, frozen=True, array_like=True):
     attributes: dict[int, list[str]] = {}
 
 
-def attributes_apart(one: StateReport, other: StateReport) -> dict[int, list[str]]:
+def differing_attributes(one: StateReport, other: StateReport) -> dict[int, list[str]]:
     """Return the names of the attributes whose hashes differ between two state reports, by section.
 
     An attribute that only one of the reports contains is ignored.
@@ -150,7 +150,7 @@ def decode_report(data: bytes) -> StateReport:
     """
     try:
         return _decode_report(data)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"the hashes of a state cannot be read: {error}") from None
 
 
@@ -162,14 +162,14 @@ def decode_verdict(data: bytes) -> StateVerdict:
     """
     try:
         return _decode_verdict(data)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"the verdict of a state check cannot be read: {error}") from None
 
 
 class AccessRequest(msgspec.Struct, frozen=True):
     """A client's request to run an admin command, such as granting a right, with the command's arguments."""
 
-    act: Act
+    act: AdminCommand
     arguments: list[str | int] = []
 
 
@@ -200,7 +200,7 @@ def decode_access_request(data: bytes) -> AccessRequest:
     """
     try:
         return _decode_access(data)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"an admin command cannot be read: {error}") from None
 
 
@@ -212,5 +212,5 @@ def decode_access_outcome(data: bytes) -> AccessOutcome:
     """
     try:
         return _decode_access_outcome(data)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"the response to an admin command cannot be read: {error}") from None

@@ -24,13 +24,13 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from copycat.errors import Outcome, ProtocolError
-from copycat.io.msgpack import FLAT, UNREADABLE, array_header, bytes_header
-from copycat.raft.protocol.entries import NOT_YET, Pieces
+from copycat.io.msgpack import DECODE_ERRORS, SCALAR_OR_NONE_TYPES, array_header, bytes_header
+from copycat.raft.protocol.entries import RECORD_PENDING, FragmentedPart
 from copycat.raft.protocol.operations import (
     RESULT_TOO_LARGE,
     RESULTS_TOO_LARGE,
     SHARED_EVENT_BYTES_MIN,
-    Encoded,
+    EncodedResult,
     OperationFailure,
     SharedEvent,
 )
@@ -40,8 +40,8 @@ from copycat.raft.protocol.rights import UNKNOWN_CALLER, Caller
 class Tag(enum.IntEnum):
     """The frame type, which is the first byte of every frame."""
 
-    POLL_REQUEST = 1
-    POLL_RESPONSE = 2
+    PRE_VOTE_REQUEST = 1
+    PRE_VOTE_RESPONSE = 2
     VOTE_REQUEST = 3
     VOTE_RESPONSE = 4
     APPEND = 5
@@ -102,7 +102,7 @@ class Reason(enum.IntEnum):
     UNAVAILABLE = 8  # this server cannot handle the request; the detail gives the reason
     NO_SPACE = 9  # resend this batch, or replacements for it, once the leader's disk has space
     # Like NO_SPACE, but commands that free memory are still accepted. It is also used when a quota is exceeded. Only
-    # sessions at Level.MEMORY_TOLD or above receive it.
+    # sessions at Level.NO_MEMORY_REFUSALS or above receive it.
     NO_MEMORY = 10
     QUOTA = 11  # the user has reached its session quota; sent to clients from Level.QUOTAS on
 
@@ -126,10 +126,10 @@ HEADER_REGISTER = Struct("<B16sI")  # tag, nonce, timeout in milliseconds; then 
 HEADER_REGISTERED = Struct("<B16sQ16sI")  # tag, nonce, session, secret, timeout in milliseconds
 HEADER_REGISTER_REFUSED = Struct("<B16sB")  # tag, nonce, reason; then UTF-8 detail
 HEADER_KEEP_ALIVE = Struct("<BI")  # tag, count; then `count` KEEP_ALIVE_ENTRY records
-KEPT_ALIVE = Struct("<Q16sQQQ")  # session, secret, ack, event ack, stamp
+KEEP_ALIVE_ENTRY = Struct("<Q16sQQQ")  # session, secret, ack, event ack, stamp
 HEADER_UNREGISTER = Struct("<BQ16s")  # tag, session, secret
-HEADER_KEPT = Struct("<BI")  # tag, count; then `count` KEEP_ALIVE_ACK_ENTRY records
-KEPT_SESSION = Struct("<QQ")  # session, the stamp of its latest keep-alive
+HEADER_KEEP_ALIVE_ACK = Struct("<BI")  # tag, count; then `count` KEEP_ALIVE_ACK_ENTRY records
+KEEP_ALIVE_ACK_ENTRY = Struct("<QQ")  # session, the stamp of its latest keep-alive
 HEADER_ENDED = Struct("<BQB")  # tag, session, reason
 # tag, session, index of the last batch delivered; then, unless 0, the events delivered of the next batch (u32)
 HEADER_EVENTS_AFTER = Struct("<BQQ")
@@ -139,7 +139,7 @@ HEADER_EVENTS_PART = Struct("<BQQQI?")
 HEADER_STATUS = Struct("<BQ")  # tag, request
 HEADER_CHANGE = HEADER_STATUS  # tag, request; then a map
 HEADER_ACCESS = HEADER_STATUS  # tag, request; then a map
-HEADER_AS = Struct("<BB")  # tag, length; then the Caller as "name serial"; then a frame
+HEADER_CALLER = Struct("<BB")  # tag, length; then the Caller as "name serial"; then a frame
 HEADER_BACKUP = Struct("<BQ")  # tag, request
 HEADER_BACKUP_READ = Struct("<BQQI")  # tag, request, offset, length
 HEADER_BACKUP_READY = Struct("<BQQQ")  # tag, request, index, size in bytes
@@ -169,20 +169,20 @@ def unpack(header: Struct, frame: bytes) -> tuple[Any, ...]:
         raise ProtocolError(f"a {name} frame needs {header.size} bytes, {len(frame)} came") from None
 
 
-def keep_alives_of(frame: bytes) -> bytes:
+def keep_alive_entries(frame: bytes) -> bytes:
     """Return the packed per-session entries of a KEEP_ALIVE frame.
 
     Raises:
         ProtocolError: If the frame's length does not match its count of sessions.
     """
     _, count = unpack(HEADER_KEEP_ALIVE, frame)
-    if len(frame) != HEADER_KEEP_ALIVE.size + count * KEPT_ALIVE.size:
+    if len(frame) != HEADER_KEEP_ALIVE.size + count * KEEP_ALIVE_ENTRY.size:
         raise ProtocolError(f"a keep-alive of {len(frame)} bytes cannot hold {count} sessions")
     return frame[HEADER_KEEP_ALIVE.size :]
 
 
 _ROUTE = Struct("<Q")
-MANY_BYTES_MAX = 256 * 1024  # the size of a combined frame, unless a single client frame is larger
+COMBINED_FRAME_BYTES_MAX = 256 * 1024  # the size of a combined frame, unless a single client frame is larger
 
 
 def encode_many(tag: Tag, frames: list[tuple[int, bytes]]) -> list[bytes]:
@@ -192,7 +192,7 @@ def encode_many(tag: Tag, frames: list[tuple[int, bytes]]) -> list[bytes]:
         sizes.setdefault(len(frame), []).append(_ROUTE.pack(route) + frame)
     many: list[bytes] = []
     for size, packed in sizes.items():
-        count = MANY_BYTES_MAX // (_ROUTE.size + size) or 1
+        count = COMBINED_FRAME_BYTES_MAX // (_ROUTE.size + size) or 1
         head = HEADER_MANY.pack(tag, size)
         many += [head + b"".join(packed[at : at + count]) for at in range(0, len(packed), count)]
     return many
@@ -219,10 +219,10 @@ def encode_caller(caller: Caller) -> bytes:
     if not caller.name:
         return b""
     text = f"{caller.name} {caller.serial}".encode()
-    return HEADER_AS.pack(Tag.AS, len(text)) + text
+    return HEADER_CALLER.pack(Tag.AS, len(text)) + text
 
 
-_AS = bytes([Tag.AS])
+_CALLER_TAG = bytes([Tag.AS])
 
 
 def split_caller(frame: bytes) -> tuple[Caller, bytes]:
@@ -231,12 +231,12 @@ def split_caller(frame: bytes) -> tuple[Caller, bytes]:
     Raises:
         ProtocolError: If the caller prefix is malformed.
     """
-    if frame[:1] != _AS:
+    if frame[:1] != _CALLER_TAG:
         return UNKNOWN_CALLER, frame
-    _, length = unpack(HEADER_AS, frame)
-    end = HEADER_AS.size + length
+    _, length = unpack(HEADER_CALLER, frame)
+    end = HEADER_CALLER.size + length
     try:
-        name, _, serial = frame[HEADER_AS.size : end].decode().rpartition(" ")
+        name, _, serial = frame[HEADER_CALLER.size : end].decode().rpartition(" ")
     except UnicodeDecodeError as error:
         raise ProtocolError(f"the caller of a forwarded frame cannot be read: {error}") from None
     if not name or len(frame) <= end:
@@ -259,7 +259,7 @@ def join_array(items: list[bytes]) -> bytes:
 # -- batches of operations and of results ------------------------------------------------------------------------------
 
 NO_RESOURCE = 1 << 62
-NOTHING = encode_msgpack([NO_RESOURCE, 0, 0])
+NO_OP_COMMAND = encode_msgpack([NO_RESOURCE, 0, 0])
 """An encoded no-op command that only consumes a sequence number. It targets a resource that never exists."""
 
 DEPTH_MAX = 64
@@ -269,11 +269,15 @@ The limit is explicit because an interpreter's own recursion limit depends on it
 replicas must agree on which batches are valid.
 """
 
-_TOO_DEEP = f"a batch holds an operation whose arguments are nested deeper than {DEPTH_MAX}"
+_TOO_DEEP_MESSAGE = f"a batch holds an operation whose arguments are nested deeper than {DEPTH_MAX}"
 
 ERROR_EXTENSION = 1  # the MessagePack extension type of a failed result; its data is [kind, message]
 
-FAILURE_HEADS = {Outcome.UNKNOWN: b"\x92", Outcome.NOT_APPLIED: b"\xdc\0\2", Outcome.APPLIED: b"\xdd\0\0\0\2"}
+FAILURE_HEADER_BY_OUTCOME = {
+    Outcome.UNKNOWN: b"\x92",
+    Outcome.NOT_APPLIED: b"\xdc\0\2",
+    Outcome.APPLIED: b"\xdd\0\0\0\2",
+}
 """The MessagePack array header of an encoded failure, for each outcome of the operation.
 
 The three headers are equivalent encodings of a two-element array, so clients of earlier releases can decode all of
@@ -281,31 +285,31 @@ them.
 """
 
 
-def _encode_special(value: Any) -> msgspec.msgpack.Ext | msgspec.Raw:
+def _encode_result_hook(value: Any) -> msgspec.msgpack.Ext | msgspec.Raw:
     if isinstance(value, OperationFailure):
         return msgspec.msgpack.Ext(ERROR_EXTENSION, encode_msgpack((value.kind, value.message)))
-    if isinstance(value, Encoded):
+    if isinstance(value, EncodedResult):
         return msgspec.Raw(value.data)
     raise TypeError(f"a result of type {type(value).__name__} cannot be sent")
 
 
-def _encode_special_marked(value: Any) -> msgspec.msgpack.Ext | msgspec.Raw:
+def _encode_result_hook_with_outcome(value: Any) -> msgspec.msgpack.Ext | msgspec.Raw:
     if isinstance(value, OperationFailure):
         members = encode_msgpack(value.kind) + encode_msgpack(value.message)
-        return msgspec.msgpack.Ext(ERROR_EXTENSION, FAILURE_HEADS[value.outcome] + members)
-    return _encode_special(value)
+        return msgspec.msgpack.Ext(ERROR_EXTENSION, FAILURE_HEADER_BY_OUTCOME[value.outcome] + members)
+    return _encode_result_hook(value)
 
 
 def _decode_failure(code: int, data: memoryview) -> OperationFailure:
     if code != ERROR_EXTENSION:
         raise ValueError(f"unknown extension {code} in results")
     kind, message = msgspec.msgpack.decode(data, type=tuple[str, str])
-    outcome = next(outcome for outcome, head in FAILURE_HEADS.items() if data[:1] == head[:1])
+    outcome = next(outcome for outcome, head in FAILURE_HEADER_BY_OUTCOME.items() if data[:1] == head[:1])
     return OperationFailure(kind, message, outcome)
 
 
-_encode_results = msgspec.msgpack.Encoder(enc_hook=_encode_special).encode
-_encode_marked_results = msgspec.msgpack.Encoder(enc_hook=_encode_special_marked).encode
+_encode_results = msgspec.msgpack.Encoder(enc_hook=_encode_result_hook).encode
+_encode_results_with_outcomes = msgspec.msgpack.Encoder(enc_hook=_encode_result_hook_with_outcome).encode
 _result_decoder = msgspec.msgpack.Decoder(list[Any], ext_hook=_decode_failure)
 encode_operations: Callable[[list[Any]], bytes] = msgspec.msgpack.Encoder().encode
 _decode_operations = msgspec.msgpack.Decoder(list[list[Any]]).decode
@@ -321,21 +325,21 @@ def decode_operations(blob: bytes) -> list[list[Any]]:
     try:
         # Fast path: flat arguments, as the built-in resources use, need no depth check.
         return _decode_plain_operations(blob)
-    except UNREADABLE:
+    except DECODE_ERRORS:
         pass
     try:
         operations = _decode_operations(blob)
     except RecursionError:
-        raise ProtocolError(_TOO_DEEP) from None
-    except UNREADABLE as error:
+        raise ProtocolError(_TOO_DEEP_MESSAGE) from None
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"a batch of operations cannot be read: {error}") from None
     for operation in operations:
-        if not FLAT.issuperset(map(type, operation)) and _is_deeper(operation, DEPTH_MAX):
-            raise ProtocolError(_TOO_DEEP)
+        if not SCALAR_OR_NONE_TYPES.issuperset(map(type, operation)) and _exceeds_depth(operation, DEPTH_MAX):
+            raise ProtocolError(_TOO_DEEP_MESSAGE)
     return operations
 
 
-def _is_deeper(values: list[Any], levels: int) -> bool:
+def _exceeds_depth(values: list[Any], levels: int) -> bool:
     """Return whether the arrays and maps in `values` are nested more than `levels` deep."""
     for _ in range(levels + 1):
         nested: list[Any] = [each for each in values if type(each) in (list, tuple, dict)]
@@ -346,20 +350,20 @@ def _is_deeper(values: list[Any], levels: int) -> bool:
     return True
 
 
-def encode_results(results: list[Any], is_marked: bool = False) -> bytes:
+def encode_results(results: list[Any], with_outcomes: bool = False) -> bytes:
     """Encode all results of a batch in a single call, replacing any unencodable result with a failure.
 
     Args:
-        with_outcomes: Whether failures include their outcome. Stored results do so from Level.REFUSALS_MARKED on.
+        with_outcomes: Whether failures include their outcome. Stored results do so from Level.FAILURE_OUTCOMES on.
     """
-    encode = _encode_marked_results if is_marked else _encode_results
+    encode = _encode_results_with_outcomes if with_outcomes else _encode_results
     try:
         return encode(results)
     except (TypeError, ValueError, OverflowError, RecursionError):
-        return encode([_encodable(result) for result in results])
+        return encode([_result_or_encoding_failure(result) for result in results])
 
 
-def _encodable(result: Any) -> Any:
+def _result_or_encoding_failure(result: Any) -> Any:
     try:
         _encode_results(result)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -375,7 +379,7 @@ def decode_results(data: bytes) -> list[Any]:
     """
     try:
         return _result_decoder.decode(data)
-    except (*UNREADABLE, ValueError) as error:
+    except (*DECODE_ERRORS, ValueError) as error:
         raise ProtocolError(f"a batch of results cannot be read: {error}") from None
 
 
@@ -439,7 +443,7 @@ def decode_events_part(frame: bytes) -> tuple[int, int, bool, list[Any]]:
 def _decode_arrays(frame: bytes, header: Struct) -> list[list[Any]]:
     try:
         return _decode_operations(frame[header.size :])
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"events cannot be read: {error}") from None
 
 
@@ -484,7 +488,7 @@ def decode_notice(frame: bytes) -> LeaderNotice:
     """
     try:
         return _notice_decoder.decode(frame[1:])
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"a notice of the leader cannot be read: {error}") from None
 
 
@@ -496,13 +500,13 @@ CHUNK_BYTES: Final = 64 << 10
 Encoding this much takes a few hundred microseconds, which fits between two event-loop iterations.
 """
 
-PIECE_BYTES: Final = 256 << 10
+FRAGMENT_BYTES: Final = 256 << 10
 """The maximum size of a snapshot record. A larger record is split into fragments of this size.
 
 A chunk is therefore at most slightly larger than CHUNK_BYTES plus this size.
 """
 
-PIECE: Final = 0  # the record type that marks a fragment of a larger record
+FRAGMENT_KIND: Final = 0  # the record type that marks a fragment of a larger record
 
 _decode_chunk = msgspec.msgpack.Decoder(list[list[Any]]).decode
 _decode_record = msgspec.msgpack.Decoder(list[Any]).decode
@@ -520,7 +524,7 @@ def encode_chunks(records: Iterable[list[Any]], chunk_bytes: int = CHUNK_BYTES) 
     waiting: list[bytes] = []
     size = 0
     for record in records:
-        if record is NOT_YET:
+        if record is RECORD_PENDING:
             yield b""
             continue
         for encoded in _encode_record(record):
@@ -540,18 +544,18 @@ def decode_chunks(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
     Raises:
         ProtocolError: If a chunk is malformed, or a fragmented record is incomplete.
     """
-    pieces: _RecordInPieces | None = None
+    pieces: _RecordAssembler | None = None
     arguments: dict[memoryview, memoryview] = {}
     for chunk in chunks:
         for record in _read_chunk(_decode_chunk, chunk):
-            if record[:1] != [PIECE]:
+            if record[:1] != [FRAGMENT_KIND]:
                 if pieces:
                     raise ProtocolError("a record of a snapshot lacks its last piece")
                 yield record
                 continue
             if len(record) != 3 or type(record[1]) is not bytes or type(record[2]) is not bool:
                 raise ProtocolError("a fragment of a snapshot record must consist of bytes and a continuation flag")
-            pieces = pieces or _RecordInPieces(arguments)
+            pieces = pieces or _RecordAssembler(arguments)
             pieces.add(record[1])
             if not record[2]:
                 whole = pieces.decode()
@@ -568,7 +572,7 @@ _EVENT_HEAD = re.compile(_ARRAY + 2 * _UNSIGNED, re.DOTALL)  # [target, instance
 _BYTES_HEAD = re.compile(rb"\xc4.|\xc5..|\xc6....", re.DOTALL)
 
 
-class _RecordInPieces:
+class _RecordAssembler:
     """Reassembles a large snapshot record from its fragments.
 
     A record of events is decoded as its fragments arrive. The snapshot has a copy of each event for every handle, and
@@ -583,10 +587,10 @@ class _RecordInPieces:
         self._arguments = arguments
         self._head = b""  # the header, if this is a record of events
         self._events: list[bytes | SharedEvent] = []
-        self._rest = bytearray()
+        self._buffer = bytearray()
 
     def add(self, piece: bytes) -> None:
-        rest = self._rest
+        rest = self._buffer
         rest += piece
         if not self._head:
             if (head := _EVENTS_HEAD.match(rest)) is None:
@@ -597,10 +601,10 @@ class _RecordInPieces:
             end = header.end() + int.from_bytes(header[0][1:], "big")
             if end > len(rest):
                 return
-            self._events.append(self._shared(bytes(rest[header.end() : end])))
+            self._events.append(self._deduplicate_event(bytes(rest[header.end() : end])))
             del rest[:end]
 
-    def _shared(self, event: bytes) -> bytes | SharedEvent:
+    def _deduplicate_event(self, event: bytes) -> bytes | SharedEvent:
         if len(event) <= SHARED_EVENT_BYTES_MIN or (head := _EVENT_HEAD.match(event)) is None:
             return event
         own = memoryview(event)[head.end() :]
@@ -613,8 +617,8 @@ class _RecordInPieces:
         Raises:
             ProtocolError: If the record is malformed.
         """
-        self._rest[:0] = self._head + encode_msgpack(None) * len(self._events)
-        record = _read_chunk(_decode_record, self._rest)
+        self._buffer[:0] = self._head + encode_msgpack(None) * len(self._events)
+        record = _read_chunk(_decode_record, self._buffer)
         if self._events:
             record[-1][: len(self._events)] = self._events
         return record
@@ -628,13 +632,13 @@ def _encode_record(record: list[Any]) -> Iterator[bytes]:
     for part in parts:
         first.append(part)
         size += len(part)
-        if size > PIECE_BYTES:
+        if size > FRAGMENT_BYTES:
             break
     else:
         yield b"".join(first)
         return
-    for piece, following in pairwise(chain(_cut(chain(first, parts)), [None])):
-        yield encode_msgpack([PIECE, piece, following is not None])
+    for piece, following in pairwise(chain(_split_into_fragments(chain(first, parts)), [None])):
+        yield encode_msgpack([FRAGMENT_KIND, piece, following is not None])
 
 
 def encode_in_parts(record: list[Any]) -> Iterable[bytes]:
@@ -644,15 +648,15 @@ def encode_in_parts(record: list[Any]) -> Iterable[bytes]:
     encoded size may far exceed the memory that they occupy.
     """
     last = record[-1]
-    if last.__class__ is Pieces:
-        return _packed(*record)
+    if last.__class__ is FragmentedPart:
+        return _encode_fragmented_part(*record)
     if last.__class__ is not list:
         return [encode_msgpack(record)]
     head = [array_header(len(record)), *map(encode_msgpack, record[:-1]), array_header(len(last))]
     return chain(head, map(encode_msgpack, last))
 
 
-def _packed(kind: int, part: Pieces) -> list[bytes]:
+def _encode_fragmented_part(kind: int, part: FragmentedPart) -> list[bytes]:
     """Encode the record `[kind, <encoding of [name, bytes]>]` as a list of byte strings, without joining them."""
     inner = [array_header(2), encode_msgpack(part.name), _bytes_header(part.pieces), *part.pieces]
     return [array_header(2), encode_msgpack(kind), _bytes_header(inner), *inner]
@@ -662,15 +666,15 @@ def _bytes_header(pieces: Sequence[bytes]) -> bytes:
     return bytes_header(sum(map(len, pieces)))
 
 
-def _cut(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _split_into_fragments(parts: Iterable[bytes]) -> Iterator[bytes]:
     """Regroup `parts` into fragments of FRAGMENT_BYTES each. The last fragment may be shorter."""
     waiting = bytearray()
     for part in parts:
-        for start in range(0, len(part), PIECE_BYTES):
-            waiting += part[start : start + PIECE_BYTES]
-            if len(waiting) >= PIECE_BYTES:
-                yield bytes(waiting[:PIECE_BYTES])
-                del waiting[:PIECE_BYTES]
+        for start in range(0, len(part), FRAGMENT_BYTES):
+            waiting += part[start : start + FRAGMENT_BYTES]
+            if len(waiting) >= FRAGMENT_BYTES:
+                yield bytes(waiting[:FRAGMENT_BYTES])
+                del waiting[:FRAGMENT_BYTES]
     if waiting:
         yield bytes(waiting)
 
@@ -678,7 +682,7 @@ def _cut(parts: Iterable[bytes]) -> Iterator[bytes]:
 def _read_chunk(decode: Any, data: bytes | bytearray) -> list[Any]:
     try:
         read: list[Any] = decode(data)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ProtocolError(f"{len(data)} bytes of a snapshot cannot be read: {error}") from None
     return read
 
@@ -688,7 +692,7 @@ def _read_chunk(decode: Any, data: bytes | bytearray) -> list[Any]:
 SEQUENCE_MAX = 2**64 - 1
 
 
-def instead_of(head: bytes, size: int, limit: int) -> bytes | None:
+def oversized_frame_replacement(head: bytes, size: int, limit: int) -> bytes | None:
     """Return an error frame to replace a frame to a client that exceeds the size limit, or None if there is none.
 
     Clients share connections, so an oversized frame must fail only its own call and not close the connection. The
@@ -713,7 +717,7 @@ def instead_of(head: bytes, size: int, limit: int) -> bytes | None:
             _, _, _, count, _, _ = HEADER_RESULTS.unpack_from(head)
             alone = OperationFailure(RESULT_TOO_LARGE, why, Outcome.APPLIED)
             failures = [alone] if count == 1 else [OperationFailure(RESULTS_TOO_LARGE, why, Outcome.UNKNOWN)] * count
-            return head[: HEADER_RESULTS.size] + encode_results(failures, is_marked=True)
+            return head[: HEADER_RESULTS.size] + encode_results(failures, with_outcomes=True)
         if head[0] in (Tag.EVENTS, Tag.EVENTS_PART):
             _, session, _ = HEADER_EVENTS.unpack_from(head)
             return HEADER_REJECTED.pack(Tag.REJECTED, session, SEQUENCE_MAX, Reason.TOO_LARGE) + why.encode()

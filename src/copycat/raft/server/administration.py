@@ -17,32 +17,43 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from copycat.errors import NOT_ALLOWED, PERMISSION_DENIED, ProtocolError
-from copycat.raft.machine.access import ONLY_SHOWING, AccessMachine, LackedRight, StrangersError, attempt, why_denied
-from copycat.raft.machine.executor import AdministrationDone
+from copycat.raft.machine.access import (
+    READ_ONLY_COMMANDS,
+    AccessMachine,
+    RefusalRecord,
+    StrangersError,
+    admin_refusal_record,
+    denial_message,
+)
+from copycat.raft.machine.executor import AdminCommandApplied
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.rights import (
-    LATER_RIGHTS,
-    Act,
+    REQUIRED_LEVEL_BY_RIGHT,
+    AdminCommand,
     Caller,
     Mode,
     Right,
+    describe_scope,
+    escape_unprintable,
+    format_admin_command,
+    format_rights,
     full_name,
-    in_line,
-    in_words,
-    names_of,
-    one_line,
-    place_of,
-    plain_serial,
+    normalize_serial,
+    quote_unprintable,
 )
 from copycat.raft.protocol.status import AccessOutcome, AccessRequest, decode_access_request
 from copycat.raft.protocol.wire import HEADER_ACCESS, Tag, encode_msgpack, unpack
 from copycat.raft.server.admission import Admission
 from copycat.raft.server.connections import Origin
-from copycat.raft.server.reads import Confirm, HasState
+from copycat.raft.server.reads import AfterLeadershipConfirmed, HasExecutor
 
 
-def why_not_meant(
-    act: Act, arguments: Sequence[str | int], access: AccessMachine, paths: Iterable[str], callers: Iterable[Caller]
+def find_obvious_mistake(
+    act: AdminCommand,
+    arguments: Sequence[str | int],
+    access: AccessMachine,
+    paths: Iterable[str],
+    callers: Iterable[Caller],
 ) -> str:
     """Check an admin command for an obvious mistake, such as a wildcard path or the wrong certificate owner.
 
@@ -54,13 +65,13 @@ def why_not_meant(
         A message that explains the mistake and how to correct it, or "" if there is no mistake.
     """
     match act, [*arguments]:
-        case Act.GRANT, [str(), str(path), _]:
-            return _why_no_place(path, paths)
-    meant = _certificate_in(act, arguments)
-    return "" if meant is None else _why_no_certificate(meant, access, callers)
+        case AdminCommand.GRANT, [str(), str(path), _]:
+            return _find_path_mistake(path, paths)
+    certificate = _revoked_certificate(act, arguments)
+    return "" if certificate is None else _find_certificate_mistake(certificate, access, callers)
 
 
-def _why_no_place(path: str, paths: Iterable[str]) -> str:
+def _find_path_mistake(path: str, paths: Iterable[str]) -> str:
     """Return an error message if a grant's path looks like a pattern, such as `orders/*` or `/orders`, or else "".
 
     Users write such paths when they mean everything below `orders`. The path is accepted if a resource really exists
@@ -79,38 +90,38 @@ def _why_no_place(path: str, paths: Iterable[str]) -> str:
     )
 
 
-def _why_no_certificate(meant: Caller, access: AccessMachine, callers: Iterable[Caller]) -> str:
+def _find_certificate_mistake(certificate: Caller, access: AccessMachine, callers: Iterable[Caller]) -> str:
     """Return an error message if the certificate to revoke is known to belong to another user, or else "".
 
     A revocation under the wrong user name would leave the certificate valid.
     """
-    shown = shown_by(meant.serial, access, callers)
-    valid = shown.difference(access.revoked_for(meant.serial))
-    if valid and meant.name not in shown:
-        return f"certificate {meant.serial} is that of {', '.join(sorted(valid))}, and not of {meant.name}"
+    shown = users_of_certificate(certificate.serial, access, callers)
+    valid = shown.difference(access.users_revoked_for(certificate.serial))
+    if valid and certificate.name not in shown:
+        return f"certificate {certificate.serial} is that of {', '.join(sorted(valid))}, and not of {certificate.name}"
     return ""
 
 
-def _certificate_in(act: str, arguments: Sequence[object]) -> Caller | None:
+def _revoked_certificate(act: str, arguments: Sequence[object]) -> Caller | None:
     """Return the certificate that an admin command revokes, or None for any other type of command."""
     match act, [*arguments]:
-        case Act.REVOKE_CERTIFICATE, [str(user), str(serial)]:
-            return Caller(full_name(user), plain_serial(serial))
+        case AdminCommand.REVOKE_CERTIFICATE, [str(user), str(serial)]:
+            return Caller(full_name(user), normalize_serial(serial))
     return None
 
 
-def shown_by(serial: str, access: AccessMachine, callers: Iterable[Caller]) -> set[str]:
+def users_of_certificate(serial: str, access: AccessMachine, callers: Iterable[Caller]) -> set[str]:
     """Return the users who are known to have presented a certificate with this serial number."""
-    known = {*callers, *access.owners.values(), *(Caller(*act[2:4]) for act in access.acts)}
+    known = {*callers, *access.owners.values(), *(Caller(*act[2:4]) for act in access.admin_history)}
     return {each.name for each in known if each.name and each.serial == serial}
 
 
 _audit = logging.getLogger("copycat.audit")
 
-ACT_BYTES_MAX = 4096
+ADMIN_COMMAND_BYTES_MAX = 4096
 """The maximum size of an encoded admin command. Any client can send one, and even refused ones are logged."""
 
-BY_REQUEST = frozenset(Act) - {Act.MEMBERS, Act.BACKUP}
+REQUESTABLE_COMMANDS = frozenset(AdminCommand) - {AdminCommand.MEMBERS, AdminCommand.BACKUP}
 """The admin commands that a client may send directly.
 
 The leader logs the others itself, when it handles a membership change or a backup request.
@@ -130,66 +141,70 @@ class Administration:
             them from the list, and report them as incidents.
     """
 
-    def __init__(self, state: HasState, callers: Callable[[], Iterable[Caller]], confirm: Confirm) -> None:
+    def __init__(
+        self, state: HasExecutor, callers: Callable[[], Iterable[Caller]], confirm: AfterLeadershipConfirmed
+    ) -> None:
         self._state = state
         self._callers = callers
-        self._confirm = confirm
-        self._waiting: deque[Callable[[AdministrationDone], None]] = deque()  # in log order
-        self._revoking: list[Caller] = []  # certificates that an administrator's in-flight command revokes
-        self._told: set[LackedRight] = set()
-        self._last: tuple[object, ...] = ()  # the latest admin command and its refusal, if any
-        self.deeds: list[str] = []
+        self._after_leadership_confirmed = confirm
+        self._pending_callbacks: deque[Callable[[AdminCommandApplied], None]] = deque()  # in log order
+        self._pending_revocations: list[Caller] = []  # certificates that an administrator's in-flight command revokes
+        self._logged_denials: set[RefusalRecord] = set()
+        self._last_command: tuple[object, ...] = ()  # the latest admin command and its refusal, if any
+        self.manual_actions: list[str] = []
 
-    def ask(self, admission: Admission, origin: Origin, frame: bytes) -> None:
+    def handle_request(self, admission: Admission, origin: Origin, frame: bytes) -> None:
         """Validate the admin command in an ACCESS frame, and then propose, answer or refuse it.
 
         Raises:
             ProtocolError: When the frame is malformed.
         """
-        request, asked = read_request(frame)
-        level, what = _needed_by(asked)
-        if not admission.knows(level):
-            self._confirm(origin, partial(refuse_for_now, origin, frame, what))
+        request, command = decode_access_frame(frame)
+        level, what = _required_feature_level(command)
+        if not admission.has_feature_level(level):
+            self._after_leadership_confirmed(origin, partial(refuse_unsupported, origin, frame, what))
             return
         access = self._state.executor.access
         hosts = self._state.executor.machines.hosts
-        if asked.act == Act.QUOTAS and not access.is_revoked(origin.caller):
-            tell_usage = partial(self._tell_usage, admission, origin, request)
-            self._confirm(origin, partial(admission.when_counted, tell_usage))
+        if command.act == AdminCommand.QUOTAS and not access.is_revoked(origin.caller):
+            tell_usage = partial(self._send_quota_usage, admission, origin, request)
+            self._after_leadership_confirmed(origin, partial(admission.call_when_usage_counted, tell_usage))
             return
-        certificate = _certificate_in(asked.act, asked.arguments)
-        administers = access.administers(origin.caller)
-        if certificate is not None and not admission.knows(Level.REVOCATIONS_KEPT):
-            refusal = self._refusal_to_replace(certificate, administers=administers)
+        certificate = _revoked_certificate(command.act, command.arguments)
+        administers = access.is_administrator(origin.caller)
+        if certificate is not None and not admission.has_feature_level(Level.REVOCATIONS_KEPT):
+            refusal = self._check_revocation_conflict(certificate, is_admin=administers)
             if refusal is not None:
-                self._confirm(origin, partial(answer, origin, request, refusal))
+                self._after_leadership_confirmed(origin, partial(send_outcome, origin, request, refusal))
                 return
         # Commands of other callers are refused when they are applied, so that the log records the attempt.
         if administers:
             paths = (host.path for host in hosts.values())
-            if why := why_not_meant(asked.act, asked.arguments, access, paths, self._callers()):
-                refusal = AccessOutcome(error=one_line(why), is_final=True)
-                self._confirm(origin, partial(answer, origin, request, refusal))
+            if why := find_obvious_mistake(command.act, command.arguments, access, paths, self._callers()):
+                refusal = AccessOutcome(error=escape_unprintable(why), is_final=True)
+                self._after_leadership_confirmed(origin, partial(send_outcome, origin, request, refusal))
                 return
-            if asked.act not in ONLY_SHOWING:
-                admission.name_owners()
+            if command.act not in READ_ONLY_COMMANDS:
+                admission.record_existing_owners()
 
-        def tell(done: AdministrationDone) -> None:
+        def respond(done: AdminCommandApplied) -> None:
             if certificate is not None and administers:
-                self._revoking.remove(certificate)
-            is_final = done.refusal is not None and not _may_pass(done)
+                self._pending_revocations.remove(certificate)
+            is_final = done.refusal is not None and not _is_temporary_refusal(done)
             found = done.found
-            if asked.act == Act.LOG and found is not None:  # denials are not replicated, so add the leader's own
+            if (
+                command.act == AdminCommand.LOG and found is not None
+            ):  # denials are not replicated, so add the leader's own
                 latest = self._state.executor.access.refusals.latest()
                 refusals = [[at, name, rights, path] for at, (name, rights, path, _) in latest]  # release 0.3's format
                 found = {**found, "refusals": refusals, "attempts": [each.attempt for _, each in latest]}
-            answer(origin, request, AccessOutcome(done.index, why_refused(done), is_final, found))
+            send_outcome(origin, request, AccessOutcome(done.index, refusal_message(done), is_final, found))
 
-        self.note(admission, origin.caller, asked.act, asked.arguments, tell)
+        self.propose_command(admission, origin.caller, command.act, command.arguments, respond)
         if certificate is not None and administers:
-            self._revoking.append(certificate)
+            self._pending_revocations.append(certificate)
 
-    def _refusal_to_replace(self, meant: Caller, *, administers: bool) -> AccessOutcome | None:
+    def _check_revocation_conflict(self, certificate: Caller, *, is_admin: bool) -> AccessOutcome | None:
         """Refuse a revocation that could overwrite another revocation with the same serial number.
 
         This is needed only below the feature level `REVOCATIONS_KEPT`.
@@ -202,49 +217,49 @@ class Administration:
             The refusal, or None if the revocation may be appended to the log.
         """
         retry = AccessOutcome(error="another act of administration is in flight")
-        if not administers:
-            return retry if self._waiting else None  # a command in flight may make this caller an admin
-        if any(each.serial == meant.serial and each != meant for each in self._revoking):
+        if not is_admin:
+            return retry if self._pending_callbacks else None  # a command in flight may make this caller an admin
+        if any(each.serial == certificate.serial and each != certificate for each in self._pending_revocations):
             return retry
-        before = self._state.executor.access.revoked.get(meant.serial, meant.name)
-        if before == meant.name:
+        before = self._state.executor.access.revoked.get(certificate.serial, certificate.name)
+        if before == certificate.name:
             return None
         why = (
-            f"certificate {meant.serial} is revoked already, as that of {before}, and not every member can keep a "
-            f"second name for it yet: `copycat status` says who holds the level of copycat back. Until it rises, take "
-            f"the rights of {meant.name} away with `copycat revoke`"
+            f"certificate {certificate.serial} is revoked already, as that of {before}, and not every member can keep "
+            "a second name for it yet: `copycat status` says who holds the level of copycat back. Until it rises, "
+            f"take the rights of {certificate.name} away with `copycat revoke`"
         )
-        return AccessOutcome(error=one_line(why), is_final=True)
+        return AccessOutcome(error=escape_unprintable(why), is_final=True)
 
-    def _tell_usage(self, admission: Admission, origin: Origin, request: int) -> None:
+    def _send_quota_usage(self, admission: Admission, origin: Origin, request: int) -> None:
         """Send the caller the limits and usage of the quotas that it may see.
 
         Any team may send this request, so it is not written to the log.
         """
         executor = self._state.executor
         rights = executor.access.rights_of(origin.caller)
-        usage = [row for row in admission.quota_usage() if rights is None or rights.sees_quota(row[0])]
-        answer(origin, request, AccessOutcome(executor.applied_index, found={"usage": usage}))
+        usage = [row for row in admission.quota_usage() if rights is None or rights.can_see_quota(row[0])]
+        send_outcome(origin, request, AccessOutcome(executor.applied_index, found={"usage": usage}))
 
-    def why_no_metrics(self, caller: Caller) -> str:
+    def why_metrics_denied(self, caller: Caller) -> str:
         """Return why `caller` may not read this member's metrics, or "" if it may. This also works on a follower."""
         rights = self._state.executor.access.rights_of(caller)
         if rights is None:
             return ""
         refusals = self._state.executor.access.refusals
-        noted = refusals.noted
+        noted = refusals.total_count
         is_allowed = rights.may_read_metrics()
-        if refusals.noted != noted:
-            self._tell({LackedRight(caller.name, int(Right.METRICS), "")})
-        return "" if is_allowed else why_denied(caller.name, Right.METRICS, "")
+        if refusals.total_count != noted:
+            self._log_denials({RefusalRecord(caller.name, int(Right.METRICS), "")})
+        return "" if is_allowed else denial_message(caller.name, Right.METRICS, "")
 
-    def note(
+    def propose_command(
         self,
         admission: Admission,
         caller: Caller,
-        act: Act,
+        act: AdminCommand,
         arguments: Sequence[str | int],
-        then: Callable[[AdministrationDone], None],
+        on_applied: Callable[[AdminCommandApplied], None],
     ) -> None:
         """Append an admin command from `caller` to the log, and call `on_applied` with its outcome.
 
@@ -252,120 +267,126 @@ class Administration:
             ProtocolError: When the encoded command is too large.
         """
         blob = encode_msgpack([act, *caller, arguments])
-        if len(blob) > ACT_BYTES_MAX:
-            raise ProtocolError(f"an act of administration has {len(blob)} bytes; the limit is {ACT_BYTES_MAX}")
-        admission.add_access(blob)
-        self._waiting.append(then)
+        if len(blob) > ADMIN_COMMAND_BYTES_MAX:
+            raise ProtocolError(
+                f"an act of administration has {len(blob)} bytes; the limit is {ADMIN_COMMAND_BYTES_MAX}"
+            )
+        admission.add_admin_command(blob)
+        self._pending_callbacks.append(on_applied)
 
-    def applied(self, done: AdministrationDone) -> None:
+    def on_command_applied(self, done: AdminCommandApplied) -> None:
         """Write an applied admin command to the audit log, and run the callback that waits for its outcome."""
-        caller = in_line(done.caller.name) or "a caller without a certificate"
+        caller = quote_unprintable(done.caller.name) or "a caller without a certificate"
         who = f"{caller} ({done.caller.serial or 'no certificate'})"
-        refusal = "" if done.refusal is None else one_line(done.refusal.message)
+        refusal = "" if done.refusal is None else escape_unprintable(done.refusal.message)
         is_denied = done.refusal is not None and done.refusal.kind == PERMISSION_DENIED
         if is_denied:
-            self._told.add(attempt(done.caller, done.act, done.arguments))
-        before, self._last = self._last, (done.caller, done.act, done.arguments, refusal)
+            self._logged_denials.add(admin_refusal_record(done.caller, done.act, done.arguments))
+        before, self._last_command = self._last_command, (done.caller, done.act, done.arguments, refusal)
         # Log a repeated temporary refusal only once, because the client retries ten times a second.
-        if before != self._last or not _may_pass(done):
+        if before != self._last_command or not _is_temporary_refusal(done):
             _audit.log(
                 logging.WARNING if is_denied else logging.INFO,
                 "%s: %s%s",
                 who,
-                in_words(done.act, done.arguments),
+                format_admin_command(done.act, done.arguments),
                 f": refused: {refusal}" if refusal else "",
                 extra={"index": done.index, "caller": done.caller.name, "act": done.act, "refusal": refusal},
             )
-        if done.act == Act.END_SESSION and done.refusal is None:
+        if done.act == AdminCommand.END_SESSION and done.refusal is None:
             (session_id,) = done.arguments
             session = self._state.executor.sessions.get(session_id)
             name = session.name if session is not None and session.name else f"client {session_id}"
             by = f" by {done.caller.name}" if done.caller.name else ""
-            self.deeds.append(f"{name} had its session ended{by}")
-        self._waiting.popleft()(done)
+            self.manual_actions.append(f"{name} had its session ended{by}")
+        self._pending_callbacks.popleft()(done)
 
-    def tell_refusals(self) -> None:
+    def log_new_denials(self) -> None:
         """Write new permission denials to the audit log, once for each combination of user, right and path.
 
         This includes calls that would have been denied if permissions were enforced. Refused admin commands are logged
         separately, each time.
         """
         refusals = {each for _, each in self._state.executor.access.refusals.latest()}
-        self._tell(refusals)
-        self._told = refusals
+        self._log_denials(refusals)
+        self._logged_denials = refusals
 
-    def _tell(self, refusals: set[LackedRight]) -> None:
+    def _log_denials(self, refusals: set[RefusalRecord]) -> None:
         verb = "has" if self._state.executor.access.mode == Mode.ON else "would have"
-        for name, rights, path, what in sorted(refusals - self._told):
+        for name, rights, path, what in sorted(refusals - self._logged_denials):
             _audit.warning(
                 "%s %s no right to %s %s%s",
-                in_line(name) or "a caller without a certificate",
+                quote_unprintable(name) or "a caller without a certificate",
                 verb,
-                names_of(rights),
-                place_of(path),
+                format_rights(rights),
+                describe_scope(path),
                 f": {what}" if what else "",
                 extra={"caller": name, "path": path},
             )
-        self._told |= refusals
+        self._logged_denials |= refusals
 
-    def forget(self) -> None:
+    def stop_leading(self) -> None:
         """Forget the pending admin commands and the logged denials, after this server has stepped down."""
-        self._waiting.clear()
-        self._revoking.clear()
-        self._told.clear()
+        self._pending_callbacks.clear()
+        self._pending_revocations.clear()
+        self._logged_denials.clear()
 
 
-def _may_pass(done: AdministrationDone) -> bool:
+def _is_temporary_refusal(done: AdminCommandApplied) -> bool:
     """Return whether the admin command was refused for a temporary reason, so that a retry may succeed."""
     return done.refusal is not None and done.refusal.kind == StrangersError.__name__
 
 
-def read_request(frame: bytes) -> tuple[int, AccessRequest]:
+def decode_access_frame(frame: bytes) -> tuple[int, AccessRequest]:
     """Decode an ACCESS frame into its request id and its admin command.
 
     Raises:
         ProtocolError: When the frame is malformed, or clients may not send this command.
     """
     _, request = unpack(HEADER_ACCESS, frame)
-    asked = decode_access_request(frame[HEADER_ACCESS.size :])
-    if asked.act not in BY_REQUEST:
-        raise ProtocolError(f"a client sent the admin command {asked.act}, which only a leader may log")
-    return request, asked
+    command = decode_access_request(frame[HEADER_ACCESS.size :])
+    if command.act not in REQUESTABLE_COMMANDS:
+        raise ProtocolError(f"a client sent the admin command {command.act}, which only a leader may log")
+    return request, command
 
 
-def _needed_by(asked: AccessRequest) -> tuple[Level, str]:
+def _required_feature_level(command: AccessRequest) -> tuple[Level, str]:
     """Return the feature level that an admin command requires, and the feature's name for error messages."""
-    if asked.act == Act.END_SESSION:
+    if command.act == AdminCommand.END_SESSION:
         return Level.SESSION_NAMES, "how to end sessions"
-    if asked.act in (Act.QUOTA, Act.QUOTAS):
+    if command.act in (AdminCommand.QUOTA, AdminCommand.QUOTAS):
         return Level.QUOTAS, "quotas"
-    if asked.act == Act.OPEN_ETCD:
+    if command.act == AdminCommand.OPEN_ETCD:
         return Level.ETCD_STAYS_CLOSED, "how to open etcd"
-    rights = asked.arguments[2] if asked.act in (Act.GRANT, Act.REVOKE) and len(asked.arguments) > 2 else 0
-    for right, level in reversed(LATER_RIGHTS.items()):
+    rights = (
+        command.arguments[2]
+        if command.act in (AdminCommand.GRANT, AdminCommand.REVOKE) and len(command.arguments) > 2
+        else 0
+    )
+    for right, level in reversed(REQUIRED_LEVEL_BY_RIGHT.items()):
         if isinstance(rights, int) and rights & right:
-            return level, f"the right {names_of(right)}"
+            return level, f"the right {format_rights(right)}"
     return Level.ACCESS, "permissions"
 
 
-def refuse_for_now(origin: Origin, frame: bytes, what: str = "permissions") -> None:
+def refuse_unsupported(origin: Origin, frame: bytes, feature: str = "permissions") -> None:
     """Refuse the admin command in `frame`, because not every member supports `feature` yet.
 
     Raises:
         ProtocolError: When the frame is malformed.
     """
-    request, _ = read_request(frame)
-    why = f"not every member knows {what} yet: `copycat status` says who holds the level of copycat back"
-    answer(origin, request, AccessOutcome(error=why, is_final=True))
+    request, _ = decode_access_frame(frame)
+    why = f"not every member knows {feature} yet: `copycat status` says who holds the level of copycat back"
+    send_outcome(origin, request, AccessOutcome(error=why, is_final=True))
 
 
-def answer(origin: Origin, request: int, outcome: AccessOutcome) -> None:
+def send_outcome(origin: Origin, request: int, outcome: AccessOutcome) -> None:
     """Send a client the outcome of its admin command."""
     origin.send(HEADER_ACCESS.pack(Tag.ACCESS_ANSWER, request) + encode_msgpack(outcome))
 
 
-def why_refused(done: AdministrationDone) -> str:
+def refusal_message(done: AdminCommandApplied) -> str:
     """Return the error message for a refused admin command, or "" if the command succeeded."""
     if done.refusal is None:
         return ""
-    return (NOT_ALLOWED if done.refusal.kind == PERMISSION_DENIED else "") + one_line(done.refusal.message)
+    return (NOT_ALLOWED if done.refusal.kind == PERMISSION_DENIED else "") + escape_unprintable(done.refusal.message)

@@ -31,14 +31,14 @@ from typing import Protocol
 from msgspec import Struct
 
 from copycat.errors import CopycatError, HandshakeError, TransportError
-from copycat.io.transport.connection import SHARE_BYTES, FairQueue, FramedConnection
+from copycat.io.transport.connection import SENDER_SHARE_BYTES, FairQueue, FramedConnection
 from copycat.io.transport.frame import MAX_FRAME
-from copycat.io.transport.transport import Connection, DialError, FrameHandler, Transport, reason_of
-from copycat.raft.core.events import Reachable, SignOfLife, Unreachable
+from copycat.io.transport.transport import Connection, DialError, FrameHandler, Transport, connection_error_reason
+from copycat.raft.core.events import PeerActivity, Reachable, Unreachable
 from copycat.raft.protocol.entries import MemberStart
 from copycat.raft.protocol.members import Hello, Member, decode_hello, encode_hello
 from copycat.raft.protocol.message_wire import encode_message
-from copycat.raft.protocol.messages import PollRequest
+from copycat.raft.protocol.messages import PreVoteRequest
 from copycat.raft.protocol.rights import UNKNOWN_CALLER, Caller
 from copycat.raft.protocol.wire import (
     HEADER_ANSWER,
@@ -50,7 +50,7 @@ from copycat.raft.protocol.wire import (
     Reason,
     Tag,
     encode_caller,
-    instead_of,
+    oversized_frame_replacement,
 )
 from copycat.raft.server.identity import Identity
 from copycat.util.address import Address
@@ -59,7 +59,7 @@ from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
 
-LinkEvent = Reachable | Unreachable | SignOfLife
+LinkEvent = Reachable | Unreachable | PeerActivity
 
 
 class Peers:
@@ -82,7 +82,7 @@ class Peers:
         transport: Transport,
         identity: Identity,
         handler: FrameHandler,
-        greet: Callable[[Connection], None],
+        on_handshake: Callable[[Connection], None],
         post: Callable[[LinkEvent], None],
         random: random.Random,
         dial_timeout: float,
@@ -91,38 +91,38 @@ class Peers:
         self._transport = transport
         self._identity = identity
         self._handler = handler
-        self._greet = greet
-        self._post = post
+        self._on_handshake = on_handshake
+        self._post_event = post
         self._random = random
         self._dial_timeout = dial_timeout
-        self._heartbeat = heartbeat
+        self._heartbeat_seconds = heartbeat
         self._tasks = TaskOwner(f"{identity.member.id}-peers")
         self._links: dict[str, Connection] = {}
-        self._calls: dict[str, Connection] = {}  # the latest one from each member
-        self._unflushed: dict[str, Connection] = {}  # sent to since the last `flush`
+        self._inbound_connections: dict[str, Connection] = {}  # the latest one from each member
+        self._unflushed_links: dict[str, Connection] = {}  # sent to since the last `flush`
         # The members that were sent a frame since the last link check. The set is never iterated, so its order cannot
         # affect determinism.
-        self._told: set[str] = set()
-        self._checks: dict[str, LinkCheck] = {}
+        self._sent_to_since_check: set[str] = set()
+        self._link_monitors: dict[str, LinkMonitor] = {}
         # Each event is set when that member connects to this one, which cuts the redial backoff short.
-        self._called: dict[str, asyncio.Event] = {}
-        self._clients_frames = ClientFrames()
+        self._inbound_events: dict[str, asyncio.Event] = {}
+        self._client_frame_queue = ClientFrameQueue()
         self._timer: asyncio.TimerHandle | None = None
-        self._dialled: dict[str, asyncio.Task[None]] = {}
-        self.failures: dict[str, str] = {}  # why the last dial of each unreachable member failed
+        self._dial_tasks: dict[str, asyncio.Task[None]] = {}
+        self.dial_failures: dict[str, str] = {}  # why the last dial of each unreachable member failed
 
     def start(self) -> None:
         """Start a dial task for each other member that has none. Call this again after members were added."""
-        for member in self._others():
-            if member.id not in self._dialled:
-                self._dialled[member.id] = self._tasks.start(self._keep_dialled(member), name=f"dial-{member.id}")
+        for member in self._other_members():
+            if member.id not in self._dial_tasks:
+                self._dial_tasks[member.id] = self._tasks.start(self._maintain_link(member), name=f"dial-{member.id}")
 
-    def forget_others(self) -> None:
+    def stop_dialling_removed(self) -> None:
         """Cancel the dial tasks of members that are no longer in the configuration."""
-        names = [member.id for member in self._others()]
-        for name in [name for name in self._dialled if name not in names]:
-            self._dialled.pop(name).cancel()
-            self.failures.pop(name, None)
+        names = [member.id for member in self._other_members()]
+        for name in [name for name in self._dial_tasks if name not in names]:
+            self._dial_tasks.pop(name).cancel()
+            self.dial_failures.pop(name, None)
 
     def redial(self, names: Iterable[str]) -> None:
         """Dial the given members now if they have no link, because they are known to have restarted.
@@ -130,19 +130,19 @@ class Peers:
         This cancels any dial that is still waiting for a host that was switched off.
         """
         for name in names:
-            if name in self._dialled and name not in self._links and not self._tasks.is_closed:
-                self._dialled.pop(name).cancel()
+            if name in self._dial_tasks and name not in self._links and not self._tasks.is_closed:
+                self._dial_tasks.pop(name).cancel()
                 self.start()
 
-    def _find(self, known: Member) -> Member:
+    def _with_current_address(self, known: Member) -> Member:
         """Return the member `known` with its current address, or unchanged if it has left the configuration."""
-        return next((member for member in self._others() if member.id == known.id), known)
+        return next((member for member in self._other_members() if member.id == known.id), known)
 
-    def _others(self) -> list[Member]:
+    def _other_members(self) -> list[Member]:
         return [member for member in self._identity.members if member.id != self._identity.member.id]
 
     @property
-    def up(self) -> list[str]:
+    def connected_ids(self) -> list[str]:
         """The sorted ids of the members to which a link is established."""
         return sorted(self._links)
 
@@ -150,22 +150,24 @@ class Peers:
         """Return whether the outgoing connection to `member` is established."""
         return member in self._links
 
-    def called(self, member: str, connection: Connection) -> None:
+    def on_inbound_connection(self, member: str, connection: Connection) -> None:
         """Record a new inbound connection from `member`, which shows that the member is reachable.
 
         The member may have reconnected because it receives nothing from this one. If so, the outgoing link is
         redialled.
         """
-        self._calls[member] = connection
-        connection.on_close.append(lambda _connection, _error: self._call_ended(member, connection))
-        if (called := self._called.get(member)) is not None:
+        self._inbound_connections[member] = connection
+        connection.on_close.append(lambda _connection, _error: self._on_inbound_closed(member, connection))
+        if (called := self._inbound_events.get(member)) is not None:
             called.set()
-        if (link := self._links.get(member)) is not None and self._checks[member].calls() is Advice.REDIAL:
+        if (link := self._links.get(member)) is not None and self._link_monitors[
+            member
+        ].on_inbound_connection() is LinkAction.REDIAL:
             link.abort(TransportError(f"{member} has reconnected"))
 
-    def _call_ended(self, member: str, connection: Connection) -> None:
-        if self._calls.get(member) is connection:
-            del self._calls[member]
+    def _on_inbound_closed(self, member: str, connection: Connection) -> None:
+        if self._inbound_connections.get(member) is connection:
+            del self._inbound_connections[member]
 
     def send(self, member: str, frame: bytes) -> bool:
         """Queue a frame for `member`, to be written at the next `flush`.
@@ -173,41 +175,41 @@ class Peers:
         Returns:
             Whether there was a connection. The frame is still lost if that connection breaks.
         """
-        is_clients = frame[0] in OF_CLIENTS
+        is_clients = frame[0] in CLIENT_TRAFFIC_TAGS
         link = self._links.get(member)
         if link is None:
             # Client frames must stay in order, so they use only the outgoing link of a member that is being dialled.
-            link = self._calls.get(member) if not is_clients or member not in self._dialled else None
+            link = self._inbound_connections.get(member) if not is_clients or member not in self._dial_tasks else None
             if link is None:
                 return False
         if is_clients:
-            self._clients_frames.send(link, frame)
+            self._client_frame_queue.send(link, frame)
         else:
             link.send(frame)
-        self._unflushed[member] = link
+        self._unflushed_links[member] = link
         return True
 
-    def reads_held(self, member: str) -> bool:
+    def supports_held_index(self, member: str) -> bool:
         """Return whether `member` can decode appends that carry the leader's own durable index (`held_index`)."""
-        return self._identity.reads_held.get(member, False)
+        return self._identity.supports_held_index.get(member, False)
 
-    def tell(self, member: str, frame: bytes) -> None:
+    def send_now(self, member: str, frame: bytes) -> None:
         """Write a Raft message to `member` immediately, or drop it if there is no connection."""
-        link = self._links.get(member) or self._calls.get(member)
+        link = self._links.get(member) or self._inbound_connections.get(member)
         if link is not None:
             link.send_now([frame])
-            self._told.add(member)
+            self._sent_to_since_check.add(member)
 
-    def send_all(self, frame: bytes) -> None:
+    def broadcast(self, frame: bytes) -> None:
         """Send a frame to every member to which a link is established."""
         for link in self._links.values():
             link.send(frame)
 
     def flush(self) -> None:
         """Write the frames that `send` has queued since the last flush."""
-        if self._unflushed:
-            links, self._unflushed = self._unflushed, {}
-            self._told.update(links)
+        if self._unflushed_links:
+            links, self._unflushed_links = self._unflushed_links, {}
+            self._sent_to_since_check.update(links)
             for link in links.values():
                 link.flush()
 
@@ -215,7 +217,7 @@ class Peers:
         """Close all outgoing connections, and stop dialling."""
         if self._timer is not None:
             self._timer.cancel()
-        self._clients_frames.close()
+        self._client_frame_queue.close()
         links = list(self._links.values())
         try:
             await self._tasks.close()
@@ -226,81 +228,87 @@ class Peers:
 
     # -- liveness checks ---------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _check_links(self) -> None:
         """Probe the members that have been silent, and redial the members that have not responded to a probe."""
-        told, self._told = self._told, set()
+        sent_to, self._sent_to_since_check = self._sent_to_since_check, set()
         for member, link in list(self._links.items()):
-            call = self._calls.get(member)
-            received = [getattr(each, "received_bytes", None) for each in (link, call)]
+            inbound = self._inbound_connections.get(member)
+            received = [getattr(each, "received_bytes", None) for each in (link, inbound)]
             if received == [None, None]:
                 continue  # this transport does not count received bytes
-            is_receiving = getattr(call, "is_receiving", False)
-            advice = self._checks[member].look(
-                sum(filter(None, received)), is_told=member in told, is_receiving=is_receiving
+            is_receiving = getattr(inbound, "is_receiving", False)
+            action = self._link_monitors[member].check(
+                sum(filter(None, received)), has_sent=member in sent_to, is_receiving=is_receiving
             )
-            if advice is Advice.REDIAL:
+            if action is LinkAction.REDIAL:
                 link.abort(TransportError(f"{member} does not answer"))
-            elif advice is Advice.ASK:
-                link.send(QUESTION)
-            if is_receiving and not self._checks[member].silent:
-                self._post(SignOfLife(member))
-        self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look) if self._links else None
+            elif action is LinkAction.PROBE:
+                link.send(PROBE_FRAME)
+            if is_receiving and not self._link_monitors[member].silent_checks:
+                self._post_event(PeerActivity(member))
+        self._timer = (
+            asyncio.get_running_loop().call_later(LINK_CHECK_INTERVAL_SECONDS, self._check_links)
+            if self._links
+            else None
+        )
 
     # -- dialling ----------------------------------------------------------------------------------------------------
 
-    async def _keep_dialled(self, member: Member) -> None:
+    async def _maintain_link(self, member: Member) -> None:
         loop = asyncio.get_running_loop()
-        called = self._called[member.id] = asyncio.Event()
-        self._checks[member.id] = LinkCheck(looks=max(1, round(self._dial_timeout / LOOK_S)))
+        inbound_event = self._inbound_events[member.id] = asyncio.Event()
+        self._link_monitors[member.id] = LinkMonitor(
+            silent_checks_max=max(1, round(self._dial_timeout / LINK_CHECK_INTERVAL_SECONDS))
+        )
         backoff = Backoff(0.05, 1.0, random=self._random)
-        stood: Address | None = None
-        missed = 0  # since the member was last reachable
+        last_connected_address: Address | None = None
+        failed_dials = 0  # since the member was last reachable
         while True:
-            member = self._find(member)
-            places = self._identity.addresses.places_of(member)
-            place = places[missed % len(places)]
-            address = place.endpoint
-            called.clear()
+            member = self._with_current_address(member)
+            candidates = self._identity.addresses.candidate_addresses(member)
+            candidate = candidates[failed_dials % len(candidates)]
+            address = candidate.endpoint
+            inbound_event.clear()
             began = loop.time()
             pause_max = math.inf
             try:
                 link = await self._transport.connect(
                     address, encode_hello(self._identity.hello()), self._handler, timeout=self._dial_timeout
                 )
-                self._meet(place, link)
+                self._verify_handshake(candidate, link)
             except DialError as error:
-                self._note_failure(member, place, error.reason)
+                self._record_dial_failure(member, candidate, error.reason)
                 # A refused connection shows that the peer is dead only if this address worked before. Otherwise the
                 # cause may be a firewall or an outdated address.
-                self._post(Unreachable(member.id, error.refused and stood == address))
-                if error.refused and self._identity.may_be_overlooked:
-                    pause_max = self._heartbeat
+                self._post_event(Unreachable(member.id, error.refused and last_connected_address == address))
+                if error.refused and self._identity.may_be_unknown_to_peers:
+                    pause_max = self._heartbeat_seconds
             except (CopycatError, OSError) as error:
-                self._note_failure(member, place, reason_of(error, address))
-                self._post(Unreachable(member.id, False))
+                self._record_dial_failure(member, candidate, connection_error_reason(error, address))
+                self._post_event(Unreachable(member.id, False))
             else:
-                missed = 0
+                failed_dials = 0
                 backoff.reset()
-                stood = address
-                await self._until_closed(member.id, link)
+                last_connected_address = address
+                await self._use_link_until_closed(member.id, link)
                 continue
             # The backoff counts from the start of the dial, so a dial that timed out is retried at once. So is the dial
             # of a member that connects to this one, because it is evidently reachable.
-            missed += 1
+            failed_dials += 1
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(began + min(backoff.next_delay(), pause_max)):
-                    await called.wait()
-                    missed = 0  # the member has just announced its address
+                    await inbound_event.wait()
+                    failed_dials = 0  # the member has just announced its address
 
-    def _note_failure(self, member: Member, place: Member, reason: str) -> None:
+    def _record_dial_failure(self, member: Member, dialled: Member, reason: str) -> None:
         """Record why a dial of `member` failed.
 
         A failure at a fallback address does not overwrite an earlier reason, because it would mislead the operator.
         """
-        if place == member or member.id not in self.failures:
-            self.failures[member.id] = reason
+        if dialled == member or member.id not in self.dial_failures:
+            self.dial_failures[member.id] = reason
 
-    def _meet(self, member: Member, link: Connection) -> None:
+    def _verify_handshake(self, member: Member, link: Connection) -> None:
         """Check that the expected member answered on a new link, and process its hello.
 
         Raises:
@@ -310,51 +318,51 @@ class Peers:
             hello = decode_hello(link.peer_hello)
             if hello.role != "member" or hello.member_id != member.id:
                 raise HandshakeError(f"{member.address} answered as {hello.member_id!r}, not as {member.id!r}")
-            self._greet(link)
+            self._on_handshake(link)
         except BaseException:
             link.close()
             raise
 
-    async def _until_closed(self, member: str, link: Connection) -> None:
+    async def _use_link_until_closed(self, member: str, link: Connection) -> None:
         closed = asyncio.Event()
         if link.is_closed:
             return
         link.on_close.append(lambda _link, _error: closed.set())
         self._links[member] = link
-        self._checks[member].linked()
+        self._link_monitors[member].reset()
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
-        self.failures.pop(member, None)
-        self._post(Reachable(member))
+            self._timer = asyncio.get_running_loop().call_later(LINK_CHECK_INTERVAL_SECONDS, self._check_links)
+        self.dial_failures.pop(member, None)
+        self._post_event(Reachable(member))
         try:
             await closed.wait()
         finally:
             self._links.pop(member, None)
             link.close()
-        self._post(Unreachable(member, False))
+        self._post_event(Unreachable(member, False))
 
 
-LOOK_S = 0.25
-PATIENCE_MAX = 16
+LINK_CHECK_INTERVAL_SECONDS = 0.25
+SILENCE_MULTIPLIER_MAX = 16
 # A member that connects twice within this many checks is assumed to receive nothing over the outgoing link.
-CALLED_LOOKS = 20
+RECONNECT_WINDOW_CHECKS = 20
 
-QUESTION = encode_message(PollRequest(term=0, last_index=0, last_term=0))
+PROBE_FRAME = encode_message(PreVoteRequest(term=0, last_index=0, last_term=0))
 """A pre-vote request for term 0, which serves as a ping to check that a link still works.
 
 A member in any role responds to it. It has no other effect, because no member votes in a past term.
 """
 
 
-class Advice(enum.Enum):
+class LinkAction(enum.Enum):
     """The action that a `LinkMonitor` recommends for a link."""
 
     NOTHING = enum.auto()
-    ASK = enum.auto()
+    PROBE = enum.auto()
     REDIAL = enum.auto()
 
 
-class LinkCheck(Struct, kw_only=True):
+class LinkMonitor(Struct, kw_only=True):
     """Detects an outgoing connection that is still open but no longer delivers frames to the peer.
 
     TCP reports such a failure far too late. After a period of packet loss, a connection stays silent for about as long
@@ -373,57 +381,57 @@ class LinkCheck(Struct, kw_only=True):
             redial, because the closed link may have been carrying a frame that needs longer.
     """
 
-    looks: int
-    silent: int = 0  # checks without incoming data since a frame was sent
-    received: int = 0  # as of the last check
-    patience: int = 1
-    called: int = 0  # checks until the last inbound connection stops counting as recent
+    silent_checks_max: int
+    silent_checks: int = 0  # checks without incoming data since a frame was sent
+    received_bytes: int = 0  # as of the last check
+    silence_multiplier: int = 1
+    reconnect_window_left: int = 0  # checks until the last inbound connection stops counting as recent
 
-    def look(self, received: int, *, is_told: bool, is_receiving: bool) -> Advice:
+    def check(self, received: int, *, has_sent: bool, is_receiving: bool) -> LinkAction:
         """Run one periodic check of the link, and return the action to take.
 
         Args:
             received: The total number of bytes received from the member on its current connections.
-            has_sent: Whether a frame was sent to the member since the last check.
+            advance: Whether a frame was sent to the member since the last check.
             is_receiving: Whether a frame from the member has partly arrived.
         """
-        self.called = max(0, self.called - 1)
-        if received != self.received:
-            self.received = received
-            self.silent = 0
-            self.patience = 1
-            return Advice.ASK if is_receiving and not is_told else Advice.NOTHING
-        if not (is_told or self.silent):
-            return Advice.NOTHING
-        self.silent += 1
-        if self.silent > self.looks * self.patience:
-            self.patience = min(2 * self.patience, PATIENCE_MAX)
-            return Advice.REDIAL
-        return Advice.ASK if self.silent == 1 else Advice.NOTHING
+        self.reconnect_window_left = max(0, self.reconnect_window_left - 1)
+        if received != self.received_bytes:
+            self.received_bytes = received
+            self.silent_checks = 0
+            self.silence_multiplier = 1
+            return LinkAction.PROBE if is_receiving and not has_sent else LinkAction.NOTHING
+        if not (has_sent or self.silent_checks):
+            return LinkAction.NOTHING
+        self.silent_checks += 1
+        if self.silent_checks > self.silent_checks_max * self.silence_multiplier:
+            self.silence_multiplier = min(2 * self.silence_multiplier, SILENCE_MULTIPLIER_MAX)
+            return LinkAction.REDIAL
+        return LinkAction.PROBE if self.silent_checks == 1 else LinkAction.NOTHING
 
-    def linked(self) -> None:
+    def reset(self) -> None:
         """Reset the counters after a new link to the member is established."""
-        self.silent = self.called = 0
+        self.silent_checks = self.reconnect_window_left = 0
 
-    def calls(self) -> Advice:
+    def on_inbound_connection(self) -> LinkAction:
         """Return whether to redial after the member has reconnected while the outgoing link is still open.
 
         The outgoing link is probably broken if a response from the member is overdue, or if the member reconnects
         repeatedly.
         """
-        is_doubtful = self.silent > 0 or self.called > 0
-        self.called = CALLED_LOOKS
-        return Advice.REDIAL if is_doubtful else Advice.NOTHING
+        is_doubtful = self.silent_checks > 0 or self.reconnect_window_left > 0
+        self.reconnect_window_left = RECONNECT_WINDOW_CHECKS
+        return LinkAction.REDIAL if is_doubtful else LinkAction.NOTHING
 
 
-OF_CLIENTS = frozenset((Tag.FORWARD, Tag.FORWARD_MANY, Tag.RELAY, Tag.RELAY_MANY))
+CLIENT_TRAFFIC_TAGS = frozenset((Tag.FORWARD, Tag.FORWARD_MANY, Tag.RELAY, Tag.RELAY_MANY))
 
 UNSENT_BYTES_MAX = 64 << 10  # buffered in one link: 50 ms at 10 Mbit/s
-WAITING_BYTES_MAX = 64 << 20  # above this, the peer is not reading and the link is aborted
-PAUSE_S = 0.002
+QUEUED_BYTES_MAX = 64 << 20  # above this, the peer is not reading and the link is aborted
+DRAIN_INTERVAL_SECONDS = 0.002
 
 
-class ClientFrames:
+class ClientFrameQueue:
     """Queues forwarded client frames so that they do not delay Raft messages on the same connection.
 
     Megabytes of commands or responses could delay a small Raft message for longer than an election timeout. Client
@@ -435,8 +443,8 @@ class ClientFrames:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[Connection, deque[bytes]] = {}
-        self._bytes: dict[Connection, int] = {}
+        self._queues: dict[Connection, deque[bytes]] = {}
+        self._queued_bytes: dict[Connection, int] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def send(self, link: Connection, frame: bytes) -> None:
@@ -444,45 +452,45 @@ class ClientFrames:
         # An earlier frame in this event-loop iteration may have aborted the link, and many more frames may follow.
         if link.is_closed:
             return
-        waiting = self._waiting.get(link)
+        waiting = self._queues.get(link)
         if waiting is None:
             if link.buffered_bytes <= UNSENT_BYTES_MAX:
                 link.send(frame)
                 return
-            waiting = self._waiting[link] = deque()
-            self._bytes[link] = 0
+            waiting = self._queues[link] = deque()
+            self._queued_bytes[link] = 0
         waiting.append(frame)
-        self._bytes[link] += len(frame)
-        if self._bytes[link] > WAITING_BYTES_MAX:
-            link.abort(TransportError(f"{link.remote} does not read: {self._bytes[link]} bytes wait for it"))
+        self._queued_bytes[link] += len(frame)
+        if self._queued_bytes[link] > QUEUED_BYTES_MAX:
+            link.abort(TransportError(f"{link.remote} does not read: {self._queued_bytes[link]} bytes wait for it"))
         if self._timer is None:
-            self._timer = self._loop.call_later(PAUSE_S, self._go_on)
+            self._timer = self._loop.call_later(DRAIN_INTERVAL_SECONDS, self._drain)
 
-    def _go_on(self) -> None:
+    def _drain(self) -> None:
         self._timer = None
-        for link, waiting in list(self._waiting.items()):
+        for link, waiting in list(self._queues.items()):
             while waiting and not link.is_closed and link.buffered_bytes <= UNSENT_BYTES_MAX:
                 frame = waiting.popleft()
-                self._bytes[link] -= len(frame)
+                self._queued_bytes[link] -= len(frame)
                 link.send(frame)
                 link.flush()
             if not waiting or link.is_closed:
-                del self._waiting[link], self._bytes[link]
-        if self._waiting:
-            self._timer = self._loop.call_later(PAUSE_S, self._go_on)
+                del self._queues[link], self._queued_bytes[link]
+        if self._queues:
+            self._timer = self._loop.call_later(DRAIN_INTERVAL_SECONDS, self._drain)
 
     def close(self) -> None:
         """Drop all queued frames, and cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
-        self._waiting.clear()
-        self._bytes.clear()
+        self._queues.clear()
+        self._queued_bytes.clear()
 
 
 # A connection younger than this proves that its process is alive, so it is not closed as a test.
-YOUNG_MS = 5_000
+RECENT_CONNECTION_MS = 5_000
 # A live process reconnects within this time, because it redials at once and again after 50 ms.
-RETURN_MS = 1_000
+RECONNECT_GRACE_MS = 1_000
 
 
 class MemberConnections:
@@ -493,31 +501,35 @@ class MemberConnections:
     """
 
     def __init__(self) -> None:
-        self._members: dict[Connection, tuple[Hello, int]] = {}  # latest hello, and its time in ms
+        self._hello_by_connection: dict[Connection, tuple[Hello, int]] = {}  # latest hello, and its time in ms
         # When each member's connection was closed to test whether its process reconnects.
-        self._hung_up_ms: dict[str, int] = {}
+        self._disconnected_at_ms: dict[str, int] = {}
 
     def add(self, connection: Connection, hello: Hello, now_ms: int) -> None:
         """Record the first or a repeated hello that a member has sent on `connection`."""
         if connection.is_closed:
             return  # its close callback has already run, so nothing would remove the entry
-        self._members[connection] = (hello, now_ms)
+        self._hello_by_connection[connection] = (hello, now_ms)
 
     def remove(self, connection: Connection) -> None:
         """Forget a connection that has closed."""
-        self._members.pop(connection, None)
+        self._hello_by_connection.pop(connection, None)
 
-    def who(self, connection: Connection) -> str | None:
+    def member_id_of(self, connection: Connection) -> str | None:
         """Return the id of the member that sent a hello on `connection`, or None if there is none."""
-        caller = self._members.get(connection)
+        caller = self._hello_by_connection.get(connection)
         return caller[0].member_id if caller is not None else None
 
     @property
-    def standing(self) -> dict[Connection, Hello]:
+    def open_connections(self) -> dict[Connection, Hello]:
         """The open member connections, each with the latest hello received on it."""
-        return {connection: hello for connection, (hello, _) in self._members.items() if not connection.is_closed}
+        return {
+            connection: hello
+            for connection, (hello, _) in self._hello_by_connection.items()
+            if not connection.is_closed
+        }
 
-    def check_only_one(self, hello: Hello, latest: MemberStart | None, now_ms: int) -> None:
+    def reject_duplicate_process(self, hello: Hello, latest: MemberStart | None, now_ms: int) -> None:
         """Reject a hello from a second process that claims the id of a member that is already connected.
 
         Args:
@@ -531,43 +543,45 @@ class MemberConnections:
         start = hello.lives.get(hello.member_id)
         if start is None:
             return
-        standing = [
+        rivals = [
             (connection, since)
-            for connection, (other, since) in self._members.items()
-            if other.member_id == name and _is_other(other, start) and not connection.is_closed
+            for connection, (other, since) in self._hello_by_connection.items()
+            if other.member_id == name and _is_other_process(other, start) and not connection.is_closed
         ]
-        if any(now_ms - since < YOUNG_MS for _, since in standing):
-            raise _is_taken(name)
-        for connection, _ in standing:
+        if any(now_ms - since < RECENT_CONNECTION_MS for _, since in rivals):
+            raise _duplicate_process_error(name)
+        for connection, _ in rivals:
             connection.close()
-        self._hung_up_ms = {each: at for each, at in self._hung_up_ms.items() if now_ms - at < RETURN_MS}
-        if standing:
-            self._hung_up_ms[name] = now_ms
-        if start != latest and name in self._hung_up_ms:
-            raise _is_taken(name)
+        self._disconnected_at_ms = {
+            each: at for each, at in self._disconnected_at_ms.items() if now_ms - at < RECONNECT_GRACE_MS
+        }
+        if rivals:
+            self._disconnected_at_ms[name] = now_ms
+        if start != latest and name in self._disconnected_at_ms:
+            raise _duplicate_process_error(name)
 
-    def hang_up_on(self, names: Container[str]) -> None:
+    def disconnect(self, names: Container[str]) -> None:
         """Close the connections of the members with the given ids."""
-        for connection in [each for each, (hello, _) in self._members.items() if hello.member_id in names]:
+        for connection in [each for each, (hello, _) in self._hello_by_connection.items() if hello.member_id in names]:
             connection.close()
 
-    def hang_up_on_earlier(self, starts: dict[str, MemberStart]) -> None:
+    def disconnect_superseded(self, starts: dict[str, MemberStart]) -> None:
         """Close the connections of member processes that a later start of the same member has superseded.
 
         A process that is still alive reconnects, and learns of the later start in the handshake.
         """
-        for connection, (hello, _) in list(self._members.items()):
-            if hello.member_id in starts and _is_other(hello, starts[hello.member_id]):
+        for connection, (hello, _) in list(self._hello_by_connection.items()):
+            if hello.member_id in starts and _is_other_process(hello, starts[hello.member_id]):
                 connection.close()
 
 
-def _is_other(hello: Hello, start: MemberStart) -> bool:
+def _is_other_process(hello: Hello, start: MemberStart) -> bool:
     """Return whether `hello` comes from a different run of the member than the run that `start` identifies."""
-    said = hello.lives.get(hello.member_id)
-    return said is not None and said.mark != start.mark
+    announced = hello.lives.get(hello.member_id)
+    return announced is not None and announced.mark != start.mark
 
 
-def _is_taken(name: str) -> HandshakeError:
+def _duplicate_process_error(name: str) -> HandshakeError:
     return HandshakeError(
         f"another process is connected as {name}, with the same data or a copy of it: stop one of them; a further "
         "member joins under an id of its own, with an empty directory"
@@ -592,7 +606,7 @@ class Origin(Protocol):
         If the connection has closed, the frame is dropped, and the client retries on another connection.
         """
 
-    def answer(self, frames: list[bytes]) -> None:
+    def send_responses(self, frames: list[bytes]) -> None:
         """Send `frames` in order: immediately to a direct client, or at the next `Peers.flush` through a follower."""
 
     def flush(self) -> None:
@@ -622,57 +636,57 @@ class ClientConnection:
     route: int
     connection: Connection
     caller: Caller = UNKNOWN_CALLER
-    takes_parts: InitVar[bool] = False
+    accepts_split_frames: InitVar[bool] = False
     sessions: set[int] = field(default_factory=set)  # bound here, tracked only on the leader
     # The sessions whose events are sent over this connection, each mapped to the number of its client.
-    delivered: dict[int, int] = field(default_factory=dict)
-    announced: bytes = b""
+    event_sessions: dict[int, int] = field(default_factory=dict)
+    last_leader_notice: bytes = b""
     # The sessions in `event_sessions` that the leader has confirmed since the last LEADER notice.
-    settled: set[int] = field(default_factory=set)
-    has_missed: bool = False
+    confirmed_sessions: set[int] = field(default_factory=set)
+    has_dropped_responses: bool = False
     queue: FairQueue = field(init=False)
-    frame_max: int = field(init=False)
-    introduction: bytes = field(init=False)  # prefixed to frames that are forwarded to the leader
+    frame_bytes_max: int = field(init=False)
+    caller_header: bytes = field(init=False)  # prefixed to frames that are forwarded to the leader
 
     def __post_init__(self, takes_parts: bool) -> None:
         if takes_parts and isinstance(self.connection, FramedConnection):
-            self.connection.send_ahead_little()
-        self.queue = FairQueue(self.connection, together=SHARE_BYTES)
-        self.introduction = encode_caller(self.caller)
-        self.frame_max = getattr(self.connection, "max_frame", MAX_FRAME)  # a transport may not define it
+            self.connection.enable_flow_control()
+        self.queue = FairQueue(self.connection, flush_bytes=SENDER_SHARE_BYTES)
+        self.caller_header = encode_caller(self.caller)
+        self.frame_bytes_max = getattr(self.connection, "max_frame", MAX_FRAME)  # a transport may not define it
 
     def send(self, frame: bytes) -> None:
-        if len(frame) > self.frame_max:
-            frame = instead_of(frame, len(frame), self.frame_max) or frame
+        if len(frame) > self.frame_bytes_max:
+            frame = oversized_frame_replacement(frame, len(frame), self.frame_bytes_max) or frame
         connection = self.connection
         queue = self.queue
-        if queue.passes(frame):
+        if queue.can_send_directly(frame):
             connection.send(frame)
-            if connection.buffered_bytes > queue.together:
+            if connection.buffered_bytes > queue.flush_bytes:
                 connection.flush()  # keeps `writable` accurate
             return
-        client = self._client_of(frame)
+        client = self._queue_key_for_frame(frame)
         if client is None:
             connection.send(frame)  # small, and not specific to one client
             return
         if self._exceeds_share(client, len(frame)):
-            frame = _ask_again_later(frame) or frame
-            if queue.lines[client].size + len(frame) > UNREAD_BYTES_MAX:
-                self.has_missed = True
+            frame = _encode_retry_later(frame) or frame
+            if queue.sender_queues[client].size + len(frame) > UNREAD_BYTES_MAX:
+                self.has_dropped_responses = True
                 return
         queue.send(client, [frame])
 
     def _exceeds_share(self, client: int, size: int) -> bool:
         """Return whether `size` more bytes would exceed both the connection's limit and this client's fair share."""
-        lines = self.queue.lines
+        lines = self.queue.sender_queues
         if client not in lines or self.queue.size + size <= UNREAD_BYTES_MAX:
             return False
         return lines[client].size + size > UNREAD_BYTES_MAX // len(lines)
 
-    def answer(self, frames: list[bytes]) -> None:
+    def send_responses(self, frames: list[bytes]) -> None:
         connection = self.connection
         sizes = list(map(len, frames))
-        if connection.writable and sum(sizes) <= self.queue.together and max(sizes) <= self.frame_max:
+        if connection.writable and sum(sizes) <= self.queue.flush_bytes and max(sizes) <= self.frame_bytes_max:
             connection.send_now(frames)
         else:
             for frame in frames:
@@ -682,46 +696,46 @@ class ClientConnection:
     def flush(self) -> None:
         self.connection.flush()
 
-    def asked(self, frame: bytes) -> None:
+    def record_query(self, frame: bytes) -> None:
         """Record which client sent a QUERY frame, so that its response and its session share one send queue.
 
         The response carries only the request id, whose high bits are the client's number.
         """
         if len(frame) > _REQUEST_AND_SESSION.size:  # a shorter frame is rejected during decoding
             request, session_id = _REQUEST_AND_SESSION.unpack_from(frame, 1)
-            if session_id in self.delivered:
-                self.delivered[session_id] = request >> REQUEST_BITS
+            if session_id in self.event_sessions:
+                self.event_sessions[session_id] = request >> REQUEST_BITS
 
-    def has_room(self, session_id: int) -> bool:
+    def can_send_now(self, session_id: int) -> bool:
         """Return whether a frame for this session would be written now, without waiting in a queue."""
-        return self.connection.writable and not self.has_waiting(session_id)
+        return self.connection.writable and not self.has_queued_frames(session_id)
 
-    def has_waiting(self, session_id: int) -> bool:
+    def has_queued_frames(self, session_id: int) -> bool:
         """Return whether frames for this session are still waiting in the send queue."""
-        return self._name_of(session_id) in self.queue.lines
+        return self._queue_key_for_session(session_id) in self.queue.sender_queues
 
-    def moved(self, session_id: int) -> None:
+    def drop_queued_frames(self, session_id: int) -> None:
         """Drop the queued frames of a session that has moved to another connection, where its client retries."""
-        self.queue.forget(self._name_of(session_id))
+        self.queue.remove_sender(self._queue_key_for_session(session_id))
 
-    def _client_of(self, frame: bytes) -> int | None:
+    def _queue_key_for_frame(self, frame: bytes) -> int | None:
         """Return the key of the per-client send queue for `frame`, or None if it belongs in no such queue.
 
         None applies to frames for several clients, and for a client that has no session yet. Frames for one client must
         stay in order, because the client ignores responses that are older than data it has already seen.
         """
-        if frame[0] in _OF_SESSIONS:
-            return self._name_of(_NUMBER.unpack_from(frame, 1)[0])
-        if frame[0] in _OF_REQUESTS:
-            return int(_NUMBER.unpack_from(frame, 1)[0]) >> REQUEST_BITS
+        if frame[0] in _TAGS_WITH_SESSION_ID:
+            return self._queue_key_for_session(_UINT64.unpack_from(frame, 1)[0])
+        if frame[0] in _TAGS_WITH_REQUEST_ID:
+            return int(_UINT64.unpack_from(frame, 1)[0]) >> REQUEST_BITS
         return None
 
-    def _name_of(self, session_id: int) -> int:
-        client = self.delivered.get(session_id, UNKNOWN)
-        return client if client != UNKNOWN else -session_id
+    def _queue_key_for_session(self, session_id: int) -> int:
+        client = self.event_sessions.get(session_id, UNKNOWN_CLIENT)
+        return client if client != UNKNOWN_CLIENT else -session_id
 
 
-def _ask_again_later(frame: bytes) -> bytes | None:
+def _encode_retry_later(frame: bytes) -> bytes | None:
     """Return a short OVERLOADED refusal to send in place of a response, so that the client retries later.
 
     Returns None if this type of frame has no such refusal.
@@ -735,13 +749,13 @@ def _ask_again_later(frame: bytes) -> bytes | None:
     return None
 
 
-UNKNOWN = -1
+UNKNOWN_CLIENT = -1
 """The placeholder for the client number of a session that has not sent a query yet."""
 
-_NUMBER = struct_Struct("<Q")
+_UINT64 = struct_Struct("<Q")
 _REQUEST_AND_SESSION = struct_Struct("<QQ")
-_OF_SESSIONS = frozenset({Tag.RESULTS, Tag.REJECTED, Tag.ENDED, Tag.EVENTS, Tag.EVENTS_PART})
-_OF_REQUESTS = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
+_TAGS_WITH_SESSION_ID = frozenset({Tag.RESULTS, Tag.REJECTED, Tag.ENDED, Tag.EVENTS, Tag.EVENTS_PART})
+_TAGS_WITH_REQUEST_ID = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
 
 
 @dataclass(slots=True, unsafe_hash=True)
@@ -754,9 +768,9 @@ class RelayedClient:
     caller: Caller = field(default=UNKNOWN_CALLER, compare=False)
 
     def send(self, frame: bytes) -> None:
-        self.peers.send(self.member, HEADER_RELAY.pack(_RELAY, self.route) + frame)
+        self.peers.send(self.member, HEADER_RELAY.pack(_RELAY_TAG, self.route) + frame)
 
-    def answer(self, frames: list[bytes]) -> None:
+    def send_responses(self, frames: list[bytes]) -> None:
         for frame in frames:
             self.send(frame)
 
@@ -764,4 +778,4 @@ class RelayedClient:
         self.peers.flush()
 
 
-_RELAY = int(Tag.RELAY)  # converted once, because it is on the hot path
+_RELAY_TAG = int(Tag.RELAY)  # converted once, because it is on the hot path

@@ -21,20 +21,20 @@ from msgspec import Struct
 from copycat.raft.machine.sessions import EventBatch
 from copycat.raft.protocol.wire import (
     HEADER_KEEP_ALIVE,
-    KEPT_ALIVE,
+    KEEP_ALIVE_ENTRY,
     Tag,
     encode_events,
     encode_events_part,
-    keep_alives_of,
+    keep_alive_entries,
 )
-from copycat.raft.server.connections import UNKNOWN, ClientConnection
-from copycat.raft.server.reads import HasState
+from copycat.raft.server.connections import UNKNOWN_CLIENT, ClientConnection
+from copycat.raft.server.reads import HasExecutor
 
 FRAME_BYTES_MAX = 64 << 10
 """The approximate maximum size of the events in one frame, so that a response is not delayed behind them."""
 
-STRETCH_COUNT = 8192
-STRETCH_BYTES = 1 << 20
+WINDOW_EVENTS = 8192
+WINDOW_BYTES = 1 << 20
 """The size of a flow-control window for events, which also ends after `WINDOW_EVENTS` events.
 
 Clients acknowledge immediately after each full window. At most two windows are in flight.
@@ -55,44 +55,47 @@ class Cursor(Struct):
     """
 
     client: ClientConnection
-    sent: int = 0
-    count: int = 0
-    awaited: int = 0
-    begun: int = 0
-    stretch_count: int = 0
-    stretch_bytes: int = 0
+    sent_index: int = 0
+    partial_count: int = 0
+    required_ack_index: int = 0
+    window_start_index: int = 0
+    window_events: int = 0
+    window_bytes: int = 0
 
-    def go_back(self, index: int, count: int) -> None:
+    def rewind(self, index: int, count: int) -> None:
         """Move the cursor back to the position that the client has actually received.
 
         The window moves back too, because the client cannot acknowledge events that it does not have.
         """
-        if (index, count) < (self.sent, self.count):
-            self.sent = index
-            self.count = count
-            self.awaited, self.begun = min(self.awaited, index), min(self.begun, index)
-            self.stretch_count = self.stretch_bytes = 0
+        if (index, count) < (self.sent_index, self.partial_count):
+            self.sent_index = index
+            self.partial_count = count
+            self.required_ack_index, self.window_start_index = (
+                min(self.required_ack_index, index),
+                min(self.window_start_index, index),
+            )
+            self.window_events = self.window_bytes = 0
 
-    def has_sent(self, batches: list[EventBatch]) -> None:
+    def advance(self, batches: list[EventBatch]) -> None:
         """Advance the cursor past `batches`, which are now sent completely, and start a new window if needed."""
-        self.sent = batches[-1].index
-        self.count = 0
+        self.sent_index = batches[-1].index
+        self.partial_count = 0
         for batch in batches:
-            self.stretch_count += len(batch.events)
-            self.stretch_bytes += batch.size
-        if self.stretch_count >= STRETCH_COUNT or self.stretch_bytes >= STRETCH_BYTES:
-            self.awaited, self.begun = self.begun, self.sent
-            self.stretch_count = self.stretch_bytes = 0
+            self.window_events += len(batch.events)
+            self.window_bytes += batch.size
+        if self.window_events >= WINDOW_EVENTS or self.window_bytes >= WINDOW_BYTES:
+            self.required_ack_index, self.window_start_index = self.window_start_index, self.sent_index
+            self.window_events = self.window_bytes = 0
 
 
 class EventDelivery:
     """Sends the events of the sessions that are connected to this server, from the local replicated state."""
 
-    def __init__(self, state: HasState) -> None:
+    def __init__(self, state: HasExecutor) -> None:
         self._state = state
         self._cursors: dict[int, Cursor] = {}  # keyed by session id
 
-    def settle(self, session_id: int, client: ClientConnection) -> None:
+    def confirm_binding(self, session_id: int, client: ClientConnection) -> None:
         """Bind a session to `client`, after the leader has confirmed that this is the session's connection."""
         executor = self._state.executor
         if session_id <= executor.applied_index and executor.sessions.get(session_id) is None:
@@ -100,20 +103,20 @@ class EventDelivery:
             # higher id.
             return
         self.bind(session_id, client)
-        client.settled.add(session_id)
+        client.confirmed_sessions.add(session_id)
 
     def bind(self, session_id: int, client: ClientConnection) -> None:
         """Deliver the session's events to `client` from now on. A new connection gets all unacknowledged events."""
         cursor = self._cursors.get(session_id)
         if cursor is None or cursor.client is not client:
             if cursor is not None:
-                cursor.client.moved(session_id)
-            self.ended(session_id)
+                cursor.client.drop_queued_frames(session_id)
+            self.unbind(session_id)
             self._cursors[session_id] = Cursor(client)
-            client.delivered[session_id] = UNKNOWN
-            self._send(session_id)
+            client.event_sessions[session_id] = UNKNOWN_CLIENT
+            self._send_pending(session_id)
 
-    def published(self, session_ids: list[int]) -> list[ClientConnection]:
+    def send_published(self, session_ids: list[int]) -> list[ClientConnection]:
         """Send the new events of the given sessions that are connected to this server.
 
         Returns:
@@ -122,58 +125,58 @@ class EventDelivery:
         clients = []
         for session_id in session_ids:
             if (cursor := self._cursors.get(session_id)) is not None:
-                self._send(session_id)
+                self._send_pending(session_id)
                 clients.append(cursor.client)
         return clients
 
-    def send_after(self, session_id: int, client: ClientConnection, index: int, count: int = 0) -> None:
+    def resend_after(self, session_id: int, client: ClientConnection, index: int, count: int = 0) -> None:
         """Resend the events that a client is missing: those after `index` and `count` events of the next batch.
 
         The request is ignored while frames for the session are still queued, because on a slow link the events may be
         in flight. If they are not, the client repeats its request.
         """
         cursor = self._cursors.get(session_id)
-        if cursor is not None and cursor.client is client and not client.has_waiting(session_id):
-            cursor.go_back(index, count)
-            self._send(session_id)
+        if cursor is not None and cursor.client is client and not client.has_queued_frames(session_id):
+            cursor.rewind(index, count)
+            self._send_pending(session_id)
 
-    def has_read(self, client: ClientConnection) -> None:
+    def on_writable(self, client: ClientConnection) -> None:
         """Resume sending events on a connection that has become writable again.
 
         The connection's sessions are served round-robin, one frame each, so that a session with many events does not
         delay the others. A session that was not reached goes first next time. Queued responses are sent in between.
         """
-        waiting = list(client.delivered)
+        waiting = list(client.event_sessions)
         while waiting and client.connection.writable:
-            behind = [session_id for session_id in waiting if not client.has_room(session_id)]
+            behind = [session_id for session_id in waiting if not client.can_send_now(session_id)]
             waiting = [session_id for session_id in waiting if self._send_next(session_id)]
             for session_id in waiting:
-                client.delivered[session_id] = client.delivered.pop(session_id)
+                client.event_sessions[session_id] = client.event_sessions.pop(session_id)
             client.queue.send_waiting()
             waiting += behind  # their queues may have drained by now
         client.queue.send_waiting()
 
-    def ended(self, session_id: int) -> None:
+    def unbind(self, session_id: int) -> None:
         """Stop delivering the events of a session that has ended or has moved to another connection."""
         cursor = self._cursors.pop(session_id, None)
         if cursor is not None:
-            del cursor.client.delivered[session_id]
-            cursor.client.settled.discard(session_id)
+            del cursor.client.event_sessions[session_id]
+            cursor.client.confirmed_sessions.discard(session_id)
 
-    def state_replaced(self) -> None:
+    def on_snapshot_installed(self) -> None:
         """Send the new events and unbind the ended sessions, after a leader's snapshot has replaced the state."""
         for session_id in list(self._cursors):
             if self._state.executor.sessions.get(session_id) is None:
-                self.ended(session_id)
+                self.unbind(session_id)
             else:
-                self._send(session_id)
+                self._send_pending(session_id)
 
-    def disconnected(self, client: ClientConnection) -> None:
+    def on_disconnected(self, client: ClientConnection) -> None:
         """Unbind all sessions of a connection that has closed."""
-        for session_id in list(client.delivered):
-            self.ended(session_id)
+        for session_id in list(client.event_sessions):
+            self.unbind(session_id)
 
-    def _send(self, session_id: int) -> None:
+    def _send_pending(self, session_id: int) -> None:
         while self._send_next(session_id):
             pass
 
@@ -186,48 +189,48 @@ class EventDelivery:
         session = self._state.executor.sessions.get(session_id)
         cursor = self._cursors[session_id]
         connection = cursor.client.connection
-        if session is None or session.events is None or not cursor.client.has_room(session_id):
+        if session is None or session.events is None or not cursor.client.can_send_now(session_id):
             return False
         events = session.events
-        if cursor.sent < events.ack:
-            cursor.sent = events.ack
-            cursor.count = 0
-        batches = events.after(cursor.sent, FRAME_BYTES_MAX)
-        if not batches or (events.has_gaps and events.ack < cursor.awaited):
+        if cursor.sent_index < events.ack:
+            cursor.sent_index = events.ack
+            cursor.partial_count = 0
+        batches = events.batches_after(cursor.sent_index, FRAME_BYTES_MAX)
+        if not batches or (events.supports_gaps and events.ack < cursor.required_ack_index):
             return False
-        if events.in_parts and batches[0].size > FRAME_BYTES_MAX:
-            cursor.client.send(_next_part(session_id, cursor, batches[0]))
+        if events.supports_split_batches and batches[0].size > FRAME_BYTES_MAX:
+            cursor.client.send(_encode_next_part(session_id, cursor, batches[0]))
         else:
             cursor.client.send(encode_events(session_id, batches[0].previous, batches))
-            cursor.has_sent(batches)
-        if cursor.sent < events.index:
+            cursor.advance(batches)
+        if cursor.sent_index < events.index:
             connection.flush()  # keeps `writable` accurate
         return True
 
 
-def _next_part(session_id: int, cursor: Cursor, batch: EventBatch) -> bytes:
+def _encode_next_part(session_id: int, cursor: Cursor, batch: EventBatch) -> bytes:
     """Encode the next part of an event batch that is too large for one frame, and advance `cursor`.
 
     A part has about `FRAME_BYTES_MAX` bytes, and at least one event.
     """
-    first = end = min(cursor.count, len(batch.events) - 1)  # a client may claim more events than exist
+    first = end = min(cursor.partial_count, len(batch.events) - 1)  # a client may claim more events than exist
     size = 0
     while end < len(batch.events) and (end == first or size + len(batch.events[end]) <= FRAME_BYTES_MAX):
         size += len(batch.events[end])
         end += 1
     is_last = end == len(batch.events)
-    cursor.count = end
+    cursor.partial_count = end
     if is_last:
-        cursor.has_sent([batch])
+        cursor.advance([batch])
     return encode_events_part(session_id, batch.previous, batch.index, first, batch.events[first:end], is_last)
 
 
-GATHERING_SECONDS = 0.1
-TIMEOUT_MS_MIN = 1000  # keep-alives of sessions with a shorter timeout are not delayed
-TOGETHER_MAX = 1000
+KEEP_ALIVE_DELAY_SECONDS = 0.1
+BATCHED_SESSION_TIMEOUT_MS_MIN = 1000  # keep-alives of sessions with a shorter timeout are not delayed
+SESSIONS_PER_KEEP_ALIVE_MAX = 1000
 
 
-class KeepAlives:
+class KeepAliveBatcher:
     """Delays keep-alives briefly, so that the keep-alives of many sessions share one log entry and one flush.
 
     On its own, each keep-alive would wake every server and flush every disk, only to record that nothing has changed.
@@ -239,13 +242,13 @@ class KeepAlives:
     client stay in order, because any other frame first flushes the client's buffered keep-alives.
     """
 
-    def __init__(self, state: HasState, pass_on: Callable[[list[tuple[ClientConnection, bytes]]], None]) -> None:
+    def __init__(self, state: HasExecutor, dispatch: Callable[[list[tuple[ClientConnection, bytes]]], None]) -> None:
         self._state = state
-        self._pass_on = pass_on
-        self.waiting: dict[ClientConnection, dict[int, bytes]] = {}  # encoded keep-alives, by session
-        self._alarm: asyncio.TimerHandle | None = None
+        self._dispatch = dispatch
+        self.pending: dict[ClientConnection, dict[int, bytes]] = {}  # encoded keep-alives, by session
+        self._flush_timer: asyncio.TimerHandle | None = None
 
-    def take(self, client: ClientConnection, frame: bytes) -> bytes | None:
+    def buffer_non_urgent(self, client: ClientConnection, frame: bytes) -> bytes | None:
         """Buffer the session records of a KEEP_ALIVE frame that can be delayed.
 
         Returns:
@@ -254,50 +257,50 @@ class KeepAlives:
         Raises:
             ProtocolError: When the frame is malformed.
         """
-        said = keep_alives_of(frame)
+        records = keep_alive_entries(frame)
         urgent: list[bytes] = []
-        for at in range(0, len(said), KEPT_ALIVE.size):
-            session_id, _, _, event_ack, _ = KEPT_ALIVE.unpack_from(said, at)
-            one = said[at : at + KEPT_ALIVE.size]
-            if self._is_without_news(client, session_id, event_ack):
+        for at in range(0, len(records), KEEP_ALIVE_ENTRY.size):
+            session_id, _, _, event_ack, _ = KEEP_ALIVE_ENTRY.unpack_from(records, at)
+            record = records[at : at + KEEP_ALIVE_ENTRY.size]
+            if self._can_wait(client, session_id, event_ack):
                 # A newer keep-alive supersedes the buffered one.
-                self.waiting.setdefault(client, {})[session_id] = one
+                self.pending.setdefault(client, {})[session_id] = record
             else:
-                urgent.append(one)
-        if self._alarm is None and self.waiting:
-            self._alarm = asyncio.get_running_loop().call_later(GATHERING_SECONDS, self._release_all)
-        return _frame(urgent) if urgent else None
+                urgent.append(record)
+        if self._flush_timer is None and self.pending:
+            self._flush_timer = asyncio.get_running_loop().call_later(KEEP_ALIVE_DELAY_SECONDS, self._flush_all)
+        return _encode_keep_alive(urgent) if urgent else None
 
-    def release(self, client: ClientConnection) -> None:
+    def flush_client(self, client: ClientConnection) -> None:
         """Dispatch the buffered keep-alives of `client` now, so that they precede its next frame."""
-        kept = self.waiting.pop(client, None)
+        kept = self.pending.pop(client, None)
         if kept is not None:
-            self._pass_on([(client, frame) for frame in _together(kept)])
+            self._dispatch([(client, frame) for frame in _pack_keep_alives(kept)])
 
-    def forget(self, client: ClientConnection) -> None:
+    def drop_client(self, client: ClientConnection) -> None:
         """Drop the buffered keep-alives of a closed connection, whose sessions may have moved to other connections."""
-        self.waiting.pop(client, None)
+        self.pending.pop(client, None)
 
-    def _is_without_news(self, client: ClientConnection, session_id: int, event_ack: int) -> bool:
-        is_known = session_id in client.settled and session_id in client.delivered
+    def _can_wait(self, client: ClientConnection, session_id: int, event_ack: int) -> bool:
+        is_known = session_id in client.confirmed_sessions and session_id in client.event_sessions
         session = self._state.executor.sessions.get(session_id) if is_known else None
-        if session is None or session.timeout_ms < TIMEOUT_MS_MIN:
+        if session is None or session.timeout_ms < BATCHED_SESSION_TIMEOUT_MS_MIN:
             return False
         return session.events is None or event_ack <= session.events.ack
 
-    def _release_all(self) -> None:
-        self._alarm = None
-        waiting, self.waiting = self.waiting, {}
+    def _flush_all(self) -> None:
+        self._flush_timer = None
+        waiting, self.pending = self.pending, {}
         if waiting:
-            self._pass_on([(client, frame) for client, kept in waiting.items() for frame in _together(kept)])
+            self._dispatch([(client, frame) for client, kept in waiting.items() for frame in _pack_keep_alives(kept)])
 
 
-def _together(kept: dict[int, bytes]) -> Iterator[bytes]:
+def _pack_keep_alives(kept: dict[int, bytes]) -> Iterator[bytes]:
     """Pack the keep-alive records of one connection into as few KEEP_ALIVE frames as possible."""
-    said = list(kept.values())
-    for at in range(0, len(said), TOGETHER_MAX):
-        yield _frame(said[at : at + TOGETHER_MAX])
+    records = list(kept.values())
+    for at in range(0, len(records), SESSIONS_PER_KEEP_ALIVE_MAX):
+        yield _encode_keep_alive(records[at : at + SESSIONS_PER_KEEP_ALIVE_MAX])
 
 
-def _frame(said: list[bytes]) -> bytes:
-    return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, len(said)) + b"".join(said)
+def _encode_keep_alive(records: list[bytes]) -> bytes:
+    return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, len(records)) + b"".join(records)

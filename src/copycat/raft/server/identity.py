@@ -23,16 +23,16 @@ from msgspec import Struct, field
 
 from copycat.errors import ConfigurationError, ForeignDirectoryError, HandshakeError
 from copycat.raft.core.raft import Raft
-from copycat.raft.core.recovering import acknowledgements, electable_end
-from copycat.raft.protocol.entries import PEER_STARTS_MAX, MemberStart, Recorded, append_start, to_record
-from copycat.raft.protocol.levels import OWN, Level, why_unfit, within
+from copycat.raft.core.recovering import acknowledgements, electable_log_end
+from copycat.raft.protocol.entries import PEER_STARTS_MAX, Capability, MemberStart, append_start, capabilities_to_record
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level, cap_levels, unsupported_level_reason
 from copycat.raft.protocol.members import (
     ChangeRequest,
     Configuration,
     Hello,
     Member,
-    agree_version,
     decode_configuration,
+    negotiate_version,
 )
 
 
@@ -56,25 +56,25 @@ class MemberAddresses:
         self.recorded = {member.id: member for member in recorded}
         self.announced: dict[str, Member] = {}
         self._configured: dict[str, Member] = {}
-        self._former: dict[str, list[str]] = {}
+        self._former_addresses: dict[str, list[str]] = {}
 
-    def form(self, members: Sequence[Member], own: Member) -> None:
+    def record_initial_addresses(self, members: Sequence[Member], own: Member) -> None:
         """Record each member's announced address as its initial address, when the cluster forms."""
         self.recorded = {member.id: self.announced.get(member.id, member) for member in members} | {own.id: own}
 
-    def record(self, configuration: Configuration, configured: Sequence[Member]) -> None:
+    def update_from_configuration(self, configuration: Configuration, configured: Sequence[Member]) -> None:
         """Update the addresses from the log's current `configuration` and from the `configured` startup arguments."""
         before, self.recorded = self.recorded, {member.id: member for member in configuration.all_members}
         self._configured = {member.id: member for member in configured}
-        self._former = configuration.former
+        self._former_addresses = configuration.former
         for name, announced in list(self.announced.items()):
-            has_moved_on = before.get(name) != self.recorded.get(name) and announced.address in self._former.get(
-                name, ()
-            )
+            has_moved_on = before.get(name) != self.recorded.get(
+                name
+            ) and announced.address in self._former_addresses.get(name, ())
             if name not in self.recorded or has_moved_on:
                 del self.announced[name]
 
-    def announce(self, name: str, address: str | None) -> bool:
+    def record_announcement(self, name: str, address: str | None) -> bool:
         """Record the address that member `name` has announced, and return whether it is both new and valid."""
         if address is None or (name in self.announced and self.announced[name].address == address):
             return False
@@ -84,25 +84,27 @@ class MemberAddresses:
             return False
         return True
 
-    def to_dial(self, own: Member) -> list[Member]:
+    def members_to_dial(self, own: Member) -> list[Member]:
         """Return all members sorted by id, each with its preferred address."""
-        return [own if name == own.id else self._to_dial(self.recorded[name]) for name in sorted(self.recorded)]
+        return [
+            own if name == own.id else self._preferred_address(self.recorded[name]) for name in sorted(self.recorded)
+        ]
 
-    def places_of(self, dialled: Member) -> list[Member]:
+    def candidate_addresses(self, dialled: Member) -> list[Member]:
         """Return the addresses to try for a member: first that of `dialled`, then the configured and recorded ones."""
         known = [each[dialled.id] for each in (self._configured, self.recorded) if dialled.id in each]
         return list(dict.fromkeys([dialled, *known]))
 
     def has_moved(self, member: Member) -> bool:
         """Return whether the log records a different address for `member`, now or in the past."""
-        return member != self.recorded.get(member.id) or bool(self._former.get(member.id))
+        return member != self.recorded.get(member.id) or bool(self._former_addresses.get(member.id))
 
-    def _to_dial(self, recorded: Member) -> Member:
+    def _preferred_address(self, recorded: Member) -> Member:
         announced = self.announced.get(recorded.id)
         configured = self._configured.get(recorded.id)
         if announced is not None and announced != recorded:
             return announced
-        if configured is not None and configured.address not in self._former.get(recorded.id, ()):
+        if configured is not None and configured.address not in self._former_addresses.get(recorded.id, ()):
             return configured
         return recorded
 
@@ -153,26 +155,26 @@ class Identity(Struct, kw_only=True):
     incarnation: bytes
     cluster_id: bytes = b""
     incarnations: dict[str, bytes] = {}
-    passive: frozenset[str] = frozenset()
+    learners: frozenset[str] = frozenset()
     removed: tuple[str, ...] = ()
-    joins: bool = False
-    delay: str = ""
-    awaits_vote: bool = False
-    heard: Sequence[Hello] = ()
-    begins_with: bytes = b""
-    types: tuple[Recorded, ...] = ()
-    announced: dict[str, tuple[tuple[str, int], ...]] = {}
+    is_joining: bool = False
+    delay_reason: str = ""
+    awaits_promotion: bool = False
+    formation_hellos: Sequence[Hello] = ()
+    restored_digest: bytes = b""
+    types: tuple[Capability, ...] = ()
+    announced_types: dict[str, tuple[tuple[str, int], ...]] = {}
     levels: dict[str, int] = {}
     level_max: int = 0
-    steady_since_ms: int = 0
+    levels_stable_since_ms: int = 0
     announced_levels: dict[str, dict[str, int]] = {}
-    reads_held: dict[str, bool] = {}
+    supports_held_index: dict[str, bool] = {}
     starts: dict[str, MemberStart] = {}
     earlier_starts: dict[str, tuple[MemberStart, ...]] = {}
     start_known_by: set[str] = set()
     addresses: MemberAddresses = field(default_factory=MemberAddresses)
     raft: Raft | None = None
-    in_force: Mapping[str, int] = {}
+    active_levels: Mapping[str, int] = {}
 
     @property
     def is_formed(self) -> bool:
@@ -189,10 +191,10 @@ class Identity(Struct, kw_only=True):
 
     @property
     def voters(self) -> list[Member]:
-        return [member for member in self.members if member.id not in self.passive]
+        return [member for member in self.members if member.id not in self.learners]
 
     @property
-    def may_be_overlooked(self) -> bool:
+    def may_be_unknown_to_peers(self) -> bool:
         """Whether a peer with a rolled-back data directory might not know this member's address.
 
         That is possible once the configuration or this member's address has changed since the cluster formed.
@@ -200,25 +202,25 @@ class Identity(Struct, kw_only=True):
         is_as_formed = self.cluster_id == cluster_id_of(self.incarnations) and not self.addresses.has_moved(self.member)
         return self.is_formed and not is_as_formed
 
-    def configure(self, configuration: Configuration) -> None:
+    def apply_configuration(self, configuration: Configuration) -> None:
         """Update the members, their addresses and their incarnations from the cluster's `configuration`."""
-        self.addresses.record(configuration, self.configured)
-        self.members = self.addresses.to_dial(self.member)
-        self.passive = frozenset(member.id for member in configuration.passive_members)
+        self.addresses.update_from_configuration(configuration, self.configured)
+        self.members = self.addresses.members_to_dial(self.member)
+        self.learners = frozenset(member.id for member in configuration.learner_members)
         self.incarnations = dict(configuration.incarnations) or self.incarnations
         self.starts = {
             name: start for name, start in self.starts.items() if name in (*self.incarnations, self.member.id)
         }
         self.earlier_starts = {name: starts for name, starts in self.earlier_starts.items() if name in self.starts}
 
-    def note_removed(self, removed: Sequence[str]) -> None:
+    def record_removals(self, removed: Sequence[str]) -> None:
         """Record the committed removals, and forget the types and feature levels of the removed members."""
         self.removed = tuple(removed)
-        for name in {*self.announced, *self.announced_levels} & set(removed):
-            self.announced.pop(name, None)
+        for name in {*self.announced_types, *self.announced_levels} & set(removed):
+            self.announced_types.pop(name, None)
             self.announced_levels.pop(name, None)
 
-    def has_removed(self, hello: Hello) -> bool:
+    def is_sender_removed(self, hello: Hello) -> bool:
         """Return whether `hello` comes from a member that was removed from this cluster and does not know it yet."""
         return self.is_formed and hello.cluster_id == self.cluster_id and hello.member_id in self.removed
 
@@ -228,20 +230,20 @@ class Identity(Struct, kw_only=True):
         Args:
             to: The id of the recipient, if known. A removed recipient learns of its removal from the hello.
         """
-        chosen = {} if self.is_formed else self._chosen()
+        chosen = {} if self.is_formed else self._proposed_incarnations()
         raft = self.raft
         return Hello(
             role="member",
             cluster_id=self.cluster_id,
             member_id=self.member.id,
             incarnation=self.incarnation,
-            incarnations=self.incarnations if self.is_formed else self._heard_and_own(),
+            incarnations=self.incarnations if self.is_formed else self._known_incarnations(),
             would_form=cluster_id_of(chosen) if chosen else b"",
             removed=(to,) if to in self.removed else (),
             list_index=raft.membership.index if raft is not None else -1,
             members=self.ids,
-            learners=tuple(sorted(self.passive)),
-            begins_with=self.begins_with,
+            learners=tuple(sorted(self.learners)),
+            begins_with=self.restored_digest,
             types=self.types,
             levels=self.levels,
             level_max=self.level_max,
@@ -254,10 +256,10 @@ class Identity(Struct, kw_only=True):
             },
             parts=True,
             reads_held=True,
-            log_end=electable_end(raft) if raft is not None else (0, 0),
+            log_end=electable_log_end(raft) if raft is not None else (0, 0),
         )
 
-    def hear(self, hello: Hello) -> bool:
+    def process_hello(self, hello: Hello) -> bool:
         """Validate another member's hello, and record the types and feature levels that it announces.
 
         Returns:
@@ -267,45 +269,45 @@ class Identity(Struct, kw_only=True):
             HandshakeError: When the two members cannot belong to the same cluster.
             ForeignDirectoryError: When this member's own data directory cannot be used with the sender's cluster.
         """
-        agree_version(self.hello().versions, hello.versions)
+        negotiate_version(self.hello().versions, hello.versions)
         if hello.member_id == self.member.id and hello.incarnation != self.incarnation:
             raise HandshakeError(
                 f"two members call themselves {self.member.id!r}: one at {self.member.address}, and the caller; "
                 "give each member an id of its own"
             )
-        formed = self._take_in(hello)
+        formed = self._check_or_adopt_cluster(hello)
         if self.is_formed or hello.member_id in self.ids:  # an unknown member may be the leader
-            self.announced_levels[hello.member_id] = within(hello.levels, hello.level_max)
+            self.announced_levels[hello.member_id] = cap_levels(hello.levels, hello.level_max)
         # A new member that is not in the local configuration yet repeats its hello when it is dialled.
         if hello.member_id in self.ids:
-            self.announced[hello.member_id] = hello.types
-            self.reads_held[hello.member_id] = hello.reads_held
+            self.announced_types[hello.member_id] = hello.types
+            self.supports_held_index[hello.member_id] = hello.reads_held
         return formed
 
-    def _take_in(self, hello: Hello) -> bool:
+    def _check_or_adopt_cluster(self, hello: Hello) -> bool:
         if self.is_formed:
             self._check_peer(hello)
             return False
-        if self.joins:
+        if self.is_joining:
             raise HandshakeError(f"{self.member.id} has not been let into its cluster yet")
         if hello.cluster_id:
-            self._adopt(hello)
+            self._adopt_cluster(hello)
             return True
         if hello.members != self.ids:
             raise HandshakeError(
                 f"{hello.member_id} was started with members {', '.join(hello.members)}, but {self.member.id} with "
                 f"{', '.join(self.ids)}: start every member with the same list"
             )
-        if hello.begins_with != self.begins_with:
+        if hello.begins_with != self.restored_digest:
             raise HandshakeError(
-                f"{hello.member_id} begins with {_state_name(hello.begins_with)}, but {self.member.id} with "
-                f"{_state_name(self.begins_with)}: restore every member from the same backup, "
+                f"{hello.member_id} begins with {_describe_initial_state(hello.begins_with)}, but {self.member.id} "
+                f"with {_describe_initial_state(self.restored_digest)}: restore every member from the same backup, "
                 "with the same release, into an empty directory"
             )
-        self.addresses.announce(hello.member_id, hello.places.get(hello.member_id))
+        self.addresses.record_announcement(hello.member_id, hello.places.get(hello.member_id))
         return False
 
-    def started_since(self, hello: Hello) -> list[str]:
+    def restarted_members(self, hello: Hello) -> list[str]:
         """Return the ids of the other members for which `hello` reports a later start than this member knows.
 
         The sender itself is excluded.
@@ -313,7 +315,7 @@ class Identity(Struct, kw_only=True):
         known = self.starts.keys() - {hello.member_id, self.member.id}
         return [name for name, start in hello.lives.items() if name in known and start.supersedes(self.starts[name])]
 
-    def note_starts(self, hello: Hello) -> bool:
+    def merge_starts(self, hello: Hello) -> bool:
         """Adopt the later member starts that `hello` reports, and forget the starts that are no longer needed.
 
         Returns:
@@ -323,7 +325,7 @@ class Identity(Struct, kw_only=True):
         later = {
             name: start
             for name, start in hello.lives.items()
-            if name in self.incarnations and name != self.member.id and start.number > self._number_of(name)
+            if name in self.incarnations and name != self.member.id and start.number > self._start_counter_of(name)
         }
         # A higher counter does not prove that one start descends from the other, because a copy of a directory may have
         # been started more often than the original.
@@ -349,12 +351,16 @@ class Identity(Struct, kw_only=True):
             self.earlier_starts[sender] = conflicting
         # A member that has joined since this directory was copied may be the only one that knows the original's start.
         knows_no_other = set(hello.members) <= set(self.ids)
-        if knows_no_other and hello.lives.get(own) == self.starts.get(own) and self.forgotten_start(hello) is None:
+        if (
+            knows_no_other
+            and hello.lives.get(own) == self.starts.get(own)
+            and self.find_conflicting_start(hello) is None
+        ):
             self.start_known_by.add(sender)
         if self.start_known_by >= set(self.ids) - {own}:
             self.earlier_starts.pop(own, None)
 
-    def forgotten_start(self, hello: Hello) -> MemberStart | None:
+    def find_conflicting_start(self, hello: Hello) -> MemberStart | None:
         """Return a start of this member that the sender knows but this directory's history lacks, or None.
 
         Such a start shows that this data directory was rolled back or copied.
@@ -364,50 +370,52 @@ class Identity(Struct, kw_only=True):
         history = self.earlier_starts.get(own, ())
         return next((start for start in known if start.conflicts_with(history)), None)
 
-    def note_place(self, hello: Hello) -> bool:
+    def record_address(self, hello: Hello) -> bool:
         """Record the address in `hello`, and return whether it is new.
 
         The address is ignored unless the sender has the known incarnation and the latest known start of its member id.
         """
         name = hello.member_id
         is_known = self.incarnations.get(name) == hello.incarnation and self.starts.get(name) == hello.lives.get(name)
-        if not self.is_formed or not is_known or not self.addresses.announce(name, hello.places.get(name)):
+        if not self.is_formed or not is_known or not self.addresses.record_announcement(name, hello.places.get(name)):
             return False
-        self.members = self.addresses.to_dial(self.member)
+        self.members = self.addresses.members_to_dial(self.member)
         return True
 
-    def moved(self, configuration: Configuration) -> Configuration:
+    def with_announced_addresses(self, configuration: Configuration) -> Configuration:
         """Return `configuration` updated with the addresses that the members have announced."""
-        return configuration.moved({**self.addresses.announced, self.member.id: self.member})
+        return configuration.with_addresses({**self.addresses.announced, self.member.id: self.member})
 
-    def count_past(self, hello: Hello) -> None:
+    def advance_start_counter(self, hello: Hello) -> None:
         """Raise this member's start counter above the one that `hello` reports, after a rollback was detected."""
         name = self.member.id
-        latest = max(self._number_of(name), hello.lives[name].number if name in hello.lives else 0)
+        latest = max(self._start_counter_of(name), hello.lives[name].number if name in hello.lives else 0)
         self.starts[name] = MemberStart(latest + 1, self.starts[name].mark)
         self.earlier_starts.pop(name, None)  # otherwise the same rollback would be detected again after catching up
 
-    def _number_of(self, name: str) -> int:
+    def _start_counter_of(self, name: str) -> int:
         start = self.starts.get(name)
         return start.number if start is not None else 0
 
     @property
-    def starts_max(self) -> int:
+    def highest_start_counter(self) -> int:
         """The highest number of times that any member has been started."""
-        return max(map(self._number_of, self.ids))
+        return max(map(self._start_counter_of, self.ids))
 
-    def common_types(self, recorded: Iterable[Recorded] = ()) -> list[Recorded] | None:
+    def common_types(self, recorded: Iterable[Capability] = ()) -> list[Capability] | None:
         """Return the state machine types that every member supports, in the form that the log records.
 
-        See `to_record`. The result is None until every member has announced its types.
+        See `capabilities_to_record`. The result is None until every member has announced its types.
 
         Args:
             recorded: The types that the log currently records.
         """
         others = [member_id for member_id in self.ids if member_id != self.member.id]
-        if any(member_id not in self.announced for member_id in others):
+        if any(member_id not in self.announced_types for member_id in others):
             return None
-        return to_record([self.types, *(self.announced[member_id] for member_id in others)], recorded)
+        return capabilities_to_record(
+            [self.types, *(self.announced_types[member_id] for member_id in others)], recorded
+        )
 
     def common_levels(self) -> dict[str, int]:
         """Return the highest feature levels that all members support and allow, by name.
@@ -415,19 +423,21 @@ class Identity(Struct, kw_only=True):
         The result is empty until every member has announced its levels.
         """
         others = [self.announced_levels.get(name) for name in self.ids if name != self.member.id]
-        known = [within(self.levels, self.level_max), *(each for each in others if each is not None)]
+        known = [cap_levels(self.levels, self.level_max), *(each for each in others if each is not None)]
         if len(known) <= len(others):
             return {}
         return {name: min(each.get(name, Level.FIRST) for each in known) for name in self.levels}
 
-    def why_not_to_add(self, asked: ChangeRequest) -> str:
+    def why_cannot_join(self, change: ChangeRequest) -> str:
         """Return why a joining member does not support the active feature levels, or "" if it does.
 
         A join request does not list the member's state machine types, so the check covers all types that this member
         runs.
         """
-        in_force = {name: level for name, level in self.in_force.items() if name == OWN or name in self.levels}
-        return why_unfit(asked.member, in_force, asked.levels or {})
+        in_force = {
+            name: level for name, level in self.active_levels.items() if name == CORE_LEVEL_NAME or name in self.levels
+        }
+        return unsupported_level_reason(change.member, in_force, change.levels or {})
 
     def form_if_all_agree(self) -> bool:
         """Form the cluster if every listed member is connected and proposes the same cluster id.
@@ -437,25 +447,25 @@ class Identity(Struct, kw_only=True):
         Returns:
             Whether this call formed the cluster.
         """
-        known = self._heard_and_own()
-        if self.is_formed or self.joins or sorted(known) != sorted(self.ids):
+        known = self._known_incarnations()
+        if self.is_formed or self.is_joining or sorted(known) != sorted(self.ids):
             return False
         cluster_id = cluster_id_of(known)
-        if not all_agree(known.keys() - {self.member.id}, cluster_id, self.heard):
+        if not all_agree(known.keys() - {self.member.id}, cluster_id, self.formation_hellos):
             return False
         self.cluster_id = cluster_id
         self.incarnations = known
-        self.heard = ()
-        self.addresses.form(self.members, self.member)
+        self.formation_hellos = ()
+        self.addresses.record_initial_addresses(self.members, self.member)
         return True
 
-    def _heard_and_own(self) -> dict[str, bytes]:
+    def _known_incarnations(self) -> dict[str, bytes]:
         """Return the incarnations of this member and of the connected members, before the cluster has formed."""
-        known = {**heard_directories(self.heard), self.member.id: self.incarnation}
+        known = {**announced_incarnations(self.formation_hellos), self.member.id: self.incarnation}
         return {name: known[name] for name in sorted(known)}
 
-    def _chosen(self) -> dict[str, bytes]:
-        return chosen_directories(self.ids, self._heard_and_own(), self.heard)
+    def _proposed_incarnations(self) -> dict[str, bytes]:
+        return choose_incarnations(self.ids, self._known_incarnations(), self.formation_hellos)
 
     def _check_peer(self, hello: Hello) -> None:
         known = self.incarnations.get(hello.member_id)
@@ -474,9 +484,9 @@ class Identity(Struct, kw_only=True):
                 f"{hello.member_id} belongs to cluster {hello.cluster_id.hex()[:8]}, {self.member.id} to cluster "
                 f"{self.cluster_name}: check addresses and data directories"
             )
-        self.check_not_outgrown(hello)
+        self.check_no_unknown_joiner(hello)
         if known is not None and hello.incarnation != known:
-            if hello.begins_with not in (b"", self.begins_with):
+            if hello.begins_with not in (b"", self.restored_digest):
                 raise HandshakeError(
                     f"{hello.member_id} was restored from a backup for a new cluster, and {self.member.id} belongs to "
                     f"cluster {self.cluster_name}: stop the members that are left of the old cluster"
@@ -485,10 +495,10 @@ class Identity(Struct, kw_only=True):
                 f"{hello.member_id}'s directory is new, but cluster {self.cluster_name} knows another "
                 f"{hello.member_id}: remove {hello.member_id}, then join under a new id"
             )
-        if why := why_unfit(hello.member_id, self.in_force, hello.levels, hello.types):
+        if why := unsupported_level_reason(hello.member_id, self.active_levels, hello.levels, hello.types):
             raise HandshakeError(why)
 
-    def check_not_outgrown(self, hello: Hello) -> None:
+    def check_no_unknown_joiner(self, hello: Hello) -> None:
         """Check that this data directory is not a stale copy from before the sender of `hello` joined the cluster.
 
         A member that runs on such a copy may have acted as leader under its old configuration.
@@ -506,24 +516,24 @@ class Identity(Struct, kw_only=True):
             return
         if not last_term and len(self.ids) > 1:
             return
-        if raft.role.name == "passive" and not raft.put_back:
+        if raft.role.name == "passive" and not raft.is_rolled_back:
             # The log is short because it is corrupt, and this member cannot become leader before it has caught up.
             return
         if raft.voters != (self.member.id,) and not (raft.is_leader and last_term <= raft.term):
             return
-        if decode_configuration(raft.membership.body).never_had(hello.member_id):
+        if decode_configuration(raft.membership.body).was_never_member(hello.member_id):
             name = self.member.id
             raise ForeignDirectoryError(
                 f"{name}'s directory is an older copy, from before {hello.member_id} joined cluster "
                 f"{self.cluster_name}: remove {name} there, then join under a new id with an empty directory"
             )
 
-    def _adopt(self, hello: Hello) -> None:
+    def _adopt_cluster(self, hello: Hello) -> None:
         known = hello.incarnations.get(self.member.id)
         if known != self.incarnation:
             name = self.member.id
             cluster = hello.cluster_id.hex()[:8]
-            if self.begins_with not in (b"", hello.begins_with):
+            if self.restored_digest not in (b"", hello.begins_with):
                 raise ForeignDirectoryError(
                     f"{name} was restored from a backup for a new cluster, and {hello.member_id} belongs to cluster "
                     f"{cluster}: stop {hello.member_id} if it is one of the old cluster, restore it as well, then "
@@ -539,42 +549,42 @@ class Identity(Struct, kw_only=True):
                 f"{name}'s directory is new, but cluster {cluster} knows another {name}: "
                 f"remove {name}, then join under a new id"
             )
-        self.cluster_id, self.incarnations, self.heard = hello.cluster_id, dict(hello.incarnations), ()
+        self.cluster_id, self.incarnations, self.formation_hellos = hello.cluster_id, dict(hello.incarnations), ()
         for name, address in hello.places.items():
-            self.addresses.announce(name, address)
-        self.addresses.form(self.members, self.member)
+            self.addresses.record_announcement(name, address)
+        self.addresses.record_initial_addresses(self.members, self.member)
 
 
-def _state_name(begins_with: bytes) -> str:
+def _describe_initial_state(begins_with: bytes) -> str:
     """Describe the restored state with the given digest for an error message, or return "nothing" for b""."""
     return f"the restored state {begins_with.hex()[:8]}" if begins_with else "nothing"
 
 
-Directories = dict[str, bytes]
+Incarnations = dict[str, bytes]
 """A mapping from member id to incarnation, the random id of that member's data directory."""
 
 
-def cluster_id_of(directories: Directories) -> bytes:
+def cluster_id_of(incarnations: Incarnations) -> bytes:
     """Compute the cluster id: the BLAKE2b-128 hash of the sorted (member id, incarnation) pairs."""
     digest = blake2b(digest_size=16)
-    for member_id in sorted(directories):
+    for member_id in sorted(incarnations):
         name = member_id.encode()
-        digest.update(len(name).to_bytes(2, "big") + name + directories[member_id])
+        digest.update(len(name).to_bytes(2, "big") + name + incarnations[member_id])
     return digest.digest()
 
 
-def heard_directories(heard: Iterable[Hello]) -> Directories:
+def announced_incarnations(hellos: Iterable[Hello]) -> Incarnations:
     """Return the incarnation that each member announces in `hellos`.
 
     A member that appears with two incarnations is omitted, because either process may be dead.
     """
-    said: dict[str, set[bytes]] = {}
-    for hello in heard:
-        said.setdefault(hello.member_id, set()).add(hello.incarnation)
-    return {name: incarnation for name, (incarnation, *others) in said.items() if not others}
+    announced: dict[str, set[bytes]] = {}
+    for hello in hellos:
+        announced.setdefault(hello.member_id, set()).add(hello.incarnation)
+    return {name: incarnation for name, (incarnation, *others) in announced.items() if not others}
 
 
-def chosen_directories(ids: Sequence[str], own: Directories, heard: Iterable[Hello]) -> Directories:
+def choose_incarnations(ids: Sequence[str], known: Incarnations, hellos: Iterable[Hello]) -> Incarnations:
     """Return the incarnations with which this member would form the cluster, or {} if they are not clear yet.
 
     If `known` covers every member, it is the result. Otherwise the result comes from the peers that are connected to
@@ -585,14 +595,14 @@ def chosen_directories(ids: Sequence[str], own: Directories, heard: Iterable[Hel
         known: The incarnations of this member and of the members connected to it.
         hellos: The latest hellos of the connected members.
     """
-    if len(own) == len(ids):
-        return own
-    told = [hello.incarnations for hello in heard if sorted(hello.incarnations) == sorted(ids)]
-    if not told or any(each != told[0] for each in told) or not own.items() <= told[0].items():
+    if len(known) == len(ids):
+        return known
+    complete = [hello.incarnations for hello in hellos if sorted(hello.incarnations) == sorted(ids)]
+    if not complete or any(each != complete[0] for each in complete) or not known.items() <= complete[0].items():
         return {}
-    return told[0]
+    return complete[0]
 
 
-def all_agree(ids: Iterable[str], cluster_id: bytes, heard: Iterable[Hello]) -> bool:
+def all_agree(ids: Iterable[str], cluster_id: bytes, hellos: Iterable[Hello]) -> bool:
     """Return whether every member in `ids` has announced that it would form the cluster `cluster_id`."""
-    return set(ids) <= {hello.member_id for hello in heard if hello.would_form == cluster_id}
+    return set(ids) <= {hello.member_id for hello in hellos if hello.would_form == cluster_id}

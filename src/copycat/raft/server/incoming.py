@@ -34,8 +34,8 @@ from copycat.io.storage.record import decode_records
 from copycat.io.transport.transport import Connection, Principal, Server, Transport
 from copycat.raft.core.events import LogAnnounced
 from copycat.raft.core.raft import Raft
-from copycat.raft.core.recovering import has_forgotten
-from copycat.raft.protocol.members import Hello, agree_version, decode_hello, encode_hello
+from copycat.raft.core.recovering import has_lost_acknowledged_state
+from copycat.raft.protocol.members import Hello, decode_hello, encode_hello, negotiate_version
 from copycat.raft.protocol.message_wire import decode_append, decode_message
 from copycat.raft.protocol.messages import Append
 from copycat.raft.protocol.rights import (
@@ -45,25 +45,25 @@ from copycat.raft.protocol.rights import (
     Caller,
     Mode,
     Right,
-    is_almighty,
-    plain_serial,
+    is_superuser,
+    normalize_serial,
 )
-from copycat.raft.protocol.status import Details, StaleAnswer, decode_details
+from copycat.raft.protocol.status import StaleAnswer, StatusDetailsRequest, decode_details
 from copycat.raft.protocol.wire import CALLER_BYTES_MAX, HEADER_STATUS, Tag, encode_msgpack, unpack
 from copycat.raft.server.clients import ClientRequests
 from copycat.raft.server.connections import ClientConnection, MemberConnections
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.membership import check_belongs
+from copycat.raft.server.membership import check_is_member
 from copycat.raft.server.rules import is_removed_member
-from copycat.raft.server.status import PUBLIC
-from copycat.raft.server.strays import Strays
+from copycat.raft.server.status import PUBLIC_STATUS_FIELDS
+from copycat.raft.server.strays import StrayMemberFilter
 from copycat.util.address import Address
 
 if TYPE_CHECKING:
     from copycat.raft.server.server import RaftServer
 
-RULES_ANSWER_SECONDS = 0.5
-RULES_APPLY_SECONDS = 0.2
+RULES_RESPONSE_TIMEOUT_SECONDS = 0.5
+RULES_APPLY_TIMEOUT_SECONDS = 0.2
 """How long a status or metrics request waits for access rule changes to be applied.
 
 Before that, the request waits up to `RULES_RESPONSE_TIMEOUT_SECONDS` for the leader. The sum stays below 1 s, when
@@ -71,27 +71,27 @@ health checks time out.
 """
 
 
-class Judge:
+class Authorizer:
     """Decides which callers may connect to this server, and what they may do. It runs on the server's event loop."""
 
     def __init__(self, server: "RaftServer") -> None:
         self._server = server
 
     @property
-    def has_cases(self) -> bool:
+    def may_refuse_callers(self) -> bool:
         """Whether any caller could be refused, because access control is in use or a member was removed.
 
         This may be read from any thread.
         """
-        return bool(self._server.identity.removed) or self._is_administered
+        return bool(self._server.identity.removed) or self._uses_access_control
 
     @property
-    def is_strict(self) -> bool:
+    def enforces_permissions(self) -> bool:
         """Whether permissions are enforced, that is, whether the access mode is ON."""
         driver = self._server.driver
         return driver is not None and driver.executor.access.mode == Mode.ON
 
-    def check_welcome(self, principal: Principal | None, role: str = "client") -> None:
+    def check_caller_allowed(self, principal: Principal | None, role: str = "client") -> None:
         """Check that the caller's certificate is not revoked, and does not belong to a removed member.
 
         Args:
@@ -117,10 +117,10 @@ class Judge:
         This may be read from any thread.
         """
         driver = self._server.driver
-        return driver is not None and driver.requests.rules.look()
+        return driver is not None and driver.requests.rules.check_current()
 
     @property
-    def why_undecided(self) -> str:
+    def rules_unknown_message(self) -> str:
         """The error message for a caller that cannot be authorized, because the local access rules may be stale."""
         own = self._server.member.id
         return f"unavailable: {own} does not know the current access rules yet: ask another member"
@@ -132,7 +132,7 @@ class Judge:
         """
         driver = self._server.driver
         if driver is None:
-            raise NoLeaderError(self.why_undecided)
+            raise NoLeaderError(self.rules_unknown_message)
         return await driver.requests.rules.confirm(wait_seconds, answer_seconds)
 
     async def refresh_rules(self) -> None:
@@ -142,9 +142,9 @@ class Judge:
             return
         if self.has_leader:
             with suppress(NoLeaderError):
-                await self.confirm_rules(RULES_APPLY_SECONDS, RULES_ANSWER_SECONDS)
+                await self.confirm_rules(RULES_APPLY_TIMEOUT_SECONDS, RULES_RESPONSE_TIMEOUT_SECONDS)
         else:
-            await driver.requests.rules.search_log(RULES_ANSWER_SECONDS)
+            await driver.requests.rules.search_log(RULES_RESPONSE_TIMEOUT_SECONDS)
 
     @property
     def should_refresh_rules(self) -> bool:
@@ -152,7 +152,9 @@ class Judge:
         driver = self._server.driver
         if driver is None or self.is_current:
             return False
-        return self.has_leader or (driver.requests.rules.relies_on_log and not driver.requests.rules.are_stored)
+        return self.has_leader or (
+            driver.requests.rules.relies_on_log and not driver.requests.rules.has_applied_logged_rules
+        )
 
     @property
     def has_leader(self) -> bool:
@@ -171,18 +173,18 @@ class Judge:
         if driver is None:
             return False
         rules = driver.requests.rules
-        return rules.are_known or (not self.has_leader and rules.are_stored)
+        return rules.are_known or (not self.has_leader and rules.has_applied_logged_rules)
 
     def is_unsecured(self, principal: Principal | None) -> bool:
         """Return whether neither side has a certificate, and this member knows of no access rules."""
-        return principal is None and self._server.certificate is None and not self._is_administered
+        return principal is None and self._server.certificate is None and not self._uses_access_control
 
     @property
-    def _is_administered(self) -> bool:
+    def _uses_access_control(self) -> bool:
         driver = self._server.driver
         return driver is not None and driver.executor.access.is_used
 
-    def acts_for(self, principal: Principal | None) -> bool:
+    def runs_etcd_calls_as_member(self, principal: Principal | None) -> bool:
         """Return whether an etcd client's calls run with this member's permissions instead of the caller's.
 
         Calls that run as the caller are authorized like any other command, at their position in the log. For
@@ -198,17 +200,17 @@ class Judge:
         if access.mode == Mode.OFF or access.is_etcd_closed:
             return False
         rights = access.rights_of(caller_of(principal))
-        return rights is not None and bool((Right.READ | Right.WRITE) & ~rights.at(ETCD_PATH))
+        return rights is not None and bool((Right.READ | Right.WRITE) & ~rights.rights_at(ETCD_PATH))
 
 
 def caller_of(principal: Principal | None) -> Caller:
     """Return the `Caller` that represents a certificate's owner in the log, or `UNKNOWN_CALLER` for None."""
     if principal is None:
         return UNKNOWN_CALLER
-    return Caller(f"{principal.role.value}/{principal.name}", plain_serial(principal.serial))
+    return Caller(f"{principal.role.value}/{principal.name}", normalize_serial(principal.serial))
 
 
-async def listen_to_refuse(transport: Transport, address: Address, why: str) -> Server:
+async def listen_and_refuse(transport: Transport, address: Address, why: str) -> Server:
     """Listen on the address of a halted member, and reject every handshake with the message `why`.
 
     Callers thus learn why the member has halted, instead of only seeing a refused connection. This raises the same
@@ -239,55 +241,55 @@ class IncomingFrames:
         now_ms: Callable[[], int],
     ) -> None:
         self._server = server
-        self.judge = Judge(server)
-        self._max_body = max_body
+        self.authorizer = Authorizer(server)
+        self._body_bytes_max = max_body
         # Routes start at a random number, so that a response for an earlier run of this server reaches no client.
-        self._route = random.getrandbits(62)
-        self._members = MemberConnections()
-        self._strays = Strays(now_ms)
+        self._last_route = random.getrandbits(62)
+        self._member_connections = MemberConnections()
+        self._stray_filter = StrayMemberFilter(now_ms)
         self._now_ms = now_ms
         self._clients: dict[Connection, ClientConnection] = {}
         # Client connections whose handshake finished before the cluster formed.
-        self._unaware: set[Connection] = set()
+        self._clients_before_formation: set[Connection] = set()
         # Client connections whose status request waits for `Authorizer.refresh_rules`.
         self._awaiting_rules: set[Connection] = set()
 
     # -- handshakes --------------------------------------------------------------------------------------------------
 
-    def accept(self, greeting: bytes, connection: Connection) -> bytes:
+    def accept(self, hello_bytes: bytes, connection: Connection) -> bytes:
         """Validate the hello of an incoming connection, and return this member's encoded hello.
 
         Raises:
             HandshakeError: When the caller is rejected. The message is sent to the caller.
         """
-        return self._accept(greeting, connection, caller_of(principal_of(connection)))
+        return self._accept(hello_bytes, connection, caller_of(principal_of(connection)))
 
-    def accept_own(self, greeting: bytes, connection: Connection) -> bytes:
+    def accept_local(self, hello_bytes: bytes, connection: Connection) -> bytes:
         """Like `accept`, but for the extra listeners of a program that embeds this member or shares its directory.
 
         Such a caller has this member's permissions, unless its connection names another principal.
         """
         principal = principal_of(connection)
         own = Caller(MEMBER_PREFIX + self._server.identity.member.id)
-        return self._accept(greeting, connection, own if principal is None else caller_of(principal))
+        return self._accept(hello_bytes, connection, own if principal is None else caller_of(principal))
 
-    def _accept(self, greeting: bytes, connection: Connection, caller: Caller) -> bytes:
+    def _accept(self, hello_bytes: bytes, connection: Connection, caller: Caller) -> bytes:
         try:
-            hello = decode_hello(greeting)
+            hello = decode_hello(hello_bytes)
         except ProtocolError as error:
             raise HandshakeError(str(error)) from error
         check_certificate(hello, connection, self._server.identity)
-        self.judge.check_welcome(principal_of(connection), hello.role)
-        if hello.role == "member" and self._server.identity.has_removed(hello):
+        self.authorizer.check_caller_allowed(principal_of(connection), hello.role)
+        if hello.role == "member" and self._server.identity.is_sender_removed(hello):
             pass  # the reply informs the caller of its removal, and its frames are ignored
         elif hello.role == "member":
-            self.greet(hello)
-            self.hear_from(hello, connection)
-            self._server.links.peers.called(hello.member_id, connection)
-            self._member_called(hello.member_id)
+            self.process_member_hello(hello)
+            self.register_member_connection(hello, connection)
+            self._server.links.peers.on_inbound_connection(hello.member_id, connection)
+            self._on_member_connected(hello.member_id)
         elif hello.role == "client":
-            agree_version(self._server.identity.hello().versions, hello.versions)
-            self._client_called(connection, caller, takes_parts=hello.parts)
+            negotiate_version(self._server.identity.hello().versions, hello.versions)
+            self._on_client_connected(connection, caller, takes_parts=hello.parts)
         else:
             raise HandshakeError(f"role {hello.role!r} is neither 'member' nor 'client'")
         return self._own_hello(to=hello.member_id)
@@ -299,17 +301,17 @@ class IncomingFrames:
     @property
     def callers(self) -> list[Caller]:
         """The identities of all connected clients and members."""
-        return [caller_of(principal_of(each)) for each in (*self._clients, *self._members.standing)]
+        return [caller_of(principal_of(each)) for each in (*self._clients, *self._member_connections.open_connections)]
 
-    def hang_up_on_revoked(self) -> None:
+    def disconnect_revoked(self) -> None:
         """Close the connections of callers whose certificates were revoked. A reconnect is refused in the handshake."""
         driver = self._server.driver
         if driver is not None and driver.executor.access.revoked:
-            for connection in [*self._clients, *self._members.standing]:
+            for connection in [*self._clients, *self._member_connections.open_connections]:
                 if driver.executor.access.is_revoked(caller_of(principal_of(connection))):
                     connection.close()
 
-    def greet(self, hello: Hello) -> None:
+    def process_member_hello(self, hello: Hello) -> None:
         """Validate another member's hello, and update the local view of the cluster from it.
 
         The hello may have arrived on an inbound or an outbound connection. It can complete the formation of the
@@ -321,109 +323,109 @@ class IncomingFrames:
         server = self._server
         identity = self._server.identity
         try:
-            self._strays.screen(identity, hello)
-            formed = identity.hear(hello)
+            self._stray_filter.screen(identity, hello)
+            formed = identity.process_hello(hello)
         except ForeignDirectoryError as error:
-            server.refused_for_good(error)
+            server.on_rejected_by_cluster(error)
             raise HandshakeError(str(error)) from error
         if formed:
-            server.formed()
+            server.on_cluster_formed()
         if server.driver is not None:
-            check_belongs(server.driver.raft, hello)
-        self._members.check_only_one(hello, identity.starts.get(hello.member_id), self._now_ms())
-        if identity.may_be_overlooked:
-            server.links.peers.redial(identity.started_since(hello))
+            check_is_member(server.driver.raft, hello)
+        self._member_connections.reject_duplicate_process(hello, identity.starts.get(hello.member_id), self._now_ms())
+        if identity.may_be_unknown_to_peers:
+            server.links.peers.redial(identity.restarted_members(hello))
         # Accept start counters only from members, so that the claims of a stray process do not spread.
-        if hello.member_id in identity.ids and identity.note_starts(hello):
+        if hello.member_id in identity.ids and identity.merge_starts(hello):
             server.links.own_membership.save_starts()
-            self._members.hang_up_on_earlier(identity.starts)
-        if identity.note_place(hello):
-            server.links.own_membership.member_moved(hello.member_id)
-        if server.driver is not None and (why := why_outdated(identity, server.driver.raft, hello)):
-            server.links.own_membership.outdated(hello, why)
+            self._member_connections.disconnect_superseded(identity.starts)
+        if identity.record_address(hello):
+            server.links.own_membership.on_address_changed(hello.member_id)
+        if server.driver is not None and (why := find_rollback_evidence(identity, server.driver.raft, hello)):
+            server.links.own_membership.handle_rollback(hello, why)
         if server.driver is not None:
             server.driver.post(LogAnnounced(hello.member_id, *hello.log_end))
-        server.health.clocks.heard(hello.member_id, hello.wall_ms)
+        server.health.clocks.record_peer_time(hello.member_id, hello.wall_ms)
 
-    def hear_from(self, hello: Hello, connection: Connection) -> None:
+    def register_member_connection(self, hello: Hello, connection: Connection) -> None:
         """Attribute all further frames on `connection` to the member that sent `hello`.
 
         If the sender lacks the address of another connected member, this member broadcasts an IDENTITY frame, which
         prompts that other member to dial the sender.
         """
-        connection.on_close.append(self._member_left)
-        if any(overlooks(hello, each) for each in self._members.standing.values()):
-            self.tell_members()
-        self._said(hello, connection)
+        connection.on_close.append(self._on_member_disconnected)
+        if any(lacks_address_of(hello, each) for each in self._member_connections.open_connections.values()):
+            self.broadcast_hello()
+        self._record_hello(hello, connection)
 
-    def _said(self, hello: Hello, connection: Connection) -> None:
-        self._members.add(connection, hello, self._now_ms())
-        self._note_heard()
+    def _record_hello(self, hello: Hello, connection: Connection) -> None:
+        self._member_connections.add(connection, hello, self._now_ms())
+        self._update_formation_peers()
         if self._server.identity.form_if_all_agree():
-            self._server.formed()
+            self._server.on_cluster_formed()
 
-    def _note_heard(self) -> None:
+    def _update_formation_peers(self) -> None:
         """Before the cluster has formed, broadcast a new hello whenever the set of connected members changes."""
         identity = self._server.identity
         if identity.is_formed:
             return
         before = identity.hello()
-        identity.heard = tuple(self._members.standing.values())
+        identity.formation_hellos = tuple(self._member_connections.open_connections.values())
         if identity.hello() != before:
-            self.tell_members()
+            self.broadcast_hello()
 
-    def tell_members(self) -> None:
+    def broadcast_hello(self) -> None:
         """Send this member's current hello, as an IDENTITY frame, on all inbound and outbound member connections."""
-        frame = bytes([_IDENTITY]) + self._own_hello()
-        for connection in self._members.standing:
+        frame = bytes([_IDENTITY_TAG]) + self._own_hello()
+        for connection in self._member_connections.open_connections:
             connection.send(frame)
 
-    def hang_up_on_removed(self) -> None:
+    def disconnect_removed(self) -> None:
         """Close the connections of removed members, which then reconnect and learn of their removal."""
         identity = self._server.identity
-        self._members.hang_up_on(identity.removed)
+        self._member_connections.disconnect(identity.removed)
         for connection in [*self._clients]:
             if is_removed_member(identity, caller_of(principal_of(connection))):
                 connection.close()
 
-    def _member_called(self, member: str) -> None:
+    def _on_member_connected(self, member: str) -> None:
         """Make clients resend their requests if the leader has reconnected, because responses may have been lost."""
         driver = self._server.driver
         if driver is not None and driver.raft.leader == member:
-            driver.requests.announce(again=True)
+            driver.requests.announce_leader(again=True)
 
-    def _client_called(self, connection: Connection, caller: Caller, *, takes_parts: bool) -> None:
-        self._route += 1
-        client = ClientConnection(self._route, connection, caller, takes_parts=takes_parts)
+    def _on_client_connected(self, connection: Connection, caller: Caller, *, takes_parts: bool) -> None:
+        self._last_route += 1
+        client = ClientConnection(self._last_route, connection, caller, accepts_split_frames=takes_parts)
         self._clients[connection] = client
-        connection.on_close.append(self._client_left)
+        connection.on_close.append(self._on_client_disconnected)
         if not self._server.identity.is_formed:
-            self._unaware.add(connection)
+            self._clients_before_formation.add(connection)
         if self._server.driver is not None:
-            self._server.driver.requests.connected(client)
+            self._server.driver.requests.on_connected(client)
 
-    def _member_left(self, connection: Connection, _error: Exception | None) -> None:
-        self._members.remove(connection)
-        self._note_heard()
+    def _on_member_disconnected(self, connection: Connection, _error: Exception | None) -> None:
+        self._member_connections.remove(connection)
+        self._update_formation_peers()
 
-    def _client_left(self, connection: Connection, _error: Exception | None) -> None:
-        self._unaware.discard(connection)
+    def _on_client_disconnected(self, connection: Connection, _error: Exception | None) -> None:
+        self._clients_before_formation.discard(connection)
         client = self._clients.pop(connection, None)
         if client is not None and self._server.driver is not None:
-            self._server.driver.requests.disconnected(client)
+            self._server.driver.requests.on_disconnected(client)
 
-    def admit_early_callers(self, requests: ClientRequests) -> None:
+    def admit_early_clients(self, requests: ClientRequests) -> None:
         """Register the clients that connected before the driver started.
 
         Clients that connected before the cluster formed are disconnected instead. They must reconnect to check the
         cluster id, because they may belong to another cluster.
         """
-        for connection in [*self._unaware]:
+        for connection in [*self._clients_before_formation]:
             del self._clients[connection]
             connection.close()
-        self._unaware.clear()
+        self._clients_before_formation.clear()
         for client in self._clients.values():
-            requests.connected(client)
+            requests.on_connected(client)
 
     # -- frames ------------------------------------------------------------------------------------------------------
 
@@ -433,85 +435,89 @@ class IncomingFrames:
         Raises:
             ProtocolError: When a frame is malformed. The transport then closes the connection.
         """
-        member = self._members.who(connection)
+        member = self._member_connections.member_id_of(connection)
         if member is not None:
             for frame in frames:
-                self._from_member(connection, member, frame)
+                self._handle_member_frame(connection, member, frame)
             return
         client = self._clients.get(connection)
         driver = self._server.driver
         if client is None:
             return
-        if driver is not None and len(frames) == 1 and frames[0][:1] == _QUERY:
-            driver.requests.query_from_client(client, frames[0])
+        if driver is not None and len(frames) == 1 and frames[0][:1] == _QUERY_TAG_BYTE:
+            driver.requests.handle_client_query(client, frames[0])
             return
-        if driver is not None and _ONLY_BATCHES.issuperset([frame[:1] for frame in frames]):
-            driver.requests.batches_from_client(client, frames)
+        if driver is not None and _BATCH_TAG_BYTES.issuperset([frame[:1] for frame in frames]):
+            driver.requests.handle_client_batches(client, frames)
             return
         for frame in frames:
-            self._from_client(client, frame)
+            self._handle_client_frame(client, frame)
 
-    def _from_client(self, client: ClientConnection, frame: bytes) -> None:
+    def _handle_client_frame(self, client: ClientConnection, frame: bytes) -> None:
         if not frame:
             raise ProtocolError("a client sent an empty frame")
-        if frame[0] == _STATUS:
+        if frame[0] == _STATUS_TAG:
             _, request = unpack(HEADER_STATUS, frame)
             details = decode_details(frame[HEADER_STATUS.size :])
-            if not _needs_rules(client.caller) or not self.judge.should_refresh_rules:
-                self._tell_status(client, request, details, knows_rules=self.judge.knows_rules)
+            if not _is_subject_to_rules(client.caller) or not self.authorizer.should_refresh_rules:
+                self._send_status(client, request, details, knows_rules=self.authorizer.knows_rules)
             elif client.connection in self._awaiting_rules or self._server._tasks.is_closed:  # one task per connection
-                self._tell_status(client, request, details, knows_rules=False)
+                self._send_status(client, request, details, knows_rules=False)
             else:
                 self._awaiting_rules.add(client.connection)
-                self._server._tasks.start(self._tell_status_later(client, request, details), name="status")
+                self._server._tasks.start(self._send_status_after_refresh(client, request, details), name="status")
         elif (driver := self._server.driver) is not None:
-            driver.requests.from_client(client, frame)
+            driver.requests.handle_client_frame(client, frame)
 
-    async def _tell_status_later(self, client: ClientConnection, request: int, details: Details | None) -> None:
+    async def _send_status_after_refresh(
+        self, client: ClientConnection, request: int, details: StatusDetailsRequest | None
+    ) -> None:
         try:
-            await self.judge.refresh_rules()
+            await self.authorizer.refresh_rules()
         finally:
             self._awaiting_rules.discard(client.connection)
         if not client.connection.is_closed:
-            self._tell_status(client, request, details, knows_rules=self.judge.knows_rules)
+            self._send_status(client, request, details, knows_rules=self.authorizer.knows_rules)
 
-    def _tell_status(
-        self, client: ClientConnection, request: int, details: Details | None, *, knows_rules: bool
+    def _send_status(
+        self, client: ClientConnection, request: int, details: StatusDetailsRequest | None, *, knows_rules: bool
     ) -> None:
         stale = self._read_stale(client, details)
-        is_whole = self._may_see_all(client)
-        if not is_whole or knows_rules or not _needs_rules(client.caller):
-            client.send(self._server.status_frame(request, details, is_whole=is_whole, stale=stale))
+        may_see_all = self._may_see_full_status(client)
+        if not may_see_all or knows_rules or not _is_subject_to_rules(client.caller):
+            client.send(self._server.status_frame(request, details, include_private=may_see_all, stale=stale))
             return
         status = self._server.status().as_dict()
-        told = {name: status[name] for name in (*PUBLIC, "why_no_leader", "why_not_ready")}  # health checks need these
+        response = {
+            name: status[name] for name in (*PUBLIC_STATUS_FIELDS, "why_no_leader", "why_not_ready")
+        }  # health checks need these
         if stale is not None:
-            told["details"] = {"queries": stale}
-        client.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, request) + encode_msgpack(told))
+            response["details"] = {"queries": stale}
+        client.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, request) + encode_msgpack(response))
 
-    def _read_stale(self, client: ClientConnection, details: Details | None) -> StaleAnswer | None:
+    def _read_stale(self, client: ClientConnection, details: StatusDetailsRequest | None) -> StaleAnswer | None:
         """Answer the stale reads attached to a status request. Return None without queries or without a state."""
         driver = self._server.driver
         if driver is None or details is None or details.queries is None:
             return None
-        size_max = client.frame_max - STATUS_BYTES_MAX if client.connection.writable else 0
+        size_max = client.frame_bytes_max - STATUS_BYTES_MAX if client.connection.writable else 0
         return driver.requests.read_stale(client, [*map(bytes, details.queries)], size_max)
 
-    def _may_see_all(self, client: ClientConnection) -> bool:
+    def _may_see_full_status(self, client: ClientConnection) -> bool:
         """Return whether the client has permission to see all fields of the server status."""
         driver = self._server.driver
         rights = driver.executor.access.rights_of(client.caller) if driver is not None else None
-        return rights is None or rights.has(Right.ADMINISTER, "")
+        return rights is None or rights.has_rights(Right.ADMINISTER, "")
 
-    def _from_member(self, connection: Connection, member: str, frame: bytes) -> None:
+    def _handle_member_frame(self, connection: Connection, member: str, frame: bytes) -> None:
         tag = frame[0] if frame else 0
-        if tag == _IDENTITY:
+        if tag == _IDENTITY_TAG:
             try:
                 check_certificate(hello := decode_hello(frame[1:]), connection, self._server.identity)
-                self.greet(hello)
+                self.process_member_hello(hello)
             except HandshakeError as error:
                 raise ProtocolError(str(error)) from error
-            self._said(hello, connection)
+            self._record_hello(hello, connection)
             return
         driver = self._server.driver
         if driver is None:
@@ -520,21 +526,21 @@ class IncomingFrames:
             # Closing the connection forces a new handshake.
             connection.close()
             return
-        if tag == _APPEND:
-            driver.receive(member, self._read_append(frame))
-        elif (to_requests := TO_REQUESTS.get(tag)) is not None:
+        if tag == _APPEND_TAG:
+            driver.receive(member, self._decode_append(frame))
+        elif (to_requests := REQUEST_FRAME_HANDLERS.get(tag)) is not None:
             to_requests(driver.requests, member, frame)
         else:
             driver.receive(member, decode_message(frame))
 
-    def _read_append(self, frame: bytes) -> Append:
+    def _decode_append(self, frame: bytes) -> Append:
         """Decode an APPEND frame, and check that its blocks are contiguous and follow its previous index.
 
         Raises:
             ProtocolError: When the frame is malformed, or the blocks do not match the header.
         """
         append, records = decode_append(frame)
-        blocks = decode_records(records, self._max_body)
+        blocks = decode_records(records, self._body_bytes_max)
         if blocks:
             first = blocks[0]
             follows = (first.first_index, first.chain_before) == (append.previous_index + 1, append.previous_chain)
@@ -544,28 +550,28 @@ class IncomingFrames:
         return append
 
 
-_QUERY = bytes([Tag.QUERY])
-_ONLY_BATCHES = frozenset({bytes([Tag.BATCH])})
+_QUERY_TAG_BYTE = bytes([Tag.QUERY])
+_BATCH_TAG_BYTES = frozenset({bytes([Tag.BATCH])})
 # These tags are converted to plain ints once, because every frame is compared with them.
-_IDENTITY, _APPEND, _STATUS = int(Tag.IDENTITY), int(Tag.APPEND), int(Tag.STATUS)
+_IDENTITY_TAG, _APPEND_TAG, _STATUS_TAG = int(Tag.IDENTITY), int(Tag.APPEND), int(Tag.STATUS)
 
-TO_REQUESTS: dict[int, Callable[[ClientRequests, str, bytes], None]] = {
-    Tag.FORWARD: lambda requests, member, frame: requests.from_follower(member, frame),
-    Tag.RELAY: lambda requests, _member, frame: requests.from_leader(frame),
-    Tag.FORWARD_MANY: lambda requests, member, frame: requests.many_from_follower(member, frame),
-    Tag.RELAY_MANY: lambda requests, _member, frame: requests.many_from_leader(frame),
-    Tag.STATE_REPORT: lambda requests, member, frame: requests.checks.reported(member, frame[1:]),
-    Tag.STATE_VERDICT: lambda requests, member, frame: requests.checks.found(member, frame[1:]),
+REQUEST_FRAME_HANDLERS: dict[int, Callable[[ClientRequests, str, bytes], None]] = {
+    Tag.FORWARD: lambda requests, member, frame: requests.handle_forward(member, frame),
+    Tag.RELAY: lambda requests, _member, frame: requests.handle_relay(frame),
+    Tag.FORWARD_MANY: lambda requests, member, frame: requests.handle_forward_many(member, frame),
+    Tag.RELAY_MANY: lambda requests, _member, frame: requests.handle_relay_many(frame),
+    Tag.STATE_REPORT: lambda requests, member, frame: requests.state_checks.handle_report(member, frame[1:]),
+    Tag.STATE_VERDICT: lambda requests, member, frame: requests.state_checks.handle_verdict(member, frame[1:]),
 }
 
 
-def _needs_rules(caller: Caller) -> bool:
+def _is_subject_to_rules(caller: Caller) -> bool:
     """Return whether the caller may see the full status only if this member's access rules are up to date.
 
     Operators are exempt, because they must be able to see why a member is behind. They connect as `admin`, as a member,
     or without a certificate if the cluster uses none.
     """
-    return bool(caller.name) and not is_almighty(caller.name)
+    return bool(caller.name) and not is_superuser(caller.name)
 
 
 def principal_of(connection: Connection) -> Principal | None:
@@ -573,13 +579,13 @@ def principal_of(connection: Connection) -> Principal | None:
     return getattr(connection, "principal", None)
 
 
-def overlooks(hello: Hello, other: Hello) -> bool:
+def lacks_address_of(hello: Hello, other: Hello) -> bool:
     """Return whether the sender of `hello` is in a cluster, but lacks the address of the sender of `other`."""
     address = other.places.get(other.member_id)
     return bool(hello.cluster_id and hello.places and address) and hello.places.get(other.member_id) != address
 
 
-def why_outdated(identity: Identity, raft: Raft, hello: Hello) -> str | None:
+def find_rollback_evidence(identity: Identity, raft: Raft, hello: Hello) -> str | None:
     """Check whether a peer's hello shows that this member's data directory was rolled back.
 
     Returns:
@@ -589,10 +595,10 @@ def why_outdated(identity: Identity, raft: Raft, hello: Hello) -> str | None:
     latest = hello.lives.get(name)
     if latest is not None and latest.supersedes(identity.starts[name]):
         return f"{hello.member_id} knows of a later start of {name}"
-    if (forgotten := identity.forgotten_start(hello)) is not None:
+    if (forgotten := identity.find_conflicting_start(hello)) is not None:
         return f"{hello.member_id} knows of a later start of {name}, number {forgotten.number}"
     acknowledged = hello.vouched.get(name)
-    if acknowledged is None or not has_forgotten(raft, acknowledged):
+    if acknowledged is None or not has_lost_acknowledged_state(raft, acknowledged):
         return None
     term = acknowledged.term
     index = acknowledged.match_index

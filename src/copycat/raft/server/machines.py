@@ -44,13 +44,13 @@ def new_executor(make_machines: MakeMachines, codec: ValueCodec) -> LogExecutor:
     )
 
 
-LOGGED = frozenset(10**power for power in range(19))
+LOGGED_OCCURRENCES = frozenset(10**power for power in range(19))
 """The occurrences of a recurring problem that are logged: the 1st, the 10th, the 100th, and so on."""
-_UNMEANT = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
+_PROGRAMMING_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
 """The exception types that usually indicate a bug in an operation, rather than a deliberate refusal of the call."""
 
 
-class Mishaps:
+class MachineErrorLogger:
     """Logs the exceptions that a replica's state machines raise, with rate limiting.
 
     The counts are local, and are not part of the replicated state.
@@ -72,19 +72,28 @@ class Mishaps:
         kind = type(host.machine), method, type(error)
         self._counts[kind] += 1
         count = self._counts[kind]
-        if count not in LOGGED:
+        if count not in LOGGED_OCCURRENCES:
             return
         level = logging.ERROR
         if has_caller:
-            level = logging.WARNING if isinstance(error, _UNMEANT) else logging.DEBUG
+            level = logging.WARNING if isinstance(error, _PROGRAMMING_ERRORS) else logging.DEBUG
         if _log.isEnabledFor(level):
-            name = f"{kind[0].__qualname__}.{host.name_of(method) if isinstance(method, int) else method}"
-            often = f"; the {count:,}th {kind[2].__name__} there" if count > 1 else ""
-            told = ", which its caller was told" if has_caller else ""
-            _log.log(level, "%s: %s raised %s%s%s", host.where, name, _shown(error), told, often, exc_info=error)
+            name = f"{kind[0].__qualname__}.{host.operation_name(method) if isinstance(method, int) else method}"
+            count_note = f"; the {count:,}th {kind[2].__name__} there" if count > 1 else ""
+            caller_note = ", which its caller was told" if has_caller else ""
+            _log.log(
+                level,
+                "%s: %s raised %s%s%s",
+                host.where,
+                name,
+                _safe_repr(error),
+                caller_note,
+                count_note,
+                exc_info=error,
+            )
 
 
-def _shown(error: Exception) -> str:
+def _safe_repr(error: Exception) -> str:
     """Return `repr(error)`, or the class name if `repr` raises, so that a broken exception cannot halt the member."""
     try:
         return repr(error)
@@ -92,7 +101,7 @@ def _shown(error: Exception) -> str:
         return type(error).__name__
 
 
-def machines_given(machine: Callable[[], StateMachine] | None, machines: MakeMachines | None) -> MakeMachines:
+def resolve_machine_factory(machine: Callable[[], StateMachine] | None, machines: MakeMachines | None) -> MakeMachines:
     """Return the factory for a replica's state machines, from either the `machine` or the `machines` option.
 
     Raises:
@@ -104,20 +113,20 @@ def machines_given(machine: Callable[[], StateMachine] | None, machines: MakeMac
         raise ConfigurationError("a server needs a state machine: give either machine= or machines=")
 
     def make(context: ReplicaContext, codec: ValueCodec) -> Machines:
-        context.on_mishap = Mishaps()
+        context.report_error = MachineErrorLogger()
         return SingleMachine(machine(), context, codec)
 
     return make
 
 
-SLOW_MS = 250
+SLOW_OPERATION_MS = 250
 """The duration above which an apply or a state scan is logged as slow.
 
 It is a quarter of the default minimum election timeout.
 """
 
 
-class Slowness:
+class SlowOperationLogger:
     """Logs warnings about commands that are slow to apply, and about resources that are slow to snapshot.
 
     All members and clients wait during such an operation, and a member that stalls for an election timeout is presumed
@@ -127,37 +136,37 @@ class Slowness:
     def __init__(self) -> None:
         self._counts = Counter[str]()
 
-    def applied(self, executor: LogExecutor, block: Block, ms: int) -> None:
+    def log_slow_apply(self, executor: LogExecutor, block: Block, ms: int) -> None:
         """Warn that applying `block` took `ms` milliseconds, and name the most frequent operations in the block."""
         called = Counter[str]()
         if block.kind == BlockKind.ITEMS:
             for kind, _, _, _, _, blob in iterate_items(block.body):
                 if kind == ItemKind.COMMANDS:
-                    called.update(_names(executor, blob))
+                    called.update(_describe_operations(executor, blob))
         most = (
             ", ".join(f"{count:,} of {name}" for name, count in called.most_common(3)) or "timers, or ends of sessions"
         )
-        self._tell(
+        self._warn_throttled(
             f"applying {', '.join(sorted(called)[:3])}",
             f"index {block.first_index} took {ms:,} ms to be applied: {most}. All members wait for that: let a command "
             "do less at a time",
         )
 
-    def looked(self, where: str, ms: int) -> None:
+    def log_slow_scan(self, where: str, ms: int) -> None:
         """Warn that scanning the state of the resource `where` for a snapshot took `ms` milliseconds."""
-        self._tell(
+        self._warn_throttled(
             where,
             f"{where} took {ms:,} ms to be put into a snapshot, and no command was applied meanwhile. It can hand over "
             "copies instead, see help(copycat.resource.StateMachine.snapshot)",
         )
 
-    def _tell(self, kind: str, message: str) -> None:
+    def _warn_throttled(self, kind: str, message: str) -> None:
         self._counts[kind] += 1
-        if self._counts[kind] in LOGGED:
+        if self._counts[kind] in LOGGED_OCCURRENCES:
             _log.warning("%s", message, extra={"event": "slow"})
 
 
-def _names(executor: LogExecutor, blob: bytes) -> list[str]:
+def _describe_operations(executor: LogExecutor, blob: bytes) -> list[str]:
     """Return the operation name and resource of each command in an encoded batch, or [] if it is malformed."""
     names = []
     try:
@@ -169,5 +178,5 @@ def _names(executor: LogExecutor, blob: bytes) -> list[str]:
             continue  # malformed operation: any client can send one, and gets an error result
         host = executor.machines.hosts.get(operation[0])
         if host is not None:
-            names.append(f"{host.name_of(operation[2])} on {host.path or host.where!r}")
+            names.append(f"{host.operation_name(operation[2])} on {host.path or host.where!r}")
     return names

@@ -14,12 +14,12 @@ from msgspec import Struct
 
 from copycat.errors import NOT_ALLOWED, ConfigurationError, CopycatError, ForeignDirectoryError, HandshakeError
 from copycat.io.transport.transport import Transport
-from copycat.raft.core.events import ChangeProposed, Event, TransferRequested
+from copycat.raft.core.events import ChangeProposed, Event, LeadershipTransferRequested
 from copycat.raft.core.leader import Leader
-from copycat.raft.core.member_lists import Membership
+from copycat.raft.core.membership_log import Membership
 from copycat.raft.core.progress import Progress
 from copycat.raft.core.raft import Raft
-from copycat.raft.inquiry import HELLO, change_members
+from copycat.raft.inquiry import CLIENT_HELLO, change_members
 from copycat.raft.protocol.members import (
     Change,
     ChangeOutcome,
@@ -38,13 +38,13 @@ from copycat.raft.server.connections import Origin, Peers
 from copycat.raft.server.directory import Directory
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.reads import Confirm
+from copycat.raft.server.reads import AfterLeadershipConfirmed
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
 
-ASK_SECONDS = 1.0
-PARTING_SECONDS = 1.0  # a removed member stays connected this long, to learn of its removal
+HELLO_TIMEOUT_SECONDS = 1.0
+REMOVAL_GRACE_SECONDS = 1.0  # a removed member stays connected this long, to learn of its removal
 
 
 class OwnMembership:
@@ -66,19 +66,19 @@ class OwnMembership:
         directory: Directory,
         peers: Peers,
         transport: Transport,
-        changed: asyncio.Event,
-        form: Callable[[], None],
+        leader_changed: asyncio.Event,
+        on_cluster_formed: Callable[[], None],
         fail: Callable[[BaseException], None],
-        hang_up_on_removed: Callable[[], None],
+        disconnect_removed: Callable[[], None],
     ) -> None:
         self._identity = identity
         self._directory = directory
         self._peers = peers
         self._transport = transport
-        self._changed = changed
-        self._form = form
+        self._leader_changed = leader_changed
+        self._on_cluster_formed = on_cluster_formed
         self._fail = fail
-        self._hang_up_on_removed = hang_up_on_removed
+        self._disconnect_removed = disconnect_removed
         self._driver: Driver | None = None  # set once the cluster has formed
         self.is_leaving = False
 
@@ -92,17 +92,17 @@ class OwnMembership:
         """Join the cluster as a learner and start the driver. If `vote` is true, then request promotion to voter."""
         identity = self._identity
         try:
-            outcome = await self._ask(
-                ChangeRequest.to_add(identity.member, identity.incarnation, identity.levels), None
+            outcome = await self._request_change(
+                ChangeRequest.for_joining(identity.member, identity.incarnation, identity.levels), None
             )
             configuration = decode_configuration(outcome.configuration)
             identity.cluster_id = configuration.cluster_id
-            identity.joins = False
-            identity.configure(configuration)
-            identity.awaits_vote = vote
-            self._form()
+            identity.is_joining = False
+            identity.apply_configuration(configuration)
+            identity.awaits_promotion = vote
+            self._on_cluster_formed()
             self._peers.start()
-            await self.get_vote()
+            await self.request_promotion()
         except ConfigurationError as error:
             self._fail(error)
 
@@ -117,12 +117,12 @@ class OwnMembership:
             ForeignDirectoryError: When a listed server belongs to a different cluster than this data directory.
         """
         identity = self._identity
-        strangers = [member for member in identity.configured if member.id != self._own_id]
+        others = [member for member in identity.configured if member.id != self._own_id]
         removed = [] if identity.raft is None else decode_configuration(identity.raft.membership.body).removed
-        if any(member.id in (*identity.ids, *removed) for member in strangers):
+        if any(member.id in (*identity.ids, *removed) for member in others):
             return
-        for member in strangers:
-            cluster_id = (await self._hello_of(member)).cluster_id
+        for member in others:
+            cluster_id = (await self._fetch_hello(member)).cluster_id
             if cluster_id not in (b"", identity.cluster_id):
                 raise ForeignDirectoryError(
                     f"{self._own_id}'s directory belongs to cluster {identity.cluster_name} of "
@@ -130,7 +130,7 @@ class OwnMembership:
                     "joined: join with an empty directory"
                 )
 
-    async def require_not_outgrown(self) -> None:
+    async def require_no_unknown_joiners(self) -> None:
         """Check that the cluster has not gained members that this sole voter's data directory does not know.
 
         This runs before any client is served. It queries the servers that the startup arguments list but the log does
@@ -141,29 +141,31 @@ class OwnMembership:
         """
         identity = self._identity
         if identity.voters == [identity.member]:
-            strangers = [each for each in identity.configured if each.id not in (*identity.ids, *identity.removed)]
-            for hello in await asyncio.gather(*map(self._hello_of, strangers)):
-                identity.check_not_outgrown(hello)
+            unknown = [each for each in identity.configured if each.id not in (*identity.ids, *identity.removed)]
+            for hello in await asyncio.gather(*map(self._fetch_hello, unknown)):
+                identity.check_no_unknown_joiner(hello)
 
-    async def _hello_of(self, member: Member) -> Hello:
+    async def _fetch_hello(self, member: Member) -> Hello:
         """Connect to `member` as a client and return its hello, or an empty hello if it does not respond."""
         try:
-            connection = await self._transport.connect(member.endpoint, HELLO, lambda *_: None, timeout=ASK_SECONDS)
+            connection = await self._transport.connect(
+                member.endpoint, CLIENT_HELLO, lambda *_: None, timeout=HELLO_TIMEOUT_SECONDS
+            )
             connection.close()
             return decode_hello(connection.peer_hello)
         except (CopycatError, OSError):
             return Hello(role="member")
 
-    async def get_vote(self) -> None:
+    async def request_promotion(self) -> None:
         """Ask the leader to promote this learner to a voter, and retry until it is promoted.
 
         A permanent refusal means that the leader knows of this member's removal. That removal may still be overwritten,
         so the request is retried. Once it is committed, the other members report it in the handshake.
         """
         pauses = Backoff(1.0)
-        while self._identity.awaits_vote:
+        while self._identity.awaits_promotion:
             try:
-                await self._ask(ChangeRequest(Change.PROMOTE, self._own_id), None)
+                await self._request_change(ChangeRequest(Change.PROMOTE, self._own_id), None)
                 return
             except ConfigurationError as error:
                 _log.warning("%s gets no vote: %s", self._own_id, error, extra={"member": self._own_id})
@@ -173,26 +175,26 @@ class OwnMembership:
         """Ask the leader to remove this member permanently. This raises the same errors as `change_members`."""
         self.is_leaving = True
         try:
-            await self._ask(ChangeRequest(Change.REMOVE, self._own_id), timeout)
+            await self._request_change(ChangeRequest(Change.REMOVE, self._own_id), timeout)
         except BaseException:
             self.is_leaving = False
             raise
 
-    async def _ask(self, asked: ChangeRequest, timeout: float | None) -> ChangeOutcome:
+    async def _request_change(self, change: ChangeRequest, timeout: float | None) -> ChangeOutcome:
         known = self._identity.members if self._identity.is_formed else self._identity.configured
         chosen = [member for member in known if self._identity.is_formed or member.id != self._own_id]
         addresses = [member.endpoint for member in chosen]
-        return await change_members(self._transport, addresses, asked, timeout, self._delayed)
+        return await change_members(self._transport, addresses, change, timeout, self._on_change_delayed)
 
-    def _delayed(self, why: str) -> None:
+    def _on_change_delayed(self, why: str) -> None:
         """Record why this member's membership request is still pending, for the status report.
 
         Raises:
             ConfigurationError: When this member was removed while it was joining.
         """
-        self._identity.delay = why
+        self._identity.delay_reason = why
         # Servers refuse the certificate of a removed member, so its request never gets the leader's final answer.
-        if self._identity.joins and f"{NOT_ALLOWED}{MEMBER_PREFIX}{self._own_id} has left the cluster" in why:
+        if self._identity.is_joining and f"{NOT_ALLOWED}{MEMBER_PREFIX}{self._own_id} has left the cluster" in why:
             raise ConfigurationError(
                 f"{self._own_id} was removed before it had finished joining: join under another id, with an empty "
                 "directory"
@@ -200,37 +202,37 @@ class OwnMembership:
 
     # -- changes from the log ----------------------------------------------------------------------------------------
 
-    def take_part(self, driver: Driver) -> None:
+    def attach_driver(self, driver: Driver) -> None:
         """Attach the driver once the cluster has formed. From now on, the configuration comes from the log."""
         self._driver, self._identity.raft = driver, driver.raft
-        self.levels_raised(driver.executor.context.levels)  # the levels of the initial snapshot
+        self.on_levels_raised(driver.executor.context.levels)  # the levels of the initial snapshot
 
-    def _save(self, job: Callable[[], None]) -> None:
+    def _save_metadata(self, job: Callable[[], None]) -> None:
         """Queue a metadata write. Before the cluster has formed there is nothing to persist, so the job is dropped."""
         if self._driver is not None:
-            self._driver.save(job)
+            self._driver.save_metadata(job)
 
-    def members_changed(self, raft: Raft, membership: Membership) -> None:
+    def on_membership_changed(self, raft: Raft, membership: Membership) -> None:
         """Apply a new configuration from the log: persist it for the next start, and dial any new members."""
-        self._identity.configure(decode_configuration(membership.body))
-        self._identity.note_removed(certainly_removed(raft))
-        self._save(self._directory.save_members(self._identity))
+        self._identity.apply_configuration(decode_configuration(membership.body))
+        self._identity.record_removals(committed_removals(raft))
+        self._save_metadata(self._directory.save_members(self._identity))
         self._peers.start()
 
-    def levels_raised(self, levels: Mapping[str, int]) -> None:
+    def on_levels_raised(self, levels: Mapping[str, int]) -> None:
         """Record and persist the active feature levels, so that an older release cannot open this directory."""
-        self._identity.in_force = levels
+        self._identity.active_levels = levels
         if levels:
-            self._save(self._directory.save_levels(levels))
+            self._save_metadata(self._directory.save_levels(levels))
 
-    def members_committed(self, index: int, body: bytes) -> None:
+    def on_membership_committed(self, index: int, body: bytes) -> None:
         """Handle a committed configuration: record promotions and removals, and halt if this member was removed."""
         configuration = decode_configuration(body)
-        self._identity.note_removed(configuration.removed)
-        if self._identity.awaits_vote and self._own_id in [member.id for member in configuration.active_members]:
-            self._identity.awaits_vote = False
-            self._save(self._directory.save_members(self._identity))
-        asyncio.get_running_loop().call_later(PARTING_SECONDS, self._part)
+        self._identity.record_removals(configuration.removed)
+        if self._identity.awaits_promotion and self._own_id in [member.id for member in configuration.voter_members]:
+            self._identity.awaits_promotion = False
+            self._save_metadata(self._directory.save_members(self._identity))
+        asyncio.get_running_loop().call_later(REMOVAL_GRACE_SECONDS, self._drop_removed_members)
         if self._own_id in configuration.removed and not self.is_leaving:
             self._fail(
                 ForeignDirectoryError(
@@ -239,26 +241,26 @@ class OwnMembership:
                 )
             )
 
-    def _part(self) -> None:
+    def _drop_removed_members(self) -> None:
         """Disconnect from removed members, after they have had time to learn of their removal."""
-        self._peers.forget_others()
-        self._hang_up_on_removed()
+        self._peers.stop_dialling_removed()
+        self._disconnect_removed()
 
-    def member_moved(self, name: str) -> None:
+    def on_address_changed(self, name: str) -> None:
         """Log the new address of member `name`, and send the updated addresses to this server's clients."""
         place = self._identity.addresses.announced[name]
         if place != self._identity.addresses.recorded.get(name):
             _log.info("%s is at %s now", name, place.address, extra={"member": name, "address": place.address})
         if self._driver is not None:
-            self._driver.requests.announce()
+            self._driver.requests.announce_leader()
 
     # -- rolled-back data directories --------------------------------------------------------------------------------
 
     def save_starts(self) -> None:
         """Persist the latest known start counter of each member."""
-        self._save(self._directory.save_starts(self._identity))
+        self._save_metadata(self._directory.save_starts(self._identity))
 
-    def outdated(self, hello: Hello, why: str) -> None:
+    def handle_rollback(self, hello: Hello, why: str) -> None:
         """Stop voting until a leader has caught this member up, because its data directory was rolled back.
 
         This also advances the member's start counter, and announces the new value to the other members.
@@ -268,10 +270,10 @@ class OwnMembership:
         if driver is None:
             return
         acknowledged = hello.vouched.get(self._own_id)
-        driver.outdated(acknowledged.term if acknowledged is not None else 0)
-        identity.count_past(hello)
-        driver.save(self._directory.save_starts(identity, outdated=True))
-        self._peers.send_all(bytes([Tag.IDENTITY]) + encode_hello(identity.hello()))
+        driver.report_rollback(acknowledged.term if acknowledged is not None else 0)
+        identity.advance_start_counter(hello)
+        driver.save_metadata(self._directory.save_starts(identity, outdated=True))
+        self._peers.broadcast(bytes([Tag.IDENTITY]) + encode_hello(identity.hello()))
         _log.warning(
             "%s: the data in %s is an older copy, or lacks what was there: %s. It has no vote until a leader has given "
             "it all it lacks. Nothing needs to be done, unless no leader is elected, for which a majority of members "
@@ -284,7 +286,7 @@ class OwnMembership:
 
     # -- leadership transfer -----------------------------------------------------------------------------------------
 
-    async def hand_over(self, member: str | None, seconds: float) -> bool:
+    async def transfer_leadership(self, member: str | None, seconds: float) -> bool:
         """Start a leadership transfer, and wait up to `seconds` for this server to step down.
 
         Args:
@@ -294,34 +296,34 @@ class OwnMembership:
             Whether this server is no longer the leader.
         """
         driver = self._driver
-        if driver is None or not self._leads(driver):
+        if driver is None or not self._is_leader(driver):
             return True
-        if not any(map(self._peers.is_up, driver.raft.electors)):
+        if not any(map(self._peers.is_up, driver.raft.other_voters)):
             return False
-        driver.post(TransferRequested(member))
+        driver.post(LeadershipTransferRequested(member))
         try:
             async with asyncio.timeout(seconds):
-                while self._leads(driver):
-                    self._changed.clear()
-                    await self._changed.wait()
+                while self._is_leader(driver):
+                    self._leader_changed.clear()
+                    await self._leader_changed.wait()
         except TimeoutError:
             pass
-        return not self._leads(driver)
+        return not self._is_leader(driver)
 
-    def leader_changed(self) -> None:
+    def notify_leader_changed(self) -> None:
         """Wake the tasks that wait for a change of leader."""
-        self._changed.set()
+        self._leader_changed.set()
 
-    def _leads(self, driver: Driver) -> bool:
+    def _is_leader(self, driver: Driver) -> bool:
         return driver.is_running and driver.raft.is_leader
 
 
-def certainly_removed(raft: Raft) -> tuple[str, ...]:
+def committed_removals(raft: Raft) -> tuple[str, ...]:
     """Return the ids of the removed members, according to the latest committed configuration."""
     return tuple(decode_configuration(raft.memberships.at(raft.commit_index).body).removed)
 
 
-def check_belongs(raft: Raft, hello: Hello) -> None:
+def check_is_member(raft: Raft, hello: Hello) -> None:
     """Check that `hello` comes from a member, or from a server that may have joined without this member knowing.
 
     The sender is rejected if a committed configuration lacks it, and its own configuration is no newer. This detects a
@@ -341,7 +343,7 @@ def check_belongs(raft: Raft, hello: Hello) -> None:
 
 
 # A learner repeats its promotion request within this time, even over a slow link.
-ASKED_AGAIN_S = 5.0
+CATCH_UP_VALID_SECONDS = 5.0
 
 
 class MembershipChanges:
@@ -358,109 +360,112 @@ class MembershipChanges:
     """
 
     def __init__(
-        self, post: Callable[[Event], None], why_not_to_add: Callable[[ChangeRequest], str], confirm: Confirm
+        self,
+        post: Callable[[Event], None],
+        why_cannot_join: Callable[[ChangeRequest], str],
+        confirm: AfterLeadershipConfirmed,
     ) -> None:
-        self._post = post
-        self._why_not_to_add = why_not_to_add
-        self._confirm = confirm
-        self._waiting: dict[bytes, list[tuple[Origin, int]]] = {}
-        self._rounds: dict[str, CatchUpRounds] = {}  # by learner that requests promotion
+        self._post_event = post
+        self._why_cannot_join = why_cannot_join
+        self._after_leadership_confirmed = confirm
+        self._waiters_by_configuration: dict[bytes, list[tuple[Origin, int]]] = {}
+        self._catch_up_rounds: dict[str, CatchUpRounds] = {}  # by learner that requests promotion
 
-    def ask(self, raft: Raft, origin: Origin, frame: bytes) -> None:
+    def handle_request(self, raft: Raft, origin: Origin, frame: bytes) -> None:
         """Start or refuse the membership change or leadership transfer that a CHANGE_MEMBERS frame requests.
 
         Raises:
             ProtocolError: When the frame is malformed.
         """
-        request, asked = read_change(frame)
+        request, change = decode_change_frame(frame)
         membership = raft.membership
         configuration = decode_configuration(membership.body)
         try:
-            if asked.change == Change.TRANSFER:
-                self._transfer(raft, origin, request, asked.member)
+            if change.change == Change.TRANSFER:
+                self._transfer_leadership(raft, origin, request, change.member)
                 return
-            if asked.change == Change.ADD and (unfit := self._why_not_to_add(asked)):
+            if change.change == Change.ADD and (unfit := self._why_cannot_join(change)):
                 raise ConfigurationError(unfit)
-            wanted = changed(configuration, asked)
+            wanted = apply_change(configuration, change)
         except ConfigurationError as error:
             # While the configuration is uncommitted, another leader may decide differently.
             is_certain = membership.index <= raft.commit_index
             refusal = ChangeOutcome(error=str(error), is_final=is_certain)
-            self._confirm(origin, partial(_answer, origin, request, refusal))
+            self._after_leadership_confirmed(origin, partial(_send_outcome, origin, request, refusal))
             return
         if wanted is configuration or wanted == configuration:
             if membership.index <= raft.commit_index:
                 done = ChangeOutcome(index=membership.index, configuration=membership.body)
-                self._confirm(origin, partial(_answer, origin, request, done))
+                self._after_leadership_confirmed(origin, partial(_send_outcome, origin, request, done))
             else:
-                self._waiting.setdefault(membership.body, []).append((origin, request))
+                self._waiters_by_configuration.setdefault(membership.body, []).append((origin, request))
             return
-        if asked.change == Change.PROMOTE and (why := self._why_behind(raft, asked.member)):
-            _answer(origin, request, ChangeOutcome(error=why))
+        if change.change == Change.PROMOTE and (why := self._why_not_promotable(raft, change.member)):
+            _send_outcome(origin, request, ChangeOutcome(error=why))
             return
         body = wanted.encode()
-        self._waiting.setdefault(body, []).append((origin, request))
-        self._post(ChangeProposed(body))
+        self._waiters_by_configuration.setdefault(body, []).append((origin, request))
+        self._post_event(ChangeProposed(body))
 
     def refuse(self, origin: Origin, request: int, why: str) -> None:
         """Send a client a final refusal of its membership change request."""
-        _answer(origin, request, ChangeOutcome(error=why, is_final=True))
+        _send_outcome(origin, request, ChangeOutcome(error=why, is_final=True))
 
-    def refused(self, body: bytes, reason: str) -> None:
+    def on_change_refused(self, body: bytes, reason: str) -> None:
         """Send the waiting clients the reason why the Raft core refused to append the configuration `body`."""
-        self._tell(body, ChangeOutcome(error=reason))
+        self._notify_waiters(body, ChangeOutcome(error=reason))
 
-    def applied(self, index: int, body: bytes) -> None:
+    def on_change_applied(self, index: int, body: bytes) -> None:
         """Report success to the clients that wait for the configuration `body`, which is now committed."""
-        self._tell(body, ChangeOutcome(index=index, configuration=body))
+        self._notify_waiters(body, ChangeOutcome(index=index, configuration=body))
 
-    def forget(self, raft: Raft) -> None:
+    def stop_leading(self, raft: Raft) -> None:
         """Drop the pending requests after stepping down, so that their clients retry at the next leader.
 
         Requests for an already committed change are retained, and still get their response.
         """
         membership = raft.membership
-        certain = self._waiting.get(membership.body) if membership.index <= raft.commit_index else None
-        self._waiting = {membership.body: certain} if certain is not None else {}
-        self._rounds.clear()
+        certain = self._waiters_by_configuration.get(membership.body) if membership.index <= raft.commit_index else None
+        self._waiters_by_configuration = {membership.body: certain} if certain is not None else {}
+        self._catch_up_rounds.clear()
 
-    def _why_behind(self, raft: Raft, name: str) -> str | None:
+    def _why_not_promotable(self, raft: Raft, name: str) -> str | None:
         """Return why the learner `name` cannot be promoted to a voter yet, or None if it has caught up.
 
         A voter that does not keep up with the log would delay commits.
         """
         role = raft.role
         members = role.members if isinstance(role, Leader) else {}
-        self._rounds = {each: rounds for each, rounds in self._rounds.items() if each in members}
+        self._catch_up_rounds = {each: rounds for each, rounds in self._catch_up_rounds.items() if each in members}
         progress = members.get(name)
         if progress is None or not progress.reachable:
             return f"{name} is not connected"
-        rounds = self._rounds.get(name)
+        rounds = self._catch_up_rounds.get(name)
         if rounds is None or rounds.progress is not progress:
-            rounds = self._rounds[name] = CatchUpRounds(progress)
+            rounds = self._catch_up_rounds[name] = CatchUpRounds(progress)
         held = progress.match_index
         last = raft.log.last_index
         keeps_up = held >= last or rounds.keeps_up
-        rounds.begin(last, raft.config.election_timeout_ms / 2000)
-        if progress.probing or progress.transfer is not None or progress.refilling or not keeps_up:
+        rounds.start_round(last, raft.config.election_timeout_ms / 2000)
+        if progress.probing or progress.outgoing_snapshot is not None or progress.is_recovering or not keeps_up:
             return f"{name} has not caught up yet: it holds entries up to {held} of {last}"
         return None
 
-    def _transfer(self, raft: Raft, origin: Origin, request: int, name: str) -> None:
+    def _transfer_leadership(self, raft: Raft, origin: Origin, request: int, name: str) -> None:
         if name and name not in raft.voters:
             raise ConfigurationError(f"{name} cannot lead: members with a vote are {', '.join(raft.voters)}")
         index = raft.commit_index
 
-        def begin() -> None:
+        def start_transfer() -> None:
             if name != raft.member_id:
-                self._post(TransferRequested(name or None))
-            _answer(origin, request, ChangeOutcome(index=index))
+                self._post_event(LeadershipTransferRequested(name or None))
+            _send_outcome(origin, request, ChangeOutcome(index=index))
 
-        self._confirm(origin, begin)
+        self._after_leadership_confirmed(origin, start_transfer)
 
-    def _tell(self, body: bytes, outcome: ChangeOutcome) -> None:
-        for origin, request in self._waiting.pop(body, []):
-            _answer(origin, request, outcome)
+    def _notify_waiters(self, body: bytes, outcome: ChangeOutcome) -> None:
+        for origin, request in self._waiters_by_configuration.pop(body, []):
+            _send_outcome(origin, request, outcome)
 
 
 class CatchUpRounds(Struct):
@@ -474,39 +479,42 @@ class CatchUpRounds(Struct):
     """
 
     progress: Progress
-    is_under_way: bool = False
-    kept_up_at: float | None = None  # end time of the latest round, or None if it failed
+    is_round_running: bool = False
+    last_success_at: float | None = None  # end time of the latest round, or None if it failed
 
-    def begin(self, last_index: int, seconds: float) -> None:
+    def start_round(self, last_index: int, seconds: float) -> None:
         """Start a round in which the learner must reach `last_index` within `seconds`, unless a round is running."""
-        if not self.is_under_way:
-            self.is_under_way = True
-            asyncio.get_running_loop().call_later(seconds, self._end, last_index)
+        if not self.is_round_running:
+            self.is_round_running = True
+            asyncio.get_running_loop().call_later(seconds, self._finish_round, last_index)
 
-    def _end(self, last_index: int) -> None:
-        self.is_under_way = False
+    def _finish_round(self, last_index: int) -> None:
+        self.is_round_running = False
         kept_up = self.progress.match_index >= last_index
-        self.kept_up_at = asyncio.get_running_loop().time() if kept_up else None
+        self.last_success_at = asyncio.get_running_loop().time() if kept_up else None
 
     @property
     def keeps_up(self) -> bool:
         """Whether the learner passed the latest catch-up round, and that round ended recently."""
-        return self.kept_up_at is not None and asyncio.get_running_loop().time() < self.kept_up_at + ASKED_AGAIN_S
+        return (
+            self.last_success_at is not None
+            and asyncio.get_running_loop().time() < self.last_success_at + CATCH_UP_VALID_SECONDS
+        )
 
 
-def changed(configuration: Configuration, asked: ChangeRequest) -> Configuration:
+def apply_change(configuration: Configuration, change: ChangeRequest) -> Configuration:
     """Return the configuration that results from applying `change` to `configuration`.
 
     Raises:
         ConfigurationError: When the change is not valid.
     """
-    if asked.change == Change.ADD:
-        return _with_new_member(configuration, asked)
-    if asked.change == Change.PROMOTE:
-        return configuration.promoted(asked.member)
-    if asked.change == Change.DEMOTE:
-        return configuration.demoted(asked.member)
-    return configuration.without(asked.member)
+    if change.change == Change.ADD:
+        return _with_new_member(configuration, change)
+    if change.change == Change.PROMOTE:
+        return configuration.with_promoted(change.member)
+    if change.change == Change.DEMOTE:
+        return configuration.with_demoted(change.member)
+    return configuration.without(change.member)
 
 
 MEMBER_BYTES_MAX = 512
@@ -519,7 +527,7 @@ Every member stores the configuration in its metadata and in each snapshot heade
 """
 
 
-def _with_new_member(configuration: Configuration, asked: ChangeRequest) -> Configuration:
+def _with_new_member(configuration: Configuration, change: ChangeRequest) -> Configuration:
     """Return `configuration` with the requested member added as a learner.
 
     The result is validated, because a configuration that cannot be stored or parsed would halt every member.
@@ -527,14 +535,14 @@ def _with_new_member(configuration: Configuration, asked: ChangeRequest) -> Conf
     Raises:
         ConfigurationError: When the member cannot be added.
     """
-    if len(asked.member.encode()) + len(asked.incarnation) > MEMBER_BYTES_MAX:
+    if len(change.member.encode()) + len(change.incarnation) > MEMBER_BYTES_MAX:
         raise ConfigurationError(
-            f"member {asked.member!r:.50} takes more than {MEMBER_BYTES_MAX} bytes: give a shorter id or address"
+            f"member {change.member!r:.50} takes more than {MEMBER_BYTES_MAX} bytes: give a shorter id or address"
         )
-    member = Member.parse(asked.member)
+    member = Member.parse(change.member)
     if Member.parse(str(member)) != member:
-        raise ConfigurationError(f"member {asked.member!r} has no usable address: write it as id=host:port")
-    wanted = configuration.added(member, asked.incarnation)
+        raise ConfigurationError(f"member {change.member!r} has no usable address: write it as id=host:port")
+    wanted = configuration.added(member, change.incarnation)
     if wanted is not configuration and len(wanted.encode()) > CONFIGURATION_BYTES_MAX:
         raise ConfigurationError(
             f"the list of members would take more than {CONFIGURATION_BYTES_MAX} bytes: remove members first"
@@ -542,7 +550,7 @@ def _with_new_member(configuration: Configuration, asked: ChangeRequest) -> Conf
     return wanted
 
 
-def read_change(frame: bytes) -> tuple[int, ChangeRequest]:
+def decode_change_frame(frame: bytes) -> tuple[int, ChangeRequest]:
     """Decode a CHANGE_MEMBERS frame into its request id and the requested change.
 
     Raises:
@@ -552,5 +560,5 @@ def read_change(frame: bytes) -> tuple[int, ChangeRequest]:
     return request, decode_change_request(frame[HEADER_CHANGE.size :])
 
 
-def _answer(origin: Origin, request: int, outcome: ChangeOutcome) -> None:
+def _send_outcome(origin: Origin, request: int, outcome: ChangeOutcome) -> None:
     origin.send(HEADER_CHANGE.pack(Tag.MEMBERS_CHANGED, request) + encode_msgpack(outcome))

@@ -26,7 +26,7 @@ from typing import Protocol
 _log = logging.getLogger(__name__)
 
 MEBIBYTE = 1 << 20
-SHARE = 0.8
+DEFAULT_LIMIT_FRACTION = 0.8
 """The default memory limit of a dedicated server process, as a fraction of the available memory.
 
 The hard limit is an eighth higher, at 90 %. The rest is for data in flight: 64 MiB of commands, as much again for each
@@ -34,21 +34,21 @@ slow connection, and the growth between two measurements.
 """
 
 # At 1/8 below the limit, commands are accepted again. At 1/8 above it, only releasing pages helps.
-HYSTERESIS = 8
+HYSTERESIS_DIVISOR = 8
 # The hard limit is at least this far above the limit, because a removal returns the removed data, and that response is
 # retained until the client has received it.
-ANSWERS_BYTES = 64 * MEBIBYTE
+RESPONSE_HEADROOM_BYTES = 64 * MEBIBYTE
 
 
-LOOK_BYTES = 8 * MEBIBYTE  # measure again after this many bytes, so that a burst is noticed early
-RETURN_S = 10.0  # releasing free pages takes 30 ms per GiB
+POLL_AFTER_COMMAND_BYTES = 8 * MEBIBYTE  # measure again after this many bytes, so that a burst is noticed early
+TRIM_INTERVAL_SECONDS = 10.0  # releasing free pages takes 30 ms per GiB
 
-GROWTH_S, GROWTH_LOOKS = 60.0, 11  # one sample a minute, covering ten minutes
+GROWTH_SAMPLE_SECONDS, GROWTH_SAMPLES = 60.0, 11  # one sample a minute, covering ten minutes
 
-GIVE_MORE = "give it more (memory_limit); commands that remove something still work"
+LOW_MEMORY_ADVICE = "give it more (memory_limit); commands that remove something still work"
 
 
-class Memory(Protocol):
+class MemoryProbe(Protocol):
     """Measures the memory usage of a process. Simulations provide their own implementation."""
 
     def used_bytes(self) -> int | None:
@@ -57,7 +57,7 @@ class Memory(Protocol):
     def objects(self) -> int:
         """Return the number of memory blocks that Python has allocated for objects since this probe was created."""
 
-    def return_pages(self) -> None:
+    def release_free_pages(self) -> None:
         """Release unused memory pages to the operating system, if the platform supports it."""
 
 
@@ -68,7 +68,7 @@ class ProcessMemory:
     """
 
     def __init__(self) -> None:
-        self._blocks_before = sys.getallocatedblocks()  # modules and other existing objects
+        self._baseline_blocks = sys.getallocatedblocks()  # modules and other existing objects
 
     def used_bytes(self) -> int | None:
         try:
@@ -80,9 +80,9 @@ class ProcessMemory:
 
     def objects(self) -> int:
         # The call takes 1 ms per five million blocks.
-        return max(1, sys.getallocatedblocks() - self._blocks_before)
+        return max(1, sys.getallocatedblocks() - self._baseline_blocks)
 
-    def return_pages(self) -> None:
+    def release_free_pages(self) -> None:
         import ctypes  # imported lazily, because most processes never need it
 
         trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
@@ -90,7 +90,7 @@ class ProcessMemory:
             trim(0)
 
 
-class MemoryWatch:
+class MemoryMonitor:
     """Compares a member's memory usage with its limit, and decides when the leader must refuse commands.
 
     Args:
@@ -103,100 +103,100 @@ class MemoryWatch:
         growth: A human-readable note on how much the usage has grown in the last minutes, or "" if it has not grown.
     """
 
-    def __init__(self, limit_bytes: int, member: str, memory: Memory) -> None:
+    def __init__(self, limit_bytes: int, member: str, memory: MemoryProbe) -> None:
         self.limit_bytes = limit_bytes
         self.used_bytes: int | None = None
         self.problem: str | None = None
         self._member = member
         self._memory = memory
-        self._is_told = False
-        self._objects_max = 0  # since the limit was reached; 0 while below it
+        self._has_logged_unsupported = False
+        self._peak_objects = 0  # since the limit was reached; 0 while below it
         self._now = 0.0
-        self._returned_at = -RETURN_S
-        self._coming = 0
-        self._past: deque[tuple[float, int]] = deque(maxlen=GROWTH_LOOKS)  # (time, used bytes)
+        self._last_trim_at = -TRIM_INTERVAL_SECONDS
+        self._admitted_bytes_since_poll = 0
+        self._usage_samples: deque[tuple[float, int]] = deque(maxlen=GROWTH_SAMPLES)  # (time, used bytes)
 
-    def expect(self, size: int) -> None:
+    def record_admitted_bytes(self, size: int) -> None:
         """Count `size` bytes of admitted commands, and measure early if enough have accumulated to matter."""
-        self._coming += size
-        if self._coming >= LOOK_BYTES:
-            self.look(self._now)
+        self._admitted_bytes_since_poll += size
+        if self._admitted_bytes_since_poll >= POLL_AFTER_COMMAND_BYTES:
+            self.poll(self._now)
 
-    def look(self, now: float = 0.0) -> None:
+    def poll(self, now: float = 0.0) -> None:
         """Measure the memory usage, and update `problem`. Call this regularly.
 
         Args:
             now: The current monotonic time in seconds.
         """
-        self._coming = 0
+        self._admitted_bytes_since_poll = 0
         if not self.limit_bytes:
             return
         used = self._memory.used_bytes()
         if used is not None:
-            if not self._past or now - self._past[-1][0] >= GROWTH_S:
-                self._past.append((now, used))
+            if not self._usage_samples or now - self._usage_samples[-1][0] >= GROWTH_SAMPLE_SECONDS:
+                self._usage_samples.append((now, used))
             self._now = now
-            self._judge(used)
-        elif not self._is_told:
-            self._is_told = True
+            self._update_problem(used)
+        elif not self._has_logged_unsupported:
+            self._has_logged_unsupported = True
             _log.warning("%s has a memory limit, and this system does not tell what a process takes", self._member)
 
-    def _judge(self, used: int) -> None:
+    def _update_problem(self, used: int) -> None:
         self.used_bytes, limit, was_low = used, self.limit_bytes, self.problem is not None
-        if used < (limit - limit // HYSTERESIS if self._objects_max else limit):
-            self._objects_max = 0
+        if used < (limit - limit // HYSTERESIS_DIVISOR if self._peak_objects else limit):
+            self._peak_objects = 0
             is_low = False
         else:
             objects = self._memory.objects()
             # While commands are refused, only entries that are already in the log add objects, as after a restart.
-            if was_low or not self._objects_max:
-                self._objects_max = max(self._objects_max, objects)
-            enough = self._objects_max - self._objects_max // HYSTERESIS if was_low else self._objects_max
-            is_low = objects >= enough or self._with_pages_returned(used) >= self._second_limit
+            if was_low or not self._peak_objects:
+                self._peak_objects = max(self._peak_objects, objects)
+            enough = self._peak_objects - self._peak_objects // HYSTERESIS_DIVISOR if was_low else self._peak_objects
+            is_low = objects >= enough or self._usage_after_trim(used) >= self._hard_limit_bytes
         self.problem = (
             f"member {self._member} takes {used // MEBIBYTE} MiB of memory, and its limit is {limit // MEBIBYTE} MiB: "
-            f"{GIVE_MORE}"
+            f"{LOW_MEMORY_ADVICE}"
         )
         if not is_low:
             self.problem = None
 
     @property
-    def _second_limit(self) -> int:
-        return self.limit_bytes + max(self.limit_bytes // HYSTERESIS, ANSWERS_BYTES)
+    def _hard_limit_bytes(self) -> int:
+        return self.limit_bytes + max(self.limit_bytes // HYSTERESIS_DIVISOR, RESPONSE_HEADROOM_BYTES)
 
-    def _with_pages_returned(self, used: int) -> int:
+    def _usage_after_trim(self, used: int) -> int:
         """Return the memory usage, after releasing free pages if `used` has reached the hard limit.
 
         Pages are released at most once per `TRIM_INTERVAL_SECONDS`.
         """
-        if used >= self._second_limit and self._now - self._returned_at >= RETURN_S:
-            self._returned_at = self._now
-            self._memory.return_pages()
+        if used >= self._hard_limit_bytes and self._now - self._last_trim_at >= TRIM_INTERVAL_SECONDS:
+            self._last_trim_at = self._now
+            self._memory.release_free_pages()
             self.used_bytes = used = self._memory.used_bytes() or used
         return used
 
     @property
     def growth(self) -> str:
-        if not self._past or self.used_bytes is None:
+        if not self._usage_samples or self.used_bytes is None:
             return ""
-        then, before = self._past[0]
+        then, before = self._usage_samples[0]
         minutes = round((self._now - then) / 60)
         grown = (self.used_bytes - before) // MEBIBYTE
         return f"{grown} MiB more than {minutes} min ago" if minutes and grown > 0 else ""
 
 
-def usual_limit(root: Path = Path("/")) -> int:
+def default_memory_limit(root: Path = Path("/")) -> int:
     """Return `DEFAULT_LIMIT_FRACTION` of the memory available to this process, or 0 if that is unknown."""
-    return int(min(_limits(root), default=0) * SHARE)
+    return int(min(_system_memory_limits(root), default=0) * DEFAULT_LIMIT_FRACTION)
 
 
-def _limits(root: Path) -> Iterator[int]:
+def _system_memory_limits(root: Path) -> Iterator[int]:
     """Yield the host's total memory, and the memory limit of each cgroup that contains this process, in bytes."""
-    for line in _lines(root / "proc/meminfo"):
+    for line in _read_lines(root / "proc/meminfo"):
         if line.startswith("MemTotal:"):
             yield int(line.split()[1]) * 1024
     groups = root / "sys/fs/cgroup"
-    for line in _lines(root / "proc/self/cgroup"):
+    for line in _read_lines(root / "proc/self/cgroup"):
         _, controllers, path = line.split(":", 2)
         if controllers in ("", "memory"):
             # Above memory.high the kernel kills no process, but throttles it severely.
@@ -204,14 +204,14 @@ def _limits(root: Path) -> Iterator[int]:
             top = groups / "memory" if controllers else groups
             own = top / path.lstrip("/")
             for group in (own, *own.parents):  # a container may see its own cgroup only as the root
-                for text in (text for name in names for text in _lines(group / name)):
+                for text in (text for name in names for text in _read_lines(group / name)):
                     if text.isdigit():  # "max" means no limit
                         yield int(text)
                 if group == top:
                     break
 
 
-def _lines(file: Path) -> list[str]:
+def _read_lines(file: Path) -> list[str]:
     """Return the lines of `file`, or [] if it cannot be read, for example on a system other than Linux."""
     try:
         return file.read_text().splitlines()

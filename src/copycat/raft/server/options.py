@@ -11,16 +11,16 @@ from copycat.io.storage.storage import Storage
 from copycat.io.transport.transport import TlsSource, Transport
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.members import Member, parse_members
-from copycat.raft.server.memory import Memory, MemoryWatch
+from copycat.raft.server.memory import MemoryMonitor, MemoryProbe
 from copycat.util.address import Address
-from copycat.util.options import SIZES, Options, Range, amount_of
+from copycat.util.options import BYTES_PER_UNIT, Options, Range, parse_quantity
 
 _log = logging.getLogger(__name__)
 
 MEBIBYTE = 1 << 20
 # Python itself uses more than this, so a lower limit was probably meant in another unit.
-MEMORY_LIMIT_LEAST = 16 * MEBIBYTE
-CHECK_SECONDS = 600
+MEMORY_LIMIT_BYTES_MIN = 16 * MEBIBYTE
+STATE_CHECK_INTERVAL_SECONDS = 600
 LEVEL_AFTER_SECONDS = 600.0  # time to decide whether to revert an upgrade
 
 
@@ -111,7 +111,7 @@ class MemberOptions(Options):
     limits: ServerLimits | None = None
     join: bool = False
     vote: bool = True
-    check_interval: float = CHECK_SECONDS
+    check_interval: float = STATE_CHECK_INTERVAL_SECONDS
     level_max: int | None = None
     level_after: float = LEVEL_AFTER_SECONDS
     memory_limit: int | str = 0
@@ -126,56 +126,59 @@ class MemberOptions(Options):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.expect("members", Iterable, "text, as 'a=h1:5001,b=h2:5001', or a list")
-        self.expect("listen", str | Address, "an address, as '0.0.0.0:5001'")
-        if isinstance(self.memory_limit, str) and (size := amount_of(self.memory_limit, SIZES)) is not None:
-            self.settle("memory_limit", size)
-        self.expect("memory_limit", int | float, "a number of bytes, or a size such as '512MiB'")
-        self.expect("check_interval", int | float, "a number of seconds")
-        self.expect("level_max", int, "a level, as 10")
-        self.expect("level_after", int | float, "a number of seconds")
-        self.read("members", parse_members)
-        self.settle("member", self.own)
-        self.expect_ranges()
+        self.validate_type("members", Iterable, "text, as 'a=h1:5001,b=h2:5001', or a list")
+        self.validate_type("listen", str | Address, "an address, as '0.0.0.0:5001'")
+        if (
+            isinstance(self.memory_limit, str)
+            and (size := parse_quantity(self.memory_limit, BYTES_PER_UNIT)) is not None
+        ):
+            self.set_normalized("memory_limit", size)
+        self.validate_type("memory_limit", int | float, "a number of bytes, or a size such as '512MiB'")
+        self.validate_type("check_interval", int | float, "a number of seconds")
+        self.validate_type("level_max", int, "a level, as 10")
+        self.validate_type("level_after", int | float, "a number of seconds")
+        self.parse_option("members", parse_members)
+        self.set_normalized("member", self.own_member)
+        self.validate_ranges()
         if self.transport is not None and (self.tls is not None or self.tls_optional):
             raise ConfigurationError("transport= and tls= do not go together: give TcpTransport(tls=...)", option="tls")
 
     @property
-    def everyone(self) -> tuple[Member, ...]:
+    def all_members(self) -> tuple[Member, ...]:
         """The parsed `members` option, which includes this member."""
         return parse_members(self.members)
 
     @property
-    def own(self) -> Member:
+    def own_member(self) -> Member:
         """The entry of `members` that the `member` option refers to.
 
         Raises:
             ConfigurationError: When `members` has no such entry.
         """
-        for each in self.everyone:
+        for each in self.all_members:
             if self.member in (each, each.id, str(each)):
                 return each
-        names = ", ".join(map(str, self.everyone))
-        told = repr(self.member) if isinstance(self.member, str) else self.member
+        names = ", ".join(map(str, self.all_members))
+        shown = repr(self.member) if isinstance(self.member, str) else self.member
         raise ConfigurationError(
-            f"member {told} is not in the member list {names}: name it there, or give the id of one that is",
+            f"member {shown} is not in the member list {names}: name it there, or give the id of one that is",
             option="members",
         )
 
-    def watch(self, memory: Memory) -> MemoryWatch:
+    def create_memory_monitor(self, memory: MemoryProbe) -> MemoryMonitor:
         """Create the monitor that enforces `memory_limit`, and log a warning if the limit is implausibly low."""
         limit = int(self.memory_limit)
-        if 0 < limit < MEMORY_LIMIT_LEAST:
+        if 0 < limit < MEMORY_LIMIT_BYTES_MIN:
             _log.warning(
                 "memory_limit is %d bytes, less than any process takes, so every write will be refused: for mebibytes "
                 'write memory_limit="%dMiB"',
                 limit,
                 limit,
             )
-        return MemoryWatch(limit, self.own.id, memory)
+        return MemoryMonitor(limit, self.own_member.id, memory)
 
     @property
-    def numbers(self) -> dict[str, int]:
+    def numeric_settings(self) -> dict[str, int]:
         """The values of `memory_limit` and `level_max`, if set, by option name.
 
         These settings apply to every process that serves this member's data directory.

@@ -28,34 +28,34 @@ from typing import Any, Final, NamedTuple
 
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.sessions import ServerSession
-from copycat.raft.protocol.rights import OF_PATH, OF_USER, Quota, team_of
-from copycat.raft.protocol.rights import quotas_in_words as in_words
+from copycat.raft.protocol.rights import PATH_QUOTA, USER_QUOTA, Quota, quota_key
+from copycat.raft.protocol.rights import describe_quota_key as in_words
 from copycat.raft.server.usage import Fit, PathUsage, Scanner, UsageMeter
 
-TOLD_MS: Final = 10_000
+REFUSAL_REPORTED_MS: Final = 10_000
 """How long a quota refusal is reported as a health problem."""
 
-PROMPT_MAX, PROMPT_A_SECOND = 100, 2
+IMMEDIATE_REFUSALS_BURST, IMMEDIATE_REFUSALS_PER_SECOND = 100, 2
 """The burst size and the rate of the quota refusals that each team receives without a delay."""
 
-HELD_BACK_MS: Final = 250
+REFUSAL_DELAY_MS: Final = 250
 """The delay for quota refusals that exceed a team's allowance of immediate refusals.
 
 Each refusal makes an aggressive client retry, which costs the leader as much as a write.
 """
 
-COUNT_MS_A_PASS: Final = 3
+COUNT_MS_PER_PASS: Final = 3
 """The time that one pass of the driver may spend on counting quota usage.
 
 The remaining counts wait for the next pass. The limit matters for a new leader, which has to count every quota.
 """
 
-PATHS_MAX: Final = 10_000  # the cache also holds paths without a quota
+CACHED_PATHS_MAX: Final = 10_000  # the cache also holds paths without a quota
 
-REMOVING_WORKS: Final = "removing still works"
+REMOVAL_HINT: Final = "removing still works"
 
 
-class Account:
+class TokenBucket:
     """A token bucket that limits a team's rate, and counts the tokens consumed in the last full second.
 
     Args:
@@ -66,43 +66,43 @@ class Account:
             allowed rate are deferred, because they will be charged all at once.
     """
 
-    def __init__(self, a_second: int, most: int, now_ms: int) -> None:
-        self.is_saving = False
-        self._a_second = a_second
-        self._most = most
-        self._left = float(most)
-        self._filled_ms = now_ms
-        self._second = now_ms // 1000
-        self._count = 0
-        self._before = 0
+    def __init__(self, rate_per_second: int, capacity: int, now_ms: int) -> None:
+        self.may_overfill = False
+        self._rate_per_second = rate_per_second
+        self._capacity = capacity
+        self._tokens = float(capacity)
+        self._refilled_at_ms = now_ms
+        self._current_second = now_ms // 1000
+        self._current_second_count = 0
+        self._previous_second_count = 0
 
-    def has(self, count: int, now_ms: int) -> bool:
+    def can_consume(self, count: int, now_ms: int) -> bool:
         """Refill the bucket, and return whether it has a token and `count` stays within the overdraft limit."""
-        filled = self._left + (now_ms - self._filled_ms) * self._a_second / 1000
-        self._left = filled if self.is_saving else min(self._most, filled)
-        self._filled_ms = now_ms
-        return self._left >= 1 and self._left - count >= -self._most
+        filled = self._tokens + (now_ms - self._refilled_at_ms) * self._rate_per_second / 1000
+        self._tokens = filled if self.may_overfill else min(self._capacity, filled)
+        self._refilled_at_ms = now_ms
+        return self._tokens >= 1 and self._tokens - count >= -self._capacity
 
-    def pay(self, count: int, now_ms: int) -> None:
+    def consume(self, count: int, now_ms: int) -> None:
         """Take `count` tokens from the bucket, down to the overdraft limit."""
-        self._left = max(self._left - count, -self._most)
-        self._turn(now_ms)
-        self._count += count
+        self._tokens = max(self._tokens - count, -self._capacity)
+        self._roll_over_second(now_ms)
+        self._current_second_count += count
 
-    def latest(self, now_ms: int) -> int:
+    def consumed_last_second(self, now_ms: int) -> int:
         """Return the number of tokens that were consumed in the last full second."""
-        self._turn(now_ms)
-        return self._before
+        self._roll_over_second(now_ms)
+        return self._previous_second_count
 
-    def _turn(self, now_ms: int) -> None:
+    def _roll_over_second(self, now_ms: int) -> None:
         second = now_ms // 1000
-        if second != self._second:
-            self._before = self._count if second == self._second + 1 else 0
-            self._second = second
-            self._count = 0
+        if second != self._current_second:
+            self._previous_second_count = self._current_second_count if second == self._current_second + 1 else 0
+            self._current_second = second
+            self._current_second_count = 0
 
 
-class Beyond(NamedTuple):
+class QuotaRefusal(NamedTuple):
     """The refusal of a batch that exceeds a quota.
 
     Attributes:
@@ -110,8 +110,8 @@ class Beyond(NamedTuple):
         is_immediate: Whether to send the refusal at once, instead of after a throttling delay.
     """
 
-    why: str
-    at_once: bool
+    reason: str
+    is_immediate: bool
 
 
 class Deferred(NamedTuple):
@@ -126,17 +126,17 @@ class TeamQuota:
     def __init__(self, name: str, quota: Quota, usage: PathUsage, now_ms: int) -> None:
         self.name = name
         self.quota = quota
-        self.account = Account(quota.commands, quota.commands, now_ms)
+        self.command_bucket = TokenBucket(quota.commands, quota.commands, now_ms)
         self.usage = usage
         self.refusals = 0
-        self._prompt = Account(PROMPT_A_SECOND, PROMPT_MAX, now_ms)
-        self.refused_at = -TOLD_MS
-        self.why = ""
+        self._refusal_bucket = TokenBucket(IMMEDIATE_REFUSALS_PER_SECOND, IMMEDIATE_REFUSALS_BURST, now_ms)
+        self.refused_at = -REFUSAL_REPORTED_MS
+        self.last_refusal_reason = ""
 
     @property
     def meters(self) -> list[UsageMeter]:
         """The usage meters that this quota limits or reports. A path reports its entries even without a limit."""
-        entries = [self.usage.entries] if self.name.startswith(f"{OF_PATH}/") else []
+        entries = [self.usage.entries] if self.name.startswith(f"{PATH_QUOTA}/") else []
         return [*entries, self.usage.size] if self.quota.size_bytes else entries
 
     def check(
@@ -150,8 +150,8 @@ class TeamQuota:
         """
         quota = self.quota
         usage = self.usage
-        if quota.commands and not self.account.has(commands, now_ms):
-            return self._beyond(f"{quota.commands:,} commands a second"), []
+        if quota.commands and not self.command_bucket.can_consume(commands, now_ms):
+            return self._describe_limit(f"{quota.commands:,} commands a second"), []
         undecided = []
         for meter, amount, limit, unit in (
             (usage.entries, usage.entries_added_by(commands, paths), quota.entries, "entries"),
@@ -159,27 +159,27 @@ class TeamQuota:
         ):
             fit = meter.fit(amount, limit, ticket, now_ms) if limit else Fit.FITS
             if fit is Fit.EXCEEDS:
-                return self._beyond(f"{limit:,} {unit}"), []
+                return self._describe_limit(f"{limit:,} {unit}"), []
             if fit is Fit.UNKNOWN:
                 undecided.append(meter)
         return "", undecided
 
-    def _beyond(self, what: str) -> str:
+    def _describe_limit(self, what: str) -> str:
         return f"{in_words(self.name)}: quota of {what}"
 
-    def refuse(self, why: str, now_ms: int) -> str:
+    def record_refusal(self, why: str, now_ms: int) -> str:
         """Record a refusal with the reason `why` for the statistics and the health check, and return `why`."""
         self.refusals += 1
         self.refused_at = now_ms
-        self.why = why
+        self.last_refusal_reason = why
         return why
 
-    def refuse_commands(self, why: str, now_ms: int) -> Beyond:
+    def refuse_commands(self, why: str, now_ms: int) -> QuotaRefusal:
         """Record the refusal of a batch, and return it with the decision whether to send it at once or delay it."""
-        at_once = self._prompt.has(1, now_ms)
+        at_once = self._refusal_bucket.can_consume(1, now_ms)
         if at_once:
-            self._prompt.pay(1, now_ms)
-        return Beyond(f"{self.refuse(why, now_ms)}: {REMOVING_WORKS}", at_once)
+            self._refusal_bucket.consume(1, now_ms)
+        return QuotaRefusal(f"{self.record_refusal(why, now_ms)}: {REMOVAL_HINT}", at_once)
 
 
 class Quotas:
@@ -193,23 +193,23 @@ class Quotas:
 
     def __init__(self, executor: LogExecutor, scanner: Scanner, now_ms: Callable[[], int]) -> None:
         self.has_work = False
-        self.appended: dict[int, int] = {}
+        self.last_admitted_sequence: dict[int, int] = {}
         self._executor = executor
         self._scanner = scanner
         self._now_ms = now_ms
-        self._known: dict[str, Quota] = {}
+        self._quota_definitions: dict[str, Quota] = {}
         self._teams: dict[str, TeamQuota] = {}
-        self._has_paths = False
-        self._above: dict[str, list[str]] = {}  # the teams whose quotas cover each path
+        self._has_path_quotas = False
+        self._teams_by_path: dict[str, list[str]] = {}  # the teams whose quotas cover each path
         self._tickets = itertools.count(1)  # orders batches, usage requests and counts
-        self._counting: dict[UsageMeter, None] = {}  # meters with a count that is requested or in progress
+        self._counting_meters: dict[UsageMeter, None] = {}  # meters with a count that is requested or in progress
         self._usage_requests: list[tuple[int, Callable[[], object]]] = []
         self._have_limits_changed = False
-        self._deferring: set[Account] = set()
+        self._buckets_with_deferred_batches: set[TokenBucket] = set()
 
-    def why_not(
+    def check_batch(
         self, user: str, session: ServerSession, first: int, count: int, blob: bytes, ticket: int = 0
-    ) -> Beyond | Deferred | None:
+    ) -> QuotaRefusal | Deferred | None:
         """Check a batch of a user's commands against all applicable quotas, and charge the batch if it is admitted.
 
         Args:
@@ -219,10 +219,10 @@ class Quotas:
             None if the batch is admitted, a `QuotaRefusal` if it is refused, or `Deferred` if it must wait for a usage
             count.
         """
-        known = self._up_to_date()
-        paths = self._executor.paths_of(blob, count) if self._has_paths else set[str]()
-        names = set(chain.from_iterable(map(self._names_at, paths)))
-        if (own := team_of(OF_USER, user)) in known:
+        known = self._current_teams()
+        paths = self._executor.paths_of(blob, count) if self._has_path_quotas else set[str]()
+        names = set(chain.from_iterable(map(self._teams_for_path, paths)))
+        if (own := quota_key(USER_QUOTA, user)) in known:
             names.add(own)
         if not names:
             return None  # the common case
@@ -232,25 +232,25 @@ class Quotas:
         ticket = ticket or next(self._tickets)
         verdicts = [(team, *team.check(count, size, paths, ticket, now)) for team in teams]
         is_within = not any(why or undecided for _, why, undecided in verdicts)
-        if not is_within and not self._executor.frees(blob, count):
+        if not is_within and not self._executor.batch_frees_memory(blob, count):
             return self._refuse_or_defer(verdicts, ticket, now)
         # Batches are applied in the order of admission, which is not the order of arrival if one was deferred.
         admitted = next(self._tickets)
         growth = (count, size) if is_within else (0, 0)
         for team in teams:
-            team.account.pay(count, now)
+            team.command_bucket.consume(count, now)
             team.usage.admit(admitted, session.id, first + count - 1, *growth)
         return None
 
     def _refuse_or_defer(
         self, verdicts: list[tuple[TeamQuota, str, list[UsageMeter]]], ticket: int, now_ms: int
-    ) -> Beyond | Deferred:
+    ) -> QuotaRefusal | Deferred:
         for team, why, _ in verdicts:
             if why:
                 return team.refuse_commands(why, now_ms)
         for team, _, undecided in verdicts:
-            team.account.is_saving = True
-            self._deferring.add(team.account)
+            team.command_bucket.may_overfill = True
+            self._buckets_with_deferred_batches.add(team.command_bucket)
             for meter in undecided:
                 meter.defer(ticket)
                 self._request_count(meter, next(self._tickets))  # including batches admitted since
@@ -258,7 +258,7 @@ class Quotas:
 
     def _request_count(self, meter: UsageMeter, ticket: int) -> None:
         meter.request_count(ticket, self._now_ms())
-        self._counting[meter] = None
+        self._counting_meters[meter] = None
         self.has_work = True
 
     def advance(self) -> bool:
@@ -269,32 +269,32 @@ class Quotas:
         Returns:
             Whether the caller must check the deferred batches again, oldest first.
         """
-        teams = self._up_to_date()
+        teams = self._current_teams()
         has_changed = self._advance_meters() or self._have_limits_changed
         self._have_limits_changed = False
-        self.has_work = bool(self._counting)
+        self.has_work = bool(self._counting_meters)
         if has_changed:
             for team in teams.values():
                 team.usage.entries.is_reserved = team.usage.size.is_reserved = False
             requests = self._usage_requests
             self._usage_requests = []
             for ticket, answer in requests:
-                self.when_counted(answer, ticket)
+                self.call_when_usage_counted(answer, ticket)
         return has_changed
 
     def _advance_meters(self) -> bool:
         """Advance the usage counts round-robin for up to `COUNT_MS_PER_PASS`, and return whether any has finished."""
         now = self._now_ms()
         is_any_complete = False
-        for meter in list(self._counting):
-            if self._now_ms() - now >= COUNT_MS_A_PASS:
+        for meter in list(self._counting_meters):
+            if self._now_ms() - now >= COUNT_MS_PER_PASS:
                 self._scanner.wake()
                 break
-            del self._counting[meter]
+            del self._counting_meters[meter]
             if meter.advance(next(self._tickets), now):
                 is_any_complete = True
             else:
-                self._counting[meter] = None
+                self._counting_meters[meter] = None
         return is_any_complete
 
     @contextmanager
@@ -303,43 +303,45 @@ class Quotas:
 
         On exit, the token bucket of each team without a newly deferred batch is limited to its capacity again.
         """
-        before = self._deferring
-        self._deferring = set()
+        before = self._buckets_with_deferred_batches
+        self._buckets_with_deferred_batches = set()
         yield
-        for account in before - self._deferring:
-            account.is_saving = False
+        for account in before - self._buckets_with_deferred_batches:
+            account.may_overfill = False
 
-    def _names_at(self, path: str) -> list[str]:
-        found = self._above.get(path)
+    def _teams_for_path(self, path: str) -> list[str]:
+        found = self._teams_by_path.get(path)
         if found is None:
-            if len(self._above) >= PATHS_MAX:
-                self._above.clear()
-            found = self._above[path] = [name for name in _names_above(path) if name in self._teams]
+            if len(self._teams_by_path) >= CACHED_PATHS_MAX:
+                self._teams_by_path.clear()
+            found = self._teams_by_path[path] = [name for name in _enclosing_team_names(path) if name in self._teams]
         return found
 
-    def why_no_session(self, user: str, count: Callable[[], int]) -> str:
+    def why_session_refused(self, user: str, count: Callable[[], int]) -> str:
         """Return why `user` may not open another session, or "" if the session quota allows it.
 
         Args:
             count: Returns the number of sessions that the user already has.
         """
-        team = self._up_to_date().get(team_of(OF_USER, user))
+        team = self._current_teams().get(quota_key(USER_QUOTA, user))
         if team is None or not team.quota.sessions or count() < team.quota.sessions:
             return ""
-        return team.refuse(f"{in_words(team.name)}: quota of {team.quota.sessions:,} sessions", self._now_ms())
+        return team.record_refusal(f"{in_words(team.name)}: quota of {team.quota.sessions:,} sessions", self._now_ms())
 
-    def _up_to_date(self) -> dict[str, TeamQuota]:
+    def _current_teams(self) -> dict[str, TeamQuota]:
         quotas = self._executor.access.quotas
-        if quotas is not self._known:
+        if quotas is not self._quota_definitions:
             now = self._now_ms()
-            self._known, before = quotas, self._teams
-            self._teams = {name: self._renewed(before.get(name), name, quota, now) for name, quota in quotas.items()}
-            self._above.clear()
+            self._quota_definitions, before = quotas, self._teams
+            self._teams = {
+                name: self._updated_team(before.get(name), name, quota, now) for name, quota in quotas.items()
+            }
+            self._teams_by_path.clear()
             self._have_limits_changed = self.has_work = True
-            self._has_paths = any(name.startswith(f"{OF_PATH}/") for name in quotas)
+            self._has_path_quotas = any(name.startswith(f"{PATH_QUOTA}/") for name in quotas)
         return self._teams
 
-    def _renewed(self, before: TeamQuota | None, name: str, quota: Quota, now_ms: int) -> TeamQuota:
+    def _updated_team(self, before: TeamQuota | None, name: str, quota: Quota, now_ms: int) -> TeamQuota:
         if before is not None and before.quota == quota:
             return before
         usage = self._new_usage(name.partition("/")[2]) if before is None else before.usage
@@ -354,18 +356,18 @@ class Quotas:
         Their first count waits for all batches in flight, because it is not known which paths those batches affect.
         """
         usage = PathUsage(path, self._executor, self._scanner)
-        for session_id, last_sequence in self.appended.items():
+        for session_id, last_sequence in self.last_admitted_sequence.items():
             usage.admit(next(self._tickets), session_id, last_sequence, 0, 0)
         return usage
 
-    def watch(self) -> None:
+    def request_background_counts(self) -> None:
         """Request the usage counts that no client is waiting for yet. Call this a few times a second.
 
         These are the first counts of new quotas, and recounts of entries. The estimate assumes one entry per command,
         but a transaction or a user-defined command may add many.
         """
         now = self._now_ms()
-        for team in self._up_to_date().values():
+        for team in self._current_teams().values():
             if team.quota.entries and team.usage.entries.is_outdated(now):
                 self._request_count(team.usage.entries, next(self._tickets))
 
@@ -373,21 +375,25 @@ class Quotas:
     def problem(self) -> str | None:
         """A human-readable list of the quotas that have recently caused a refusal, or None if there are none."""
         now = self._now_ms()
-        told = [each.why for each in self._up_to_date().values() if now - each.refused_at < TOLD_MS]
-        return f"quota reached: {'; '.join(told)}" if told else None
+        reasons = [
+            each.last_refusal_reason
+            for each in self._current_teams().values()
+            if now - each.refused_at < REFUSAL_REPORTED_MS
+        ]
+        return f"quota reached: {'; '.join(reasons)}" if reasons else None
 
-    def when_counted(self, answer: Callable[[], object], ticket: int = 0) -> None:
+    def call_when_usage_counted(self, answer: Callable[[], object], ticket: int = 0) -> None:
         """Call `answer` as soon as `usage` has a recent count for every quota, which may be immediately."""
         ticket = ticket or next(self._tickets)
-        if self._refresh(ticket):
+        if self._request_outdated_counts(ticket):
             self._usage_requests.append((ticket, answer))
         else:
             answer()
 
-    def _refresh(self, ticket: int) -> bool:
+    def _request_outdated_counts(self, ticket: int) -> bool:
         """Request a new count for each meter whose count is too old to report, and return whether there was any."""
         now = self._now_ms()
-        meters = [meter for team in self._up_to_date().values() for meter in team.meters]
+        meters = [meter for team in self._current_teams().values() for meter in team.meters]
         outdated = [meter for meter in meters if meter.needs_count_to_report(ticket, now)]
         for meter in outdated:
             self._request_count(meter, ticket)
@@ -403,7 +409,7 @@ class Quotas:
             One row per quota: the team, its four limits, their usage, and the number of refusals in this leadership. A
             path is omitted until its first count is complete.
         """
-        self._refresh(next(self._tickets))
+        self._request_outdated_counts(next(self._tickets))
         now = self._now_ms()
         found = list[list[Any]]()
         for name, team in sorted(self._teams.items()):
@@ -414,19 +420,19 @@ class Quotas:
             used = Quota(
                 team.usage.entries.counted or 0,
                 (team.usage.size.counted or 0) if team.quota.size_bytes else 0,
-                sessions.get(user, 0) if kind == OF_USER else 0,
-                team.account.latest(now),
+                sessions.get(user, 0) if kind == USER_QUOTA else 0,
+                team.command_bucket.consumed_last_second(now),
             )
             found.append([name, list(team.quota), list(used), team.refusals])
         return found
 
 
-def _names_above(path: str) -> Iterable[str]:
+def _enclosing_team_names(path: str) -> Iterable[str]:
     """Yield the team names of the root, of each ancestor of `path`, and of `path` itself."""
-    yield team_of(OF_PATH, "")
+    yield quota_key(PATH_QUOTA, "")
     end = path.find("/")
     while end >= 0:
-        yield team_of(OF_PATH, path[:end])
+        yield quota_key(PATH_QUOTA, path[:end])
         end = path.find("/", end + 1)
     if path:
-        yield team_of(OF_PATH, path)
+        yield quota_key(PATH_QUOTA, path)

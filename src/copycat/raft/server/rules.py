@@ -23,17 +23,17 @@ from copycat.errors import NoLeaderError, StorageError
 from copycat.io.storage.record import Block
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.core.recovering import Recovering
-from copycat.raft.machine.access import ACCESS, CHANGING_RULES
+from copycat.raft.machine.access import ACCESS_TARGET_ID, PERMISSION_CHANGING_COMMANDS
 from copycat.raft.protocol.entries import BlockKind, ItemKind, iterate_items
 from copycat.raft.protocol.members import decode_configuration
 from copycat.raft.protocol.operations import ConsistencyLevel
-from copycat.raft.protocol.rights import MEMBER_PREFIX, Act, Caller
+from copycat.raft.protocol.rights import MEMBER_PREFIX, AdminCommand, Caller
 from copycat.raft.protocol.wire import HEADER_ANSWER, HEADER_QUERY, Tag, encode_operations, unpack
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.membership import certainly_removed
+from copycat.raft.server.membership import committed_removals
 
-OWN_ROUTE: Final = 0
+RULES_QUERY_ROUTE: Final = 0
 """The route number with which a member forwards its own query for the access rules. Client routes are higher."""
 
 RETRY_SECONDS: Final = 0.2
@@ -41,16 +41,16 @@ RETRY_SECONDS: Final = 0.2
 
 POLL_SECONDS: Final = 0.01
 
-SEARCH_BYTES: Final = 256 << 10
+SEARCH_CHUNK_BYTES: Final = 256 << 10
 """The number of log bytes that are searched for rule changes in one event-loop iteration."""
 
-_RESTRICTIONS: Final = CHANGING_RULES - {Act.GRANT, Act.OPEN_ETCD}
+_RESTRICTIONS: Final = PERMISSION_CHANGING_COMMANDS - {AdminCommand.GRANT, AdminCommand.OPEN_ETCD}
 """The admin commands that can take away a caller's access to the status or the metrics."""
 
-_NO_OPERATION: Final = encode_operations([[ACCESS, 0, 0]])  # no operation reaches this target
+_NO_OPERATION: Final = encode_operations([[ACCESS_TARGET_ID, 0, 0]])  # no operation reaches this target
 
 
-class RulesCheck:
+class AccessRulesTracker:
     """Determines whether a member has applied the current access rules. Use it on the member's event loop.
 
     Args:
@@ -61,37 +61,41 @@ class RulesCheck:
             must be passed to `handle_response`.
     """
 
-    def __init__(self, driver: Driver, is_current: Callable[[], bool], ask_leader: Callable[[bytes], bool]) -> None:
+    def __init__(self, driver: Driver, is_current: Callable[[], bool], send_to_leader: Callable[[bytes], bool]) -> None:
         self._driver = driver
         self._is_current = is_current
-        self._ask_leader = ask_leader
-        self._needed_index: int | None = None  # None until the member was up to date once, or a leader has responded
+        self._send_to_leader = send_to_leader
+        self._required_rules_index: int | None = (
+            None  # None until the member was up to date once, or a leader has responded
+        )
         # Start above the request ids of earlier runs, whose responses may still arrive.
-        self._request = driver.now_ms() * 1000
-        self._answers: dict[int, asyncio.Future[int]] = {}
+        self._last_request_id = driver.now_ms() * 1000
+        self._pending_responses: dict[int, asyncio.Future[int]] = {}
         raft = driver.raft
         # The configuration entry that adds a member follows all entries that were committed before the member joined.
         self._was_caught_up = raft.membership.index > 0 and raft.member_id in raft.membership.members
         # The index and chain checksum up to which the log is known to contain no restriction.
-        self._searched: tuple[int, int | None] = (0, None)
+        self._searched_up_to: tuple[int, int | None] = (0, None)
 
-    def look(self) -> bool:
+    def check_current(self) -> bool:
         """Return whether the member's state is up to date, and if so, remember that it has had the current rules.
 
         This may be called from any thread.
         """
         if not self._is_current():
             return False
-        if self._needed_index is None:
-            self._needed_index = 0
+        if self._required_rules_index is None:
+            self._required_rules_index = 0
         return True
 
     @property
     def are_known(self) -> bool:
         """Whether the member has had the current rules since it started, and knows of no unapplied rule change."""
-        if self.look():
+        if self.check_current():
             return True
-        return self._needed_index is not None and self._driver.executor.applied_index >= self._needed_index
+        return (
+            self._required_rules_index is not None and self._driver.executor.applied_index >= self._required_rules_index
+        )
 
     @property
     def relies_on_log(self) -> bool:
@@ -99,20 +103,24 @@ class RulesCheck:
 
         This requires that the member was caught up before it restarted, and that it has lost no data.
         """
-        return self._was_caught_up and self._needed_index is None and not isinstance(self._driver.raft.role, Recovering)
+        return (
+            self._was_caught_up
+            and self._required_rules_index is None
+            and not isinstance(self._driver.raft.role, Recovering)
+        )
 
     @property
-    def are_stored(self) -> bool:
+    def has_applied_logged_rules(self) -> bool:
         """Whether `search_log` has shown that the member has applied every access restriction in its log."""
         raft = self._driver.raft
         if not self.relies_on_log or self._search_position < raft.log.last_index:
             return False
         removed = tuple(decode_configuration(raft.membership.body).removed)
-        return removed == certainly_removed(raft) or not self._driver.executor.access.rules_index
+        return removed == committed_removals(raft) or not self._driver.executor.access.rules_index
 
     @property
     def _search_position(self) -> int:
-        index, chain = self._searched
+        index, chain = self._searched_up_to
         # Otherwise a leader has overwritten the searched entries.
         is_valid = chain is not None and self._driver.raft.log.chain_at(index) == chain
         return max(index if is_valid else 0, self._driver.executor.applied_index)
@@ -127,16 +135,16 @@ class RulesCheck:
         deadline = loop.time() + seconds
         while driver.is_running and self._search_position < driver.log.last_index and loop.time() < deadline:
             try:
-                blocks = driver.log.read(self._search_position + 1, driver.log.last_index, SEARCH_BYTES)
+                blocks = driver.log.read(self._search_position + 1, driver.log.last_index, SEARCH_CHUNK_BYTES)
             except (OSError, StorageError):  # the driver reports this when it applies these entries
                 return
             for block in blocks:
-                if self._restricts(block):
+                if self._contains_restriction(block):
                     return
-                self._searched = (block.last_index, block.chain)
+                self._searched_up_to = (block.last_index, block.chain)
             await asyncio.sleep(0)
 
-    def _restricts(self, block: Block) -> bool:
+    def _contains_restriction(self, block: Block) -> bool:
         decode = self._driver.executor.machines.codec.decode_state
         items = iterate_items(block.body) if block.kind == BlockKind.ITEMS else ()
         return any(kind == ItemKind.ACCESS and decode(blob)[0] in _RESTRICTIONS for kind, *_, blob in items)
@@ -155,8 +163,8 @@ class RulesCheck:
         Raises:
             NoLeaderError: When no leader has responded in time.
         """
-        index = await self._ask(wait_seconds, answer_seconds)
-        self._needed_index = max(self._needed_index or 0, index)
+        index = await self._fetch_rules_index(wait_seconds, answer_seconds)
+        self._required_rules_index = max(self._required_rules_index or 0, index)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_seconds
         while self._driver.executor.applied_index < index:
@@ -165,18 +173,18 @@ class RulesCheck:
             await asyncio.sleep(POLL_SECONDS)
         return True
 
-    async def _ask(self, wait_seconds: float, answer_seconds: float) -> int:
+    async def _fetch_rules_index(self, wait_seconds: float, answer_seconds: float) -> int:
         loop = asyncio.get_running_loop()
         began = loop.time()
         seconds = wait_seconds
-        self._request += 1
-        request = self._request
-        question = HEADER_QUERY.pack(Tag.QUERY, request, 0, 0, 0, ConsistencyLevel.LINEARIZABLE, 1) + _NO_OPERATION
+        self._last_request_id += 1
+        request = self._last_request_id
+        query = HEADER_QUERY.pack(Tag.QUERY, request, 0, 0, 0, ConsistencyLevel.LINEARIZABLE, 1) + _NO_OPERATION
         answer: asyncio.Future[int] = loop.create_future()
-        self._answers[request] = answer
+        self._pending_responses[request] = answer
         try:
             while not answer.done():
-                is_sent = self._ask_leader(question)
+                is_sent = self._send_to_leader(query)
                 if is_sent:
                     seconds = answer_seconds
                 left = began + seconds - loop.time()
@@ -185,9 +193,9 @@ class RulesCheck:
                 await asyncio.wait([answer], timeout=min(left, RETRY_SECONDS if is_sent else POLL_SECONDS))
             return answer.result()
         finally:
-            del self._answers[request]
+            del self._pending_responses[request]
 
-    def answered(self, frame: bytes) -> None:
+    def handle_response(self, frame: bytes) -> None:
         """Process the leader's response to a rules query. A refusal is ignored, because the query is retried.
 
         Raises:
@@ -195,7 +203,7 @@ class RulesCheck:
         """
         if frame[:1] == bytes([Tag.ANSWER]):
             _, request, index, _ = unpack(HEADER_ANSWER, frame)
-            answer = self._answers.get(request)
+            answer = self._pending_responses.get(request)
             if answer is not None and not answer.done():
                 answer.set_result(index)
 

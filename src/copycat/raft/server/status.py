@@ -13,23 +13,23 @@ from typing import Any, Final
 
 from msgspec import Struct, field, to_builtins
 
-from copycat.raft.core.member_lists import majority
+from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.protocol.health import Problem
-from copycat.raft.protocol.levels import OWN, Level
-from copycat.raft.protocol.rights import one_line
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
+from copycat.raft.protocol.rights import escape_unprintable
 from copycat.raft.server.connections import Peers
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.memory import MemoryWatch
+from copycat.raft.server.memory import MemoryMonitor
 from copycat.util.clock import Clock
 from copycat.util.data_struct import DataStruct
 from copycat.util.release import RELEASE
 from copycat.util.statistics import Histogram, Latencies
 
-OVER = "_over"
+RESOLVED_SUFFIX = "_over"
 """The suffix that turns a problem's name into the name of the incident that reports its resolution."""
 
-OTHERS = ("started", "leader_changed", "members_changed", "by_hand")
+INFORMATIONAL_EVENTS = ("started", "leader_changed", "members_changed", "by_hand")
 """The names of the incidents that are not problems."""
 
 
@@ -50,7 +50,7 @@ class Incident(Struct, frozen=True):
     member: str
 
 
-PUBLIC = ("id", "role", "term", "leader")
+PUBLIC_STATUS_FIELDS = ("id", "role", "term", "leader")
 """The status fields that a client without the right to administer may see, if the cluster uses permissions."""
 
 
@@ -152,11 +152,11 @@ class Status(DataStruct, frozen=True, kw_only=True):
         return found
 
 
-def describe(
+def build_status(
     identity: Identity,
     driver: Driver | None,
     peers: Peers,
-    memory: MemoryWatch,
+    memory: MemoryMonitor,
     failure: BaseException | None,
     protocol_errors: int,
     problems: "ProblemList",
@@ -176,9 +176,9 @@ def describe(
         why_no_leader=why,
         cluster_id=identity.cluster_id.hex(),
         members={member.id: member.address for member in identity.members},
-        passive=sorted(identity.passive),
+        passive=sorted(identity.learners),
         removed=list(identity.removed),
-        unreachable=dict(sorted(peers.failures.items())),
+        unreachable=dict(sorted(peers.dial_failures.items())),
         commit_index=raft.commit_index if raft is not None else 0,
         applied_index=driver.executor.applied_index if driver is not None else 0,
         last_index=raft.log.last_index if raft is not None else 0,
@@ -191,10 +191,10 @@ def describe(
         space_problem=driver.snapshots.space.problem if driver is not None else None,
         memory_bytes=memory.used_bytes,
         memory_problem=memory.problem,
-        checked_index=driver.requests.checks.checked_index if driver is not None else 0,
-        check_problem=driver.requests.checks.problem if driver is not None else None,
-        levels={OWN: Level.FIRST.value, **identity.in_force},
-        levels_known={OWN: Level.FIRST.value, **identity.levels},
+        checked_index=driver.requests.state_checks.checked_index if driver is not None else 0,
+        check_problem=driver.requests.state_checks.problem if driver is not None else None,
+        levels={CORE_LEVEL_NAME: Level.FIRST.value, **identity.active_levels},
+        levels_known={CORE_LEVEL_NAME: Level.FIRST.value, **identity.levels},
         level_max=identity.level_max,
         sessions=len(driver.executor.sessions) if driver is not None else 0,
         clients=driver.requests.client_count if driver is not None else 0,
@@ -213,21 +213,24 @@ def why_no_leader(identity: Identity, driver: Driver | None, peers: Peers, failu
         return f"{identity.member.id} has halted: {failure}"
     if driver is not None and driver.requests.known_leader is not None:
         return None
-    unreachable = dict(sorted(peers.failures.items()))
-    reached = sorted([identity.member.id, *peers.up])
+    unreachable = dict(sorted(peers.dial_failures.items()))
+    reached = sorted([identity.member.id, *peers.connected_ids])
     missing = "; ".join(f"{member}: {reason}" for member, reason in unreachable.items())
-    if identity.joins:
-        return f"{identity.member.id} has not been let into the cluster yet: {identity.delay or 'it has just asked'}"
+    if identity.is_joining:
+        return (
+            f"{identity.member.id} has not been let into the cluster yet: "
+            f"{identity.delay_reason or 'it has just asked'}"
+        )
     if driver is None:
         return (
             f"the cluster has not formed: all {len(identity.members)} members must be heard once; "
             f"heard {', '.join(reached)}" + (f"; not {missing}" if missing else "")
         )
-    needed = majority(len(identity.voters))
-    if len([name for name in reached if name not in identity.passive]) < needed:
+    needed = quorum_size(len(identity.voters))
+    if len([name for name in reached if name not in identity.learners]) < needed:
         others = missing or "the others"
         return f"{needed} of {len(identity.voters)} members are needed; reached {', '.join(reached)}; not {others}"
-    if identity.member.id in identity.passive:
+    if identity.member.id in identity.learners:
         return (
             f"{identity.member.id}, which has no vote yet, knows no leader; reached {', '.join(reached)}. The "
             f"others call it at {identity.member.address}: see that this is its address"
@@ -241,10 +244,10 @@ def why_no_leader(identity: Identity, driver: Driver | None, peers: Peers, failu
 
 _log = logging.getLogger(__name__)
 
-QUIET_S = 10.0
+RESOLVE_AFTER_SECONDS = 10.0
 
 
-class ProblemKind(Struct, frozen=True, kw_only=True):
+class ProblemType(Struct, frozen=True, kw_only=True):
     """The definition of one type of health problem: its messages, and its delays for reporting and resolving.
 
     Attributes:
@@ -257,141 +260,145 @@ class ProblemKind(Struct, frozen=True, kw_only=True):
         needs_leader: Whether a leader is needed to tell that the problem is resolved.
     """
 
-    todo: str
-    over: str
-    begins_after: float = 0.0
-    ends_after: float = QUIET_S
-    level: int | None = logging.WARNING
+    advice: str
+    resolved_message: str
+    report_after_seconds: float = 0.0
+    resolve_after_seconds: float = RESOLVE_AFTER_SECONDS
+    log_level: int | None = logging.WARNING
     needs_leader: bool = False
 
 
 KINDS = {
-    "halted": ProblemKind(
-        todo="Follow its message, then start the member again. The others keep working without it.",
-        over="",  # never resolved within this process
-        level=None,
+    "halted": ProblemType(
+        advice="Follow its message, then start the member again. The others keep working without it.",
+        resolved_message="",  # never resolved within this process
+        log_level=None,
     ),
-    "no_leader": ProblemKind(
-        todo="Start the members that are missing. One that runs may hang, be suspended, or be cut off. Delete nothing.",
-        over="leader back",
-        begins_after=2.0,
-        ends_after=0.0,
-        level=logging.ERROR,
+    "no_leader": ProblemType(
+        advice=(
+            "Start the members that are missing. One that runs may hang, be suspended, or be cut off. Delete nothing."
+        ),
+        resolved_message="leader back",
+        report_after_seconds=2.0,
+        resolve_after_seconds=0.0,
+        log_level=logging.ERROR,
     ),
-    "low_space": ProblemKind(
-        todo="Free some space on the disk that is named, or lower what is kept free, --free-space-min. Writes then "
+    "low_space": ProblemType(
+        advice="Free some space on the disk that is named, or lower what is kept free, --free-space-min. Writes then "
         "continue.",
-        over="room on the disk again",
+        resolved_message="room on the disk again",
     ),
-    "low_memory": ProblemKind(
-        todo="Give the members more memory, one after another. Commands that remove something still work; take a "
+    "low_memory": ProblemType(
+        advice="Give the members more memory, one after another. Commands that remove something still work; take a "
         "backup first.",
-        over="memory again",
+        resolved_message="memory again",
     ),
-    "states_differ": ProblemKind(
-        todo="Start the members that have not answered, and keep all directories as they are.",
-        over="states agree again",
-        level=logging.ERROR,
+    "states_differ": ProblemType(
+        advice="Start the members that have not answered, and keep all directories as they are.",
+        resolved_message="states agree again",
+        log_level=logging.ERROR,
     ),
-    "no_spare": ProblemKind(
-        todo="Start the member that is missing, or another one in its place. If it runs, see whether it hangs, is "
+    "no_spare": ProblemType(
+        advice="Start the member that is missing, or another one in its place. If it runs, see whether it hangs, is "
         "suspended, or is cut off.",
-        over="one member may be lost again",
-        begins_after=QUIET_S,
+        resolved_message="one member may be lost again",
+        report_after_seconds=RESOLVE_AFTER_SECONDS,
         needs_leader=True,
     ),
-    "not_replaced": ProblemKind(
-        todo="Start another member in its place; or remove one more, if there are to be fewer.",
-        over="the number of members is odd again",
-        begins_after=600.0,  # the time that an operator needs to replace a member
+    "not_replaced": ProblemType(
+        advice="Start another member in its place; or remove one more, if there are to be fewer.",
+        resolved_message="the number of members is odd again",
+        report_after_seconds=600.0,  # the time that an operator needs to replace a member
         needs_leader=True,
     ),
-    "left_behind": ProblemKind(
-        todo="Look at that member's disk and processor, and at the network to it.",
-        over="no member is left behind any more",
-        begins_after=30.0,
+    "left_behind": ProblemType(
+        advice="Look at that member's disk and processor, and at the network to it.",
+        resolved_message="no member is left behind any more",
+        report_after_seconds=30.0,
         needs_leader=True,
     ),
-    "far_apart": ProblemKind(
-        todo="Start all members again with that --election-timeout, one after another.",
-        over="members are near enough again",
-        begins_after=30.0,
+    "far_apart": ProblemType(
+        advice="Start all members again with that --election-timeout, one after another.",
+        resolved_message="members are near enough again",
+        report_after_seconds=30.0,
         needs_leader=True,
     ),
-    "etcd_open": ProblemKind(
-        todo="Grant its users rights at the path etcd. If every client may use it, say so: copycat access open-etcd.",
-        over="etcd closed, or open on purpose",
-        ends_after=0.0,
+    "etcd_open": ProblemType(
+        advice="Grant its users rights at the path etcd. If every client may use it, say so: copycat access open-etcd.",
+        resolved_message="etcd closed, or open on purpose",
+        resolve_after_seconds=0.0,
     ),
-    "certificate_ends": ProblemKind(
-        todo="Renew it where ca.key is: copycat certificates --members NAME --renew. The member takes up the new file "
-        "while it runs.",
-        over="certificate renewed",
-        ends_after=0.0,
+    "certificate_ends": ProblemType(
+        advice=(
+            "Renew it where ca.key is: copycat certificates --members NAME --renew. The member takes up the new file "
+            "while it runs."
+        ),
+        resolved_message="certificate renewed",
+        resolve_after_seconds=0.0,
     ),
-    "wrong_clock": ProblemKind(
-        todo="See whether that host still gets the time: timedatectl, or chronyc tracking.",
-        over="clock right again",
-        begins_after=2.0,
+    "wrong_clock": ProblemType(
+        advice="See whether that host still gets the time: timedatectl, or chronyc tracking.",
+        resolved_message="clock right again",
+        report_after_seconds=2.0,
     ),
-    "slow_disk": ProblemKind(
-        todo="See what else uses the disk, and whether it fails. Every write waits for it.",
-        over="disk fast again",
+    "slow_disk": ProblemType(
+        advice="See what else uses the disk, and whether it fails. Every write waits for it.",
+        resolved_message="disk fast again",
         needs_leader=True,  # nothing is flushed without a leader
     ),
-    "slow_loop": ProblemKind(
-        todo="Give the process more of the processor, and move blocking work of the program to threads.",
-        over="event loop free again",
+    "slow_loop": ProblemType(
+        advice="Give the process more of the processor, and move blocking work of the program to threads.",
+        resolved_message="event loop free again",
     ),
-    "unsteady": ProblemKind(
-        todo="Look for a slow disk, a busy host or a poor network at the members that led.",
-        over="leaders stay again",
+    "unsteady": ProblemType(
+        advice="Look for a slow disk, a busy host or a poor network at the members that led.",
+        resolved_message="leaders stay again",
         needs_leader=True,
     ),
-    "sessions_lost": ProblemKind(
-        todo="Look at these clients and the network to them. What they held is free for others.",
-        over="sessions stay again",
+    "sessions_lost": ProblemType(
+        advice="Look at these clients and the network to them. What they held is free for others.",
+        resolved_message="sessions stay again",
         needs_leader=True,  # only a leader expires sessions
     ),
-    "no_snapshot": ProblemKind(
-        todo="Fix the cause that the message names. Until then the log keeps growing.",
-        over="snapshots again",
+    "no_snapshot": ProblemType(
+        advice="Fix the cause that the message names. Until then the log keeps growing.",
+        resolved_message="snapshots again",
     ),
-    "over_quota": ProblemKind(
-        todo="Have that team remove something or call less often, or give it more: copycat quota.",
-        over="all teams within their quotas again",
+    "over_quota": ProblemType(
+        advice="Have that team remove something or call less often, or give it more: copycat quota.",
+        resolved_message="all teams within their quotas again",
         needs_leader=True,
     ),
-    "no_backup": ProblemKind(
-        todo="See why the last backup failed, and whether there is room where it goes.",
-        over="a backup again",
-        ends_after=0.0,
+    "no_backup": ProblemType(
+        advice="See why the last backup failed, and whether there is room where it goes.",
+        resolved_message="a backup again",
+        resolve_after_seconds=0.0,
     ),
 }
 """The definitions of all health problems by name, most severe first."""
 
 
-class _Case(Struct):
+class _ProblemState(Struct):
     """The tracking state of one type of problem. Times come from the monotonic clock."""
 
     text: str | None = None  # the latest report; None if the condition is absent
-    over: str = ""
-    since: float = 0.0
-    gone_at: float = inf  # inf while the condition is present
-    ended_at: float = -inf
-    quiet: float = 0.0  # grows if the problem recurs
+    resolved_message: str = ""
+    present_since: float = 0.0
+    absent_since: float = inf  # inf while the condition is present
+    resolved_at: float = -inf
+    resolve_after_seconds: float = 0.0  # grows if the problem recurs
 
 
-UNSEEN = ""
+NOT_OBSERVABLE = ""
 """The result of a health check that cannot be evaluated on this member, for example because it is a follower."""
 
-RUNBOOKS = "docs/how-to/runbooks.md"
-LOOK_AGAIN = "Look again in a moment."
+RUNBOOKS_PATH = "docs/how-to/runbooks.md"
+CHECK_AGAIN_ADVICE = "Look again in a moment."
 """The advice that is shown for a problem that appears to be resolved."""
 
-QUIET_S_MAX = 300.0
-RETURNS_WITHIN_S = 600.0
-INCIDENTS_KEPT = 100
+RESOLVE_AFTER_SECONDS_MAX = 300.0
+RECURRENCE_WINDOW_SECONDS = 600.0
+INCIDENTS_MAX = 100
 
 
 class ProblemList:
@@ -407,112 +414,120 @@ class ProblemList:
     def __init__(self, member: str, clock: Clock) -> None:
         self._member = member
         self._clock = clock
-        self._cases = {name: _Case() for name in KINDS}
+        self._states = {name: _ProblemState() for name in KINDS}
         self._current: dict[str, Problem] = {}
-        self.incidents: deque[Incident] = deque(maxlen=INCIDENTS_KEPT)
-        self.counts = dict.fromkeys([*KINDS, *(name + OVER for name in KINDS), *OTHERS], 0)
+        self.incidents: deque[Incident] = deque(maxlen=INCIDENTS_MAX)
+        self.counts = dict.fromkeys([*KINDS, *(name + RESOLVED_SUFFIX for name in KINDS), *INFORMATIONAL_EVENTS], 0)
 
     @property
     def current(self) -> list[Problem]:
         """The current problems, most severe first."""
         return [self._current[name] for name in KINDS if name in self._current]
 
-    def report(self, name: str, text: str | None, *, over: str = "") -> None:
+    def report(self, name: str, text: str | None, *, resolved_message: str = "") -> None:
         """Report the current condition for the problem `name`. It holds until the next report.
 
         Args:
             text: A human-readable description of the problem, None if the problem is absent, or `NOT_OBSERVABLE`.
             resolved_message: Overrides the message that is logged when the problem is resolved.
         """
-        case = self._cases[name]
-        if text == UNSEEN:
-            self._lose_sight(name)
+        case = self._states[name]
+        if text == NOT_OBSERVABLE:
+            self._drop_unobservable(name)
             return
         if text is not None and case.text is None and name not in self._current:
-            case.since = self._clock.monotonic()
-            case.over = over
-        case.text = text and one_line(text)
+            case.present_since = self._clock.monotonic()
+            case.resolved_message = resolved_message
+        case.text = text and escape_unprintable(text)
 
-    def judge(self) -> None:
+    def update(self) -> None:
         """Report the problems that have lasted long enough, and clear those that are over. Call this regularly."""
         now = self._clock.monotonic()
-        without_leader = self._cases["no_leader"].text is not None
-        for name, case in self._cases.items():
+        without_leader = self._states["no_leader"].text is not None
+        for name, case in self._states.items():
             problem = self._current.get(name)
             if case.text is not None:
-                case.gone_at = inf
+                case.absent_since = inf
                 if problem is not None:
                     if problem.text != case.text:
-                        self._current[name] = replace(problem, text=case.text, todo=KINDS[name].todo, seems_over=False)
-                elif now - case.since >= KINDS[name].begins_after:
-                    self._begin(name, case, case.text, now)
+                        self._current[name] = replace(
+                            problem, text=case.text, todo=KINDS[name].advice, seems_over=False
+                        )
+                elif now - case.present_since >= KINDS[name].report_after_seconds:
+                    self._open_problem(name, case, case.text, now)
             elif without_leader and KINDS[name].needs_leader:
                 if "no_leader" in self._current:  # otherwise the leader may return at any moment
-                    self._lose_sight(name)
+                    self._drop_unobservable(name)
             elif problem is not None:
-                if case.gone_at == inf:
-                    case.gone_at = now
+                if case.absent_since == inf:
+                    case.absent_since = now
                     self._current[name] = replace(
-                        problem, text=_in_doubt(problem.text), todo=LOOK_AGAIN, seems_over=True
+                        problem, text=_format_possibly_resolved(problem.text), todo=CHECK_AGAIN_ADVICE, seems_over=True
                     )
-                if now - case.gone_at >= case.quiet:
-                    self._end(name, case, now)
+                if now - case.absent_since >= case.resolve_after_seconds:
+                    self._resolve_problem(name, case, now)
 
-    def halt(self, text: str) -> None:
+    def report_halt(self, text: str) -> None:
         """Replace all current problems with the "halted" problem, because the others no longer matter."""
         if "halted" not in self._current:
             self._current.clear()
-            self._begin("halted", self._cases["halted"], text, self._clock.monotonic())
+            self._open_problem("halted", self._states["halted"], text, self._clock.monotonic())
 
-    def _begin(self, name: str, case: _Case, text: str, now: float) -> None:
+    def _open_problem(self, name: str, case: _ProblemState, text: str, now: float) -> None:
         kind = KINDS[name]
-        is_back = now - case.ended_at < RETURNS_WITHIN_S
-        case.quiet = min(QUIET_S_MAX, max(QUIET_S, 2 * case.quiet)) if is_back else kind.ends_after
+        is_back = now - case.resolved_at < RECURRENCE_WINDOW_SECONDS
+        case.resolve_after_seconds = (
+            min(RESOLVE_AFTER_SECONDS_MAX, max(RESOLVE_AFTER_SECONDS, 2 * case.resolve_after_seconds))
+            if is_back
+            else kind.resolve_after_seconds
+        )
         self._current[name] = Problem(
             name=name,
             member=self._member,
             text=text,
-            todo=kind.todo,
-            runbook=f"{RUNBOOKS}#{name}",
-            since_ms=self._clock.wall_ms() - round((now - case.since) * 1000),
+            todo=kind.advice,
+            runbook=f"{RUNBOOKS_PATH}#{name}",
+            since_ms=self._clock.wall_ms() - round((now - case.present_since) * 1000),
         )
-        self.note(name, text, kind.level)
+        self.record_incident(name, text, kind.log_level)
 
-    def _lose_sight(self, name: str) -> None:
+    def _drop_unobservable(self, name: str) -> None:
         """Remove a problem without logging it as resolved, because this member can no longer observe it.
 
         Either a more severe problem hides it, or another member is now responsible for checking it.
         """
-        case = self._cases[name]
+        case = self._states[name]
         case.text = None
-        case.gone_at = inf
+        case.absent_since = inf
         if self._current.pop(name, None) is not None:
-            case.ended_at = self._clock.monotonic()
+            case.resolved_at = self._clock.monotonic()
 
-    def _end(self, name: str, case: _Case, now: float) -> None:
+    def _resolve_problem(self, name: str, case: _ProblemState, now: float) -> None:
         del self._current[name]
-        case.ended_at = now
-        over = case.over or KINDS[name].over
-        self.note(name + OVER, f"{over} after {case.gone_at - case.since:.1f} s", logging.WARNING)
+        case.resolved_at = now
+        over = case.resolved_message or KINDS[name].resolved_message
+        self.record_incident(
+            name + RESOLVED_SUFFIX, f"{over} after {case.absent_since - case.present_since:.1f} s", logging.WARNING
+        )
 
-    def note(self, name: str, text: str, level: int | None = logging.INFO) -> None:
+    def record_incident(self, name: str, text: str, level: int | None = logging.INFO) -> None:
         """Count an incident, store it for the console, and log it at `level` unless that is None."""
-        text = one_line(text)
+        text = escape_unprintable(text)
         self.counts[name] += 1
         self.incidents.append(Incident(self._clock.wall_ms(), name, text, self._member))
         if level is not None:
             _log.log(level, "%s", text, extra={"event": name, "member": self._member})
 
 
-def _in_doubt(text: str) -> str:
+def _format_possibly_resolved(text: str) -> str:
     """Rewrite a problem's text to say that the problem appears to be resolved, although it may still recur."""
     label, colon, rest = text.partition(": ")
     return f"{label}: it seems to be over; before: {rest}" if colon else f"it seems to be over; before: {text}"
 
 
-SAMPLE_S = 10.0
+SAMPLE_INTERVAL_SECONDS = 10.0
 SAMPLES_MAX = 360
-BITS = range(10, 40)
+LATENCY_BUCKET_BITS = range(10, 40)
 """The bounds of the latency buckets, as powers of two in nanoseconds: from a microsecond to several minutes."""
 
 Sample = tuple[int, float, float | None]
@@ -523,7 +538,7 @@ leader measures it, so it is None on other members.
 """
 
 
-class LastHour:
+class WriteHistory:
     """Keeps in-memory samples of a server's write rate and commit latency for the last hour.
 
     Call `update` on the server's event loop, more often than every ten seconds.
@@ -536,31 +551,31 @@ class LastHour:
     def __init__(self, clock: Clock) -> None:
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
         self._clock = clock
-        self.written = 0
-        self._seen = 0  # `executor.written` at the last update
-        self._was_level = False
-        self._at: float | None = None
-        self._before = 0
-        self._counts = [0] * len(BITS)
+        self.entries_written = 0
+        self._last_executor_count = 0  # `executor.written` at the last update
+        self._was_caught_up = False
+        self._last_sample_at: float | None = None
+        self._entries_at_last_sample = 0
+        self._last_bucket_counts = [0] * len(LATENCY_BUCKET_BITS)
 
-    def look(self, driver: Driver) -> None:
+    def update(self, driver: Driver) -> None:
         """Count the newly applied entries, and record a sample if the sampling interval has passed."""
-        seen = driver.executor.written
-        is_level = driver.requests.why_not_ready() is None
-        if is_level and self._was_level:
-            self.written += seen - self._seen
-        self._seen = seen
-        self._was_level = is_level
+        seen = driver.executor.applied_item_entries
+        is_caught_up = driver.requests.why_not_ready() is None
+        if is_caught_up and self._was_caught_up:
+            self.entries_written += seen - self._last_executor_count
+        self._last_executor_count = seen
+        self._was_caught_up = is_caught_up
         now = self._clock.monotonic()
-        passed = 0.0 if self._at is None else now - self._at
-        if self._at is not None and passed < SAMPLE_S:
+        passed = 0.0 if self._last_sample_at is None else now - self._last_sample_at
+        if self._last_sample_at is not None and passed < SAMPLE_INTERVAL_SECONDS:
             return
-        counts = driver.commits.durations.counts_up_to(BITS)
-        if self._at is not None:
-            new = [after - before for after, before in zip(counts, self._counts, strict=True)]
-            writes = (self.written - self._before) / passed
+        counts = driver.commit_times.durations.counts_up_to(LATENCY_BUCKET_BITS)
+        if self._last_sample_at is not None:
+            new = [after - before for after, before in zip(counts, self._last_bucket_counts, strict=True)]
+            writes = (self.entries_written - self._entries_at_last_sample) / passed
             self.samples.append((self._clock.wall_ms(), writes, quantile_ms(new, 0.99)))
-        self._at, self._before, self._counts = now, self.written, counts
+        self._last_sample_at, self._entries_at_last_sample, self._last_bucket_counts = now, self.entries_written, counts
 
 
 def quantile_ms(counts: list[int], q: float) -> float | None:
@@ -573,15 +588,15 @@ def quantile_ms(counts: list[int], q: float) -> float | None:
         return None
     wanted = q * counts[-1]
     before = 0
-    for bits, count in zip(BITS, counts, strict=True):
+    for bits, count in zip(LATENCY_BUCKET_BITS, counts, strict=True):
         if count >= wanted:
-            low, high = (1 << bits - 1, 1 << bits) if bits > BITS.start else (0, 1 << bits)
+            low, high = (1 << bits - 1, 1 << bits) if bits > LATENCY_BUCKET_BITS.start else (0, 1 << bits)
             return (low + (high - low) * (wanted - before) / (count - before)) / 1e6
         before = count
-    return (1 << BITS.stop - 1) / 1e6
+    return (1 << LATENCY_BUCKET_BITS.stop - 1) / 1e6
 
 
-APART_MS: Final = 60_000
+CLOCK_SKEW_MS_MAX: Final = 60_000
 """The clock difference above which a member's clock is reported as wrong.
 
 It is more than the delay of a slow connection, and less than the error of a wrong time zone.
@@ -602,40 +617,40 @@ class ClockComparison:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         # Each member's wall-clock time minus the local boot-time clock, which is never set.
-        self._began: dict[str, int] = {}
-        self._told = self._own()
+        self._peer_offsets_ms: dict[str, int] = {}
+        self._announced_offset_ms = self._own_offset_ms()
 
-    def _own(self) -> int:
+    def _own_offset_ms(self) -> int:
         return self._clock.wall_ms() - self._clock.boottime_ms()
 
-    def heard(self, member: str, wall_ms: int) -> None:
+    def record_peer_time(self, member: str, wall_ms: int) -> None:
         """Record the wall-clock time that `member` has just sent. 0 means that its release does not send the time."""
         if wall_ms:
-            self._began[member] = wall_ms - self._clock.boottime_ms()
+            self._peer_offsets_ms[member] = wall_ms - self._clock.boottime_ms()
 
-    def was_set(self) -> bool:
+    def detect_clock_jump(self) -> bool:
         """Return whether the local wall clock has jumped since this method last returned true.
 
         If so, the caller must send the new time to the other members.
         """
-        now = self._own()
-        if abs(now - self._told) <= APART_MS:
+        now = self._own_offset_ms()
+        if abs(now - self._announced_offset_ms) <= CLOCK_SKEW_MS_MAX:
             return False
-        self._told = now
+        self._announced_offset_ms = now
         return True
 
-    def why_wrong(self, members: Container[str]) -> str | None:
+    def describe_skew(self, members: Container[str]) -> str | None:
         """Describe how far the local clock is from the clocks of most `members`, or return None if it is close."""
-        own = self._own()
-        ahead = {name: own - began for name, began in self._began.items() if name in members}
-        apart = {name: by for name, by in ahead.items() if abs(by) > APART_MS}
+        own = self._own_offset_ms()
+        ahead = {name: own - began for name, began in self._peer_offsets_ms.items() if name in members}
+        apart = {name: by for name, by in ahead.items() if abs(by) > CLOCK_SKEW_MS_MAX}
         if 2 * len(apart) <= len(ahead):
             return None
         by = min(apart.values(), key=abs)
-        return f"it is {_length(abs(by))} {'ahead of' if by > 0 else 'behind'} {' and '.join(sorted(apart))}"
+        return f"it is {_format_duration(abs(by))} {'ahead of' if by > 0 else 'behind'} {' and '.join(sorted(apart))}"
 
 
-def _length(milliseconds: int) -> str:
+def _format_duration(milliseconds: int) -> str:
     minutes = milliseconds / 60_000
     if minutes < 120:
         return f"{minutes:.0f} min"

@@ -19,24 +19,24 @@ from msgspec import Struct
 
 from copycat.errors import ForeignDirectoryError, HandshakeError
 from copycat.raft.core.follower import Follower
-from copycat.raft.core.leader import Leader, contact_ms
-from copycat.raft.core.member_lists import majority
+from copycat.raft.core.leader import Leader, quorum_contact_ms
+from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.members import Hello
 from copycat.raft.server.identity import Identity
 
 _log = logging.getLogger(__name__)
 
-CALLER_KEPT_MS: Final = 10_000
+CALLER_RETENTION_MS: Final = 10_000
 """How long a suspected stray is remembered after its latest hello. A rejected member redials within a second."""
 
-OUTAGE_MS: Final = 30_000
+OUTAGE_MS_MAX: Final = 30_000
 """How long a known stray is still rejected after this member has lost contact with a quorum.
 
 After that, the supposed stray may be the leader that this member needs.
 """
 
-DISPROOF_TIMEOUTS: Final = 2
+DISPROOF_ELECTION_TIMEOUTS: Final = 2
 """The number of election timeouts after which a peer's claim of a membership change counts as disproved.
 
 The claim is false if a quorum still follows this member's log this long after the peer's first hello.
@@ -51,7 +51,7 @@ class _Caller(Struct):
     is_logged: bool = False
 
 
-class Strays:
+class StrayMemberFilter:
     """Rejects handshakes from stray servers, such as leftovers of a former cluster or of a copied one.
 
     Args:
@@ -61,7 +61,7 @@ class Strays:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._callers: dict[tuple[bytes, str], _Caller] = {}  # by cluster and member id
-        self._confirmed_ms: int | None = None
+        self._last_quorum_contact_ms: int | None = None
 
     def screen(self, identity: Identity, hello: Hello) -> None:
         """Check whether a peer's hello comes from a stray server, before any of its claims is acted on.
@@ -81,9 +81,9 @@ class Strays:
     def _screen_former_cluster(self, identity: Identity, hello: Hello) -> None:
         name = identity.member.id
         former = hello.cluster_id.hex()[:8]
-        caller = self._note(hello)
+        caller = self._record_caller(hello)
         if len(identity.ids) > 1 and not self._has_quorum(hello):
-            raise _refusal(
+            raise _stray_error(
                 caller,
                 f"{hello.member_id} belongs to cluster {former}, which had another {name}, and {name} belongs to "
                 f"cluster {identity.cluster_name}: stop {hello.member_id} if it is left over from a former cluster",
@@ -114,31 +114,31 @@ class Strays:
             )
         else:
             return
-        caller = self._note(hello)
-        confirmed_ms = self._latest_confirmation(raft)
+        caller = self._record_caller(hello)
+        confirmed_ms = self._update_quorum_contact(raft)
         if confirmed_ms is None or self._has_quorum(hello):
             return
         timeout_ms = raft.config.election_timeout_ms
         age_ms = self._now_ms() - confirmed_ms
-        if confirmed_ms - caller.first_ms > DISPROOF_TIMEOUTS * timeout_ms and age_ms <= OUTAGE_MS:
-            raise _refusal(caller, why)
+        if confirmed_ms - caller.first_ms > DISPROOF_ELECTION_TIMEOUTS * timeout_ms and age_ms <= OUTAGE_MS_MAX:
+            raise _stray_error(caller, why)
         if age_ms <= timeout_ms:
             # The change may have been committed a moment ago, so no warning is logged yet.
             raise HandshakeError(why)
 
-    def _latest_confirmation(self, raft: Raft) -> int | None:
+    def _update_quorum_contact(self, raft: Raft) -> int | None:
         """Return the last time at which this member knew that a quorum was alive and that its log was current."""
         role = raft.role
-        if type(role) is Leader and raft.is_ready:
-            self._confirmed_ms = contact_ms(raft, role)
-        elif type(role) is Follower and role.fresh_until and raft.log.last_index >= role.fresh_commit:
-            self._confirmed_ms = role.fresh_until - raft.config.freshness_ms
-        return self._confirmed_ms
+        if type(role) is Leader and raft.is_ready_leader:
+            self._last_quorum_contact_ms = quorum_contact_ms(raft, role)
+        elif type(role) is Follower and role.fresh_until_ms and raft.log.last_index >= role.fresh_commit_index:
+            self._last_quorum_contact_ms = role.fresh_until_ms - raft.config.freshness_ms
+        return self._last_quorum_contact_ms
 
-    def _note(self, hello: Hello) -> _Caller:
+    def _record_caller(self, hello: Hello) -> _Caller:
         """Record a hello from a suspected stray, and forget the suspects that have not connected recently."""
         now = self._now_ms()
-        self._callers = {key: each for key, each in self._callers.items() if now - each.last_ms <= CALLER_KEPT_MS}
+        self._callers = {key: each for key, each in self._callers.items() if now - each.last_ms <= CALLER_RETENTION_MS}
         caller = self._callers.setdefault((hello.cluster_id, hello.member_id), _Caller(now, now))
         caller.last_ms = now
         return caller
@@ -147,10 +147,10 @@ class Strays:
         """Return whether a quorum of the sender's voters, and at least two of them, have connected recently."""
         voters = set(hello.members) - set(hello.learners)
         calling = sum((hello.cluster_id, name) in self._callers for name in voters)
-        return calling > 1 and calling >= majority(len(voters))
+        return calling > 1 and calling >= quorum_size(len(voters))
 
 
-def _refusal(caller: _Caller, why: str) -> HandshakeError:
+def _stray_error(caller: _Caller, why: str) -> HandshakeError:
     """Create the error that rejects a stray server, and log a warning on its first rejection."""
     if not caller.is_logged:
         caller.is_logged = True
@@ -168,7 +168,7 @@ def _is_from_former_cluster(identity: Identity, hello: Hello) -> bool:
     former = hello.incarnations
     return (
         bool(hello.cluster_id)
-        and not identity.begins_with
+        and not identity.restored_digest
         and hello.member_id not in identity.incarnations
         and all(former.get(name, mark) != mark for name, mark in identity.incarnations.items())
     )

@@ -22,11 +22,11 @@ from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import Steps
 
-PIECE_BYTES: Final = 1 << 20
+COUNT_BYTES_PER_PASS: Final = 1 << 20
 """The number of state bytes that a usage count adds up in one pass of the driver, which takes a few milliseconds."""
 
-BYTES_A_MS: Final = 5_000
-RESOURCES_A_MS: Final = 50
+BYTES_PER_VALIDITY_MS: Final = 5_000
+RESOURCES_PER_VALIDITY_MS: Final = 50
 """A usage count stays valid for 1 ms per this many counted resources, plus 1 ms per `BYTES_PER_VALIDITY_MS` bytes.
 
 Admitting a batch for the path invalidates the count earlier. Recounting a path that is at its quota thus takes only a
@@ -39,13 +39,13 @@ COOLDOWN_DIVISOR: Final = 16
 The delay applies even if a batch is waiting.
 """
 
-RECOUNT_MS: Final = 10
+RECOUNT_COOLDOWN_MS: Final = 10
 """The minimum delay before recounting, after a count that included expired entries.
 
 Such a provisional count is repeated until timers have removed those entries.
 """
 
-REPORT_AGE_MS: Final = 1000
+REPORT_VALIDITY_MS_MIN: Final = 1000
 """A usage report triggers a recount unless the latest count stays valid for longer than this."""
 
 
@@ -56,7 +56,7 @@ class Scanner(Protocol):
     def is_scanning(self) -> bool:
         """Whether a scan of the state is in progress."""
 
-    def look(self, steps: Steps[None]) -> None:
+    def start_scan(self, steps: Steps[None]) -> None:
         """Start an incremental scan of the state, which runs the generator `steps`."""
 
     def wake(self) -> None:
@@ -86,7 +86,7 @@ class ScanResult(NamedTuple):
     is_provisional: bool = False
 
 
-class InFlight(NamedTuple):
+class InFlightBatch(NamedTuple):
     """A batch of commands that was admitted to the log, but may not be applied yet."""
 
     ticket: int
@@ -124,21 +124,21 @@ class UsageMeter:
         self._in_flight = in_flight
         self._scanner = scanner
         self._is_bytes = is_bytes
-        self._added = 0  # added by admitted batches that `counted` does not include
-        self._last_admitted = 0  # the ticket of the latest admitted batch
-        self._includes_before = 0  # `counted` includes all batches with a lower ticket
+        self._uncounted_amount = 0  # added by admitted batches that `counted` does not include
+        self._last_admitted_ticket = 0  # the ticket of the latest admitted batch
+        self._first_uncounted_ticket = 0  # `counted` includes all batches with a lower ticket
         self._is_provisional = False
         self._valid_until_ms = 0
         self._cooldown_until_ms = 0
-        self._requested: int | None = None  # the next count must include all batches with a lower ticket
-        self._count: _Count | None = None
+        self._requested_ticket: int | None = None  # the next count must include all batches with a lower ticket
+        self._running_count: _RunningCount | None = None
 
     def admit(self, ticket: int, amount: int) -> None:
         """Add the `amount` of an admitted batch to the estimated usage."""
-        self._last_admitted = ticket
-        self._added += amount
-        if self._count is not None:
-            self._count.added += amount
+        self._last_admitted_ticket = ticket
+        self._uncounted_amount += amount
+        if self._running_count is not None:
+            self._running_count.added += amount
 
     def fit(self, amount: int, limit: int, ticket: int, now_ms: int) -> Fit:
         """Check whether a batch that would add `amount` fits within `limit`.
@@ -148,7 +148,7 @@ class UsageMeter:
         """
         if self.counted is None:
             return Fit.UNKNOWN
-        if self.counted + self._added + amount <= limit:
+        if self.counted + self._uncounted_amount + amount <= limit:
             return Fit.UNKNOWN if self.is_reserved else Fit.FITS
         if self.counted + amount > limit and self._is_valid_for(ticket, now_ms):
             return Fit.UNKNOWN if self._is_provisional else Fit.EXCEEDS
@@ -156,29 +156,29 @@ class UsageMeter:
 
     def _is_valid_for(self, ticket: int, now_ms: int) -> bool:
         """Return whether the latest count is recent enough for the batch or request that arrived with `ticket`."""
-        if ticket < self._includes_before:
+        if ticket < self._first_uncounted_ticket:
             return True
         # Entries also expire without any batch, so a count of an idle path is trusted only for a while.
-        return self._last_admitted < self._includes_before and now_ms < self._valid_until_ms
+        return self._last_admitted_ticket < self._first_uncounted_ticket and now_ms < self._valid_until_ms
 
     def defer(self, ticket: int) -> None:
         """Record that a batch waits for a count. If a count has already failed to decide it, block later batches."""
-        if ticket < self._includes_before:
+        if ticket < self._first_uncounted_ticket:
             self.is_reserved = True
 
     def needs_count_to_report(self, ticket: int, now_ms: int) -> bool:
         """Return whether the usage report that was requested with `ticket` should wait for a new count."""
-        return not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REPORT_AGE_MS
+        return not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REPORT_VALIDITY_MS_MIN
 
     def is_outdated(self, now_ms: int) -> bool:
         """Return whether a batch was admitted after the latest count, and that count's validity has expired."""
-        return self._last_admitted >= self._includes_before and now_ms >= self._valid_until_ms
+        return self._last_admitted_ticket >= self._first_uncounted_ticket and now_ms >= self._valid_until_ms
 
     def request_count(self, ticket: int, now_ms: int) -> None:
         """Request a count that includes all batches admitted before `ticket`, unless a count is already pending."""
-        if self._requested is not None or self._count is not None:
+        if self._requested_ticket is not None or self._running_count is not None:
             return
-        self._requested = ticket
+        self._requested_ticket = ticket
         if now_ms < self._cooldown_until_ms:
             # The extra millisecond covers the rounding of `now_ms`.
             delay = (self._cooldown_until_ms - now_ms + 1) / 1000
@@ -192,45 +192,47 @@ class UsageMeter:
         Args:
             ticket: A newly drawn ticket, which marks the start of the count.
         """
-        if self._count is None:
+        if self._running_count is None:
             self._start_if_ready(ticket, now_ms)
-        count = self._count
+        count = self._running_count
         if count is None or count.result is None:
             return False
-        piece_end = count.total + PIECE_BYTES
+        pass_end = count.total + COUNT_BYTES_PER_PASS
         for amount in count.result.amounts:
             count.total += amount
-            if self._is_bytes and count.total >= piece_end:
+            if self._is_bytes and count.total >= pass_end:
                 self._scanner.wake()
                 return False
-        validity_ms = count.result.resources // RESOURCES_A_MS + (count.total // BYTES_A_MS if self._is_bytes else 0)
+        validity_ms = count.result.resources // RESOURCES_PER_VALIDITY_MS + (
+            count.total // BYTES_PER_VALIDITY_MS if self._is_bytes else 0
+        )
         self.counted = count.total
-        self._added = count.added
-        self._includes_before = count.includes_before
+        self._uncounted_amount = count.added
+        self._first_uncounted_ticket = count.first_uncounted_ticket
         self._is_provisional = count.result.is_provisional
         self._valid_until_ms = now_ms + validity_ms
-        least_ms = RECOUNT_MS if self._is_provisional else 0
+        least_ms = RECOUNT_COOLDOWN_MS if self._is_provisional else 0
         self._cooldown_until_ms = now_ms + max(least_ms, validity_ms // COOLDOWN_DIVISOR)
-        self._count = None
+        self._running_count = None
         return True
 
     def _start_if_ready(self, ticket: int, now_ms: int) -> None:
-        if self._requested is None or now_ms < self._cooldown_until_ms or self._scanner.is_scanning:
+        if self._requested_ticket is None or now_ms < self._cooldown_until_ms or self._scanner.is_scanning:
             return
         in_flight = self._in_flight()
         includes_before = in_flight[0][0] if in_flight else ticket
-        if includes_before < self._requested:
+        if includes_before < self._requested_ticket:
             return
-        self._requested = None
-        self._count = _Count(includes_before, added=sum(amount for _, amount in in_flight))
-        self._scanner.look(self._count.run(self._scan()))
+        self._requested_ticket = None
+        self._running_count = _RunningCount(includes_before, added=sum(amount for _, amount in in_flight))
+        self._scanner.start_scan(self._running_count.run(self._scan()))
 
 
-class _Count:
+class _RunningCount:
     """A usage count in progress. It scans the state first, and adds up the amounts after applying has resumed."""
 
-    def __init__(self, includes_before: int, added: int) -> None:
-        self.includes_before = includes_before
+    def __init__(self, first_uncounted_ticket: int, added: int) -> None:
+        self.first_uncounted_ticket = first_uncounted_ticket
         self.added = added
         self.result: ScanResult | None = None
         self.total = 0
@@ -245,8 +247,8 @@ class PathUsage:
     def __init__(self, path: str, executor: LogExecutor, scanner: Scanner) -> None:
         self._path = path
         self._executor = executor
-        self._batches: deque[InFlight] = deque()
-        self._empty: set[str] = set()  # paths of resources without entries, each of which counts as one entry
+        self._batches: deque[InFlightBatch] = deque()
+        self._empty_paths: set[str] = set()  # paths of resources without entries, each of which counts as one entry
         self.entries = UsageMeter(
             self._scan_entries,
             lambda: [(each.ticket, each.entries) for each in self._in_flight()],
@@ -259,7 +261,7 @@ class PathUsage:
 
     def admit(self, ticket: int, session: int, last_sequence: int, entries: int, size: int) -> None:
         """Record an admitted batch, which is expected to add at most `entries` entries and `size` bytes."""
-        self._in_flight().append(InFlight(ticket, session, last_sequence, entries, size))
+        self._in_flight().append(InFlightBatch(ticket, session, last_sequence, entries, size))
         self.entries.admit(ticket, entries)
         self.size.admit(ticket, size)
 
@@ -268,9 +270,9 @@ class PathUsage:
 
         An empty resource already counts as one entry, so its first entry adds nothing.
         """
-        return commands - len(self._empty & paths)
+        return commands - len(self._empty_paths & paths)
 
-    def _in_flight(self) -> deque[InFlight]:
+    def _in_flight(self) -> deque[InFlightBatch]:
         batches = self._batches
         while batches:
             session = self._executor.sessions.get(batches[0].session)
@@ -282,31 +284,31 @@ class PathUsage:
     def _scan_entries(self) -> Steps[ScanResult]:
         # One step suffices, because each resource knows its number of entries.
         hosts = self._executor.machines.hosts_below(self._path)
-        counts = {host.path: max(0, host.count() - _count_ended(host)) for host in hosts}
-        self._empty = {path for path, count in counts.items() if not count}
+        counts = {host.path: max(0, host.count_entries() - _count_expired_entries(host)) for host in hosts}
+        self._empty_paths = {path for path, count in counts.items() if not count}
         yield from ()
-        return ScanResult(iter([sum(counts.values()) + len(self._empty)]), len(counts))
+        return ScanResult(iter([sum(counts.values()) + len(self._empty_paths)]), len(counts))
 
     def _scan_bytes(self) -> Steps[ScanResult]:
         states = list[Iterator[bytes]]()
         is_provisional = False
         for host in self._executor.machines.hosts_below(self._path):
-            is_provisional = is_provisional or _count_ended(host) > 0
+            is_provisional = is_provisional or _count_expired_entries(host) > 0
             # A user's `snapshot` may raise anything. Snapshots report that; a count must not halt the leader.
             with suppress(Exception):
-                states.append((yield from host.look()))
+                states.append((yield from host.encode_parts()))
             yield None
-        return ScanResult(_sizes(states), len(states), is_provisional)
+        return ScanResult(_part_sizes(states), len(states), is_provisional)
 
 
-def _count_ended(host: MachineHost) -> int:
+def _count_expired_entries(host: MachineHost) -> int:
     try:
         return host.machine._count_ended_entries()
     except Exception:  # a user's subclass may raise anything, and a count must not halt the leader
         return 0
 
 
-def _sizes(states: list[Iterator[bytes]]) -> Iterator[int]:
+def _part_sizes(states: list[Iterator[bytes]]) -> Iterator[int]:
     for parts in states:
         with suppress(Exception):
             yield from map(len, parts)

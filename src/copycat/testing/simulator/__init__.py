@@ -6,12 +6,14 @@ and workloads from random seeds, and checks the results. Its documented names ar
 
 from typing import TYPE_CHECKING
 
-from copycat.util.lazy_import import load_later
+from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
     from copycat_trials.seeds.run import Report, Settings, run_seed
 # Imported lazily, because copycat_trials imports this package.
 else:
-    __getattr__ = load_later(__name__, dict.fromkeys(("Report", "Settings", "run_seed"), "copycat_trials.seeds.run"))
+    __getattr__ = lazy_module_getattr(
+        __name__, dict.fromkeys(("Report", "Settings", "run_seed"), "copycat_trials.seeds.run")
+    )
 
 __all__ = ["Report", "Settings", "run_seed"]

@@ -32,11 +32,11 @@ from copycat.raft.client.engine import ClientEngine
 from copycat.raft.client.options import ClientState
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.members import Member
-from copycat.raft.server.duties import QUIET_MS
+from copycat.raft.server.leader_tasks import LEVEL_RAISE_DELAY_MS
 from copycat.raft.server.machines import MakeMachines
-from copycat.testing.simulator.hindrance import Hindrance, Hindrances
+from copycat.testing.simulator.hindrance import Hindrance, PermanentFaults
 from copycat.testing.simulator.invariants import Invariants
-from copycat.testing.simulator.loop import Host, Streams, Trace, VirtualLoop
+from copycat.testing.simulator.loop import Host, RandomStreams, Trace, VirtualLoop
 from copycat.testing.simulator.network import ADMIN_CERTIFICATE, LinkRule, SimulatedNetwork
 from copycat.testing.simulator.node import Node, SimulatedMembership, status_of
 from copycat.testing.simulator.releases import Release, Releases
@@ -45,13 +45,13 @@ R = TypeVar("R")
 
 _log = logging.getLogger(__name__)
 
-LEADER_SECONDS = 60.0  # a cluster without faults must elect a leader within this time
+LEADER_WAIT_SECONDS = 60.0  # a cluster without faults must elect a leader within this time
 POLL_SECONDS = 0.02
 # A session may expire slightly early, because injected clock drift makes the leader's and client's clocks differ.
-EXPIRY_SHARE_MIN = 0.97
+SESSION_TIMEOUT_FRACTION_MIN = 0.97
 FIRST_PORT = 5001
 MEMBERS_MAX = 7
-NAMES = "abcdefghijklmnopqrstuvwxyz"
+MEMBER_NAMES = "abcdefghijklmnopqrstuvwxyz"
 
 
 class SimulationError(AssertionError):
@@ -97,7 +97,7 @@ class SimulatedCluster:
         options: Mapping[str, Any] | None = None,
         late: Iterable[str] = (),
         releases: Mapping[str, Release] | None = None,
-        quiet_ms: int = QUIET_MS,
+        quiet_ms: int = LEVEL_RAISE_DELAY_MS,
         step_seconds: float = 0.0,
     ) -> None:
         loop = asyncio.get_running_loop()
@@ -106,49 +106,49 @@ class SimulatedCluster:
         if not 1 <= members <= MEMBERS_MAX:
             raise ConfigurationError(f"a simulated cluster has 1 to {MEMBERS_MAX} members, not {members}")
         self.loop = loop
-        self.streams = Streams(seed)
+        self.streams = RandomStreams(seed)
         self.trace = Trace()
         self.healings = 0  # calls of `heal` so far, each of which cancels the calls pending from `later`
         self.faults: Counter[str] = Counter()
         self.problems: list[str] = []
-        self.network = SimulatedNetwork(loop, self.streams["network"], rule=rule, on_delivery=self._delivered)
+        self.network = SimulatedNetwork(loop, self.streams["network"], rule=rule, on_delivery=self._on_delivery)
         self.network.faults = self.faults
         self._rule = self.network.rule
         self.invariants = Invariants()
-        self.invariants.on_expired = self._expired
+        self.invariants.on_session_expired = self._check_session_expiry
         self._wiped: set[str] = set()  # members that were wiped and not restored since
         # If all initial members are wiped, they start a new log that reuses indices, so it is checked separately.
-        self._invariants_apart = Invariants()
+        self._fresh_cluster_invariants = Invariants()
         latest = Release(machines) if machines is not None else Release.of(*resources)
         self.releases = Releases(self, latest, releases or {})
-        self.invariants.on_raised, self.invariants.are_mixed = self.releases.check, bool(releases)
-        self.invariants.marks.is_away = lambda name: name in self.nodes and not self.nodes[name].is_up
+        self.invariants.on_levels_raised, self.invariants.has_mixed_releases = self.releases.check, bool(releases)
+        self.invariants.marks.is_member_down = lambda name: name in self.nodes and not self.nodes[name].is_up
         self.config = config if config is not None else RaftConfig()
         self.configs = dict(configs or {})  # changes take effect at a member's next start
-        self.hindrances = Hindrances(self)
+        self.hindrances = PermanentFaults(self)
         self.rush = asyncio.Event()  # set briefly to make all waiting clients send a burst of requests
-        self._late = frozenset(late)
-        self.members = [Member(name, f"host-{name}", FIRST_PORT) for name in NAMES[:members]]
+        self._late_members = frozenset(late)
+        self.members = [Member(name, f"host-{name}", FIRST_PORT) for name in MEMBER_NAMES[:members]]
         self.membership = SimulatedMembership(self)
         self._storage = storage if storage is not None else {}
         self._quiet_ms = quiet_ms
         self._step_seconds = step_seconds
-        self.nodes = {member.id: self._node(member) for member in self.members}
+        self.nodes = {member.id: self._create_node(member) for member in self.members}
         self.hosts: dict[str, Host] = {}  # by client name
         self._transports: dict[str, Transport] = {}  # by client name
         self.clients: dict[str, CopycatClient] = {}
         self._options = dict(options or {})
-        self._starts = 0
+        self._start_count = 0
         self._is_closing = False
 
-    def _node(self, member: Member, **options: Any) -> Node:
+    def _create_node(self, member: Member, **options: Any) -> Node:
         return Node(
             member,
             loop=self.loop,
             network=self.network,
-            disk_chooser=self.streams[f"disk {member.id}"],
-            on_disk=self._disk_done,
-            on_fatal=self._fatal,
+            disk_rng=self.streams[f"disk {member.id}"],
+            on_disk=self._on_disk_job_done,
+            on_fatal=self._on_fatal_error,
             storage=self._storage,
             quiet_ms=self._quiet_ms,
             step_seconds=self._step_seconds,
@@ -158,9 +158,9 @@ class SimulatedCluster:
     # -- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        self.loop.set_exception_handler(self._unhandled)
-        self.start(*(name for name in self.nodes if name not in self._late))
-        if not self._late:
+        self.loop.set_exception_handler(self._on_unhandled_exception)
+        self.start(*(name for name in self.nodes if name not in self._late_members))
+        if not self._late_members:
             await self.elected()
         return self
 
@@ -179,15 +179,15 @@ class SimulatedCluster:
         self.heal()
         self.trace.record(self.loop.now, "close")
         if not self.loop.has_failed:
-            await self._close_the_living()
+            await self._close_clients_and_servers()
         self._is_closing = True  # ignore errors from here on
-        hosts = [host for node in self.nodes.values() for host, _ in node.past]
+        hosts = [host for node in self.nodes.values() for host, _ in node.past_runs]
         hosts += [node.host for node in self.nodes.values() if node.host is not None]
         hosts += [self.membership.host] if self.membership.host is not None else []
         for host in (*hosts, *dict.fromkeys(self.hosts.values())):
-            await host.bury()
+            await host.cancel_remaining_tasks()
 
-    async def _close_the_living(self) -> None:
+    async def _close_clients_and_servers(self) -> None:
         for name, client in self.clients.items():
             if not self.hosts[name].is_dead:
                 await self.hosts[name].start(client.close(), name=f"{name}-close")
@@ -202,21 +202,21 @@ class SimulatedCluster:
 
     # -- callbacks from the hosts ------------------------------------------------------------------------------------
 
-    def _delivered(self, source: str, target: str, connection: int, data: bytes) -> None:
+    def _on_delivery(self, source: str, target: str, connection: int, data: bytes) -> None:
         self.trace.record(self.loop.now, "delivery", source, target, connection, data=data)
         if source in self.hosts:
-            self.invariants.marks.spoke(source, target)
+            self.invariants.marks.on_client_data(source, target)
 
-    def _disk_done(self, node: Node) -> None:
+    def _on_disk_job_done(self, node: Node) -> None:
         self.trace.record(self.loop.now, "disk", node.name, node.disk.operations)
 
-    def _fatal(self, node: Node, error: BaseException) -> None:
+    def _on_fatal_error(self, node: Node, error: BaseException) -> None:
         """Handle a server's fatal error.
 
         A disk failure or the member's removal is expected, and kills the process. Any other error is recorded as a bug.
         """
         self.trace.record(self.loop.now, "fatal", node.name, type(error).__name__)
-        if isinstance(error, OSError) or isinstance(error.__cause__, OSError) or node.is_lost:
+        if isinstance(error, OSError) or isinstance(error.__cause__, OSError) or node.is_wiped:
             self.faults["process ended by itself"] += 1
             self.invariants.marks.reach("a member stopped by itself")
             node.kill(self.streams["crash"], power=False)
@@ -232,7 +232,7 @@ class SimulatedCluster:
         else:
             self.problems.append(f"at {self.loop.now:.3f} s, member {node.name}: {type(error).__name__}: {error}")
 
-    def _expired(self, session: int) -> None:
+    def _check_session_expiry(self, session: int) -> None:
         """Check invariant 18: a session expires no earlier than one timeout after its last confirmed keep-alive."""
         for name, client in self.clients.items():
             engine = engine_of(client)
@@ -241,14 +241,14 @@ class SimulatedCluster:
                 continue  # a suspended host's clock catches up only when the host wakes
             silence = host.call(engine._now) - engine.session.keep_alive.confirmed_at
             check(
-                silence >= engine.session.keep_alive.timeout * EXPIRY_SHARE_MIN,
+                silence >= engine.session.keep_alive.timeout * SESSION_TIMEOUT_FRACTION_MIN,
                 "18: a session expired too early (client, seconds of silence, timeout)",
                 name,
                 silence,
                 engine.session.keep_alive.timeout,
             )
 
-    def _unhandled(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _on_unhandled_exception(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         if not self._is_closing:
             error = context.get("exception")
             self.problems.append(f"at {self.loop.now:.3f} s: {context.get('message')}: {error!r}")
@@ -290,7 +290,9 @@ class SimulatedCluster:
         options.setdefault("nonces", self.streams[f"client {name}"].randbytes)
         options.setdefault("name", name)
         client = self.clients[name] = host.call(lambda: CopycatClient(self.membership.members, **options))
-        client.on_state_change(lambda state: self.invariants.marks.became(name, state, shares=self._shares(client)))
+        client.on_state_change(
+            lambda state: self.invariants.marks.on_client_state(name, state, shares=self._shares_connection(client))
+        )
         try:
             return await host.start(client.open(), name=f"{name}-open")
         except CopycatError:
@@ -299,7 +301,7 @@ class SimulatedCluster:
                 del self.clients[name], self.hosts[name], self._transports[name]
             raise
 
-    def _shares(self, client: CopycatClient) -> bool:
+    def _shares_connection(self, client: CopycatClient) -> bool:
         """Return whether `client` shares its connection with another client."""
         engines = map(engine_of, (client, *self.clients.values()))
         mine, *others = [None if each is None else each.connector.connection for each in engines]
@@ -345,22 +347,22 @@ class SimulatedCluster:
         server = self.nodes[name].server
         return server.driver.raft.term if server is not None and server.driver is not None else 0
 
-    async def elected(self, seconds: float = LEADER_SECONDS) -> str:
+    async def elected(self, seconds: float = LEADER_WAIT_SECONDS) -> str:
         """Wait until all running members agree on a running leader, and return the leader's name.
 
         Members with a permanent fault are ignored.
         """
 
-        def known() -> str | None:
+        def agreed_leader() -> str | None:
             nodes = [node for name, node in self.nodes.items() if name not in self.hindrances.members]
-            states = [status_of(node.server) for node in nodes if node.server is not None and not node.is_lost]
+            states = [status_of(node.server) for node in nodes if node.server is not None and not node.is_wiped]
             names = {status.leader if status is not None else None for status in states}
             leader = next(iter(names)) if len(names) == 1 else None
             return leader if leader in self.nodes and self.nodes[leader].is_up else None
 
-        return await self.until(known, seconds, "all members to agree on a leader")
+        return await self.until(agreed_leader, seconds, "all members to agree on a leader")
 
-    async def level(self, seconds: float = LEADER_SECONDS) -> int:
+    async def level(self, seconds: float = LEADER_WAIT_SECONDS) -> int:
         """Wait until all running members have applied the current log, and compare their states.
 
         Live sessions keep appending keep-alives, so distant members may never be at the same index at the same time.
@@ -372,7 +374,7 @@ class SimulatedCluster:
         target = 0
         passed: dict[str, set[int]] = {}
 
-        def met() -> int:
+        def common_applied_index() -> int:
             nonlocal target
             servers = {name: node.server for name, node in self.nodes.items() if node.server is not None}
             states = {name: status for name, server in servers.items() if (status := status_of(server)) is not None}
@@ -386,7 +388,7 @@ class SimulatedCluster:
                     self.invariants.compare_state(name, server.driver.executor)
             return max(set.intersection(*(passed.get(name, set()) for name in servers)), default=0)
 
-        return await self.until(met, seconds, "all members to apply the same index")
+        return await self.until(common_applied_index, seconds, "all members to apply the same index")
 
     async def until(
         self, condition: Callable[[], R | None], seconds: float, what: str, *, every: float = POLL_SECONDS
@@ -413,14 +415,15 @@ class SimulatedCluster:
     def describe(self) -> str:
         """Return a human-readable summary of each member's status."""
         return "; ".join(
-            f"{name} is down" if node.server is None else f"{name}: {_brief(node)}" for name, node in self.nodes.items()
+            f"{name} is down" if node.server is None else f"{name}: {_summarize_status(node)}"
+            for name, node in self.nodes.items()
         )
 
     # -- faults ------------------------------------------------------------------------------------------------------
 
     def there(self) -> list[str]:
         """Return the names of the members that have been started and have not left the cluster."""
-        return [name for name, node in self.nodes.items() if node.has_begun and not node.has_left]
+        return [name for name, node in self.nodes.items() if node.has_started and not node.has_left]
 
     def living_clients(self) -> list[str]:
         """Return the names of the clients whose hosts have not been killed."""
@@ -428,7 +431,7 @@ class SimulatedCluster:
 
     def knows(self, name: str) -> bool:
         """Return whether a member or client with this name has ever been started."""
-        return name in self.hosts or (name in self.nodes and self.nodes[name].has_begun)
+        return name in self.hosts or (name in self.nodes and self.nodes[name].has_started)
 
     def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> None:
         """Schedule `call` for the simulation time `at`."""
@@ -449,19 +452,19 @@ class SimulatedCluster:
             if self.nodes[name].is_stopping:
                 self.crash(name)
             if not self.nodes[name].is_up:
-                self._starts += 1
+                self._start_count += 1
                 self.trace.record(self.loop.now, "start", name)
-                chooser = self.streams[f"member {name}, start {self._starts}"]
+                rng = self.streams[f"member {name}, start {self._start_count}"]
                 node = self.nodes[name]
                 release = self.releases[name]
                 known = self.members if node.member in self.members else [*self.membership.members, node.member]
                 is_apart = self._wiped.issuperset(member.id for member in known)
-                invariants = self._invariants_apart if is_apart else self.invariants
+                invariants = self._fresh_cluster_invariants if is_apart else self.invariants
                 node.start(
                     list(dict.fromkeys(known)),
                     release.machines,
                     self.configs.get(name, self.config),
-                    chooser,
+                    rng,
                     **{"observer": invariants.observer(node.disk), **self._options, **release.options},
                 )
 
@@ -473,9 +476,9 @@ class SimulatedCluster:
         if name in self.nodes or name in self.hosts:
             raise ConfigurationError(f"there is a host {name} already")
         self.note("members: join", name, vote)
-        self.nodes[name] = self._node(Member(name, f"host-{name}", FIRST_PORT), joins=True, vote=vote)
+        self.nodes[name] = self._create_node(Member(name, f"host-{name}", FIRST_PORT), joins=True, vote=vote)
         self.start(name)
-        self.membership.joins(name, vote=vote)
+        self.membership.record_joining(name, vote=vote)
 
     def crash(self, *names: str, power: bool = False) -> None:
         """Kill the named members or clients immediately, like `kill -9`. Names that are already down are skipped.
@@ -490,7 +493,7 @@ class SimulatedCluster:
                 if not host.is_dead:
                     self.note("client killed", name)
                     host.kill()
-                    self.network.went_down(host, dark=power)
+                    self.network.on_host_down(host, power_lost=power)
             elif self.nodes[name].is_up:
                 self.note("power lost" if power else "process killed", name)
                 self.nodes[name].kill(self.streams["crash"], power=power)
@@ -507,7 +510,7 @@ class SimulatedCluster:
         """Kill a member, and corrupt a file on its disk. See `Node.rot` for the arguments."""
         self.crash(name)
         if kind == "last":
-            self.invariants.forget(name)
+            self.invariants.forget_promises(name)
         self.note(f"rot: {kind}", name, self.nodes[name].rot(kind, place))
 
     def pause(self, *names: str) -> Callable[[], None]:
@@ -597,7 +600,7 @@ class SimulatedCluster:
         self.note("slow disk", name, seconds)
         node = self.nodes[name]
         node.disk_seconds = (min(0.001, seconds), seconds)
-        return node.quicken
+        return node.restore_disk_speed
 
     def fail_disk(self, name: str) -> Callable[[], None]:
         """Make the syncs of a member's disk fail, which must stop the member.
@@ -607,7 +610,7 @@ class SimulatedCluster:
         """
         self.note("failing sync", name)
         self.nodes[name].disk.fail_syncs = True
-        return partial(self._mend_disk, name)
+        return partial(self._repair_disk, name)
 
     def fill_disk(self, name: str, free: float) -> Callable[[], None]:
         """Leave only `free` bytes on a member's disk.
@@ -617,9 +620,9 @@ class SimulatedCluster:
         """
         self.note("full disk", name)
         self.nodes[name].disk.free_bytes = int(free)
-        return partial(self._mend_disk, name)
+        return partial(self._repair_disk, name)
 
-    def _mend_disk(self, name: str) -> None:
+    def _repair_disk(self, name: str) -> None:
         self.nodes[name].disk.heal()
         self.revive(name)
 
@@ -629,7 +632,7 @@ class SimulatedCluster:
         self.note("disk wiped", name)
         self.nodes[name].wipe()
         self._wiped.add(name)
-        self._invariants_apart = Invariants()
+        self._fresh_cluster_invariants = Invariants()
 
     def renew(self, name: str) -> None:
         """Kill a member, and give it an empty data directory, as if it had never run.
@@ -639,13 +642,13 @@ class SimulatedCluster:
         self.crash(name)
         self.note("directory renewed", name)
         self.invariants.marks.reach("a directory was lost before there was a cluster")
-        self.nodes[name].renew()
+        self.nodes[name].replace_disk()
 
     def put_back(self, name: str, files: Mapping[str, bytes]) -> None:
         """Kill a member, and roll its data directory back to `files`, an earlier result of `nodes[name].copy()`."""
         self.crash(name)
         self.note("directory put back", name)
-        self.invariants.forget(name)
+        self.invariants.forget_promises(name)
         self.nodes[name].put_back(files)
         self._wiped.discard(name)
 
@@ -665,7 +668,7 @@ class SimulatedCluster:
         """
         self.crash(name)
         self.note("another machine", name, up)
-        self.nodes[name].clock.count_from(up)
+        self.nodes[name].clock.set_uptime(up)
 
     def hinder(self, hindrance: Hindrance, *names: str) -> None:
         """Give the named members a permanent fault, which survives `heal` until `hindrances.end` is called."""
@@ -689,7 +692,7 @@ class SimulatedCluster:
                 host.clock.set_rate(1.0)
                 while host.is_paused:
                     host.resume()
-        self.hindrances.renew()
+        self.hindrances.reapply()
 
     def _host(self, name: str) -> Host:
         host = self.nodes[name].host if name in self.nodes else self.hosts[name]
@@ -698,7 +701,7 @@ class SimulatedCluster:
         return host
 
 
-def _brief(node: Node) -> str:
+def _summarize_status(node: Node) -> str:
     status = status_of(node.server)
     if status is None:
         return "starts"
@@ -708,13 +711,13 @@ def _brief(node: Node) -> str:
     )
 
 
-def judge_ends_of_sessions(cluster: SimulatedCluster, name: str) -> None:
+def check_reported_session_expiry(cluster: SimulatedCluster, name: str) -> None:
     """Check invariant 18 from now on: the named client reports its session expired only after a member applied that."""
     client, sessions = cluster.clients[name], list[int]()
 
     def on_state(state: ClientState) -> None:
         engine = engine_of(client)
-        if state is ClientState.EXPIRED and sessions[-1] not in cluster.invariants.ended:
+        if state is ClientState.EXPIRED and sessions[-1] not in cluster.invariants.ended_sessions:
             cluster.problems.append(f"18: {name} says that session {sessions[-1]} has ended, but it is alive")
         elif state is not ClientState.EXPIRED and engine is not None and engine.session.id:
             sessions.append(engine.session.id)

@@ -18,7 +18,7 @@ from copycat.errors import CorruptionError, DirectoryInUseError
 from copycat.io.storage.locks import LOCK_FILE
 from copycat.io.storage.record import BODY_BYTES_MAX, Header, RecordError, verify_record
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES, decode_segment_header
-from copycat.raft.server.disk import Done, Job, NoNews
+from copycat.raft.server.disk import DoneCallback, Job, NothingToReport
 from copycat.testing.simulator.loop import Host, VirtualLoop
 
 PAGE_BYTES = 4096
@@ -66,23 +66,23 @@ class FaultyDisk:
         self.delay: Callable[[str], None] | None = None
         self.operations = 0
         self._directories: set[str] = {"", ".", "/"}
-        self._inodes = 0
-        self._names: dict[str, _Inode] = {}
-        self._durable_names: dict[str, _Inode] = {}
+        self._inode_count = 0
+        self._inodes_by_path: dict[str, _Inode] = {}
+        self._durable_inodes_by_path: dict[str, _Inode] = {}
         # Each change is an atomic (old path, new path, inode). A rename is a single change with both paths.
-        self._changes: list[tuple[str | None, str | None, _Inode]] = []
+        self._unsynced_directory_changes: list[tuple[str | None, str | None, _Inode]] = []
         self._locks: set[str] = set()
         self._epoch = 0
 
     def open(self, path: str, *, create: bool = False) -> "FaultyFile":
         self.step("open")
-        if path not in self._names:
+        if path not in self._inodes_by_path:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-            self._inodes += 1
-            inode = self._names[path] = _Inode(self._inodes)
-            self._changes.append((None, path, inode))
-        return FaultyFile(self, self._names[path], self._epoch)
+            self._inode_count += 1
+            inode = self._inodes_by_path[path] = _Inode(self._inode_count)
+            self._unsynced_directory_changes.append((None, path, inode))
+        return FaultyFile(self, self._inodes_by_path[path], self._epoch)
 
     def make_directory(self, path: str) -> None:
         self._directories.add(path)
@@ -90,33 +90,33 @@ class FaultyDisk:
     def list(self, path: str) -> "list[str]":
         if path not in self._directories:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        return sorted(os.path.basename(name) for name in self._names if os.path.dirname(name) == path)
+        return sorted(os.path.basename(name) for name in self._inodes_by_path if os.path.dirname(name) == path)
 
     def exists(self, path: str) -> bool:
-        return path in self._names or path in self._directories
+        return path in self._inodes_by_path or path in self._directories
 
     def rename(self, source: str, target: str) -> None:
         self.step("rename")
-        inode = self._names.pop(source)
-        self._names[target] = inode
-        self._changes.append((source, target, inode))
+        inode = self._inodes_by_path.pop(source)
+        self._inodes_by_path[target] = inode
+        self._unsynced_directory_changes.append((source, target, inode))
 
     def remove(self, path: str) -> None:
         self.step("remove")
-        inode = self._names.pop(path)
-        self._changes.append((path, None, inode))
+        inode = self._inodes_by_path.pop(path)
+        self._unsynced_directory_changes.append((path, None, inode))
 
     def sync_directory(self, path: str) -> None:
         self.step("sync_directory")
-        self._refuse_sync()
+        self._raise_if_syncs_fail()
         kept = []
-        for change in self._changes:
+        for change in self._unsynced_directory_changes:
             name = change[1] or change[0] or ""
             if os.path.dirname(name) == path:
-                self._persist(change)
+                self._persist_directory_change(change)
             else:
                 kept.append(change)
-        self._changes = kept
+        self._unsynced_directory_changes = kept
 
     def free_space(self, path: str) -> int:
         return sys.maxsize if self.free_bytes is None else self.free_bytes
@@ -126,9 +126,9 @@ class FaultyDisk:
 
     def identity(self, path: str) -> int:
         """Return the inode number of the file at `path`. Inode numbers are never reused."""
-        if path not in self._names:
+        if path not in self._inodes_by_path:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        return self._names[path].number
+        return self._inodes_by_path[path].number
 
     def lock(self, path: str) -> "FaultyLock":
         if path in self._locks:
@@ -160,17 +160,17 @@ class FaultyDisk:
                 0 or 1.
         """
         chance = chooser.choice((0.0, 0.5, 0.9, 1.0)) if kept is None else kept
-        for change in self._changes:
+        for change in self._unsynced_directory_changes:
             if chooser.random() < chance:
-                self._persist(change)
-        for inode in dict.fromkeys(self._durable_names.values()):
+                self._persist_directory_change(change)
+        for inode in dict.fromkeys(self._durable_inodes_by_path.values()):
             for page in sorted(inode.dirty):
                 if chooser.random() < chance:
                     self._write_back(inode, page)
             inode.cached = bytearray(inode.durable)
             inode.dirty.clear()
-        self._names = dict(self._durable_names)
-        self._changes.clear()
+        self._inodes_by_path = dict(self._durable_inodes_by_path)
+        self._unsynced_directory_changes.clear()
         self.end_process()
 
     def heal(self) -> None:
@@ -180,17 +180,17 @@ class FaultyDisk:
 
     def contents(self, path: str) -> bytes:
         """Return the current contents of a file, including unsynced writes."""
-        return bytes(self._names[path].cached)
+        return bytes(self._inodes_by_path[path].cached)
 
     def overwrite(self, path: str, offset: int, data: bytes) -> None:
         """Corrupt a file by overwriting bytes both in the page cache and on the durable medium."""
-        inode = self._names[path]
+        inode = self._inodes_by_path[path]
         for copy in (inode.cached, inode.durable):
             copy[offset : offset + len(data)] = data
 
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
         """Corrupt a single bit of a file."""
-        self.overwrite(path, offset, bytes([self._names[path].cached[offset] ^ (1 << bit)]))
+        self.overwrite(path, offset, bytes([self._inodes_by_path[path].cached[offset] ^ (1 << bit)]))
 
     def step(self, operation: str) -> None:
         """Count one disk operation, and apply the `stop_after` and `delay` faults to it."""
@@ -226,7 +226,7 @@ class FaultyDisk:
         self.require_epoch(epoch)
         self.step("sync" if inode.dirty else "sync of nothing")  # an empty sync takes no time
         try:
-            self._refuse_sync()
+            self._raise_if_syncs_fail()
         except OSError:
             # As on Linux, the pages stay readable and are marked clean, although they never reached the disk.
             inode.dirty.clear()
@@ -239,16 +239,16 @@ class FaultyDisk:
         if epoch != self._epoch:
             raise AssertionError("a file opened before the crash was used after it")
 
-    def _refuse_sync(self) -> None:
+    def _raise_if_syncs_fail(self) -> None:
         if self.fail_syncs:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    def _persist(self, change: tuple[str | None, str | None, _Inode]) -> None:
-        gone, come, inode = change
-        if gone is not None:
-            self._durable_names.pop(gone, None)
-        if come is not None:
-            self._durable_names[come] = inode
+    def _persist_directory_change(self, change: tuple[str | None, str | None, _Inode]) -> None:
+        old_path, new_path, inode = change
+        if old_path is not None:
+            self._durable_inodes_by_path.pop(old_path, None)
+        if new_path is not None:
+            self._durable_inodes_by_path[new_path] = inode
 
     def _write_back(self, inode: _Inode, page: int) -> None:
         start = page * PAGE_BYTES
@@ -266,11 +266,11 @@ class FaultyFile:
         self._inode = inode
         self._epoch = epoch
         self._closed = False
-        self._failed = False  # per handle, because a later process does not know that a sync failed
+        self._sync_failed = False  # per handle, because a later process does not know that a sync failed
 
     def write_at(self, offset: int, data: bytes) -> None:
         self._require_open()
-        if self._failed:
+        if self._sync_failed:
             raise AssertionError("a file was written again after its sync failed")
         self._disk.write(self._inode, offset, data, self._epoch)
 
@@ -280,12 +280,12 @@ class FaultyFile:
 
     def sync(self) -> None:
         self._require_open()
-        if self._failed:
+        if self._sync_failed:
             raise AssertionError("a file was synced again after its sync failed")
         try:
             self._disk.sync(self._inode, self._epoch)
         except OSError:
-            self._failed = True
+            self._sync_failed = True
             raise
 
     def size(self) -> int:
@@ -324,7 +324,7 @@ class FaultyLock:
         self._locks.discard(self._path)
 
 
-OPERATIONS_MAX = 12  # a crash stops a job after fewer disk operations than this
+INTERRUPTED_JOB_OPERATIONS_MAX = 12  # a crash stops a job after fewer disk operations than this
 
 
 class SimulatedWorker:
@@ -340,65 +340,65 @@ class SimulatedWorker:
         self._host = host
         self._loop: VirtualLoop = host.loop
         self._disk = disk
-        self._seconds = seconds
+        self._job_seconds = seconds
         self._on_done = on_done
-        self._jobs: deque[tuple[Job, Done]] = deque()
+        self._jobs: deque[tuple[Job, DoneCallback]] = deque()
         self._is_closed = False
-        self.is_at_work = False
+        self.is_running_job = False
 
-    def submit(self, job: Job, done: Done) -> None:
+    def submit(self, job: Job, done: DoneCallback) -> None:
         """Queue `job` to run after all earlier jobs and its own simulated delay."""
         self._jobs.append((job, done))
         if len(self._jobs) == 1:
-            self._begin()
+            self._schedule_next_job()
 
     def close(self) -> None:
         """Run all queued jobs immediately, and stop the worker."""
         while self._jobs:
-            self._finish()
+            self._run_next_job()
         self._is_closed = True
 
-    def tear(self, chooser: random.Random) -> None:
+    def interrupt_job(self, rng: random.Random) -> None:
         """Simulate a crash: execute a random prefix of the current job, report no result, and drop the queue."""
         if self._jobs:
-            self._disk.stop_after = chooser.randrange(OPERATIONS_MAX)
+            self._disk.stop_after = rng.randrange(INTERRUPTED_JOB_OPERATIONS_MAX)
             try:
                 self._jobs[0][0]()
             except (PowerFailure, Exception):  # no process is left to receive the error
                 pass
             self._jobs.clear()
 
-    def _begin(self) -> None:
-        self._host.call(self._loop.call_later, self._seconds(), self._run)
+    def _schedule_next_job(self) -> None:
+        self._host.call(self._loop.call_later, self._job_seconds(), self._on_job_due)
 
-    def _run(self) -> None:
+    def _on_job_due(self) -> None:
         if self._jobs and not self._is_closed:
-            self._finish()
+            self._run_next_job()
             if self._jobs:
-                self._begin()
+                self._schedule_next_job()
 
-    def _finish(self) -> None:
+    def _run_next_job(self) -> None:
         job, done = self._jobs.popleft()
         error: BaseException | None = None
-        self.is_at_work = True
+        self.is_running_job = True
         try:
-            if job() is NoNews:
+            if job() is NothingToReport:
                 return
         except PowerFailure:
             raise
         except BaseException as caught:  # like the real worker thread, pass the error to the event loop
             error = caught
         finally:
-            self.is_at_work = False
+            self.is_running_job = False
         self._on_done()
         self._host.call(self._loop.call_soon, done, error)
 
 
-NOTHING = "nothing: there is too little"
+NOTHING_TO_DAMAGE = "nothing: there is too little"
 SECTOR_BYTES = 512
 SNAPSHOT_SUFFIX = ".snapshot"
-HEADER_SHARE = 0.05  # the fraction of bit flips that hit the segment header
-HEADER_BITS_BYTES = 64  # the length of the header prefix in which every bit matters
+HEADER_DAMAGE_FRACTION = 0.05  # the fraction of bit flips that hit the segment header
+HEADER_SIGNIFICANT_BYTES = 64  # the length of the header prefix in which every bit matters
 
 
 def damage(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
@@ -408,32 +408,34 @@ def damage(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
     """
     names = disk.list(directory) if disk.exists(directory) else []
     if not names:
-        return NOTHING  # the disk was wiped
+        return NOTHING_TO_DAMAGE  # the disk was wiped
     if kind in ("metadata", "snapshot"):
         chosen = next((name for name in names if name.startswith("metadata")), "")
         if kind == "snapshot":  # the newest
             chosen = max((name for name in names if name.endswith(SNAPSHOT_SUFFIX)), default="")
         if not chosen:
-            return NOTHING
+            return NOTHING_TO_DAMAGE
         path = f"{directory}/{chosen}"
         offset = int(place * (len(disk.contents(path)) - 1))
         disk.flip_bit(path, offset, bit=offset % 8)
         return f"{path} at {offset}"
     logs = [f"{directory}/{name}" for name in names if name.endswith(".log")]
     if kind == "last":
-        starts = [(path, end - record.record_bytes) for path in logs for record, end in _records(disk.contents(path))]
+        starts = [
+            (path, end - record.record_bytes) for path in logs for record, end in _valid_records(disk.contents(path))
+        ]
         if not starts:
-            return NOTHING
+            return NOTHING_TO_DAMAGE
         path, offset = max(starts)
         disk.flip_bit(path, offset)
         return f"{path} at {offset}"
-    end, path = max(((proven_end(disk.contents(path)), path) for path in logs), default=(0, ""))
+    end, path = max(((provably_durable_end(disk.contents(path)), path) for path in logs), default=(0, ""))
     sectors = (end - SEGMENT_HEADER_BYTES) // SECTOR_BYTES
     if sectors < 2:
-        return NOTHING
+        return NOTHING_TO_DAMAGE
     if kind == "bit":
-        if place < HEADER_SHARE:
-            offset = int(place / HEADER_SHARE * HEADER_BITS_BYTES)
+        if place < HEADER_DAMAGE_FRACTION:
+            offset = int(place / HEADER_DAMAGE_FRACTION * HEADER_SIGNIFICANT_BYTES)
         else:
             offset = SEGMENT_HEADER_BYTES + int(place * (end - SEGMENT_HEADER_BYTES - 1))
         disk.flip_bit(path, offset, bit=offset % 8)
@@ -445,7 +447,7 @@ def damage(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
     return f"{path} at {offset}"
 
 
-def proven_end(data: bytes) -> int:
+def provably_durable_end(data: bytes) -> int:
     """Return the end offset of the last record that the segment's header or a later record declares durable.
 
     Return 0 if the segment is already corrupt.
@@ -454,12 +456,12 @@ def proven_end(data: bytes) -> int:
         header = decode_segment_header(data, "")
     except CorruptionError:
         return 0
-    records = list(_records(data))
+    records = list(_valid_records(data))
     synced_index = max([header.synced_index, *(record.synced_index for record, _ in records)])
     return max((end for record, end in records if record.last_index <= synced_index), default=0)
 
 
-def _records(data: bytes) -> Iterator[tuple[Header, int]]:
+def _valid_records(data: bytes) -> Iterator[tuple[Header, int]]:
     """Yield the header and end offset of each record in a segment, up to the first invalid record."""
     offset = SEGMENT_HEADER_BYTES
     while True:

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from copycat.testing.simulator.cluster import SimulatedCluster
 
-SLOW_SECONDS = (0.5, 3.0)
-FREE_BYTES = 1000  # smaller than any snapshot
+SLOW_DISK_JOB_SECONDS = (0.5, 3.0)
+FULL_DISK_FREE_BYTES = 1000  # smaller than any snapshot
 # A member with a full disk is first isolated for this long, so that it misses entries that the others compact.
-AWAY_SECONDS = 10.0
-AGAIN_SECONDS = 3.0  # a process that has exited is restarted after this delay, as by a supervisor
+FULL_DISK_ISOLATION_SECONDS = 10.0
+RESTART_DELAY_SECONDS = 3.0  # a process that has exited is restarted after this delay, as by a supervisor
 
 
 class Hindrance(enum.StrEnum):
@@ -27,13 +27,13 @@ class Hindrance(enum.StrEnum):
     CUT = "cut"  # it is partitioned from all hosts, in both directions
 
 
-class Hindrances:
+class PermanentFaults:
     """Tracks and applies the permanent faults of a simulated cluster's members."""
 
     def __init__(self, cluster: "SimulatedCluster") -> None:
         self.members: dict[str, Hindrance] = {}
         self._cluster = cluster
-        self._cuts: dict[str, Callable[[], object]] = {}
+        self._heal_partition_by_member: dict[str, Callable[[], object]] = {}
 
     def begin(self, hindrance: Hindrance, *names: str) -> None:
         """Apply a permanent fault to the named members."""
@@ -41,47 +41,49 @@ class Hindrances:
         loop = self._cluster.loop
         for name in names:
             self.members[name] = hindrance
-            cluster.nodes[name].is_away = hindrance in (Hindrance.DEAD, Hindrance.FULL)
+            cluster.nodes[name].is_permanently_down = hindrance in (Hindrance.DEAD, Hindrance.FULL)
             if hindrance is Hindrance.FULL:
-                loop.call_at_true(loop.now + AWAY_SECONDS, self._come_back, name)
-            self._hinder(name, is_cut=hindrance in (Hindrance.FULL, Hindrance.CUT))
+                loop.call_at_true(loop.now + FULL_DISK_ISOLATION_SECONDS, self._restart_with_full_disk, name)
+            self._apply_fault(name, is_cut=hindrance in (Hindrance.FULL, Hindrance.CUT))
 
-    def renew(self) -> None:
+    def reapply(self) -> None:
         """Apply the permanent faults again after the cluster was healed."""
         for name in self.members:
-            self._hinder(name, is_cut=name in self._cuts)
+            self._apply_fault(name, is_cut=name in self._heal_partition_by_member)
 
-    def _hinder(self, name: str, *, is_cut: bool) -> None:
+    def _apply_fault(self, name: str, *, is_cut: bool) -> None:
         cluster = self._cluster
         hindrance = self.members[name]
         node = self._cluster.nodes[name]
         if is_cut:
             others = [other for other in (*cluster.nodes, *cluster.hosts) if other != name]
             # For a full disk, reset the connections, so that no data is still in flight to the member when it returns.
-            self._cuts[name] = cluster.partition([name], others, refusing=hindrance is Hindrance.FULL)
+            self._heal_partition_by_member[name] = cluster.partition(
+                [name], others, refusing=hindrance is Hindrance.FULL
+            )
         if hindrance is Hindrance.DEAD:
             cluster.crash(name, power=True)
         elif hindrance is Hindrance.FULL:
-            node.disk.free_bytes = FREE_BYTES
+            node.disk.free_bytes = FULL_DISK_FREE_BYTES
         elif hindrance is Hindrance.SLOW:
-            node.disk_seconds = SLOW_SECONDS
+            node.disk_seconds = SLOW_DISK_JOB_SECONDS
 
     def end(self) -> None:
         """Drop all permanent faults, so that the next `heal` of the cluster removes their effects."""
         for name in self.members:
-            self._cluster.nodes[name].is_away = False
+            self._cluster.nodes[name].is_permanently_down = False
         self.members.clear()
-        self._cuts.clear()
+        self._heal_partition_by_member.clear()
 
-    def _come_back(self, name: str) -> None:
+    def _restart_with_full_disk(self, name: str) -> None:
         """Reconnect a member whose disk is full, and keep restarting it whenever its process exits."""
         cluster = self._cluster
         loop = self._cluster.loop
         if self.members.get(name) is not Hindrance.FULL or cluster.nodes[name].has_left:
             return
-        if (mend := self._cuts.pop(name, None)) is not None:
-            mend()
+        if (heal := self._heal_partition_by_member.pop(name, None)) is not None:
+            heal()
         if not cluster.nodes[name].is_up:
             cluster.start(name)
-            cluster.nodes[name].disk.free_bytes = FREE_BYTES  # the limit was cleared when the process exited
-        loop.call_at_true(loop.now + AGAIN_SECONDS, self._come_back, name)
+            cluster.nodes[name].disk.free_bytes = FULL_DISK_FREE_BYTES  # the limit was cleared when the process exited
+        loop.call_at_true(loop.now + RESTART_DELAY_SECONDS, self._restart_with_full_disk, name)

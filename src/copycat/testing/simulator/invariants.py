@@ -21,24 +21,31 @@ from copycat.io.storage.snapshot_file import snapshot_file_name
 from copycat.raft.core.candidate import Candidate
 from copycat.raft.core.config import NEVER
 from copycat.raft.core.effects import (
+    AppendToLog,
     Effect,
     InstallSnapshot,
     ReadReady,
     ReadRefused,
     RoleChanged,
     Send,
-    Store,
     Truncate,
 )
 from copycat.raft.core.events import Event, ReadRequested, SnapshotTaken
 from copycat.raft.core.leader import Leader
-from copycat.raft.core.member_lists import majority
-from copycat.raft.core.raft import CARRY_MEMBERSHIP, Raft
+from copycat.raft.core.membership_log import quorum_size
+from copycat.raft.core.raft import MEMBERSHIP_BLOCK_KINDS, Raft
 from copycat.raft.core.recovering import Recovering
-from copycat.raft.machine.executor import CommittedBlock, Ended, LogExecutor, Outcome, Raised, Registered
+from copycat.raft.machine.executor import (
+    CommittedBlock,
+    LevelsRaised,
+    LogExecutor,
+    Outcome,
+    Registered,
+    SessionTerminated,
+)
 from copycat.raft.machine.snapshot import capture, restore, sections
-from copycat.raft.machine.tables import at_once
-from copycat.raft.protocol.entries import NOT_YET, BlockKind, End
+from copycat.raft.machine.tables import run_to_completion
+from copycat.raft.protocol.entries import RECORD_PENDING, BlockKind, SessionEndReason
 from copycat.raft.protocol.messages import AppendResponse, SnapshotId, VoteRequest, VoteResponse
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.wire import decode_chunks, encode_chunks
@@ -49,7 +56,7 @@ from copycat.testing.simulator.marks import Marks
 from copycat.testing.state_dump import ReplicaDump, dump_replica, replica_differences
 
 LOG_NAME = "copycat"  # the name of the log in each member's data directory
-COMPARE_EVERY = 128
+STATE_COMPARISON_INTERVAL_BLOCKS = 128
 """The number of blocks between the expensive comparisons of full states. Outcomes are compared for every block."""
 
 REPLAYED_BLOCKS = 32
@@ -69,72 +76,83 @@ class Invariants:
 
     def __init__(self) -> None:
         self.marks = Marks()
-        self.cluster = ClusterWatch()
-        self.membership = MembershipWatch(self.cluster)
-        self.reads = ReadWatch()
+        self.cluster = ClusterChecker()
+        self.membership = MembershipChecker(self.cluster)
+        self.reads = ReadChecker()
         self.replays_snapshots = False
         self.steps = 0
         self.states_compared = 0
         self.snapshots_compared = 0
-        self.on_expired: Callable[[int], object] = lambda _session: None  # called once per session
-        self.ended: set[int] = set()  # never iterated, so the order does not matter
+        self.on_session_expired: Callable[[int], object] = lambda _session: None  # called once per session
+        self.ended_sessions: set[int] = set()  # never iterated, so the order does not matter
         self.levels: Mapping[str, int] = {}  # the most recently raised feature levels
-        self.on_raised: Callable[[Mapping[str, int]], object] = lambda _levels: None  # called once per raise
-        self._raised: set[int] = set()  # last indices of blocks, never iterated
-        self._words: dict[str, Word] = {}
+        self.on_levels_raised: Callable[[Mapping[str, int]], object] = lambda _levels: None  # called once per raise
+        self._level_raise_indices: set[int] = set()  # last indices of blocks, never iterated
+        self._promises_by_member: dict[str, DurablePromises] = {}
         # By the last index of each block: the digest of its outcomes, and the first member that applied it.
-        self._effects: dict[int, tuple[int, str]] = {}
-        self.are_mixed = False  # members may run different releases, whose objects are not comparable
-        self._states: dict[int, dict[tuple[type, ...], tuple[ReplicaDump, str]]] = {}  # by index, and classes
-        self._stored: dict[int, tuple[list[Any], str]] = {}  # the state in snapshot form, by index
-        self._snapshots: dict[int, tuple[int, str]] = {}
+        self._block_digests: dict[int, tuple[int, str]] = {}
+        self.has_mixed_releases = False  # members may run different releases, whose objects are not comparable
+        self._state_dumps: dict[int, dict[tuple[type, ...], tuple[ReplicaDump, str]]] = {}  # by index, and classes
+        self._snapshot_records: dict[int, tuple[list[Any], str]] = {}  # the state in snapshot form, by index
+        self._snapshot_digests: dict[int, tuple[int, str]] = {}
 
     @property
     def leaders(self) -> dict[int, str]:
         """The leader of each term."""
         return self.cluster.leaders
 
-    def observer(self, disk: FaultyDisk) -> "MemberWatch":
+    def observer(self, disk: FaultyDisk) -> "MemberObserver":
         """Create the observer for one run of a member that uses `disk`."""
-        return MemberWatch(self, disk)
+        return MemberObserver(self, disk)
 
-    def word_of(self, member: str) -> "Word":
+    def promises_of(self, member: str) -> "DurablePromises":
         """Return the term, vote and log index that a member has acknowledged to its peers, across restarts."""
-        return self._words.setdefault(member, Word())
+        return self._promises_by_member.setdefault(member, DurablePromises())
 
-    def forget(self, member: str) -> None:
+    def forget_promises(self, member: str) -> None:
         """Discard a member's recorded promises, because its data directory was rolled back or corrupted."""
-        self._words.pop(member, None)
+        self._promises_by_member.pop(member, None)
 
-    def snapshot_taken(self, member: str, snapshot: SnapshotId, disk: FaultyDisk) -> None:
+    def check_snapshot(self, member: str, snapshot: SnapshotId, disk: FaultyDisk) -> None:
         """Check invariant 28: members that take a snapshot at the same index write the same bytes."""
         path = f"{member}/{snapshot_file_name(LOG_NAME, snapshot.index, snapshot.term)}"
         if not disk.exists(path):
             return  # newer snapshots have already replaced it
         digest = hash(disk.contents(path))
-        known, first = self._snapshots.setdefault(snapshot.index, (digest, member))
+        known, first = self._snapshot_digests.setdefault(snapshot.index, (digest, member))
         self.snapshots_compared += first != member
         check(known == digest, "28: two members took different snapshots", snapshot.index, first, member)
 
-    def applied(self, member: str, executor: LogExecutor, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
+    def check_applied_block(
+        self, member: str, executor: LogExecutor, block: CommittedBlock, outcomes: Sequence[Outcome]
+    ) -> None:
         """Check invariant 6: members that apply the same block produce the same outcomes."""
         index = executor.applied_index
         for outcome in outcomes:
-            if isinstance(outcome, Ended) and outcome.session not in self.ended:
-                self.ended.add(outcome.session)
-                if outcome.why is End.EXPIRED:
-                    self.on_expired(outcome.session)
-            elif isinstance(outcome, Raised) and index not in self._raised:
-                self._raised.add(index)
+            if isinstance(outcome, SessionTerminated) and outcome.session not in self.ended_sessions:
+                self.ended_sessions.add(outcome.session)
+                if outcome.why is SessionEndReason.EXPIRED:
+                    self.on_session_expired(outcome.session)
+            elif isinstance(outcome, LevelsRaised) and index not in self._level_raise_indices:
+                self._level_raise_indices.add(index)
                 self.levels = outcome.levels
-                self.on_raised(outcome.levels)
-        told = [("registered", o.session.id) if isinstance(o, Registered) else o for o in outcomes]
+                self.on_levels_raised(outcome.levels)
+        comparable_outcomes = [("registered", o.session.id) if isinstance(o, Registered) else o for o in outcomes]
         sessions = [(s.id, s.sequence, s.ack, s.activity_index, s.event_index) for s in executor.sessions]
-        digest = hash((repr((int(block.kind), block.time, told, sessions)), block.body))
-        is_first = index not in self._effects
-        known, first = self._effects.setdefault(index, (digest, member))
-        check(known == digest, "6: two members had different outcomes at one index", index, first, member, told)
-        if index in self._states or (is_first and len(self._effects) % COMPARE_EVERY == 0):
+        digest = hash((repr((int(block.kind), block.time, comparable_outcomes, sessions)), block.body))
+        is_first = index not in self._block_digests
+        known, first = self._block_digests.setdefault(index, (digest, member))
+        check(
+            known == digest,
+            "6: two members had different outcomes at one index",
+            index,
+            first,
+            member,
+            comparable_outcomes,
+        )
+        if index in self._state_dumps or (
+            is_first and len(self._block_digests) % STATE_COMPARISON_INTERVAL_BLOCKS == 0
+        ):
             self.compare_state(member, executor)
 
     def compare_state(self, member: str, executor: LogExecutor) -> None:
@@ -146,114 +164,118 @@ class Invariants:
         state = dump_replica(executor)
         machines = executor.machines
         classes = (type(machines), *(type(host.machine) for host in machines.hosts.values()))
-        if self.are_mixed:
-            found = at_once(sections(executor))  # the form that members themselves compare
-            parts = [record for _, records in found for record in records if record is not NOT_YET]
-            stored, first = self._stored.setdefault(index, (parts, member))
+        if self.has_mixed_releases:
+            found = run_to_completion(sections(executor))  # the form that members themselves compare
+            parts = [record for _, records in found for record in records if record is not RECORD_PENDING]
+            stored, first = self._snapshot_records.setdefault(index, (parts, member))
             unlike = next((pair for pair in zip_longest(stored, parts) if pair[0] != pair[1]), None)
             check(unlike is None, "30: members of several releases differ", index, first, member, unlike)
-        known, first = self._states.setdefault(index, {}).setdefault(classes, (state, member))
+        known, first = self._state_dumps.setdefault(index, {}).setdefault(classes, (state, member))
         self.states_compared += known is not state
         if known != state:
             apart = replica_differences(known, state)
             raise InvariantError(f"30: at {index}, {first} and {member} differ: {apart}")
 
 
-class MemberWatch(Observer):
+class MemberObserver(Observer):
     """The server observer that checks the invariants during one run of a member."""
 
     def __init__(self, invariants: Invariants, disk: FaultyDisk) -> None:
-        self._all = invariants
+        self._invariants = invariants
         self._disk = disk
-        self._core = Watch()
-        self._before: tuple[object, int] = (None, 0)
-        self._restored: LogExecutor | None = None  # restored from this member's latest snapshot
+        self._step_checker = StepChecker()
+        self._role_and_term_before_step: tuple[object, int] = (None, 0)
+        self._restored_executor: LogExecutor | None = None  # restored from this member's latest snapshot
         self._blocks_to_replay = 0
 
     def began(self, driver: Driver) -> None:
         """Check that a starting member still has the state that it acknowledged before the restart."""
         raft = driver.raft
-        self._core.term, self._core.vote, self._core.log_time = raft.term, raft.vote, raft.log_time
-        self._all.word_of(raft.member_id).check(raft)
-        self._all.marks.began(raft, getattr(driver.log, "torn_path", None))
+        self._step_checker.term, self._step_checker.vote, self._step_checker.log_time = (
+            raft.term,
+            raft.vote,
+            raft.log_time,
+        )
+        self._invariants.promises_of(raft.member_id).check(raft)
+        self._invariants.marks.on_member_started(raft, getattr(driver.log, "torn_path", None))
         if driver.executor.applied_index:
             # Invariant 27: the recovered state equals an earlier state at the same index.
-            self._all.compare_state(raft.member_id, driver.executor)
+            self._invariants.compare_state(raft.member_id, driver.executor)
 
     def stepping(self, driver: Driver, events: Sequence[Event]) -> None:
         """Record the member's role and term, and inspect the events, before a step of the Raft core."""
         raft = driver.raft
-        self._before = (raft.role, raft.term)
-        self._all.marks.stepping(raft, events)
+        self._role_and_term_before_step = (raft.role, raft.term)
+        self._invariants.marks.before_step(raft, events)
         if getattr(driver, "is_scanning", False):  # earlier releases lack this attribute
-            self._all.marks.reach("a scan of the state took several event-loop iterations")
+            self._invariants.marks.reach("a scan of the state took several event-loop iterations")
             if driver.snapshots.taker.is_due(driver.now_ms(), driver.executor.applied_index):
-                self._all.marks.reach("a snapshot fell due during another scan")
-        self._all.reads.stepping(events)
+                self._invariants.marks.reach("a snapshot fell due during another scan")
+        self._invariants.reads.before_step(events)
         for event in events:
             if isinstance(event, SnapshotTaken):
-                self._all.snapshot_taken(raft.member_id, event.snapshot, self._disk)
+                self._invariants.check_snapshot(raft.member_id, event.snapshot, self._disk)
 
     def stepped(self, driver: Driver, effects: Sequence[Effect]) -> None:
         """Check the invariants after a step of the Raft core."""
         raft = driver.raft
-        every = self._all
-        every.marks.stepped(raft, *self._before, effects)
+        invariants = self._invariants
+        invariants.marks.after_step(raft, *self._role_and_term_before_step, effects)
         for effect in effects:
             if isinstance(effect, InstallSnapshot) and isinstance(effect.state, LogExecutor):
                 if driver.snapshots.taker.is_taking:
-                    every.marks.reach("a member continued from its leader's snapshot while it took its own")
-                every.compare_state(raft.member_id, effect.state)  # invariant 27, as in `began`
-        self._core.check(raft, effects)
-        every.cluster.check(raft, effects)
-        every.membership.check(raft, effects)
+                    invariants.marks.reach("a member continued from its leader's snapshot while it took its own")
+                invariants.compare_state(raft.member_id, effect.state)  # invariant 27, as in `began`
+        self._step_checker.check(raft, effects)
+        invariants.cluster.check(raft, effects)
+        invariants.membership.check(raft, effects)
         base = raft.log.base_index
         snapshot = raft.snapshot
         if base and (snapshot is None or snapshot.index < base):
             raise broken("27: no snapshot covers the compacted part of the log", raft.member_id, base, snapshot)
-        every.reads.stepped(raft, effects)
-        every.word_of(raft.member_id).note(raft, effects)
-        every.steps += 1
+        invariants.reads.after_step(raft, effects)
+        invariants.promises_of(raft.member_id).record_effects(raft, effects)
+        invariants.steps += 1
 
     def applied(self, driver: Driver, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
         """Compare the outcomes of a block on this member with its outcomes on the other members."""
         raft = driver.raft
         host = Host.current()
-        if host is not None and 1000 * (host.free_at - host.loop.now) > raft.config.election_timeout_ms:
-            self._all.marks.reach("a command took longer than an election timeout")
-        self._all.marks.applied(block, outcomes)
-        self._all.reads.applied(raft, driver.executor.applied_index)
-        self._all.applied(raft.member_id, driver.executor, block, outcomes)
+        if host is not None and 1000 * (host.blocked_until - host.loop.now) > raft.config.election_timeout_ms:
+            self._invariants.marks.reach("a command took longer than an election timeout")
+        self._invariants.marks.on_block_applied(block, outcomes)
+        self._invariants.reads.record_applied(raft, driver.executor.applied_index)
+        self._invariants.check_applied_block(raft.member_id, driver.executor, block, outcomes)
         if self._blocks_to_replay:
             self._replay(raft.member_id, block)
 
     def _replay(self, member: str, block: CommittedBlock) -> None:
         """Check invariant 6: a restored snapshot applies a block exactly like the member that took the snapshot."""
-        restored = self._restored
+        restored = self._restored_executor
         if restored is None or restored.applied_index + 1 != block.first_index:
             self._blocks_to_replay = 0  # a leader's snapshot has replaced the member's state
             return
         self._blocks_to_replay -= 1
         outcomes = Context().run(restored.apply, block)  # on no host, so that slow commands take no time
         restored.take_published()
-        self._all.applied(f"a snapshot of {member}", restored, block, outcomes)
+        self._invariants.check_applied_block(f"a snapshot of {member}", restored, block, outcomes)
 
     def captured(self, driver: Driver) -> None:
         """Record the state that a snapshot captured, for comparison with members that later restore the snapshot."""
-        self._all.compare_state(driver.raft.member_id, driver.executor)
-        if self._all.replays_snapshots:
-            self._restored = driver.snapshots.receiver._make_executor()
-            restore(self._restored, decode_chunks(encode_chunks(capture(driver.executor))))
+        self._invariants.compare_state(driver.raft.member_id, driver.executor)
+        if self._invariants.replays_snapshots:
+            self._restored_executor = driver.snapshots.receiver._make_executor()
+            restore(self._restored_executor, decode_chunks(encode_chunks(capture(driver.executor))))
             self._blocks_to_replay = REPLAYED_BLOCKS
-        if getattr(driver.executor, "is_late", False):  # members of earlier releases fire all timers at once
-            self._all.marks.reach("a snapshot was taken during a mass expiry")
+        if getattr(driver.executor, "has_overdue_timers", False):  # members of earlier releases fire all timers at once
+            self._invariants.marks.reach("a snapshot was taken during a mass expiry")
 
     def answering(self, driver: Driver, consistency: int) -> None:
         """Check invariant 12: a leader that serves a lease read has applied every acknowledged write."""
         if consistency != ConsistencyLevel.LINEARIZABLE_LEASE:
             return
         try:
-            self._all.reads.at_once(driver.raft, driver.executor.applied_index)
+            self._invariants.reads.check_lease_read(driver.raft, driver.executor.applied_index)
         # Outside a Raft step, raising would only close the client's connection, so fail the member too.
         except InvariantError as error:
             driver.fail(error)
@@ -261,7 +283,7 @@ class MemberWatch(Observer):
 
 
 @dataclass(slots=True)
-class Watch:
+class StepChecker:
     """Checks each Raft step of one member against the member's state after the previous step."""
 
     term: int = 0
@@ -269,7 +291,7 @@ class Watch:
     commit_index: int = 0
     applied_index: int = 0
     log_time: int = 0
-    match: dict[str, int] = field(default_factory=dict)
+    match_indices: dict[str, int] = field(default_factory=dict)
 
     def check(self, raft: Raft, effects: Iterable[Effect]) -> None:
         """Raise InvariantError if the member's state, its change since the last step, or an effect is invalid."""
@@ -299,10 +321,10 @@ class Watch:
         if isinstance(role, Leader):
             self._check_leader(raft, role)
         else:
-            self.match = {}
-            if role.name == "passive" and any(type(effect) is Store for effect in effects):
+            self.match_indices = {}
+            if role.name == "passive" and any(type(effect) is AppendToLog for effect in effects):
                 raise broken("a learner proposed an entry")
-            if isinstance(role, Candidate) and not role.polling and vote != raft.member_id:
+            if isinstance(role, Candidate) and not role.is_pre_vote and vote != raft.member_id:
                 raise broken("a candidate has not voted for itself", vote)
         for effect in effects:
             if isinstance(effect, Send):
@@ -318,10 +340,10 @@ class Watch:
     def _check_leader(self, raft: Raft, role: Leader) -> None:
         if raft.leader != raft.member_id:
             raise broken("a leader names another member as the leader", raft.leader)
-        last_index, before, self.match = raft.log.last_index, self.match, {}
+        last_index, before, self.match_indices = raft.log.last_index, self.match_indices, {}
         for member, progress in role.members.items():
-            match_index = self.match[member] = progress.match_index
-            if match_index < before.get(member, 0) and not progress.refilling:
+            match_index = self.match_indices[member] = progress.match_index
+            if match_index < before.get(member, 0) and not progress.is_recovering:
                 raise broken("7: a match index fell", member)
             if progress.next_index <= match_index:
                 raise broken("next must stay above match", member)
@@ -335,12 +357,12 @@ class Watch:
                 raft.commit_index,
                 term,
             )
-        if raft.commit_index > self.commit_index and not any(p.refilling for p in role.members.values()):
-            voters = raft.membership.active
+        if raft.commit_index > self.commit_index and not any(p.is_recovering for p in role.members.values()):
+            voters = raft.membership.voters
             holds = {member: progress.match_index for member, progress in role.members.items()}
             holds[raft.member_id] = raft.durable_index
             holders = sum(holds[voter] >= raft.commit_index for voter in voters)
-            check(holders >= majority(len(voters)), "5: committed without a durable majority", raft.commit_index)
+            check(holders >= quorum_size(len(voters)), "5: committed without a durable majority", raft.commit_index)
 
     def _check_message(self, raft: Raft, message: object) -> None:
         if isinstance(message, AppendResponse):
@@ -353,18 +375,18 @@ class Watch:
 
 
 @dataclass(slots=True)
-class ClusterWatch:
+class ClusterChecker:
     """Checks invariants across members by recording every leader, vote and committed entry of a test."""
 
     leaders: dict[int, str] = field(default_factory=dict)
     votes: dict[tuple[str, int], str] = field(default_factory=dict)
     committed: dict[int, tuple[int, int]] = field(default_factory=dict)  # end of a block -> (term, chain)
-    ends: list[int] = field(default_factory=list)  # the keys of `committed`, in the order of discovery
+    committed_indices: list[int] = field(default_factory=list)  # the keys of `committed`, in the order of discovery
     # The latest term with a leader, and how many of `committed_indices` were verified in that leader's log.
-    looked_at: tuple[int, int] = (0, 0)
+    completeness_progress: tuple[int, int] = (0, 0)
     # The commit index at which each member was last checked. The log below it can change only through a Truncate, which
     # StepChecker rejects.
-    compared: dict[int, tuple[Raft, int]] = field(default_factory=dict)
+    checked_commit_indices: dict[int, tuple[Raft, int]] = field(default_factory=dict)
 
     def check(self, raft: Raft, effects: Iterable[Effect]) -> None:
         """Check election safety (invariant 1), one vote per term (2), and leader completeness (4, 5 and 6)."""
@@ -372,21 +394,23 @@ class ClusterWatch:
             known = self.leaders.setdefault(raft.term, raft.member_id)
             if known != raft.member_id:
                 raise broken("1: two leaders in a term", raft.term, known, raft.member_id)
-            if raft.term >= self.looked_at[0]:
-                self._check_completeness(raft, self.looked_at[1] if raft.term == self.looked_at[0] else 0)
+            if raft.term >= self.completeness_progress[0]:
+                self._check_completeness(
+                    raft, self.completeness_progress[1] if raft.term == self.completeness_progress[0] else 0
+                )
         for effect in effects:
             if isinstance(effect, Send) and isinstance(effect.message, VoteResponse) and effect.message.granted:
                 known = self.votes.setdefault((raft.member_id, effect.message.term), effect.member)
                 check(known == effect.member, "2: two votes in a term", raft.member_id, effect.message.term)
-        compared = self.compared.get(id(raft))
+        compared = self.checked_commit_indices.get(id(raft))
         if compared is not None and compared[0] is raft and compared[1] == raft.commit_index:
             return
-        self.compared[id(raft)] = (raft, raft.commit_index)
+        self.checked_commit_indices[id(raft)] = (raft, raft.commit_index)
         # Compare known indices too: every member must have committed the same entry there.
         end = raft.log.boundary_at_or_below(raft.commit_index)
         position = (raft.log.term_at(end) or 0, raft.log.chain_at(end) or 0)
         if end not in self.committed:
-            self.ends.append(end)
+            self.committed_indices.append(end)
         known_position = self.committed.setdefault(end, position)
         check(known_position == position, "6: two members committed different entries", end)
 
@@ -395,72 +419,72 @@ class ClusterWatch:
 
         The skipped entries were verified earlier, and a leader's log is append-only.
         """
-        for index in self.ends[since:]:
+        for index in self.committed_indices[since:]:
             if index < raft.log.base_index:
                 continue  # covered by a snapshot, whose last entry is compared instead
             term, chain = self.committed[index]
             check(raft.log.term_at(index) == term, "5: a leader lacks a committed entry", index)
             check(raft.log.chain_at(index) == chain, "4: a leader holds another entry", index)
-        self.looked_at = (raft.term, len(self.ends))
+        self.completeness_progress = (raft.term, len(self.committed_indices))
 
 
 @dataclass(slots=True)
-class MembershipWatch:
+class MembershipChecker:
     """Checks membership changes by recording every configuration that was ever appended to a log.
 
     It must see the cluster from its first step on, and `cluster` must check each step before it does.
     """
 
-    cluster: ClusterWatch
-    lists: dict[tuple[int, int], bytes] = field(default_factory=dict)  # by index and term of their entries
-    places: list[tuple[int, int]] = field(default_factory=list)  # the keys of `configurations`
+    cluster: ClusterChecker
+    configurations: dict[tuple[int, int], bytes] = field(default_factory=dict)  # by index and term of their entries
+    sorted_positions: list[tuple[int, int]] = field(default_factory=list)  # the keys of `configurations`
 
     def check(self, raft: Raft, effects: Iterable[Effect]) -> None:
         """Check the invariants on configuration changes (9) and on who may elect a leader (36)."""
         for effect in effects:
-            if isinstance(effect, Store) and effect.kind in CARRY_MEMBERSHIP:
-                self._note_list(raft, effect)
+            if isinstance(effect, AppendToLog) and effect.kind in MEMBERSHIP_BLOCK_KINDS:
+                self._record_configuration(raft, effect)
             elif isinstance(effect, RoleChanged) and effect.role == "leader":
                 self._check_election(raft, effect.term)  # the member may already be in a later term
-        self._check_list(raft)
+        self._check_current_configuration(raft)
 
     def _check_election(self, raft: Raft, term: int) -> None:
         """Check invariant 36: a leader is elected by a quorum of the voters, not counting learners."""
         name = raft.member_id
-        voters = raft.membership.active
+        voters = raft.membership.voters
         granted = [voter for voter in voters if voter == name or self.cluster.votes.get((voter, term)) == name]
-        check(len(granted) >= majority(len(voters)), "36: elected without a majority of the voters", name, granted)
+        check(len(granted) >= quorum_size(len(voters)), "36: elected without a majority of the voters", name, granted)
 
-    def _note_list(self, raft: Raft, effect: Store) -> None:
+    def _record_configuration(self, raft: Raft, effect: AppendToLog) -> None:
         """Record a new configuration, and check invariant 9.
 
         Only one change may be in flight, and only after the leader has committed an entry of its own term.
         """
-        self.lists[effect.first_index, effect.term] = effect.body
-        insort(self.places, (effect.first_index, effect.term))
+        self.configurations[effect.first_index, effect.term] = effect.body
+        insort(self.sorted_positions, (effect.first_index, effect.term))
         # A different term means that the leader was deposed in the same step.
         if effect.kind == BlockKind.CONFIGURE and effect.term == raft.term:
             term = raft.log.term_at(raft.commit_index)
             check(
                 term == effect.term, "9: a membership change before a commit in the leader's term", raft.member_id, term
             )
-            possible = {each.body for each in raft.memberships.possible(raft.commit_index)}
+            possible = {each.body for each in raft.memberships.since_committed(raft.commit_index)}
             check(len(possible) <= 2, "9: two changes of members at a time", raft.member_id, effect.first_index)
 
-    def _check_list(self, raft: Raft) -> None:
+    def _check_current_configuration(self, raft: Raft) -> None:
         """Check invariant 9: a member uses the latest configuration in its log, whether or not it is committed."""
         membership = raft.membership
         log = raft.log
         index = membership.index
-        if index > log.base_index and self.lists.get((index, log.term_at(index) or 0)) != membership.body:
+        if index > log.base_index and self.configurations.get((index, log.term_at(index) or 0)) != membership.body:
             raise broken("9: the current configuration is not in the log", raft.member_id)
-        if self.places and self.places[-1][0] > index:
-            for place, term in self.places[bisect_right(self.places, (index, NEVER)) :]:
+        if self.sorted_positions and self.sorted_positions[-1][0] > index:
+            for place, term in self.sorted_positions[bisect_right(self.sorted_positions, (index, NEVER)) :]:
                 is_held = log.base_index < place <= log.last_index and log.term_at(place) == term
                 check(not is_held, "9: a newer configuration in the log is not in use", raft.member_id, index, place)
 
 
-class ReadWatch:
+class ReadChecker:
     """Checks that reads are linearizable, by tracking the highest committed and applied indices of the cluster.
 
     A linearizable read must reflect every entry that was committed on any member when the read arrived. The server may
@@ -469,30 +493,30 @@ class ReadWatch:
     """
 
     def __init__(self) -> None:
-        self.checked = 0
-        self._committed = 0
-        self._led = 0
+        self.checked_count = 0
+        self._highest_commit_index = 0
+        self._leader_applied_index = 0
         # By the `id` of its token: each pending read, and the highest commit index when it arrived.
-        self._asked: dict[int, tuple[object, int]] = {}
+        self._pending_reads: dict[int, tuple[object, int]] = {}
 
     @property
     def acknowledged_index(self) -> int:
         """The highest log index whose result a leader may have sent to a client."""
-        return self._led
+        return self._leader_applied_index
 
-    def stepping(self, events: Iterable[Event]) -> None:
+    def before_step(self, events: Iterable[Event]) -> None:
         """Record the cluster's highest commit index for each read request in `events`."""
         for event in events:
             if isinstance(event, ReadRequested):
-                self._asked[id(event.token)] = (event.token, self._committed)
+                self._pending_reads[id(event.token)] = (event.token, self._highest_commit_index)
 
-    def stepped(self, raft: Raft, effects: Iterable[Effect]) -> None:
+    def after_step(self, raft: Raft, effects: Iterable[Effect]) -> None:
         """Check invariant 11: a read reflects every entry that was committed when the read arrived."""
         for effect in effects:
             if isinstance(effect, ReadReady):
                 for token in effect.tokens:
-                    _, committed = self._asked.pop(id(token))
-                    self.checked += 1
+                    _, committed = self._pending_reads.pop(id(token))
+                    self.checked_count += 1
                     check(
                         effect.index >= committed,
                         "11: a read index is below an entry that was committed earlier",
@@ -502,36 +526,36 @@ class ReadWatch:
                     )
             elif isinstance(effect, ReadRefused):
                 for token in effect.tokens:
-                    self._asked.pop(id(token), None)
-        if raft.commit_index > self._committed:
-            self._committed = raft.commit_index
+                    self._pending_reads.pop(id(token), None)
+        if raft.commit_index > self._highest_commit_index:
+            self._highest_commit_index = raft.commit_index
 
-    def applied(self, raft: Raft, index: int) -> None:
+    def record_applied(self, raft: Raft, index: int) -> None:
         """Record a member's applied index if it is the leader, which may then acknowledge entries up to that index."""
         if raft.is_leader:
-            self._led = max(self._led, index)
+            self._leader_applied_index = max(self._leader_applied_index, index)
 
-    def at_once(self, raft: Raft, applied_index: int) -> None:
+    def check_lease_read(self, raft: Raft, applied_index: int) -> None:
         """Check invariant 12: a leader that serves a lease read has applied every acknowledged write."""
-        self.checked += 1
+        self.checked_count += 1
         check(
-            applied_index >= self._led,
+            applied_index >= self._leader_applied_index,
             "12: a lease read misses entries that another leader has applied",
             raft.member_id,
             applied_index,
-            self._led,
+            self._leader_applied_index,
         )
 
 
 @dataclass(slots=True)
-class Word:
+class DurablePromises:
     """The term, vote and durable log index that a member has reported to its peers, and must not lose in a crash."""
 
     term: int = 0
     vote: str = ""
     match_index: int = 0
 
-    def note(self, raft: Raft, effects: Iterable[Effect]) -> None:
+    def record_effects(self, raft: Raft, effects: Iterable[Effect]) -> None:
         """Update the promises from the messages that the member sends in one step."""
         for effect in effects:
             if isinstance(effect, Truncate):

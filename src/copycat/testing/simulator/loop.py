@@ -31,7 +31,7 @@ from copycat.errors import UsageError
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-STILL_MAX = 200_000
+CALLBACKS_PER_INSTANT_MAX = 200_000
 """The number of callbacks that may run at one virtual instant before the loop reports an infinite loop."""
 
 _HOST: "ContextVar[Host | None]" = ContextVar("copycat_simulated_host", default=None)
@@ -53,15 +53,15 @@ class VirtualLoop(asyncio.BaseEventLoop):
         super().__init__()
         # The true time, in seconds since the loop was created. `time()` returns the current host's clock instead.
         self.now = 0.0
-        self._queue: deque[tuple[asyncio.Handle, Host | None]] = deque()
+        self._ready_callbacks: deque[tuple[asyncio.Handle, Host | None]] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle, Host | None]] = []
-        self._numbers = itertools.count()
-        self._still = 0
+        self._timer_sequence = itertools.count()
+        self._callbacks_this_instant = 0
         self._is_stopping = False
-        self._thread = threading.get_ident()
+        self._loop_thread_id = threading.get_ident()
         # Set after a deadlock or an infinite loop, when it is pointless to wait for an orderly shutdown.
         self.has_failed = False
-        self.step_count: StepCount | None = None  # if set, callbacks are run through it
+        self.step_count: StepCounter | None = None  # if set, callbacks are run through it
 
     def time(self) -> float:
         """Return the time in seconds, according to the clock of the current host."""
@@ -82,14 +82,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Handle:
         self._check_closed()  # type: ignore[attr-defined]  # of BaseEventLoop
         handle = asyncio.Handle(callback, args, self, context)
-        self._queue.append((handle, _HOST.get() if context is None else context.get(_HOST)))
+        self._ready_callbacks.append((handle, _HOST.get() if context is None else context.get(_HOST)))
         return handle
 
     def call_soon_threadsafe(
         self, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        if threading.get_ident() != self._thread:
-            _refuse("a thread")
+        if threading.get_ident() != self._loop_thread_id:
+            _raise_unsupported("a thread")
         return self.call_soon(callback, *args, context=context)
 
     def call_later(
@@ -103,7 +103,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._check_closed()  # type: ignore[attr-defined]  # of BaseEventLoop
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         host = _HOST.get() if context is None else context.get(_HOST)
-        self._push(when if host is None else host.clock.when(when), handle, host)
+        self._push_timer(when if host is None else host.clock.to_loop_time(when), handle, host)
         return handle
 
     def call_at_true(
@@ -118,15 +118,15 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if on is None:
             handle = asyncio.TimerHandle(when, callback, args, self, Context())
         else:
-            handle = asyncio.TimerHandle(when, self._enter, (on, callback, args), self, Context())
-        self._push(when, handle, None)
+            handle = asyncio.TimerHandle(when, self._call_on_host, (on, callback, args), self, Context())
+        self._push_timer(when, handle, None)
         return handle
 
-    def _enter(self, host: "Host", callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+    def _call_on_host(self, host: "Host", callback: Callable[..., object], args: tuple[Any, ...]) -> None:
         self.call_soon(callback, *args, context=host.context.copy())
 
-    def _push(self, when: float, handle: asyncio.TimerHandle, host: "Host | None") -> None:
-        heapq.heappush(self._timers, (when, next(self._numbers), handle, host))
+    def _push_timer(self, when: float, handle: asyncio.TimerHandle, host: "Host | None") -> None:
+        heapq.heappush(self._timers, (when, next(self._timer_sequence), handle, host))
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """Do nothing: a cancelled timer stays in the heap, and is skipped when it is due."""
@@ -142,13 +142,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         task: asyncio.Task[T] = super().create_task(coro, name=name, context=context, **options)
         host = _HOST.get() if context is None else context.get(_HOST)
         if host is not None:
-            host.adopt(task)
+            host.track_task(task)
         return task
 
     # -- running -----------------------------------------------------------------------------------------------------
 
     def run_forever(self) -> None:
-        self._thread = threading.get_ident()
+        self._loop_thread_id = threading.get_ident()
         try:
             super().run_forever()
         finally:
@@ -160,48 +160,48 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def close(self) -> None:
         super().close()
-        self._queue.clear()
+        self._ready_callbacks.clear()
         self._timers.clear()
 
     def _run_once(self) -> None:
-        queue = self._queue
+        queue = self._ready_callbacks
         timers = self._timers
         if not queue:
             if self._is_stopping:
                 return
-            self._let_time_pass()
+            self._advance_to_next_timer()
         while timers and timers[0][0] <= self.now:
             _, _, timer, owner = heapq.heappop(timers)
             queue.append((timer, owner))
-        self._still += len(queue)
-        if self._still > STILL_MAX:
-            self._fail(f"{STILL_MAX} callbacks ran and no time passed: {queue[0][0]!r} is next")
+        self._callbacks_this_instant += len(queue)
+        if self._callbacks_this_instant > CALLBACKS_PER_INSTANT_MAX:
+            self._fail(f"{CALLBACKS_PER_INSTANT_MAX} callbacks ran and no time passed: {queue[0][0]!r} is next")
         for _ in range(len(queue)):
             handle, host = queue.popleft()
             # The common cases of `cancelled` and `admit_or_defer` are inlined, because this runs for every callback.
-            if not handle._cancelled and (host is None or host._state is _RUNNING or host.lets(handle)):
+            if not handle._cancelled and (host is None or host._state is _RUNNING or host.admit_or_defer(handle)):
                 if self.step_count is None:
                     handle._run()
                 else:
                     self.step_count.run(handle, host)
 
-    def _let_time_pass(self) -> None:
+    def _advance_to_next_timer(self) -> None:
         timers = self._timers
         while timers and timers[0][2].cancelled():
             heapq.heappop(timers)
         if not timers:
-            self._fail(f"nothing will ever happen: {self._who_waits()}")
+            self._fail(f"nothing will ever happen: {self._describe_waiting_tasks()}")
         if timers[0][0] > self.now:
             self.now = timers[0][0]
-            self._still = 0
+            self._callbacks_this_instant = 0
 
-    def _fail(self, why: str) -> NoReturn:
+    def _fail(self, reason: str) -> NoReturn:
         """Abort the loop with VirtualLoopError, and reset the callback counter so that cancelled tasks can clean up."""
         self.has_failed = True
-        self._still = 0
-        raise VirtualLoopError(why)
+        self._callbacks_this_instant = 0
+        raise VirtualLoopError(reason)
 
-    def _who_waits(self) -> str:
+    def _describe_waiting_tasks(self) -> str:
         waiting = sorted(
             f"{task.get_name()} in {getattr(task.get_coro(), '__qualname__', '?')}" for task in asyncio.all_tasks(self)
         )
@@ -217,37 +217,37 @@ class VirtualLoop(asyncio.BaseEventLoop):
     # -- unsupported operations --------------------------------------------------------------------------------------
 
     def run_in_executor(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
-        _refuse("a thread")
+        _raise_unsupported("a thread")
 
     def getaddrinfo(self, *_: Any, **__: Any) -> NoReturn:
-        _refuse("a name server")
+        _raise_unsupported("a name server")
 
     def create_connection(self, *_: Any, **__: Any) -> NoReturn:
-        _refuse("a socket")
+        _raise_unsupported("a socket")
 
     def create_server(self, *_: Any, **__: Any) -> NoReturn:
-        _refuse("a socket")
+        _raise_unsupported("a socket")
 
     def create_datagram_endpoint(self, *_: Any, **__: Any) -> NoReturn:
-        _refuse("a socket")
+        _raise_unsupported("a socket")
 
     def add_reader(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
-        _refuse("a file descriptor")
+        _raise_unsupported("a file descriptor")
 
     def add_writer(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
-        _refuse("a file descriptor")
+        _raise_unsupported("a file descriptor")
 
     def sock_connect(self, *_: Any) -> NoReturn:
-        _refuse("a socket")
+        _raise_unsupported("a socket")
 
     def subprocess_exec(self, *_: Any, **__: Any) -> NoReturn:
-        _refuse("a process")
+        _raise_unsupported("a process")
 
     def subprocess_shell(self, *_: Any, **__: Any) -> NoReturn:
-        _refuse("a process")
+        _raise_unsupported("a process")
 
 
-class StepCount:
+class StepCounter:
     """Counts the lines of Python that each callback executes on selected hosts.
 
     Virtual time does not advance during a callback, so this is the only way to detect a callback that would block its
@@ -261,12 +261,12 @@ class StepCount:
         steps_max: The largest number of lines that a single callback has executed so far.
     """
 
-    def __init__(self, hosts: Container[str], left_out: Container[str] = ()) -> None:
-        self.most = 0
+    def __init__(self, hosts: Container[str], excluded_files: Container[str] = ()) -> None:
+        self.steps_max = 0
         self._hosts = hosts
-        self._left_out = left_out
+        self._excluded_files = excluded_files
         self._steps = 0
-        self._is_within = False
+        self._in_excluded_call = False
 
     def run(self, handle: asyncio.Handle, host: "Host | None") -> None:
         """Run a callback, and count its lines if `host` is one of the measured hosts."""
@@ -278,37 +278,37 @@ class StepCount:
             handle._run()
         finally:
             sys.settrace(before)
-        self.most = max(self.most, self._steps)
+        self.steps_max = max(self.steps_max, self._steps)
 
     def _on_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
-        if self._is_within:
+        if self._in_excluded_call:
             return None
-        self._is_within = frame.f_code.co_filename in self._left_out
+        self._in_excluded_call = frame.f_code.co_filename in self._excluded_files
         return self._on_event
 
     def _on_event(self, _frame: FrameType, event: str, _argument: object) -> Any:
-        if not self._is_within:
+        if not self._in_excluded_call:
             self._steps += event == "line"
         elif event == "return":
-            self._is_within = False
+            self._in_excluded_call = False
         return self._on_event
 
 
-def _refuse(what: str) -> NoReturn:
+def _raise_unsupported(feature: str) -> NoReturn:
     raise VirtualLoopError(
-        f"{what} is not available in virtual time: give the program a SimulatedCluster's transport and disk, or keep "
-        "this part out of the simulation"
+        f"{feature} is not available in virtual time: give the program a SimulatedCluster's transport and disk, or "
+        "keep this part out of the simulation"
     )
 
 
-class _State(enum.Enum):
+class _HostState(enum.Enum):
     RUNNING = "running"
     PAUSED = "paused"
     DEAD = "dead"
-    BURIED = "buried"
+    CLEANING_UP = "buried"
 
 
-_RUNNING = _State.RUNNING
+_RUNNING = _HostState.RUNNING
 
 
 class Host:
@@ -324,12 +324,12 @@ class Host:
         self.clock = clock if clock is not None else SimulatedClock(lambda: loop.now)
         self.context = copy_context()
         self.context.run(_HOST.set, self)
-        self.free_at = 0.0  # the true time at which the current blocking call returns
-        self._state = _State.RUNNING
-        self._pauses = 0  # calls of `pause` that have not been undone
-        self._stops = 0  # active pauses, suspensions and blocking calls
-        self._held: list[asyncio.Handle] = []
-        self._asleep: list[tuple[float, asyncio.TimerHandle]] = []
+        self.blocked_until = 0.0  # the true time at which the current blocking call returns
+        self._state = _HostState.RUNNING
+        self._pause_count = 0  # calls of `pause` that have not been undone
+        self._stop_count = 0  # active pauses, suspensions and blocking calls
+        self._deferred_callbacks: list[asyncio.Handle] = []
+        self._suspended_timers: list[tuple[float, asyncio.TimerHandle]] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
 
     def __repr__(self) -> str:
@@ -342,16 +342,16 @@ class Host:
 
     @property
     def is_running(self) -> bool:
-        return self._state is _State.RUNNING
+        return self._state is _HostState.RUNNING
 
     @property
     def is_paused(self) -> bool:
         """Whether the host was paused and has not been resumed yet."""
-        return self._pauses > 0
+        return self._pause_count > 0
 
     @property
     def is_dead(self) -> bool:
-        return self._state in (_State.DEAD, _State.BURIED)
+        return self._state in (_HostState.DEAD, _HostState.CLEANING_UP)
 
     def call(self, function: Callable[[Unpack[Ts]], T], *args: *Ts) -> T:
         """Call `function` immediately, in the context of this host."""
@@ -361,16 +361,16 @@ class Host:
         """Start a task on this host. If the host dies, the task never completes."""
         return self.loop.create_task(work, name=name or self.name, context=self.context.copy())
 
-    def adopt(self, task: "asyncio.Task[Any]") -> None:
+    def track_task(self, task: "asyncio.Task[Any]") -> None:
         """Track a task of this host until it completes."""
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
-    def lets(self, handle: asyncio.Handle) -> bool:
+    def admit_or_defer(self, handle: asyncio.Handle) -> bool:
         """Return whether this host may run the callback now. If it may not, queue the callback for later."""
-        if self._state in (_State.RUNNING, _State.BURIED):
+        if self._state in (_HostState.RUNNING, _HostState.CLEANING_UP):
             return True
-        self._held.append(handle)
+        self._deferred_callbacks.append(handle)
         return False
 
     # -- faults ------------------------------------------------------------------------------------------------------
@@ -380,85 +380,87 @@ class Host:
 
         Time keeps advancing. Timers that become due fire after the host is resumed.
         """
-        self._pauses += 1
-        self._stand()
+        self._pause_count += 1
+        self._stop_running()
 
     def resume(self) -> None:
         """Undo one call of `pause`. Do nothing if the host is not paused."""
-        if self._pauses:
-            self._pauses -= 1
-            self._go_on()
+        if self._pause_count:
+            self._pause_count -= 1
+            self._continue_running()
 
-    def _stand(self) -> None:
-        self._stops += 1
-        if self._state is _State.RUNNING:
-            self._state = _State.PAUSED
+    def _stop_running(self) -> None:
+        self._stop_count += 1
+        if self._state is _HostState.RUNNING:
+            self._state = _HostState.PAUSED
 
-    def _go_on(self) -> None:
-        self._stops -= 1
-        if self._stops == 0 and self._state is _State.PAUSED:
-            self._state = _State.RUNNING
-            self._release()
+    def _continue_running(self) -> None:
+        self._stop_count -= 1
+        if self._stop_count == 0 and self._state is _HostState.PAUSED:
+            self._state = _HostState.RUNNING
+            self._requeue_deferred_callbacks()
 
     def block(self, seconds: float) -> None:
         """Simulate a blocking call: no other callback runs on this host for `seconds`."""
-        if not self.is_running and self.free_at <= self.loop.now:
+        if not self.is_running and self.blocked_until <= self.loop.now:
             return
-        self.clock.be_busy(seconds)
-        if self.free_at <= self.loop.now:
-            self._stand()
-            self.free_at = self.loop.now
-            self.loop.call_at_true(self.free_at + seconds, self._unblock)
-        self.free_at += seconds
+        self.clock.add_busy_time(seconds)
+        if self.blocked_until <= self.loop.now:
+            self._stop_running()
+            self.blocked_until = self.loop.now
+            self.loop.call_at_true(self.blocked_until + seconds, self._unblock)
+        self.blocked_until += seconds
 
     def _unblock(self) -> None:
         if self.is_dead:
             return
-        if self.loop.now < self.free_at:
-            self.loop.call_at_true(self.free_at, self._unblock)
+        if self.loop.now < self.blocked_until:
+            self.loop.call_at_true(self.blocked_until, self._unblock)
             return
-        self._go_on()
+        self._continue_running()
 
     def suspend(self, seconds: float) -> None:
         """Suspend the host for `seconds`, like a sleeping laptop. Its monotonic clock and its timers stop meanwhile."""
         if self.is_dead:
             return
-        self._stand()
-        self._asleep += self.loop.take_timers(self)
+        self._stop_running()
+        self._suspended_timers += self.loop.take_timers(self)
         self.loop.call_at_true(self.loop.now + seconds, self._wake, seconds)
 
     def _wake(self, seconds: float) -> None:
         if self.is_dead:
             return
-        self.clock.slept(seconds)
-        asleep, self._asleep = self._asleep, []
+        self.clock.record_suspension(seconds)
+        asleep, self._suspended_timers = self._suspended_timers, []
         for when, handle in asleep:
-            self.loop._push(when + seconds, handle, self)
-        self._go_on()
+            self.loop._push_timer(when + seconds, handle, self)
+        self._continue_running()
 
     def kill(self) -> None:
         """Kill the host like `kill -9`: its tasks never continue, and their `finally` blocks do not run."""
         if not self.is_dead:
-            self._state = _State.DEAD
+            self._state = _HostState.DEAD
             self.clock.restart()
             # Keep references to the timers. Otherwise the garbage collector would run the `finally` blocks of their
             # tasks at an unpredictable time.
-            self._held += [handle for _, handle in (*self._asleep, *self.loop.take_timers(self))]
+            self._deferred_callbacks += [
+                handle for _, handle in (*self._suspended_timers, *self.loop.take_timers(self))
+            ]
 
-    async def bury(self) -> None:
+    async def cancel_remaining_tasks(self) -> None:
         """Kill the host, then cancel its tasks and wait for them. Call this at the end of the simulation."""
         self.kill()
-        self._state = _State.BURIED
-        self._release()
+        self._state = _HostState.CLEANING_UP
+        self._requeue_deferred_callbacks()
         while self._tasks:
             for task in list(self._tasks):
                 task.cancel()
             await asyncio.sleep(0)
 
-    def _release(self) -> None:
-        held, self._held = self._held, []
+    def _requeue_deferred_callbacks(self) -> None:
+        held, self._deferred_callbacks = self._deferred_callbacks, []
         for handle in reversed(held):
-            self.loop._queue.appendleft((handle, self))
+            self.loop._ready_callbacks.appendleft((handle, self))
 
 
 EPOCH_MS = 1_767_225_600_000  # 2026-01-01, the true wall time at which every simulation starts
@@ -480,9 +482,9 @@ class SimulatedClock:
         self._time = time
         self._rate = rate
         # The true time of the last rate change, and the monotonic reading at that time.
-        self._since = self._counted = time()
-        self._asleep = 0.0
-        self._shown_ms = 0  # keeps rounding from moving the clock backwards
+        self._rate_set_at = self._monotonic_at_rate_change = time()
+        self._suspended_seconds = 0.0
+        self._last_boottime_ms = 0  # keeps rounding from moving the clock backwards
         self._busy_until = 0.0  # the true time at which the latest blocking call returns
 
     @property
@@ -499,56 +501,59 @@ class SimulatedClock:
         if rate <= 0:
             raise ValueError(f"a clock runs forward: its rate cannot be {rate}")
         now = self._time()
-        self._counted += (now - self._since) * self._rate
-        self._since = now
+        self._monotonic_at_rate_change += (now - self._rate_set_at) * self._rate
+        self._rate_set_at = now
         self._rate = rate
 
     def jump(self, seconds: float) -> None:
         """Move the wall clock forward by `seconds`, or backward if `seconds` is negative."""
         self.offset += seconds
 
-    def count_from(self, seconds: float) -> None:
+    def set_uptime(self, seconds: float) -> None:
         """Set the monotonic clock as on a machine that has been up for `seconds`. The wall time does not change."""
-        self.offset += self.monotonic() + self._asleep - seconds
-        self._counted += seconds - self.monotonic()
-        self._asleep = 0.0
+        self.offset += self.monotonic() + self._suspended_seconds - seconds
+        self._monotonic_at_rate_change += seconds - self.monotonic()
+        self._suspended_seconds = 0.0
 
-    def slept(self, seconds: float) -> None:
+    def record_suspension(self, seconds: float) -> None:
         """Record that the host was suspended for the last `seconds`, which the monotonic clock must not count."""
         asleep = seconds * self._rate
-        self._counted -= asleep
-        self._asleep += asleep
+        self._monotonic_at_rate_change -= asleep
+        self._suspended_seconds += asleep
 
-    def be_busy(self, seconds: float) -> None:
+    def add_busy_time(self, seconds: float) -> None:
         """Advance this clock by the duration of a blocking call. The loop's time catches up after the call returns."""
         self._busy_until = max(self._time(), self._busy_until) + seconds
 
     def restart(self) -> None:
         """Reset the per-process state of the clock after its process was killed."""
         self._busy_until = 0.0
-        self._shown_ms = 0
+        self._last_boottime_ms = 0
 
     def monotonic(self) -> float:
         """Return this host's monotonic time in seconds since the simulation started, excluding suspensions."""
         time, busy_until = self._time(), self._busy_until  # avoids `max`, because this is a hot path
-        return self._counted + ((busy_until if busy_until > time else time) - self._since) * self._rate
+        return (
+            self._monotonic_at_rate_change
+            + ((busy_until if busy_until > time else time) - self._rate_set_at) * self._rate
+        )
 
     def boottime_ms(self) -> int:
         """Return the monotonic time in milliseconds, including time spent suspended."""
-        self._shown_ms = max(self._shown_ms, int((self.monotonic() + self._asleep) * 1000))
-        return self._shown_ms
+        self._last_boottime_ms = max(self._last_boottime_ms, int((self.monotonic() + self._suspended_seconds) * 1000))
+        return self._last_boottime_ms
 
     def wall_ms(self) -> int:
         """Return this host's wall time, in milliseconds since 1970."""
         return EPOCH_MS + self.boottime_ms() + round(self.offset * 1000)
 
-    def when(self, monotonic: float) -> float:
+    def to_loop_time(self, monotonic: float) -> float:
         """Return the true time at which this clock will read `monotonic`, assuming that its rate stays the same."""
         # Add a nanosecond to offset rounding. Otherwise a timer could fire just before its deadline.
-        return self._since + (monotonic - self._counted) / self._rate + 1e-9
+        return self._rate_set_at + (monotonic - self._monotonic_at_rate_change) / self._rate + 1e-9
 
 
-class Streams:
+class RandomStreams:
     """Named, independent random number generators that are derived from one seed.
 
     A seed produces the same streams on every machine. Drawing from one stream does not affect another, so adding a
@@ -575,11 +580,11 @@ class Trace:
         self.events = 0
         self._hash = blake2b(digest_size=16)
 
-    def record(self, time: float, what: str, *facts: object, data: bytes = b"") -> None:
+    def record(self, time: float, event: str, *facts: object, data: bytes = b"") -> None:
         """Add an event and its time to the hash. `facts` must be strings or numbers."""
         self.events += 1
         # Hash only a checksum of `data`, which can be large. Hashing all of it would take four times as long.
-        self._hash.update(f"{time!r} {what} {facts!r} {len(data)} {crc32(data)}\n".encode())
+        self._hash.update(f"{time!r} {event} {facts!r} {len(data)} {crc32(data)}\n".encode())
 
     @property
     def digest(self) -> str:

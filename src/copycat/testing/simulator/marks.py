@@ -28,14 +28,22 @@ from copycat.raft.core.effects import (
     StoreChunk,
     Truncate,
 )
-from copycat.raft.core.events import Event, FaultCleared, Received, SnapshotTaken
+from copycat.raft.core.events import Event, FaultMarkerCleared, Received, SnapshotTaken
 from copycat.raft.core.leader import Leader
 from copycat.raft.core.raft import Raft
 from copycat.raft.core.recovering import Recovering
-from copycat.raft.machine.executor import CommittedBlock, Configured, Ended, Kept, Outcome, Raised, Results
-from copycat.raft.protocol.entries import End
+from copycat.raft.machine.executor import (
+    CommittedBlock,
+    ConfigurationCommitted,
+    KeepAlivesApplied,
+    LevelsRaised,
+    Outcome,
+    Results,
+    SessionTerminated,
+)
+from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.members import Configuration, decode_configuration
-from copycat.raft.protocol.messages import AppendResponse, PollResponse, TimeoutNow, VoteResponse
+from copycat.raft.protocol.messages import AppendResponse, PreVoteResponse, TimeoutNow, VoteResponse
 
 MARKS: Final = (
     "a conflicting tail was truncated",
@@ -94,10 +102,10 @@ MARKS: Final = (
     "one member held a level back",
 )
 
-MANY = 500
-MUCH_BYTES = 1 << 19
+MANY_REMOVED_MEMBERS = 500
+LARGE_IN_FLIGHT_BYTES = 1 << 19
 
-TELLING: Final[dict[type[Effect], str]] = {
+MARK_BY_EFFECT_TYPE: Final[dict[type[Effect], str]] = {
     InstallSnapshot: "a member continued from its leader's snapshot",
     Truncate: "a conflicting tail was truncated",
     ReadReady: "a read was confirmed by a later round",
@@ -106,7 +114,10 @@ TELLING: Final[dict[type[Effect], str]] = {
 }
 """The coverage mark that each of these effect types reaches, regardless of the effect's fields."""
 
-ENDS: Final = {End.EXPIRED: "a session expired", End.UNREGISTERED: "a session ended in order"}
+MARK_BY_SESSION_END: Final = {
+    SessionEndReason.EXPIRED: "a session expired",
+    SessionEndReason.UNREGISTERED: "a session ended in order",
+}
 
 
 class Marks:
@@ -116,84 +127,84 @@ class Marks:
         self.reached: Counter[str] = Counter()
         self.messages: Counter[str] = Counter()  # messages received between members, by type
         self._sent_up_to: dict[tuple[int, str], int] = {}  # by term and member
-        self._servers: dict[str, str] = {}
-        self._certain: tuple[int, Configuration | None] = (0, None)  # with its log index
-        self._expired: set[str] = set()  # clients that lost a session and have no new session yet
-        self._heirs: dict[str, str | None] = {}
-        self._config: RaftConfig | None = None
-        self.is_away: Callable[[str], bool] = lambda _member: False
+        self._last_server_by_client: dict[str, str] = {}
+        self._committed_configuration: tuple[int, Configuration | None] = (0, None)  # with its log index
+        self._expired_clients: set[str] = set()  # clients that lost a session and have no new session yet
+        self._transferee_by_leader: dict[str, str | None] = {}
+        self._first_member_config: RaftConfig | None = None
+        self.is_member_down: Callable[[str], bool] = lambda _member: False
 
     def reach(self, mark: str) -> None:
         """Count one occurrence of a coverage mark, which must be in MARKS."""
         self.reached[mark] += 1
 
-    def stepping(self, raft: Raft, events: Iterable[Event]) -> None:
+    def before_step(self, raft: Raft, events: Iterable[Event]) -> None:
         """Count the messages and coverage marks in the events that a member is about to process."""
         for event in events:
             if isinstance(event, Received):
                 self.messages[type(event.message).__name__] += 1
-                self._answered(raft, event.message)
+                self._mark_slow_response(raft, event.message)
             elif isinstance(event, SnapshotTaken):
                 self.reach("a snapshot was taken")
-            elif isinstance(event, FaultCleared):
+            elif isinstance(event, FaultMarkerCleared):
                 self.reach("a hole was refilled")
 
-    def stepped(self, raft: Raft, was: object, term: int, effects: Sequence[Effect]) -> None:
+    def after_step(self, raft: Raft, previous_role: object, term: int, effects: Sequence[Effect]) -> None:
         """Count the coverage marks in the effects of a member's Raft step.
 
         Args:
             previous_role: The member's role before the step.
             term: The member's term before the step.
         """
-        self._led(raft)
+        self._mark_abandoned_transfer(raft)
         before: Effect | None = None
         for effect in effects:
             if isinstance(effect, Send):
-                self._sent(effect)
-            elif (mark := TELLING.get(type(effect))) is not None:
+                self._mark_sent_message(effect)
+            elif (mark := MARK_BY_EFFECT_TYPE.get(type(effect))) is not None:
                 self.reach(mark)
             elif isinstance(effect, MembershipChanged) and isinstance(before, Truncate):
                 self.reach("a list of members was taken back")
             elif isinstance(effect, StoreChunk) and effect.offset > 0:
                 self.reach("a snapshot came to a member in several pieces")
             elif isinstance(effect, Replicate):
-                self._replicated(raft, effect)
+                self._mark_replication(raft, effect)
             elif isinstance(effect, RoleChanged):
-                self._changed(raft, was, term, effect)
+                self._mark_role_change(raft, previous_role, term, effect)
             before = effect
 
-    def _answered(self, raft: Raft, message: object) -> None:
+    def _mark_slow_response(self, raft: Raft, message: object) -> None:
         if isinstance(message, AppendResponse) and isinstance(raft.role, Leader):
-            for number, sent_ms in raft.role.sent:
+            for number, sent_ms in raft.role.round_send_times:
                 if number == message.round:
                     if raft.now - sent_ms > raft.config.heartbeat_ms:
                         self.reach("an answer took longer than a heartbeat")
                     return
 
-    def _led(self, raft: Raft) -> None:
+    def _mark_abandoned_transfer(self, raft: Raft) -> None:
         """Count a coverage mark if the member has abandoned a leadership transfer and is still the leader."""
-        heir = raft.role.successor if isinstance(raft.role, Leader) else None
-        before = self._heirs.get(raft.member_id)
-        if before is not None and heir is None and raft.is_leader:
+        transferee = raft.role.transferee if isinstance(raft.role, Leader) else None
+        before = self._transferee_by_leader.get(raft.member_id)
+        if before is not None and transferee is None and raft.is_leader:
             self.reach("a hand-over came to nothing")
-        if before != heir:
-            self._heirs[raft.member_id] = heir
+        if before != transferee:
+            self._transferee_by_leader[raft.member_id] = transferee
 
-    def _replicated(self, raft: Raft, effect: Replicate) -> None:
+    def _mark_replication(self, raft: Raft, effect: Replicate) -> None:
         progress = raft.role.members.get(effect.member) if isinstance(raft.role, Leader) else None
-        if progress is not None and progress.inflight_bytes > MUCH_BYTES:
+        if progress is not None and progress.inflight_bytes > LARGE_IN_FLIGHT_BYTES:
             self.reach("half a megabyte was on its way to a member")
         place = (effect.term, effect.member)
         if effect.last_index <= self._sent_up_to.get(place, 0) and effect.first_index <= effect.last_index:
             self.reach("an append was sent again")
         self._sent_up_to[place] = max(effect.last_index, self._sent_up_to.get(place, 0))
 
-    def _sent(self, effect: Send) -> None:
+    def _mark_sent_message(self, effect: Send) -> None:
         message = effect.message
         if isinstance(message, AppendResponse):
             if not message.accepted:
                 self.reach("a follower refused what did not follow its log")
-        elif isinstance(message, PollResponse):
+        elif isinstance(message, PreVoteResponse):
             if not message.granted:
                 self.reach("a poll was refused")
         elif isinstance(message, VoteResponse) and not message.granted:
@@ -201,21 +212,21 @@ class Marks:
         elif isinstance(message, TimeoutNow):
             self.reach("a leader handed over")
 
-    def _changed(self, raft: Raft, was: object, term: int, effect: RoleChanged) -> None:
-        if isinstance(was, Leader) and effect.role != "leader":
+    def _mark_role_change(self, raft: Raft, previous_role: object, term: int, effect: RoleChanged) -> None:
+        if isinstance(previous_role, Leader) and effect.role != "leader":
             self.reach("a leader met a later term" if raft.term > term else "a leader stepped down without a majority")
-        elif isinstance(was, Candidate) and not was.polling and effect.role == "candidate":
+        elif isinstance(previous_role, Candidate) and not previous_role.is_pre_vote and effect.role == "candidate":
             self.reach("an election was held again")
         elif effect.role == "leader":
             if raft.log.last_index > raft.commit_index + 1:
                 self.reach("a leader was elected over entries of earlier terms")
-            if raft.dead:
+            if raft.dead_members:
                 self.reach("an election was won early, on evidence")
 
-    def began(self, raft: Raft, torn_path: str | None) -> None:
+    def on_member_started(self, raft: Raft, torn_path: str | None) -> None:
         """Count the coverage marks in the state that a starting member has recovered from its disk."""
-        self._config = self._config if self._config is not None else raft.config
-        if raft.config != self._config:
+        self._first_member_config = self._first_member_config if self._first_member_config is not None else raft.config
+        if raft.config != self._first_member_config:
             self.reach("members had settings unlike one another's")
         if isinstance(raft.role, Recovering):
             self.reach("a member began with a hole in its log")
@@ -224,15 +235,15 @@ class Marks:
         if raft.applied_index > 0:
             self.reach("a member began with a snapshot")
 
-    def spoke(self, client: str, server: str) -> None:
+    def on_client_data(self, client: str, server: str) -> None:
         """Record that a client's data reached `server`, and count a coverage mark if the client switched servers."""
-        before = self._servers.get(client)
+        before = self._last_server_by_client.get(client)
         if before != server:
-            self._servers[client] = server
+            self._last_server_by_client[client] = server
             if before is not None:
                 self.reach("a client changed servers")
 
-    def became(self, client: str, state: ClientState, *, shares: bool) -> None:
+    def on_client_state(self, client: str, state: ClientState, *, shares: bool) -> None:
         """Count the coverage marks for a change of a client's session state.
 
         Args:
@@ -244,36 +255,36 @@ class Marks:
             self.reach("a client was suspended")
         elif state is ClientState.EXPIRED:
             self.reach("a client lost its session")
-            self._expired.add(client)
-        elif state is ClientState.CONNECTED and client in self._expired:
+            self._expired_clients.add(client)
+        elif state is ClientState.CONNECTED and client in self._expired_clients:
             self.reach("a client began another session")
-            self._expired.discard(client)
+            self._expired_clients.discard(client)
 
-    def applied(self, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
+    def on_block_applied(self, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
         """Count the coverage marks in the outcomes of an applied block."""
         kinds = {type(outcome) for outcome in outcomes}
-        if Raised in kinds and kinds & {Results, Kept}:
+        if LevelsRaised in kinds and kinds & {Results, KeepAlivesApplied}:
             self.reach("a level rose amid what clients sent")
         for outcome in outcomes:
             if isinstance(outcome, Results) and outcome.event_index:
                 self.reach("events waited for a client's word")
-            elif isinstance(outcome, Ended) and outcome.why in ENDS:
-                self.reach(ENDS[outcome.why])
-            elif isinstance(outcome, Configured):
-                self._configured(outcome.index, decode_configuration(outcome.body))
+            elif isinstance(outcome, SessionTerminated) and outcome.why in MARK_BY_SESSION_END:
+                self.reach(MARK_BY_SESSION_END[outcome.why])
+            elif isinstance(outcome, ConfigurationCommitted):
+                self._mark_configuration_change(outcome.index, decode_configuration(outcome.body))
 
-    def _configured(self, index: int, now: Configuration) -> None:
+    def _mark_configuration_change(self, index: int, now: Configuration) -> None:
         """Count the members that joined, left, or gained or lost a vote since the previous committed configuration."""
-        known, before = self._certain
+        known, before = self._committed_configuration
         if index <= known:
             return
-        self._certain = (index, now)
-        if len(now.removed) >= MANY:
+        self._committed_configuration = (index, now)
+        if len(now.removed) >= MANY_REMOVED_MEMBERS:
             self.reach("hundreds of members had left")
         if before is None:
             return
         old, new = [[each.id for each in list_.all_members] for list_ in (before, now)]
-        voted, vote = [[each.id for each in list_.active_members] for list_ in (before, now)]
+        voted, vote = [[each.id for each in list_.voter_members] for list_ in (before, now)]
         changes = {
             "a member joined": set(new) - set(old),
             "a member left": set(old) - set(new),
@@ -283,5 +294,5 @@ class Marks:
         for mark, members in changes.items():
             if members:
                 self.reach(mark)
-                if any(map(self.is_away, voted)):
+                if any(map(self.is_member_down, voted)):
                     self.reach("members changed while a voter was away")

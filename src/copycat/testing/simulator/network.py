@@ -25,21 +25,21 @@ from copycat.util.address import Address
 
 HALF_OPEN_SECONDS = (1.0, 60.0)  # the range of delays before the other end notices a broken connection
 
-REPEAT_SECONDS = 0.2
+RETRANSMIT_SECONDS = 0.2
 """The initial TCP retransmission timeout. It doubles after each attempt, up to two minutes.
 
 Source: Linux, TCP_RTO_MIN and TCP_RTO_MAX in include/net/tcp.h.
 """
-REPEAT_SECONDS_MAX = 120.0
+RETRANSMIT_SECONDS_MAX = 120.0
 # A connection fails after this long without an acknowledgement. TcpTransport configures real sockets likewise.
-GIVE_UP_SECONDS = 30.0
+ACK_TIMEOUT_SECONDS = 30.0
 
 ADMIN_CERTIFICATE = Principal(Role.USER, "admin", "1")
 """The default identity of simulated clients."""
 
-TAKEN_BYTES = 16 << 10  # the sender is notified of consumed bytes in batches of this size
+ACK_BATCH_BYTES = 16 << 10  # the sender is notified of consumed bytes in batches of this size
 
-PIECE_SECONDS = 0.05  # a slow link delivers data at this interval
+SLOW_LINK_CHUNK_SECONDS = 0.05  # a slow link delivers data at this interval
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,13 +70,13 @@ class Link:
     source: str
     target: str
     rule: LinkRule | None = None  # None means the network's default rule
-    blocks: int = 0
-    refusals: int = 0  # the number of active faults that refuse connections
-    free_at: float = 0.0  # when a slow link finishes transmitting its backlog
-    held: list[tuple[int, "Wire", Callable[..., object], tuple[object, ...]]] = field(default_factory=list)
+    block_count: int = 0
+    refusal_count: int = 0  # the number of active faults that refuse connections
+    busy_until: float = 0.0  # when a slow link finishes transmitting its backlog
+    held_deliveries: list[tuple[int, "Wire", Callable[..., object], tuple[object, ...]]] = field(default_factory=list)
 
 
-def _between(groups: Iterable[Iterable[str]], *, one_way: bool = False) -> list[tuple[str, str]]:
+def _pairs_across_groups(groups: Iterable[Iterable[str]], *, one_way: bool = False) -> list[tuple[str, str]]:
     """Return the (source, target) pairs of hosts that are in different groups.
 
     With `one_way`, return only the pairs that lead from an earlier group to a later group.
@@ -108,7 +108,7 @@ class SimulatedNetwork:
     def __init__(
         self,
         loop: VirtualLoop,
-        chooser: Random,
+        rng: Random,
         *,
         rule: LinkRule | None = None,
         on_delivery: Callable[[str, str, int, bytes], object] = lambda *_: None,
@@ -118,13 +118,13 @@ class SimulatedNetwork:
         self.registry = LocalRegistry()
         self.faults: Counter[str] = Counter()
         self.on_delivery = on_delivery
-        self.chooser = chooser
+        self.rng = rng
         self._links: dict[tuple[str, str], Link] = {}
-        self._places: dict[Address, Host] = {}  # the current or most recent listener at each address
+        self._hosts_by_address: dict[Address, Host] = {}  # the current or most recent listener at each address
         self._wires: dict[Host, dict[Wire, None]] = {}
-        self._numbers = 0
-        self._sent = 0
-        self._dark: dict[str, None] = {}  # these hosts do not respond, not even with a refusal
+        self._connection_count = 0
+        self._sent_count = 0
+        self._powered_off_hosts: dict[str, None] = {}  # these hosts do not respond, not even with a refusal
 
     def transport(
         self, host: Host, principal: Principal | None = None, *, max_frame: int = MAX_FRAME
@@ -160,22 +160,22 @@ class SimulatedNetwork:
     def is_open(self, source: str, target: str) -> bool:
         """Return whether the link from `source` to `target` is neither blocked nor refusing connections."""
         link = self.link(source, target)
-        return not (link.blocks or link.refusals)
+        return not (link.block_count or link.refusal_count)
 
     def block(self, source: str, target: str) -> None:
         """Drop all traffic from `source` to `target` until `unblock` has been called once for each `block`."""
-        self.link(source, target).blocks += 1
+        self.link(source, target).block_count += 1
 
     def unblock(self, source: str, target: str) -> None:
         """Undo one `block`. Held-back data is sent in order, at the next retransmission of its connection."""
         link = self.link(source, target)
-        link.blocks = max(0, link.blocks - 1)
-        if not link.blocks:
-            held = sorted(link.held, key=itemgetter(0))
-            link.held = []
+        link.block_count = max(0, link.block_count - 1)
+        if not link.block_count:
+            held = sorted(link.held_deliveries, key=itemgetter(0))
+            link.held_deliveries = []
             for number, wire, callback, arguments in held:
-                wire.silent_until = wire.next_repetition()
-                self._schedule(link, number, wire, callback, arguments)
+                wire.retransmit_at = wire.next_retransmission_time()
+                self._schedule_delivery(link, number, wire, callback, arguments)
 
     def mute(self, source: str, target: str) -> None:
         """Drop all further traffic, in both directions, on the existing connections from `source` to `target`.
@@ -184,40 +184,42 @@ class SimulatedNetwork:
         """
         for wires in self._wires.values():
             for wire in wires:
-                if wire.is_dialled and (wire.host.name, wire.other.host.name) == (source, target):
-                    wire.is_mute = wire.other.is_mute = True
+                if wire.is_initiator and (wire.host.name, wire.other.host.name) == (source, target):
+                    wire.drops_traffic = wire.other.drops_traffic = True
 
-    def _hold(self, link: Link, number: int, wire: "Wire", *what: Any) -> None:
+    def _hold_for_retransmission(self, link: Link, number: int, wire: "Wire", *what: Any) -> None:
         """Queue a delivery on a blocked link until the link is unblocked. `what` is the callback and its arguments."""
-        link.held.append((number, wire, *what))
-        self._lost(wire)
+        link.held_deliveries.append((number, wire, *what))
+        self._start_ack_timeout(wire)
 
-    def _lost(self, wire: "Wire") -> None:
-        if wire.lost_at is None:
-            wire.lost_at = self.loop.now
-            self.loop.call_at_true(self.loop.now + GIVE_UP_SECONDS, self._give_up, wire, wire.lost_at)
+    def _start_ack_timeout(self, wire: "Wire") -> None:
+        if wire.unacknowledged_since is None:
+            wire.unacknowledged_since = self.loop.now
+            self.loop.call_at_true(
+                self.loop.now + ACK_TIMEOUT_SECONDS, self._on_ack_timeout, wire, wire.unacknowledged_since
+            )
 
-    def _give_up(self, wire: "Wire", lost_at: float) -> None:
+    def _on_ack_timeout(self, wire: "Wire", lost_at: float) -> None:
         """Fail the connection at the sending end, unless some of its data has arrived since `lost_at`."""
-        if wire.lost_at == lost_at:
+        if wire.unacknowledged_since == lost_at:
             self.faults["connection given up"] += 1
-            wire.break_off(TimeoutError("nothing was acknowledged"))
+            wire.fail_connection(TimeoutError("nothing was acknowledged"))
 
     def separate(self, *groups: Iterable[str], one_way: bool = False) -> Callable[[], None]:
         """Partition groups of hosts from one another, and return a function that heals the partition.
 
         With `one_way`, block only the traffic from each group to the later groups.
         """
-        cut = _between(groups, one_way=one_way)
+        cut = _pairs_across_groups(groups, one_way=one_way)
         for source, target in cut:
             self.block(source, target)
 
-        def mend() -> None:
+        def heal_partition() -> None:
             for source, target in cut:
                 self.unblock(source, target)
             cut.clear()
 
-        return mend
+        return heal_partition
 
     def refuse(self, *groups: Iterable[str]) -> Callable[[], None]:
         """Reset all connections between groups of hosts, and refuse new connections, like a rejecting firewall.
@@ -227,56 +229,56 @@ class SimulatedNetwork:
         Returns:
             A function that heals the partition.
         """
-        cut = [self.link(*pair) for pair in _between(groups)]
+        cut = [self.link(*pair) for pair in _pairs_across_groups(groups)]
         for link in cut:
-            link.refusals += 1
+            link.refusal_count += 1
         for wires in list(self._wires.values()):
             for wire in list(wires):
-                if self.link(wire.host.name, wire.other.host.name).refusals:
-                    wire.break_off(ConnectionResetError("the network refused"))
+                if self.link(wire.host.name, wire.other.host.name).refusal_count:
+                    wire.fail_connection(ConnectionResetError("the network refused"))
 
-        def mend() -> None:
+        def heal_partition() -> None:
             for link in cut:
-                link.refusals = max(0, link.refusals - 1)
+                link.refusal_count = max(0, link.refusal_count - 1)
             cut.clear()
 
-        return mend
+        return heal_partition
 
     def heal(self) -> None:
         """Remove all partitions and link faults, and restore the default latency."""
         self.set_rule(replace(self.rule, stall=0.0, cut=0.0, bytes_per_second=None, latency=LinkRule().latency))
         for link in list(self._links.values()):
-            link.free_at = 0.0
-            link.refusals = 0
-            while link.blocks:
+            link.busy_until = 0.0
+            link.refusal_count = 0
+            while link.block_count:
                 self.unblock(link.source, link.target)
 
     # -- hosts -------------------------------------------------------------------------------------------------------
 
-    def listens(self, address: Address, host: Host) -> None:
+    def register_listener(self, address: Address, host: Host) -> None:
         """Record that `host` listens on `address`."""
-        self._places[address] = host
+        self._hosts_by_address[address] = host
 
-    def went_down(self, host: Host, *, dark: bool) -> None:
+    def on_host_down(self, host: Host, *, power_lost: bool) -> None:
         """Remove the listeners and connections of a host that has died.
 
         Args:
             power_lost: Whether the whole machine failed, so that its peers' connections stay half open. Otherwise the
                 operating system resets the connections.
         """
-        if dark:
-            self._dark[host.name] = None
-        for address, place in self._places.items():
+        if power_lost:
+            self._powered_off_hosts[host.name] = None
+        for address, place in self._hosts_by_address.items():
             if place is host and (server := self.registry.find(address)) is not None:
                 self.registry.unregister(server)
         for wire in self._wires.pop(host, {}):
-            wire.is_gone = True
-            if not dark:
-                self.carry(wire, wire.other._on_end, ConnectionResetError("the process ended"))
+            wire.is_host_dead = True
+            if not power_lost:
+                self.transmit(wire, wire.other._on_end, ConnectionResetError("the process ended"))
 
-    def came_up(self, host: Host) -> None:
+    def on_host_up(self, host: Host) -> None:
         """Record that a host is powered on again. It resets its former connections when a peer writes to them."""
-        self._dark.pop(host.name, None)
+        self._powered_off_hosts.pop(host.name, None)
 
     # -- traffic -----------------------------------------------------------------------------------------------------
 
@@ -287,135 +289,137 @@ class SimulatedNetwork:
             DialError: If the connection is refused.
         """
         answer: asyncio.Future[tuple[Host, LocalServer]] = self.loop.create_future()
-        place = self._places.get(address)
+        place = self._hosts_by_address.get(address)
         target = place.name if place is not None else str(address)
 
-        def ask() -> None:
-            host = self._places.get(address)
+        def on_request_arrived() -> None:
+            host = self._hosts_by_address.get(address)
             server = self.registry.find(address)
-            if target in self._dark or self.link(source.name, target).blocks:
+            if target in self._powered_off_hosts or self.link(source.name, target).block_count:
                 return  # no answer
-            if self.link(source.name, target).refusals:
+            if self.link(source.name, target).refusal_count:
                 host = server = None
-            self._later(self.link(target, source.name), source, tell, host, server)
+            self._call_after_latency(self.link(target, source.name), source, on_response_arrived, host, server)
 
-        def tell(host: Host | None, server: LocalServer | None) -> None:
-            if answer.done() or self.link(target, source.name).blocks:
+        def on_response_arrived(host: Host | None, server: LocalServer | None) -> None:
+            if answer.done() or self.link(target, source.name).block_count:
                 return
             if host is None or server is None:
                 answer.set_exception(DialError(address, "connection refused", refused=True))
             else:
                 answer.set_result((host, server))
 
-        self._later(self.link(source.name, target), None, ask)
+        self._call_after_latency(self.link(source.name, target), None, on_request_arrived)
         return await answer
 
-    def _later(self, link: Link, host: Host | None, callback: Callable[..., object], *arguments: object) -> None:
-        delay = self.chooser.uniform(*(link.rule or self.rule).latency)
+    def _call_after_latency(
+        self, link: Link, host: Host | None, callback: Callable[..., object], *arguments: object
+    ) -> None:
+        delay = self.rng.uniform(*(link.rule or self.rule).latency)
         self.loop.call_at_true(self.loop.now + delay, callback, *arguments, on=host)
 
     def connect(self, near: "Wire", far: "Wire") -> None:
         """Join two wires into one connection, of which `near` is the initiating end."""
-        self._numbers += 1
+        self._connection_count += 1
         for wire in (near, far):
-            wire.number = self._numbers
+            wire.connection_id = self._connection_count
             self._wires.setdefault(wire.host, {})[wire] = None
-        near.other, far.other, near.is_dialled = far, near, True
+        near.other, far.other, near.is_initiator = far, near, True
 
-    def forget(self, wire: "Wire") -> None:
+    def remove_wire(self, wire: "Wire") -> None:
         """Stop tracking a wire that has been closed."""
         self._wires.get(wire.host, {}).pop(wire, None)
 
-    def carry(self, wire: "Wire", callback: Callable[..., object], *arguments: object) -> None:
+    def transmit(self, wire: "Wire", callback: Callable[..., object], *arguments: object) -> None:
         """Run `callback` at the other end of `wire`, after the link's delay and after all earlier deliveries."""
-        self._sent += 1
+        self._sent_count += 1
         link = self.link(wire.host.name, wire.other.host.name)
-        if wire.is_mute:
-            self._lost(wire)
-        elif link.blocks:
-            self._hold(link, self._sent, wire, callback, arguments)
+        if wire.drops_traffic:
+            self._start_ack_timeout(wire)
+        elif link.block_count:
+            self._hold_for_retransmission(link, self._sent_count, wire, callback, arguments)
         else:
-            self._schedule(link, self._sent, wire, callback, arguments)
+            self._schedule_delivery(link, self._sent_count, wire, callback, arguments)
 
-    def piece_bytes(self, wire: "Wire") -> int | None:
+    def chunk_bytes(self, wire: "Wire") -> int | None:
         """Return the number of bytes that the wire's link delivers at a time, or None if its bandwidth is unlimited."""
         rule = self.link(wire.host.name, wire.other.host.name).rule or self.rule
-        return None if rule.bytes_per_second is None else max(1, int(rule.bytes_per_second * PIECE_SECONDS))
+        return None if rule.bytes_per_second is None else max(1, int(rule.bytes_per_second * SLOW_LINK_CHUNK_SECONDS))
 
-    def _schedule(
+    def _schedule_delivery(
         self, link: Link, number: int, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
         rule = link.rule or self.rule
-        chooser = self.chooser
+        rng = self.rng
         data = arguments[0] if arguments and isinstance(arguments[0], bytes) else None
-        when = max(self.loop.now, wire.host.free_at, wire.silent_until)
+        when = max(self.loop.now, wire.host.blocked_until, wire.retransmit_at)
         if data is not None and rule.bytes_per_second is not None:
-            when = link.free_at = max(when, link.free_at) + len(data) / rule.bytes_per_second
+            when = link.busy_until = max(when, link.busy_until) + len(data) / rule.bytes_per_second
             self.faults["slow link"] += 1
-        when += chooser.uniform(*rule.latency)
-        if data is not None and rule.stall and chooser.random() < rule.stall:
-            when += chooser.uniform(*rule.stall_seconds)
+        when += rng.uniform(*rule.latency)
+        if data is not None and rule.stall and rng.random() < rule.stall:
+            when += rng.uniform(*rule.stall_seconds)
             self.faults["stalled write"] += 1
-        wire.arrival = max(wire.arrival, when)
-        if data is not None and rule.cut and chooser.random() < rule.cut:
-            self._break(link, number, wire, data)
+        wire.last_arrival_at = max(wire.last_arrival_at, when)
+        if data is not None and rule.cut and rng.random() < rule.cut:
+            self._break_connection(link, number, wire, data)
         else:
-            self._arrive_at(wire.arrival, link, number, wire, callback, arguments)
+            self._schedule_arrival(wire.last_arrival_at, link, number, wire, callback, arguments)
 
-    def _arrive_at(self, when: float, link: Link, number: int, wire: "Wire", *what: Any) -> None:
-        self.loop.call_at_true(when, self._arrive, link, number, wire, *what)
+    def _schedule_arrival(self, when: float, link: Link, number: int, wire: "Wire", *what: Any) -> None:
+        self.loop.call_at_true(when, self._on_arrival, link, number, wire, *what)
 
-    def _arrive(
+    def _on_arrival(
         self, link: Link, number: int, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
         """Pass a delivery to the target host, unless the link was blocked or the host died while it was in flight."""
-        if link.blocks:  # blocked after the data was sent
-            self._hold(link, number, wire, callback, arguments)
+        if link.block_count:  # blocked after the data was sent
+            self._hold_for_retransmission(link, number, wire, callback, arguments)
             return
-        wire.lost_at = None
-        if wire.other.is_gone:
-            if link.target not in self._dark:
-                self._reset(wire)
+        wire.unacknowledged_since = None
+        if wire.other.is_host_dead:
+            if link.target not in self._powered_off_hosts:
+                self._send_reset(wire)
         else:
             self.loop.call_soon(
-                self._hand_over, link, wire, callback, arguments, context=wire.other.host.context.copy()
+                self._deliver_to_process, link, wire, callback, arguments, context=wire.other.host.context.copy()
             )
 
-    def _hand_over(
+    def _deliver_to_process(
         self, link: Link, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
         """Run a delivery's callback on the receiving host, or reset the connection if that end is closed."""
         data = arguments[0] if arguments and isinstance(arguments[0], bytes) else None
-        if data is not None and wire.other.is_over:
-            self._reset(wire)
+        if data is not None and wire.other.is_disconnected:
+            self._send_reset(wire)
             return
         if data is not None:
-            self.on_delivery(link.source, link.target, wire.number, data)
+            self.on_delivery(link.source, link.target, wire.connection_id, data)
         callback(*arguments)
 
-    def _reset(self, wire: "Wire") -> None:
+    def _send_reset(self, wire: "Wire") -> None:
         """Send a TCP reset to `wire`, whose peer no longer knows the connection."""
-        if not wire.is_over:
-            self.carry(wire.other, wire._on_end, ConnectionResetError("the other end is gone"))
+        if not wire.is_disconnected:
+            self.transmit(wire.other, wire._on_end, ConnectionResetError("the other end is gone"))
 
-    def _break(self, link: Link, number: int, wire: "Wire", data: bytes) -> None:
+    def _break_connection(self, link: Link, number: int, wire: "Wire", data: bytes) -> None:
         """Break the connection in a randomly chosen way while `data` is in flight."""
-        chooser = self.chooser
-        manner = chooser.choice(("lost", "cut within a write", "late", "half open"))
+        rng = self.rng
+        manner = rng.choice(("lost", "cut within a write", "late", "half open"))
         self.faults[f"connection broken: {manner}"] += 1
         error = ConnectionResetError("the network broke the connection")
         other = wire.other
-        at = wire.arrival
+        at = wire.last_arrival_at
         if manner == "cut within a write":
-            self._arrive_at(at, link, number, wire, other._on_data, (data[: chooser.randrange(len(data))],))
+            self._schedule_arrival(at, link, number, wire, other._on_data, (data[: rng.randrange(len(data))],))
         elif manner == "late":  # the data arrives after its copy was resent on another connection
-            at += chooser.uniform(0.05, 3.0)
-            self._arrive_at(at, link, number, wire, other._on_data, (data,))
+            at += rng.uniform(0.05, 3.0)
+            self._schedule_arrival(at, link, number, wire, other._on_data, (data,))
         elif manner == "half open":
-            at += chooser.uniform(*HALF_OPEN_SECONDS)
-        wire.arrival = at
-        self._arrive_at(at, link, number, wire, other._on_end, (error,))
-        wire.break_off(error)
+            at += rng.uniform(*HALF_OPEN_SECONDS)
+        wire.last_arrival_at = at
+        self._schedule_arrival(at, link, number, wire, other._on_end, (error,))
+        wire.fail_connection(error)
 
 
 class SimulatedTransport(LocalTransport):
@@ -432,7 +436,7 @@ class SimulatedTransport(LocalTransport):
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
         """Dial `address`; see `Transport.connect`."""
-        group = self.dialling_group(hello)
+        group = self.outgoing_group(hello)
         network = self._network
         connection = FramedConnection(group, handler, hello=hello, remote=str(address))
         try:
@@ -442,7 +446,7 @@ class SimulatedTransport(LocalTransport):
                 far = Wire(network, host, None, peer=f"{self._host.name}:{next(self.registry.dials)}")
                 network.connect(near, far)
                 far.principal = self.principal
-                network.carry(near, server.on_dial, far)
+                network.transmit(near, server.on_dial, far)
                 connection.connection_made(near)
                 await connection.wait_open()
             self.check_open()
@@ -456,7 +460,7 @@ class SimulatedTransport(LocalTransport):
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> LocalServer:
         """Listen on `address`; see `Transport.listen`."""
         server = await super().listen(address, accept, handler)
-        self._network.listens(server.address, self._host)
+        self._network.register_listener(server.address, self._host)
         return server
 
 
@@ -468,54 +472,54 @@ class Wire(Pipe):
     def __init__(self, network: SimulatedNetwork, host: Host, protocol: asyncio.Protocol | None, *, peer: str) -> None:
         super().__init__(network.loop, protocol, peer=peer)
         self.host = host
-        self.number = 0
-        self.arrival = 0.0  # when the most recently sent data arrives
-        self.lost_at: float | None = None  # when sent data stopped arriving
-        self.silent_until = 0.0  # in true time
-        self.is_dialled = False
-        self.is_gone = False
-        self.is_mute = False
+        self.connection_id = 0
+        self.last_arrival_at = 0.0  # when the most recently sent data arrives
+        self.unacknowledged_since: float | None = None  # when sent data stopped arriving
+        self.retransmit_at = 0.0  # in true time
+        self.is_initiator = False
+        self.is_host_dead = False
+        self.drops_traffic = False
         self._network = network
-        self._taken = 0  # consumed here, but not yet reported to the sender
+        self._unreported_read_bytes = 0  # consumed here, but not yet reported to the sender
 
     @property
-    def is_over(self) -> bool:
+    def is_disconnected(self) -> bool:
         """Whether this end of the connection is closed or its host has died."""
-        return self.is_gone or self._lost
+        return self.is_host_dead or self._lost
 
-    def next_repetition(self) -> float:
+    def next_retransmission_time(self) -> float:
         """Return the time at which TCP would next retransmit this end's lost data."""
         now = self._network.loop.now
-        at = now if self.lost_at is None else self.lost_at
-        wait = REPEAT_SECONDS
+        at = now if self.unacknowledged_since is None else self.unacknowledged_since
+        wait = RETRANSMIT_SECONDS
         while at < now:
             at = at + wait
-            wait = min(2 * wait, REPEAT_SECONDS_MAX)
+            wait = min(2 * wait, RETRANSMIT_SECONDS_MAX)
         return at
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Send `data`, in chunks if the link has limited bandwidth."""
-        size = self._network.piece_bytes(self) or len(data)
+        size = self._network.chunk_bytes(self) or len(data)
         for at in range(0, len(data), size):
             super().write(data[at : at + size])
 
-    def break_off(self, error: Exception) -> None:
+    def fail_connection(self, error: Exception) -> None:
         """Close this end of the connection, and report `error` to its protocol."""
         if not self._closing:
             self._closing = True
             self.host.call(self.loop.call_soon, self._lose, error)
 
     def _tell(self, callback: Callable[..., object], *arguments: object) -> None:
-        if not self.is_gone:
-            self._network.carry(self, callback, *arguments)
+        if not self.is_host_dead:
+            self._network.transmit(self, callback, *arguments)
 
-    def _tell_taken(self, size: int) -> None:
+    def _report_consumed(self, size: int) -> None:
         """Report consumed bytes to the sender, in batches that are too small to trigger its flow control."""
-        self._taken += size
-        if self._taken > TAKEN_BYTES:
-            self._tell(self.other._on_taken, self._taken)
-            self._taken = 0
+        self._unreported_read_bytes += size
+        if self._unreported_read_bytes > ACK_BATCH_BYTES:
+            self._tell(self.other._on_consumed, self._unreported_read_bytes)
+            self._unreported_read_bytes = 0
 
     def _lose(self, error: Exception | None) -> None:
         super()._lose(error)
-        self._network.forget(self)
+        self._network.remove_wire(self)

@@ -15,23 +15,23 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from copycat.atomic import DistributedAtomicValue
+from copycat.builtin_resources import BUILTIN_RESOURCES, machine_factory
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedTopic
 from copycat.errors import check
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.host import ReplicaContext
-from copycat.raft.protocol.levels import OWN, Level, within
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level, cap_levels
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.server.machines import MakeMachines
 from copycat.resource.loading import machines_of
 from copycat.resource.manager import ResourceManager
-from copycat.shipped import SHIPPED, machines_for
 from copycat.testing.simulator.node import status_of
 
 if TYPE_CHECKING:
     from copycat.testing.simulator.cluster import SimulatedCluster
 
-FIRST = (
+FIRST_RELEASE_RESOURCES = (
     *(DistributedMap, DistributedSet, DistributedAtomicValue),
     *(DistributedLock, DistributedLeaderElection, DistributedTopic),
 )
@@ -56,12 +56,14 @@ class Release:
         Raises:
             ConfigurationError: If the resource classes are invalid.
         """
-        return cls(machines_for(resources) if level is None else _earlier(resources, level), options)
+        return cls(
+            machine_factory(resources) if level is None else _earlier_release_machines(resources, level), options
+        )
 
     @property
-    def wanted(self) -> dict[str, int]:
+    def max_levels(self) -> dict[str, int]:
         """The highest feature levels that this release allows the cluster to reach, by name."""
-        return within(self.machines(ReplicaContext(), Serializer()).levels, self.options.get("level_max") or 0)
+        return cap_levels(self.machines(ReplicaContext(), Serializer()).levels, self.options.get("level_max") or 0)
 
 
 class Releases:
@@ -72,18 +74,20 @@ class Releases:
 
     def __init__(self, cluster: "SimulatedCluster", latest: Release, others: Mapping[str, Release]) -> None:
         self.latest = latest
-        self._others = dict(others)
+        self._release_by_member = dict(others)
         self._has_changed = False
         self._cluster = cluster
 
     def __getitem__(self, name: str) -> Release:
         """Return the release that the named member will run at its next start."""
-        return self._others.get(name, self.latest)
+        return self._release_by_member.get(name, self.latest)
 
     @property
     def behind(self) -> list[str]:
         """The names of the members that can still be started and are not set to the latest release."""
-        return [name for name, node in self._cluster.nodes.items() if name in self._others and node.may_start]
+        return [
+            name for name, node in self._cluster.nodes.items() if name in self._release_by_member and node.may_start
+        ]
 
     def upgrade(self, name: str, to: Release | None = None) -> None:
         """Switch a member to the release `to`, by default the latest, and restart the member if it is running."""
@@ -92,39 +96,39 @@ class Releases:
             cluster.invariants.marks.reach("one member held a level back")
         cluster.note("member upgraded", name)
         self._has_changed = True
-        self._others.pop(name, None)
+        self._release_by_member.pop(name, None)
         if to is not None:
-            self._others[name] = to
+            self._release_by_member[name] = to
         if name in cluster.nodes and cluster.nodes[name].is_up:
             cluster.crash(name)
             cluster.start(name)
 
-    def in_force(self, name: str = OWN) -> list[int]:
+    def in_force(self, name: str = CORE_LEVEL_NAME) -> list[int]:
         """Return the current value of the named feature level at each running member, ordered by member name."""
         states = [status_of(node.server) for _, node in sorted(self._cluster.nodes.items())]
         return [status.levels.get(name, Level.FIRST) for status in states if status is not None]
 
     def are_level(self) -> bool:
         """Return whether every running member has reached the highest feature levels of the latest release."""
-        return all(set(self.in_force(name)) == {level} for name, level in self.latest.wanted.items())
+        return all(set(self.in_force(name)) == {level} for name, level in self.latest.max_levels.items())
 
     def check(self, levels: Mapping[str, int]) -> None:
         """Check that every member supports and allows the feature levels that were just raised."""
         if self._has_changed:
             self._cluster.invariants.marks.reach("a level rose after members were upgraded")
         for member in self._cluster.membership.members:
-            wanted = self[member.id].wanted
+            wanted = self[member.id].max_levels
             for name, level in levels.items():
                 check(
                     wanted.get(name, Level.FIRST) >= level, "a level rises when every member wants it", member.id, name
                 )
 
 
-def _earlier(resources: Iterable[Any], level: int) -> MakeMachines:
-    allowed = machines_of([*(each for each in SHIPPED if each in FIRST), *resources])
-    first = {machine.type_name: machine.type_version for machine in machines_of(SHIPPED)}
+def _earlier_release_machines(resources: Iterable[Any], level: int) -> MakeMachines:
+    allowed = machines_of([*(each for each in BUILTIN_RESOURCES if each in FIRST_RELEASE_RESOURCES), *resources])
+    first = {machine.type_name: machine.type_version for machine in machines_of(BUILTIN_RESOURCES)}
 
-    class Earlier(ResourceManager):
+    class EarlierResourceManager(ResourceManager):
         """A ResourceManager that is limited to the given feature level and the first versions of the built-in types."""
 
         def __init__(self, context: ReplicaContext, codec: ValueCodec) -> None:
@@ -132,6 +136,8 @@ def _earlier(resources: Iterable[Any], level: int) -> MakeMachines:
 
         @property
         def levels(self) -> dict[str, int]:
-            return {name: first.get(name, highest) for name, highest in super().levels.items()} | {OWN: level}
+            return {name: first.get(name, highest) for name, highest in super().levels.items()} | {
+                CORE_LEVEL_NAME: level
+            }
 
-    return Earlier
+    return EarlierResourceManager

@@ -4,30 +4,30 @@ from functools import partial
 from random import Random
 
 from copycat.testing.simulator.cluster import SimulatedCluster
-from copycat_trials.seeds.run import Report, conclude, simulated
-from copycat_trials.seeds.schedules.alone import ALONE
-from copycat_trials.seeds.schedules.answers import ANSWERS
-from copycat_trials.seeds.schedules.copies import COPIES
-from copycat_trials.seeds.schedules.delays import DELAYS
-from copycat_trials.seeds.schedules.idle import IDLE, MASSES
-from copycat_trials.seeds.schedules.lacking import LACKING
-from copycat_trials.seeds.schedules.outages import OUTAGES
-from copycat_trials.seeds.schedules.regions import REGIONS_APART
-from copycat_trials.seeds.schedules.restarts import RESTARTS
-from copycat_trials.seeds.schedules.schedule import Scene, Schedule
-from copycat_trials.workload.workload import Workload
+from copycat_trials.seeds.run import Report, finish_and_check, run_scenario
+from copycat_trials.seeds.schedules.alone import ISOLATED_LEADER_SCHEDULE
+from copycat_trials.seeds.schedules.answers import LOST_RESPONSES_SCHEDULE
+from copycat_trials.seeds.schedules.copies import ROLLBACK_SCHEDULE
+from copycat_trials.seeds.schedules.delays import LATENCY_SPIKE_SCHEDULE
+from copycat_trials.seeds.schedules.idle import IDLE_SCHEDULE, MASS_EXPIRY_SCHEDULE
+from copycat_trials.seeds.schedules.lacking import MISSING_COMMAND_SCHEDULE
+from copycat_trials.seeds.schedules.outages import LEADER_OUTAGES_SCHEDULE
+from copycat_trials.seeds.schedules.regions import MULTI_REGION_SCHEDULE
+from copycat_trials.seeds.schedules.restarts import RESTARTS_SCHEDULE
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext
+from copycat_trials.workload.workload import WorkloadRunner
 
 SCHEDULES: dict[str, Schedule] = {
-    "copies": COPIES,
-    "delays": DELAYS,
-    "idle": IDLE,
-    "masses": MASSES,
-    "restarts": RESTARTS,
-    "outages": OUTAGES,
-    "regions": REGIONS_APART,
-    "lacking": LACKING,
-    "alone": ALONE,
-    "answers": ANSWERS,
+    "copies": ROLLBACK_SCHEDULE,
+    "delays": LATENCY_SPIKE_SCHEDULE,
+    "idle": IDLE_SCHEDULE,
+    "masses": MASS_EXPIRY_SCHEDULE,
+    "restarts": RESTARTS_SCHEDULE,
+    "outages": LEADER_OUTAGES_SCHEDULE,
+    "regions": MULTI_REGION_SCHEDULE,
+    "lacking": MISSING_COMMAND_SCHEDULE,
+    "alone": ISOLATED_LEADER_SCHEDULE,
+    "answers": LOST_RESPONSES_SCHEDULE,
 }
 
 
@@ -35,10 +35,12 @@ def run_schedule(name: str, seed: int) -> Report:
     """Run the named schedule with `seed`. Failures are returned in the report instead of being raised."""
     schedule = SCHEDULES[name]
     report = Report(seed=seed, settings=schedule.settings(Random(f"{seed}/{name}")), fault_seconds=0)
-    return simulated(report, partial(_play, schedule, report))
+    return run_scenario(report, partial(_run_and_check, schedule, report))
 
 
-async def _play(schedule: Schedule, report: Report, cluster: SimulatedCluster, workload: Workload) -> None:
-    scene = Scene(cluster, workload, report.settings, cluster.streams["schedule"], report.outages)
-    await schedule.play(scene)
-    report.problems += await conclude(cluster, workload, report.settings)
+async def _run_and_check(
+    schedule: Schedule, report: Report, cluster: SimulatedCluster, workload: WorkloadRunner
+) -> None:
+    context = ScheduleContext(cluster, workload, report.settings, cluster.streams["schedule"], report.outages)
+    await schedule.play(context)
+    report.problems += await finish_and_check(cluster, workload, report.settings)

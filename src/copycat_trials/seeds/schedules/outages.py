@@ -14,64 +14,64 @@ from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.members import Change
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.network import LinkRule
-from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
 from copycat_trials.seeds.settings import Settings
 
-TIMEOUTS_MAX = 6
+LEADERLESS_TIMEOUTS_MAX = 6
 """The longest allowed time without a leader, in election timeouts.
 
 It allows one or two timeouts to detect the crash, and one failed election.
 """
-PATIENCE_SECONDS = 60.0
-LOOK_SECONDS = 0.005
-NARROW = LinkRule(latency=(0.001, 0.002), bytes_per_second=1_000_000.0)
+ELECTION_WAIT_SECONDS = 60.0
+POLL_SECONDS = 0.005
+LOW_BANDWIDTH_LINK = LinkRule(latency=(0.001, 0.002), bytes_per_second=1_000_000.0)
 WRITERS = 8
 VALUE = "." * 2000
 
 
-def settings(chooser: Random) -> Settings:
+def settings(rng: Random) -> Settings:
     """Draw the settings: three to seven members with default timeouts."""
-    return settings_of(
-        members=chooser.choice((3, 3, 5, 7)),
+    return settings_for_timeout(
+        members=rng.choice((3, 3, 5, 7)),
         session_timeout=10.0,
-        latency=chooser.choice(((0.0005, 0.005), (0.002, 0.03))),
+        latency=rng.choice(((0.0005, 0.005), (0.002, 0.03))),
         work=("map",),
     )
 
 
-async def play(scene: Scene) -> None:
+async def play(context: ScheduleContext) -> None:
     """Crash the leader while a follower catches up, or in larger clusters crash several leaders in turn."""
-    if scene.settings.members == 3:
-        await _return_and_lose_the_leader(scene)
+    if context.settings.members == 3:
+        await _crash_leader_during_catch_up(context)
     else:
-        await _lose_a_minority(scene)
+        await _crash_successive_leaders(context)
 
 
-async def _lose_a_minority(scene: Scene) -> None:
+async def _crash_successive_leaders(context: ScheduleContext) -> None:
     """Crash each new leader in turn, until only a bare quorum is left."""
-    for _ in range((scene.settings.members - 1) // 2):
-        await asyncio.sleep(scene.seconds(0.2, 3))
-        await replaced(scene)
+    for _ in range((context.settings.members - 1) // 2):
+        await asyncio.sleep(context.seconds(0.2, 3))
+        await crash_and_replace_leader(context)
 
 
-async def _return_and_lose_the_leader(scene: Scene) -> None:
+async def _crash_leader_during_catch_up(context: ScheduleContext) -> None:
     """Keep a follower down through several leadership transfers, and crash the leader while it catches up."""
-    cluster = scene.cluster
-    away = scene.others(await cluster.elected())[0]
+    cluster = context.cluster
+    away = context.other_members(await cluster.elected())[0]
     client = await cluster.client("writer", session_timeout=60)
     values = await client.create("values", DistributedMap[int, str])
     for number in range(WRITERS):
         cluster.run_on("writer", _write(values, number))
     cluster.crash(away)
-    for _ in range(scene.chooser.randint(2, 5)):
+    for _ in range(context.rng.randint(2, 5)):
         old = cluster.leader()
         cluster.membership.ask(Change.TRANSFER, "")
         await cluster.until(lambda old=old: cluster.leader() != old, 5, "leadership to be handed over")  # type: ignore[misc]  # binds it
-        await asyncio.sleep(scene.seconds(0.2, 0.5))
-    cluster.network.set_rule(NARROW, *((other, away) for other in scene.others(away)))
+        await asyncio.sleep(context.seconds(0.2, 0.5))
+    cluster.network.set_rule(LOW_BANDWIDTH_LINK, *((other, away) for other in context.other_members(away)))
     cluster.start(away)
-    await asyncio.sleep(scene.seconds(0.5, 3))
-    await replaced(scene)
+    await asyncio.sleep(context.seconds(0.5, 3))
+    await crash_and_replace_leader(context)
     cluster.crash("writer")
 
 
@@ -83,46 +83,46 @@ async def _write(values: DistributedMap[int, str], key: int) -> None:
             await asyncio.sleep(0.1)
 
 
-def is_led(raft: Raft) -> bool:
+def is_leader(raft: Raft) -> bool:
     """Return whether the member has won an election, even if it is not yet ready to serve requests."""
     return raft.is_leader
 
 
-def is_ready(raft: Raft) -> bool:
+def is_ready_leader(raft: Raft) -> bool:
     """Return whether the member is the leader and is ready to serve requests."""
-    return raft.is_ready
+    return raft.is_ready_leader
 
 
-async def replaced(scene: Scene, leads: Callable[[Raft], bool] = is_led) -> None:
+async def crash_and_replace_leader(context: ScheduleContext, leads: Callable[[Raft], bool] = is_leader) -> None:
     """Crash the leader's process or machine, and wait for a new leader."""
-    cluster = scene.cluster
-    cluster.crash(await cluster.elected(), power=scene.likely(0.5))
-    await wait_for_another(scene, leads, list(cluster.nodes))
+    cluster = context.cluster
+    cluster.crash(await cluster.elected(), power=context.with_probability(0.5))
+    await wait_for_new_leader(context, leads, list(cluster.nodes))
 
 
-async def wait_for_another(scene: Scene, leads: Callable[[Raft], bool], names: list[str]) -> None:
+async def wait_for_new_leader(context: ScheduleContext, leads: Callable[[Raft], bool], names: list[str]) -> None:
     """Wait until one of the named members satisfies `leads`, and record how long there was no leader.
 
     Raises:
         SimulationError: If the outage lasts longer than LEADERLESS_TIMEOUTS_MAX election timeouts.
     """
-    cluster = scene.cluster
+    cluster = context.cluster
     lost = cluster.loop.now
 
     def is_replaced() -> bool:
         servers = [cluster.nodes[name].server for name in names]
         return any(server is not None and server.driver is not None and leads(server.driver.raft) for server in servers)
 
-    await cluster.until(is_replaced, PATIENCE_SECONDS, "another leader", every=LOOK_SECONDS)
-    scene.outages.append(cluster.loop.now - lost)
-    if scene.outages[-1] > TIMEOUTS_MAX * scene.settings.election_timeout_ms / 1000:
+    await cluster.until(is_replaced, ELECTION_WAIT_SECONDS, "another leader", every=POLL_SECONDS)
+    context.outages.append(cluster.loop.now - lost)
+    if context.outages[-1] > LEADERLESS_TIMEOUTS_MAX * context.settings.election_timeout_ms / 1000:
         raise SimulationError(
-            f"34: a leader was lost, a majority was well, and for {scene.outages[-1]:.1f} s there was no leader"
+            f"34: a leader was lost, a majority was well, and for {context.outages[-1]:.1f} s there was no leader"
         )
 
 
-OUTAGES = Schedule(
-    about="leaders die, one of them when a member has just come back",
+LEADER_OUTAGES_SCHEDULE = Schedule(
+    description="leaders die, one of them when a member has just come back",
     settings=settings,
     play=play,
 )

@@ -13,18 +13,18 @@ from copycat.errors import CopycatError
 from copycat.raft.protocol.members import Change
 from copycat.resource import ConsistencyLevel
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError
-from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
 from copycat_trials.seeds.settings import Settings
 from copycat_trials.workload.reads import staleness_seconds
 
 READER, WRITER = "reader", "writer"  # the reader uses the member that will be isolated, and the writer the others
 PAUSE_SECONDS = 0.01
-READ_SECONDS = 1.0
+READ_TIMEOUT_SECONDS = 1.0
 PATH = "growing"
 KEY = "number"
 
 
-class GrowingNumber:
+class StalenessProbe:
     """Measures the staleness of reads, with one client that increments a number and another that reads it.
 
     Args:
@@ -37,12 +37,12 @@ class GrowingNumber:
         self._cluster = cluster
         self._level = level
         self._limit = limit
-        self._acknowledged = [0.0]  # indexed by the written number
-        self._oldest = 0.0
+        self._acknowledged_at = [0.0]  # indexed by the written number
+        self._max_staleness = 0.0
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Connect the writer and the reader, and run them in the background."""
-        for name, work in ((WRITER, self._write), (READER, self._read_on)):
+        for name, work in ((WRITER, self._write), (READER, self._read_continuously)):
             client = await self._cluster.client(name, session_timeout=60)
             number = await client.create(PATH, DistributedMap[str, int])
             self._cluster.run_on(name, work(number))
@@ -50,13 +50,13 @@ class GrowingNumber:
     async def _write(self, number: DistributedMap[str, int]) -> None:
         while True:
             try:
-                await number.put(KEY, len(self._acknowledged))
+                await number.put(KEY, len(self._acknowledged_at))
             except CopycatError:
                 continue
-            self._acknowledged.append(self._cluster.loop.now)
+            self._acknowledged_at.append(self._cluster.loop.now)
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _read_on(self, number: DistributedMap[str, int]) -> None:
+    async def _read_continuously(self, number: DistributedMap[str, int]) -> None:
         """Keep starting reads without awaiting them, because some reads hang while the reader is partitioned."""
         while True:
             self._cluster.run_on(READER, self._read(number))
@@ -65,106 +65,108 @@ class GrowingNumber:
     async def _read(self, number: DistributedMap[str, int]) -> None:
         called = self._cluster.loop.now
         try:
-            found = await number.get(KEY, consistency=self._level, timeout=READ_SECONDS) or 0
+            found = await number.get(KEY, consistency=self._level, timeout=READ_TIMEOUT_SECONDS) or 0
         except CopycatError:
             return
-        if found + 1 < len(self._acknowledged):
-            self._oldest = max(self._oldest, called - self._acknowledged[found + 1])
+        if found + 1 < len(self._acknowledged_at):
+            self._max_staleness = max(self._max_staleness, called - self._acknowledged_at[found + 1])
 
-    def end(self) -> None:
+    def stop_and_check(self) -> None:
         """Kill both clients, and check the greatest staleness that was observed.
 
         Raises:
             SimulationError: If a read was staler than the limit.
         """
         self._cluster.crash(WRITER, READER)
-        if self._oldest > self._limit:
+        if self._max_staleness > self._limit:
             raise SimulationError(
-                f"13: {READER} read by {self._level.name} what had been replaced for {self._oldest:.2f} s, and "
+                f"13: {READER} read by {self._level.name} what had been replaced for {self._max_staleness:.2f} s, and "
                 f"{self._limit:.2f} s are allowed"
             )
 
 
-DAY = 86_400.0
+SECONDS_PER_DAY = 86_400.0
 
 
-def settings(chooser: Random) -> Settings:
+def settings(rng: Random) -> Settings:
     """Draw either default timeouts, to test clocks, or leases long enough to outlast a new election by half."""
-    if chooser.random() < 0.4:
-        return settings_of(work=("map",))
-    return settings_of(
+    if rng.random() < 0.4:
+        return settings_for_timeout(work=("map",))
+    return settings_for_timeout(
         4000,
         heartbeat_ms=100,
-        members=chooser.choice((2, 3)),
+        members=rng.choice((2, 3)),
         session_timeout=10.0,
         work=("map",),
     )
 
 
-async def play(scene: Scene) -> None:
+async def play(context: ScheduleContext) -> None:
     """Run the restart scenario that fits the drawn cluster size and lease duration."""
-    if scene.settings.members == 2:
-        await _leave_the_last_voter(scene)
-    elif scene.settings.lease_ms > 1000:
-        await _begin_with_shorter_times(scene)
+    if context.settings.members == 2:
+        await _restart_as_sole_voter(context)
+    elif context.settings.lease_ms > 1000:
+        await _restart_with_shorter_timeouts(context)
     else:
-        await _begin_on_a_newer_machine(scene)
+        await _restart_with_lower_uptime(context)
 
 
-async def _read_apart(scene: Scene, near: str, level: ConsistencyLevel, limit: float = 0.0) -> GrowingNumber:
+async def _start_probe(
+    context: ScheduleContext, near: str, level: ConsistencyLevel, limit: float = 0.0
+) -> StalenessProbe:
     """Start a StalenessProbe whose reader can reach only the member `near`, and whose writer only the others."""
-    scene.cluster.partition([READER], scene.others(near), refusing=True)
-    scene.cluster.partition([WRITER], [near], refusing=True)
-    number = GrowingNumber(scene.cluster, level, limit)
-    await number.begin()
-    await asyncio.sleep(scene.seconds(0.5, 2))
+    context.cluster.partition([READER], context.other_members(near), refusing=True)
+    context.cluster.partition([WRITER], [near], refusing=True)
+    number = StalenessProbe(context.cluster, level, limit)
+    await number.start()
+    await asyncio.sleep(context.seconds(0.5, 2))
     return number
 
 
-async def _begin_with_shorter_times(scene: Scene) -> None:
+async def _restart_with_shorter_timeouts(context: ScheduleContext) -> None:
     """Partition the leader, and restart its followers with timeouts far shorter than the lease they granted."""
-    cluster = scene.cluster
+    cluster = context.cluster
     leader = await cluster.elected()
-    others = scene.others(leader)
-    number = await _read_apart(scene, leader, ConsistencyLevel.LINEARIZABLE_LEASE)
+    others = context.other_members(leader)
+    number = await _start_probe(context, leader, ConsistencyLevel.LINEARIZABLE_LEASE)
     cluster.configs.update(dict.fromkeys(others, replace(cluster.config, election_timeout_ms=300, lease_ms=210)))
     cluster.partition([leader], others)
     for name in others:
         cluster.crash(name)
         cluster.start(name)
-    await asyncio.sleep(scene.seconds(2, 4))
-    number.end()
+    await asyncio.sleep(context.seconds(2, 4))
+    number.stop_and_check()
 
 
-async def _begin_on_a_newer_machine(scene: Scene) -> None:
+async def _restart_with_lower_uptime(context: ScheduleContext) -> None:
     """Move a follower from a machine with days of uptime to a freshly booted machine, and then partition it.
 
     The follower's monotonic clock thus jumps far back. The reader stays connected to that follower.
     """
-    cluster = scene.cluster
+    cluster = context.cluster
     for name in cluster.nodes:
-        cluster.move(name, up=scene.seconds(1, 30) * DAY)
+        cluster.move(name, up=context.seconds(1, 30) * SECONDS_PER_DAY)
         cluster.start(name)
     leader = await cluster.elected()
-    moved, other = scene.others(leader)
-    number = await _read_apart(scene, moved, ConsistencyLevel.SERIALIZABLE, staleness_seconds(cluster.config))
+    moved, other = context.other_members(leader)
+    number = await _start_probe(context, moved, ConsistencyLevel.SERIALIZABLE, staleness_seconds(cluster.config))
     cluster.move(moved)
     cluster.start(moved)
-    await asyncio.sleep(scene.seconds(2, 5))
+    await asyncio.sleep(context.seconds(2, 5))
     cluster.partition([moved], [leader, other])
     await asyncio.sleep(2)
-    number.end()
+    number.stop_and_check()
 
 
-async def _leave_the_last_voter(scene: Scene) -> None:
+async def _restart_as_sole_voter(context: ScheduleContext) -> None:
     """Remove the leader of a two-member cluster, and restart the follower before it acknowledges the change.
 
     The old leader then still holds the follower's lease, while the follower restarts as the only voter.
     """
-    cluster = scene.cluster
+    cluster = context.cluster
     leader = await cluster.elected()
-    last = scene.others(leader)[0]
-    number = await _read_apart(scene, leader, ConsistencyLevel.LINEARIZABLE_LEASE)
+    last = context.other_members(leader)[0]
+    number = await _start_probe(context, leader, ConsistencyLevel.LINEARIZABLE_LEASE)
     server = cluster.nodes[last].server
     cluster.membership.ask(Change.REMOVE, leader)
     await cluster.until(
@@ -174,15 +176,15 @@ async def _leave_the_last_voter(scene: Scene) -> None:
         every=0.0005,
     )
     cluster.partition([last], [leader], one_way=True)
-    await asyncio.sleep(scene.seconds(0.005, 0.05))  # time for the new configuration to reach its disk
+    await asyncio.sleep(context.seconds(0.005, 0.05))  # time for the new configuration to reach its disk
     cluster.crash(last)
     cluster.start(last)
-    await asyncio.sleep(scene.seconds(1, 3))
-    number.end()
+    await asyncio.sleep(context.seconds(1, 3))
+    number.stop_and_check()
 
 
-RESTARTS = Schedule(
-    about="members start again with other times, with clocks that are far behind, or as the last that votes",
+RESTARTS_SCHEDULE = Schedule(
+    description="members start again with other times, with clocks that are far behind, or as the last that votes",
     settings=settings,
     play=play,
 )

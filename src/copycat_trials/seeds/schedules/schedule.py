@@ -8,40 +8,40 @@ from typing import Any
 from copycat.raft.core.config import RaftConfig
 from copycat.testing.simulator.cluster import SimulatedCluster
 from copycat_trials.seeds.settings import Settings
-from copycat_trials.workload.workload import Workload
+from copycat_trials.workload.workload import WorkloadRunner
 
 
 @dataclass(frozen=True, slots=True)
-class Scene:
+class ScheduleContext:
     """The state of one run of a schedule: its cluster, workload, random generator and measurements."""
 
     cluster: SimulatedCluster
-    workload: Workload
+    workload: WorkloadRunner
     settings: Settings
-    chooser: Random
+    rng: Random
     outages: list[float]  # the duration of each period without a leader, in seconds
 
     def seconds(self, low: float, high: float) -> float:
         """Return a random number between `low` and `high`, usually a duration."""
-        return self.chooser.uniform(low, high)
+        return self.rng.uniform(low, high)
 
-    def likely(self, share: float) -> bool:
+    def with_probability(self, probability: float) -> bool:
         """Return True with the given probability."""
-        return self.chooser.random() < share
+        return self.rng.random() < probability
 
-    def others(self, *names: str) -> list[str]:
+    def other_members(self, *names: str) -> list[str]:
         """Return the names of all members except `names`, in random order."""
         left = [name for name in self.cluster.nodes if name not in names]
-        self.chooser.shuffle(left)
+        self.rng.shuffle(left)
         return left
 
-    async def begin(self, names: Iterable[str]) -> None:
+    async def start_clients(self, names: Iterable[str]) -> None:
         """Start the named clients and their workloads, one after another."""
         for name in names:
-            await self.workload.begin(name, session_timeout=self.settings.session_timeout)
+            await self.workload.start_client(name, session_timeout=self.settings.session_timeout)
 
 
-def settings_of(election_timeout_ms: int = 500, **others: Any) -> Settings:
+def settings_for_timeout(election_timeout_ms: int = 500, **others: Any) -> Settings:
     """Create Settings whose heartbeat and lease are derived from the election timeout, as a server's defaults are.
 
     Args:
@@ -62,6 +62,6 @@ class Schedule:
         play: Runs the scenario, and raises SimulationError if a check fails.
     """
 
-    about: str
+    description: str
     settings: Callable[[Random], Settings]
-    play: Callable[[Scene], Awaitable[None]]
+    play: Callable[[ScheduleContext], Awaitable[None]]

@@ -1,0 +1,500 @@
+"""The `ResourceAdapter` base class, its helpers, and the table of adapters for the built-in resource types.
+
+Export and import, the command line and the console use adapters, so that they need no code for specific resource types.
+A new resource type needs a `ResourceAdapter` subclass and an entry in ADAPTER_CLASS_PATHS.
+"""
+
+import json
+import sys
+from asyncio import Future
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
+from importlib import import_module
+from typing import Any, ClassVar, Final, NamedTuple
+
+import msgspec
+
+from copycat.adapters.json_form import key_to_json, to_readable_json, value_from_json, value_to_json
+from copycat.errors import ConfigurationError, DecodeError, ResourceTypeError
+from copycat.io.serializer import VALUE_SIZE_BYTES_MAX, encode_key
+from copycat.resource.guard import Guard
+from copycat.resource.operations import CATALOG, SESSIONS_BY_ID
+from copycat.resource.resource import Resource
+from copycat.resource.state import rows
+
+# -- the command line: arguments, and output as text or JSON -----------------------------------------------------------
+
+
+class CliArguments(msgspec.Struct, frozen=True, kw_only=True):
+    """The arguments of a CLI command that reads or changes a resource, such as `copycat get` or `copycat put`.
+
+    Attributes:
+        text: The value as the user typed it, before it was parsed as JSON.
+    """
+
+    path: str
+    key: str | None = None
+    prefix: str | None = None
+    value: Any = None
+    text: str = ""
+    guard: Guard | None = None
+
+
+class OutputLine(NamedTuple):
+    """One line of a CLI command's output, both as text and as fields for JSON output."""
+
+    text: str
+    fields: dict[str, Any]
+
+
+def output_line(text: str, **fields: Any) -> OutputLine:
+    """Create a line of CLI output from its text and its JSON fields."""
+    return OutputLine(text, fields)
+
+
+def format_inline(value: Any) -> str:
+    """Format a value for use within a line of output: printable text unchanged, and anything else as JSON.
+
+    The result can always be encoded for stdout. A user's text therefore cannot start a new line, or send control codes
+    to a terminal.
+    """
+    shown = value if isinstance(value, str) and value.isprintable() else json.dumps(value, ensure_ascii=False)
+    # JSON leaves some terminal control characters and bidirectional overrides unescaped.
+    if not shown.isprintable():
+        shown = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in shown)
+    try:
+        shown.encode(getattr(sys.stdout, "encoding", None) or "utf-8")
+    except UnicodeEncodeError:
+        return json.dumps(value)
+    return shown
+
+
+def format_standalone(value: object) -> str:
+    """Format a value that is a command's entire output.
+
+    Text is returned unchanged, so that a file or pipe receives every character. Control characters are escaped only if
+    stdout is a terminal.
+    """
+    if not isinstance(value, str):
+        return format_inline(value)
+    if value.isprintable() or sys.stdout is None or not sys.stdout.isatty():
+        return value
+    return "".join(each if each.isprintable() or each in "\n\t" else json.dumps(each)[1:-1] for each in value)
+
+
+def format_change(before: Any, now: Any) -> str:
+    """Format a new value for CLI output, followed by the previous value if there was one."""
+    return format_inline(now) if before is None else f"{format_inline(now)}, before {format_inline(before)}"
+
+
+def parse_json_or_text(given: str) -> Any:
+    """Parse a command-line argument as JSON, or return it unchanged if it is not valid JSON."""
+    try:
+        return msgspec.json.decode(given)
+    except (msgspec.DecodeError, UnicodeEncodeError):
+        return given
+
+
+async def infer_key(text: str, keys: AsyncIterator[Any]) -> Any:
+    """Convert a key from the command line to the type that the user most likely intended.
+
+    A quoted JSON string is unquoted. Other JSON, such as a number, is parsed only if the first of the resource's
+    existing `keys` is not a string. Otherwise the key is the text as typed.
+    """
+    other = parse_json_or_text(text)
+    if isinstance(other, str):
+        return other
+    first = await anext(keys, None)
+    return text if first is None or isinstance(first, str) else other
+
+
+# -- `copycat inspect`: the parts of a snapshot as tables -------------------------------------------------------------
+
+
+FieldConverter = Callable[[Any], Any]
+
+LISTENER_SECTION: Final = {"audience": ("topic", "session", "instance")}
+"""The field names of the snapshot section that lists a resource's event listeners."""
+
+LIFETIME_AND_LISTENER_SECTIONS: Final = {"lifetimes": ("key", "index", "session", "timer"), **LISTENER_SECTION}
+"""The field names of the snapshot sections for expiring or ephemeral entries, and for event listeners."""
+
+DEFAULT_FIELD_CONVERTERS: Final[Mapping[str, FieldConverter]] = {
+    "key": partial(to_readable_json, key_to_json),
+    **dict.fromkeys(("value", "old", "new"), partial(to_readable_json, value_to_json)),
+}
+
+
+def snapshot_tables(
+    parts: list[Any],
+    sections: Mapping[str, tuple[str, ...]],
+    converters: Mapping[str, FieldConverter] = DEFAULT_FIELD_CONVERTERS,
+) -> dict[str, list[dict[str, Any]]]:
+    """Convert the parts of a resource's snapshot to a list of dicts for each section.
+
+    Args:
+        parts: The snapshot's parts, each a section name and a flat list of field values.
+        sections: The field names of each section to include.
+        converters: Functions that convert encoded fields to JSON values, by field name.
+    """
+    return {
+        name: [
+            {
+                field: converters[field](each) if field in converters and each is not None else each
+                for field, each in zip(fields, row, strict=True)
+            }
+            for section, part in parts
+            if section == name
+            for row in rows(part, len(fields))
+        ]
+        for name, fields in sections.items()
+    }
+
+
+# -- the console: pages of JSON values for a browser, read with small queries ------------------------------------------
+
+
+PREVIEW_VALUE_BYTES_MAX: Final = 64 << 10
+"""The size of the largest value that the console decodes. For a larger value, it shows only the size."""
+
+PREVIEW_TEXT_LENGTH_MAX: Final = 2000
+"""The maximum number of characters of a value that the console shows."""
+
+QueryRunner = Callable[[Sequence[tuple[Any, ...]]], Awaitable[list[Any]]]
+"""A function that runs a batch of queries, and returns each query's result or exception.
+
+Each query is a tuple of a resource id, an operation and its arguments.
+"""
+
+
+class PageReader:
+    """Runs the queries that the web console needs to show one page of a resource.
+
+    Attributes:
+        rows_per_page: The number of entries on a page.
+    """
+
+    rows_per_page: ClassVar[int] = 25
+
+    def __init__(self, run_queries: QueryRunner) -> None:
+        self.run_queries = run_queries
+
+    async def run_query(self, *query: Any) -> Any:
+        """Run a single query and return its result, or raise its error."""
+        (found,) = await self.run_queries([query])
+        return unwrap_result(found)
+
+    async def query_key_page(self, *query: Any) -> Any:
+        """Query one page of keys, retrying while the server is still sorting a large collection and returns none."""
+        page: list[Any] = [b""]
+        while page[0] is not None and len(page) == 1:
+            page = await self.run_query(*query)
+        return page
+
+    def next_page_cursor(self, last: bytes | None, keys: Sequence[bytes]) -> str | None:
+        """Return the cursor for the next page, which is a key in hexadecimal, or None if this is the last page."""
+        if len(keys) > self.rows_per_page:
+            return keys[self.rows_per_page - 1].hex()
+        return None if last is None else last.hex()
+
+    async def session_names(self, ids: Iterable[int]) -> dict[int, str]:
+        """Return the names of the given sessions by id, or an empty dict if the user may not list sessions."""
+        (rows,) = await self.run_queries([(CATALOG, SESSIONS_BY_ID, [*dict.fromkeys(ids)])])
+        return {} if is_error(rows) else {id_: name for id_, _, name in rows}
+
+
+def unwrap_result(result: Any) -> Any:
+    """Return a query's result, or raise it if it is an exception."""
+    if isinstance(result, Exception):
+        raise result
+    return result
+
+
+def is_error(result: Any) -> bool:
+    return isinstance(result, Exception)
+
+
+def page_key_range(prefix: str, after: str) -> tuple[bytes, bytes]:
+    """Convert a page's key prefix and cursor to the encoded prefix and the key after which the page starts.
+
+    Raises:
+        CopycatError: If the prefix or the cursor is invalid.
+    """
+    return encode_key(prefix) if prefix else b"", decode_page_cursor(after)
+
+
+def decode_page_cursor(after: str) -> bytes:
+    """Decode a page cursor to the key after which the page starts.
+
+    Raises:
+        ConfigurationError: If the cursor is not hexadecimal.
+    """
+    try:
+        return bytes.fromhex(after)
+    except ValueError:
+        raise ConfigurationError("invalid page cursor: use the value that the previous page returned") from None
+
+
+def format_key(data: bytes) -> str:
+    """Format an encoded key for the console: a string as it is, and any other key as JSON."""
+    shown = key_to_json(data)
+    return shown if isinstance(shown, str) else json.dumps(shown, ensure_ascii=False)
+
+
+def value_preview(data: bytes) -> dict[str, Any]:
+    """Return a preview of an encoded value for the console, with its JSON `text` and its `size` in bytes.
+
+    Long text is truncated. For a very large value, `text` is None.
+    """
+    return truncated_preview(data, lambda encoded: json.dumps(value_to_json(encoded), ensure_ascii=False))
+
+
+def truncated_preview(data: bytes, show: Callable[[bytes], str]) -> dict[str, Any]:
+    """Return a preview of `data` for the console, with the possibly truncated `text` from `show` and the `size`."""
+    text = show(data) if len(data) <= PREVIEW_VALUE_BYTES_MAX else None
+    if text is not None and len(text) > PREVIEW_TEXT_LENGTH_MAX:
+        text = text[:PREVIEW_TEXT_LENGTH_MAX] + "…"
+    return {"text": text, "size": len(data)}
+
+
+# -- adapters ----------------------------------------------------------------------------------------------------------
+
+
+SINGLE_ENTRY_KEY: Final = b""
+"""The placeholder key for the single entry of a resource that has no keys, such as a counter."""
+
+SnapshotEntry = tuple[bytes, Any, int]
+"""An entry in a snapshot: its key, its value, and the log time at which it becomes available (0 if it has no delay)."""
+
+
+class ImportEntry(NamedTuple):
+    """An entry that is being imported, with its key and value as canonical bytes, or None if its type has none.
+
+    Attributes:
+        ttl_ms: The time to live, or 0 for no limit. For a queue item, this is the delay instead.
+        extras: The values of the adapter's `optional_fields` that the entry's line contains.
+    """
+
+    path: str
+    key: bytes | None
+    value: bytes | None
+    ttl_ms: int
+    extras: Mapping[str, Any]
+
+
+class ResourceAdapter:
+    """The base class that adapts a built-in resource type to export and import, the CLI and the web console.
+
+    Attributes:
+        name: The type's name in messages, such as "map".
+        handle: The class through which applications use the resource.
+    """
+
+    name: ClassVar[str]
+    handle: ClassVar[type[Resource]]
+
+    has_only_session_state: ClassVar[bool] = False
+    """Whether resources of this type hold only state that belongs to sessions, and so are not exported."""
+
+    has_wait_queue: ClassVar[bool] = False
+    """Whether sessions acquire and wait for something in resources of this type, as with a lock or a queue."""
+
+    expects_long_waits: ClassVar[bool] = False
+    """Whether long waits are normal for resources of this type, as for an election or a queue."""
+
+    # -- export and import -------------------------------------------------------------------------------------------
+
+    required_fields: ClassVar[tuple[str, ...]] = ("value",)
+    """The required JSON fields of an entry's line in an export, not including the time field."""
+
+    time_field: ClassVar[str | None] = "ttl_ms"
+    """The export field that holds an entry's time: `ttl_ms`, `delay_ms`, or None if entries have no time."""
+
+    optional_fields: ClassVar[tuple[str, ...]] = ()
+    """The additional JSON fields that an entry's line in an export may have."""
+
+    has_unique_keys: ClassVar[bool] = True
+    """Whether each entry of the resource has a unique key."""
+
+    has_expiry_timers: ClassVar[bool] = True
+    """Whether entries expire through the state machine's timers."""
+
+    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry | None] | None:
+        """Return the entries in one part of a snapshot, or None if `section` does not contain entries.
+
+        An ephemeral entry, which is not exported, is represented by None.
+        """
+        raise NotImplementedError
+
+    def snapshot_optional_fields(
+        self, section: str, part: list[Any], now: int
+    ) -> Iterable[tuple[bytes, dict[str, Any]]] | None:
+        """Return the key and the optional export fields of each entry in one part of a snapshot.
+
+        Remaining times are relative to the log time `now`. Return None if `section` does not contain such fields.
+        """
+        return None
+
+    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+        """Convert an entry to the JSON fields of its line in an export."""
+        return {"value": value_to_json(value)}
+
+    def key_to_json(self, key: bytes) -> Any:
+        """Convert an encoded key to its JSON form in an export."""
+        return key_to_json(key)
+
+    def read(self, *json_fields: Any) -> tuple[bytes | None, bytes | None]:
+        """Convert the JSON fields of an export line to an encoded key and value.
+
+        Raises:
+            DecodeError: If a field is invalid.
+        """
+        return None, encode_imported_value(json_fields[0])
+
+    def write(self, handle: Any, item: ImportEntry) -> Future[Any]:
+        """Start writing an imported entry to the resource, and return the command's future."""
+        raise NotImplementedError
+
+    def query_existing_entry(self, handle: Any, item: ImportEntry) -> Future[Any] | None:
+        """Start a query for the resource's existing entry with the key of `item`.
+
+        Returns:
+            A future for the encoded value, or for whether the entry exists. None if this type cannot look up entries.
+        """
+        raise NotImplementedError
+
+    async def size(self, handle: Any) -> int:
+        """Return the number of entries in the resource."""
+        return int(await handle.size())
+
+    async def clear(self, handle: Any) -> bool:
+        """Remove all entries and return True, or return False if the resource must be deleted and recreated instead."""
+        await handle.clear()
+        return True
+
+    # -- `copycat inspect` -------------------------------------------------------------------------------------------
+
+    def inspect_state(self, parts: list[Any]) -> Any:
+        """Convert the resource's parts of a snapshot to JSON values for `copycat inspect`."""
+        raise NotImplementedError
+
+    # -- the console -------------------------------------------------------------------------------------------------
+
+    summary_query: ClassVar[tuple[Any, ...] | None] = None
+    """The query and arguments whose result summarizes a resource in the console's list, such as its size."""
+
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+        """Query one page of the resource's contents for the console.
+
+        Args:
+            reader: Runs the queries.
+            target: The resource's id.
+            prefix: Only keys that start with this prefix are included.
+            after: The cursor that the previous page returned, or "" for the first page.
+        """
+        raise NotImplementedError
+
+    # -- the command line --------------------------------------------------------------------------------------------
+
+    has_keys: ClassVar[bool] = False
+    """Whether CLI commands accept a key or set member to get, watch or remove."""
+
+    shows_size: ClassVar[bool] = False
+    """Whether `copycat resources` shows the size of resources of this type."""
+
+    other_tool_hint: ClassVar[str | None] = None
+    """For a type that the CLI cannot read or write, a message that says which tool to use instead."""
+
+    def get(self, handle: Any, arguments: CliArguments) -> AsyncIterator[OutputLine]:
+        """Read the resource for `copycat get`, and yield the output lines."""
+        raise ResourceTypeError(f"{arguments.path!r} is a {self.name}, which holds no values; see copycat locks")
+
+    async def put(self, handle: Any, arguments: CliArguments) -> OutputLine:
+        """Write a value for `copycat put`, and return the output line."""
+        raise ResourceTypeError(f"{arguments.path!r} is a {self.name}, which holds no values; see copycat lock --help")
+
+    async def delete(self, handle: Any, arguments: CliArguments) -> OutputLine:
+        """Remove a value for `copycat remove`, and return the output line."""
+        raise ResourceTypeError(f"{arguments.path!r} is a {self.name}, from which this command cannot remove anything")
+
+    def watch(self, handle: Any, arguments: CliArguments) -> AsyncIterator[OutputLine]:
+        """Yield an output line for each change to the resource, for `copycat watch`."""
+        raise ResourceTypeError(f"{arguments.path!r} is a {self.name}; a map or a topic can be watched")
+
+    def key_to_delete(self, arguments: CliArguments) -> str:
+        """Return the key that was given to `copycat remove`.
+
+        Raises:
+            ResourceTypeError: If no key was given.
+        """
+        if arguments.key is None:
+            raise ResourceTypeError(
+                f"{arguments.path!r} is a {self.name}: name what to remove, copycat remove {arguments.path} KEY"
+            )
+        return arguments.key
+
+
+def encode_imported_value(json_value: Any) -> bytes:
+    """Encode the JSON value of an imported entry.
+
+    Raises:
+        DecodeError: If the value is null, invalid or too large.
+    """
+    if json_value is None:
+        raise DecodeError("null is not a valid value: it means absent, so leave the line out")
+    data = value_from_json(json_value)
+    if len(data) > VALUE_SIZE_BYTES_MAX:
+        raise DecodeError(f"a value of {len(data)} bytes; the limit is {VALUE_SIZE_BYTES_MAX}")
+    return data
+
+
+ADAPTER_CLASS_PATHS: Final[dict[str, tuple[str, str]]] = {
+    "copycat.map": ("copycat.adapters.map", "MapAdapter"),
+    "copycat.set": ("copycat.adapters.set", "SetAdapter"),
+    "copycat.value": ("copycat.adapters.value", "ValueAdapter"),
+    "copycat.lock": ("copycat.adapters.locks", "LockAdapter"),
+    "copycat.election": ("copycat.adapters.locks", "ElectionAdapter"),
+    "copycat.topic": ("copycat.adapters.topic", "TopicAdapter"),
+    "copycat.semaphore": ("copycat.adapters.locks", "SemaphoreAdapter"),
+    "copycat.read_write_lock": ("copycat.adapters.locks", "ReadWriteLockAdapter"),
+    "copycat.counter": ("copycat.adapters.counter", "CounterAdapter"),
+    "copycat.queue": ("copycat.adapters.queue", "QueueAdapter"),
+    "copycat.etcd": ("copycat.adapters.etcd", "EtcdAdapter"),
+    "copycat.locks": ("copycat.adapters.locks", "LocksAdapter"),
+    "copycat.cache": ("copycat.adapters.cache", "CacheAdapter"),
+}
+"""The module and class name of each adapter, by type name, in the order in which the types were added to Copycat."""
+
+
+class AdapterTable(Mapping[str, ResourceAdapter]):
+    """Maps resource type names to adapters. Each adapter is imported on first use, as most commands need only one."""
+
+    def __getitem__(self, type_name: str) -> ResourceAdapter:
+        return _load_adapter(*ADAPTER_CLASS_PATHS[type_name])
+
+    def __contains__(self, type_name: object) -> bool:
+        return type_name in ADAPTER_CLASS_PATHS
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(ADAPTER_CLASS_PATHS)
+
+    def __reversed__(self) -> Iterator[str]:
+        return reversed(ADAPTER_CLASS_PATHS)
+
+    def __len__(self) -> int:
+        return len(ADAPTER_CLASS_PATHS)
+
+
+ADAPTERS: Final = AdapterTable()
+
+
+@cache
+def _load_adapter(module: str, name: str) -> ResourceAdapter:
+    adapter: ResourceAdapter = getattr(import_module(module), name)()
+    return adapter
+
+
+def exportable_adapter(type_name: str) -> ResourceAdapter | None:
+    """Return the adapter for a built-in resource type, or None if the type is unknown or has only session state."""
+    adapter = ADAPTERS.get(type_name)
+    return None if adapter is None or adapter.has_only_session_state else adapter

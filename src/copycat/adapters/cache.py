@@ -1,0 +1,90 @@
+"""The `ResourceAdapter` for caches."""
+
+from asyncio import Future
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+from copycat.adapters.base import (
+    LIFETIME_AND_LISTENER_SECTIONS,
+    CliArguments,
+    ImportEntry,
+    OutputLine,
+    PageReader,
+    ResourceAdapter,
+    SnapshotEntry,
+    encode_imported_value,
+    format_inline,
+    format_standalone,
+    output_line,
+    snapshot_tables,
+)
+from copycat.adapters.json_form import key_from_json, key_to_json, value_to_json
+from copycat.collections import DistributedCache
+from copycat.collections import cache as cache_machine
+from copycat.errors import CopycatError, ResourceTypeError
+from copycat.resource.state import rows
+
+
+class CacheAdapter(ResourceAdapter):
+    """The adapter for `DistributedCache`. An export contains the cache's entries, but not its size limit."""
+
+    name = "cache"
+    handle = DistributedCache
+    has_keys = shows_size = True
+    summary_query = (cache_machine.SIZE,)
+    required_fields = ("key", "value")
+
+    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry] | None:
+        if section == "limit":
+            return []
+        return ((key, held, 0) for key, held in rows(part, 2)) if section == "entries" else None
+
+    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+        return {"key": key_to_json(key), "value": value_to_json(value)}
+
+    def read(self, *json_fields: Any) -> tuple[bytes, bytes]:
+        key, value = json_fields
+        return key_from_json(key), encode_imported_value(value)
+
+    def write(self, handle: DistributedCache[Any, Any], item: ImportEntry) -> Future[Any]:
+        return handle.command(cache_machine.PUT, item.key, item.value, item.ttl_ms, what="import")
+
+    def query_existing_entry(self, handle: DistributedCache[Any, Any], item: ImportEntry) -> Future[Any]:
+        return handle.query(cache_machine.GET, item.key, what="import")
+
+    def inspect_state(self, parts: list[Any]) -> Any:
+        shown = snapshot_tables(
+            parts, {"limit": ("limit", "dropped"), "entries": ("key", "value"), **LIFETIME_AND_LISTENER_SECTIONS}
+        )
+        return {**shown, **shown["limit"][0]}
+
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+        size, used, limit, dropped = await reader.run_query(target, cache_machine.FIGURES)
+        return {"size": size, "used_bytes": used, "limit_bytes": limit, "dropped": dropped}
+
+    async def get(self, handle: DistributedCache[Any, Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+        if arguments.key is None:
+            raise ResourceTypeError(f"{arguments.path!r} is a cache: name the key, copycat get {arguments.path} KEY")
+        value = await handle.get(arguments.key)
+        if value is None:
+            raise CopycatError(f"{arguments.path!r} has no key {format_inline(arguments.key)}")
+        yield output_line(format_standalone(value), key=arguments.key, value=value)
+
+    async def put(self, handle: DistributedCache[Any, Any], arguments: CliArguments) -> OutputLine:
+        if arguments.key is None:
+            raise ResourceTypeError(
+                f"{arguments.path!r} is a cache: name the key, copycat put {arguments.path} KEY VALUE"
+            )
+        if not await handle.put(arguments.key, arguments.value, guard=arguments.guard):
+            raise CopycatError(f"{arguments.path!r} has a size limit that is too small for this value")
+        return output_line(
+            f"{format_inline(arguments.key)}: {format_inline(arguments.value)}",
+            key=arguments.key,
+            value=arguments.value,
+        )
+
+    async def delete(self, handle: DistributedCache[Any, Any], arguments: CliArguments) -> OutputLine:
+        key = self.key_to_delete(arguments)
+        if not await handle.remove(key, guard=arguments.guard):
+            raise CopycatError(f"{arguments.path!r} has no key {format_inline(key)}")
+        return output_line(f"{format_inline(key)}: removed", key=key)

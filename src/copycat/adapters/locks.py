@@ -1,0 +1,131 @@
+"""The adapters for resources that sessions acquire and wait for: locks, elections and semaphores."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from copycat.adapters.base import DEFAULT_FIELD_CONVERTERS, FieldConverter, PageReader, ResourceAdapter, snapshot_tables
+from copycat.coordination import (
+    DistributedLeaderElection,
+    DistributedLock,
+    DistributedLocks,
+    DistributedReadWriteLock,
+    DistributedSemaphore,
+)
+from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
+
+_AGES_SECTION: Final = {"ages": ("session", "instance", "request", "since")}
+
+
+def lock_snapshot_tables(
+    parts: list[Any],
+    terms: tuple[str, ...],
+    sections: Mapping[str, tuple[str, ...]],
+    converters: Mapping[str, FieldConverter] = DEFAULT_FIELD_CONVERTERS,
+) -> dict[str, Any]:
+    """Convert the snapshot of a lock-like resource to tables of holders, waiters and any additional `sections`.
+
+    Args:
+        parts: The resource's parts of the snapshot.
+        terms: The field names for the resource-specific values that are stored with each request.
+        sections: The field names of each additional section.
+        converters: Functions that convert encoded fields to JSON values, by field name.
+    """
+    claim = ("session", "instance", "request", "timer", "token", "terms")
+    shown = snapshot_tables(
+        parts, {"token": ("token",), "held": claim, "line": claim, **_AGES_SECTION, **sections}, converters
+    )
+    for each in (*shown["held"], *shown["line"]):
+        each.update(zip(terms, each.pop("terms"), strict=False))  # some values exist only for holders
+    return {**shown, "token": shown["token"][0]["token"]}
+
+
+async def holders_and_waiters_page(reader: PageReader, target: int) -> dict[str, Any]:
+    """Query a lock-like resource's holders and waiters, with their session names, for the console."""
+    holding, waiting, holders, line = await reader.run_query(target, LIST_REQUESTS, LISTED_REQUESTS_MAX)
+    names = await reader.session_names(session for session, *_ in (*holders, *line))
+
+    def describe_request(claim: list[int]) -> dict[str, Any]:
+        session, _instance, age_ms, token = claim
+        return {
+            "session": session,
+            "name": names.get(session, ""),
+            "age_ms": None if age_ms == UNKNOWN_AGE else age_ms,
+            "token": token,
+        }
+
+    return {
+        "holding": holding,
+        "waiting": waiting,
+        "holders": [*map(describe_request, holders)],
+        "line": [*map(describe_request, line)],
+    }
+
+
+class _LockLikeAdapter(ResourceAdapter):
+    """The base adapter for resources that sessions acquire while other sessions wait."""
+
+    summary_query = (LIST_REQUESTS, 0)
+    has_only_session_state = has_wait_queue = True
+
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+        return await holders_and_waiters_page(reader, target)
+
+
+class _ExclusiveLockAdapter(_LockLikeAdapter):
+    """The base adapter for resources that only one session can hold at a time."""
+
+    def inspect_state(self, parts: list[Any]) -> Any:
+        token, holder, *rest = parts
+        line = [part for part in rest if part[0] != "ages"]
+        ages = snapshot_tables([part for part in rest if part[0] == "ages"], _AGES_SECTION)
+        claims = [dict(zip(("session", "instance", "request", "timer"), claim, strict=True)) for claim in line]
+        held_by = None if holder is None else dict(zip(("session", "instance", "request"), holder, strict=True))
+        return {"token": token, "holder": held_by, "line": claims, **ages}
+
+
+class _SharedLockAdapter(_LockLikeAdapter):
+    """The base adapter for resources that several sessions can hold at the same time."""
+
+    def inspect_state(self, parts: list[Any]) -> Any:
+        return lock_snapshot_tables(parts, ("permits", "limit"), {})
+
+
+class LockAdapter(_ExclusiveLockAdapter):
+    """The adapter for `DistributedLock`."""
+
+    name = "lock"
+    handle = DistributedLock
+
+
+class LocksAdapter(_LockLikeAdapter):
+    """The adapter for `DistributedLocks`, a table with one lock per key."""
+
+    name = "lock table"
+    handle = DistributedLocks
+
+    def inspect_state(self, parts: list[Any]) -> Any:
+        return lock_snapshot_tables(
+            parts, ("key",), {}, {"terms": lambda terms: [*map(DEFAULT_FIELD_CONVERTERS["key"], terms)]}
+        )
+
+
+class ElectionAdapter(_ExclusiveLockAdapter):
+    """The adapter for `DistributedLeaderElection`."""
+
+    name = "election"
+    handle = DistributedLeaderElection
+    expects_long_waits = True
+
+
+class SemaphoreAdapter(_SharedLockAdapter):
+    """The adapter for `DistributedSemaphore`."""
+
+    name = "semaphore"
+    handle = DistributedSemaphore
+
+
+class ReadWriteLockAdapter(_SharedLockAdapter):
+    """The adapter for `DistributedReadWriteLock`."""
+
+    name = "read-write lock"
+    handle = DistributedReadWriteLock

@@ -1,0 +1,115 @@
+"""The `ResourceAdapter` for maps."""
+
+from asyncio import Future
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+from copycat.adapters.base import (
+    LIFETIME_AND_LISTENER_SECTIONS,
+    CliArguments,
+    ImportEntry,
+    OutputLine,
+    PageReader,
+    ResourceAdapter,
+    SnapshotEntry,
+    encode_imported_value,
+    format_change,
+    format_inline,
+    format_key,
+    format_standalone,
+    infer_key,
+    output_line,
+    page_key_range,
+    snapshot_tables,
+    value_preview,
+)
+from copycat.adapters.json_form import key_from_json, key_to_json, value_to_json
+from copycat.collections import DistributedMap, map_machine
+from copycat.errors import CopycatError, ResourceTypeError
+from copycat.resource.state import rows
+
+
+class MapAdapter(ResourceAdapter):
+    """The adapter for `DistributedMap`."""
+
+    name = "map"
+    handle = DistributedMap
+    has_keys = shows_size = True
+    summary_query = (map_machine.SIZE,)
+    required_fields = ("key", "value")
+
+    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry] | None:
+        return ((key, held, 0) for key, held, _ in rows(part, 3)) if section == "entries" else None
+
+    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+        return {"key": key_to_json(key), "value": value_to_json(value)}
+
+    def read(self, *json_fields: Any) -> tuple[bytes, bytes]:
+        key, value = json_fields
+        return key_from_json(key), encode_imported_value(value)
+
+    def write(self, handle: DistributedMap[Any, Any], item: ImportEntry) -> Future[Any]:
+        return handle.command(map_machine.PUT, item.key, item.value, item.ttl_ms, 0, what="import")
+
+    def query_existing_entry(self, handle: DistributedMap[Any, Any], item: ImportEntry) -> Future[Any]:
+        return handle.query(map_machine.GET, item.key, what="import")
+
+    def inspect_state(self, parts: list[Any]) -> Any:
+        changes = {"changes": ("version", "key", "old", "new")} if any(name == "changes" for name, _ in parts) else {}
+        return snapshot_tables(
+            parts, {"entries": ("key", "value", "version"), **LIFETIME_AND_LISTENER_SECTIONS, **changes}
+        )
+
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+        size = await reader.run_query(target, map_machine.SIZE)
+        last, *items = await reader.query_key_page(
+            target, map_machine.PAGE, *page_key_range(prefix, after), map_machine.ITEMS
+        )
+        keys = items[::2]
+        values = items[1::2]
+        entries = [
+            {"key": format_key(key), **value_preview(data)}
+            for key, data in zip(keys[: reader.rows_per_page], values, strict=False)
+        ]
+        return {"size": size, "entries": entries, "after": reader.next_page_cursor(last, keys)}
+
+    async def get(self, handle: DistributedMap[Any, Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+        if arguments.key is None:
+            async for key, value in handle.items(arguments.prefix):
+                yield output_line(f"{format_inline(key)}\t{format_inline(value)}", key=key, value=value)
+            return
+        key = await infer_key(arguments.key, handle.keys())
+        entry = await handle.entry(key)
+        if entry is None:
+            raise CopycatError(f"{arguments.path!r} has no key {format_inline(key)}")
+        yield output_line(format_standalone(entry.value), key=key, value=entry.value, version=entry.version)
+
+    async def put(self, handle: DistributedMap[Any, Any], arguments: CliArguments) -> OutputLine:
+        if arguments.key is None:
+            raise ResourceTypeError(
+                f"{arguments.path!r} is a map: name the key, copycat put {arguments.path} KEY VALUE"
+            )
+        key = await infer_key(arguments.key, handle.keys())
+        value = arguments.value
+        previous = await handle.put(key, value, guard=arguments.guard)
+        return output_line(
+            f"{format_inline(key)}: {format_change(previous, value)}", key=key, value=value, previous=previous
+        )
+
+    async def delete(self, handle: DistributedMap[Any, Any], arguments: CliArguments) -> OutputLine:
+        key = await infer_key(self.key_to_delete(arguments), handle.keys())
+        previous = await handle.remove(key, guard=arguments.guard)
+        if previous is None:
+            raise CopycatError(f"{arguments.path!r} has no key {format_inline(key)}")
+        return output_line(
+            f"{format_inline(key)}: removed, it was {format_inline(previous)}", key=key, previous=previous
+        )
+
+    async def watch(self, handle: DistributedMap[Any, Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+        key = None if arguments.key is None else await infer_key(arguments.key, handle.keys())
+        async for changes in handle.watch(key if isinstance(key, str) else arguments.prefix):
+            for each in changes:
+                if key is None or key == each.key:
+                    now = "removed" if each.new is None else format_inline(each.new)
+                    facts = {"key": each.key, "old": each.old, "new": each.new, "version": each.version}
+                    yield output_line(f"{format_inline(each.key)}\t{now}", **facts)

@@ -1,0 +1,148 @@
+"""The `ResourceAdapter` for queues."""
+
+from asyncio import Future
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+from copycat.adapters.base import (
+    CliArguments,
+    ImportEntry,
+    OutputLine,
+    PageReader,
+    ResourceAdapter,
+    SnapshotEntry,
+    format_inline,
+    is_error,
+    output_line,
+    unwrap_result,
+    value_preview,
+)
+from copycat.adapters.json_form import key_to_json, value_to_json
+from copycat.adapters.locks import holders_and_waiters_page, lock_snapshot_tables
+from copycat.coordination import DistributedQueue, queue_machine
+from copycat.coordination.wait_queue import UNKNOWN_AGE
+from copycat.errors import ResourceTypeError
+from copycat.resource.state import rows
+
+
+class QueueAdapter(ResourceAdapter):
+    """The adapter for `DistributedQueue`. A queue may hold equal items, and each item stores its own due time."""
+
+    name = "queue"
+    has_wait_queue = expects_long_waits = True
+    handle = DistributedQueue
+    shows_size = True
+    summary_query = (queue_machine.SIZE,)
+    required_fields = ("item",)
+    time_field = "delay_ms"
+    optional_fields = ("ttl_ms", "id", "keep_id_ms")
+    has_unique_keys = has_expiry_timers = False
+
+    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry] | None:
+        if section not in ("items", "dead"):
+            return None
+        return ((id_.to_bytes(8, "big"), held, due) for id_, held, _, due in rows(part, 4))
+
+    def snapshot_optional_fields(
+        self, section: str, part: list[Any], now: int
+    ) -> Iterable[tuple[bytes, dict[str, Any]]] | None:
+        if section != "marks":
+            return None
+        return (
+            (place.to_bytes(8, "big"), _optional_export_fields(id_, keep_ms, until - now))
+            for place, id_, keep_ms, until, _ in rows(part, 5)
+        )
+
+    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+        return {"item": value_to_json(value)}
+
+    def write(self, handle: DistributedQueue[Any], item: ImportEntry) -> Future[Any]:
+        notes = item.extras
+        if not notes:
+            return handle.command(queue_machine.PUT, item.value, item.ttl_ms, 0, what="import")
+        marks = notes.get("ttl_ms", 0), notes.get("id"), notes.get("keep_id_ms", 0)
+        return handle.command(queue_machine.PUT_WITH_OPTIONS, 0, item.value, item.ttl_ms, *marks, what="import")
+
+    def query_existing_entry(self, handle: DistributedQueue[Any], item: ImportEntry) -> None:
+        return None
+
+    async def clear(self, handle: DistributedQueue[Any]) -> bool:
+        return False
+
+    def inspect_state(self, parts: list[Any]) -> Any:
+        item = ("id", "value", "attempts", "due")
+        sections = {
+            "items": item,
+            "dead": item,
+            "reasons": ("id", "why"),
+            "history": ("id", "since"),
+            "ids": ("key", "timer"),
+            "marks": ("id", "key", "keep_ms", "until", "timer"),
+        }
+        return lock_snapshot_tables(parts, ("lease_ms", "attempts", "item"), sections)
+
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+        queries = (queue_machine.SIZE,), (queue_machine.LIST_DEAD, 0), (queue_machine.LIST_DEAD_WITH_REASONS, 0)
+        size, dead, explained = await reader.run_queries([(target, *each) for each in queries])
+        # Members that run an earlier release do not report why an item was dead-lettered.
+        why = {} if is_error(explained) else dict(zip(explained[::4], explained[3::4], strict=True))
+        dead_rows = [
+            {"id": id_, "attempts": attempts, "why": why.get(id_, ""), **value_preview(data)}
+            for id_, data, attempts in zip(*[iter(unwrap_result(dead)[: 3 * reader.rows_per_page])] * 3, strict=True)
+        ]
+        listed = await _list_waiting_and_taken(reader, target)
+        return {
+            **await holders_and_waiters_page(reader, target),
+            "items": unwrap_result(size),
+            "dead": dead_rows,
+            **listed,
+        }
+
+    async def get(self, handle: DistributedQueue[Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+        waiting = await handle.size()
+        yield output_line(str(waiting), waiting=waiting)
+
+    async def put(self, handle: DistributedQueue[Any], arguments: CliArguments) -> OutputLine:
+        if arguments.guard is not None:
+            raise ResourceTypeError(
+                f"{arguments.path!r} is a queue, which does not support guards for put: leave --guard out"
+            )
+        await handle.put(arguments.value)
+        return output_line(f"{format_inline(arguments.value)}: put", item=arguments.value)
+
+
+async def _list_waiting_and_taken(reader: PageReader, target: int) -> dict[str, Any]:
+    """Query a queue's first waiting items and the items that workers have taken, for the console.
+
+    Both lists are empty if the members run an earlier release.
+    """
+    pages = await reader.run_queries(
+        [(target, each, reader.rows_per_page) for each in (queue_machine.LIST_WAITING, queue_machine.LIST_TAKEN)]
+    )
+    waiting, taken = ([] if is_error(page) else [*rows(page, 5)] for page in pages)
+    names = await reader.session_names(session for *_, session in taken) if taken else {}
+
+    def describe_item(id_: int, data: bytes, attempts: int, age_ms: int) -> dict[str, Any]:
+        return {
+            "id": id_,
+            "attempts": attempts,
+            "age_ms": None if age_ms == UNKNOWN_AGE else age_ms,
+            **value_preview(data),
+        }
+
+    return {
+        "next": [{**describe_item(*item), "delay_ms": delay_ms} for *item, delay_ms in waiting],
+        "taken": [
+            {**describe_item(*item), "session": session, "name": names.get(session, "")} for *item, session in taken
+        ],
+    }
+
+
+def _optional_export_fields(id_: bytes | None, keep_ms: int, remaining_ttl_ms: int) -> dict[str, Any]:
+    """Return the optional export fields of a queue item. `ttl_ms` is omitted unless the remaining time is positive."""
+    named = {} if id_ is None else {"id": key_to_json(id_)}
+    return {
+        **named,
+        **({"keep_id_ms": keep_ms} if keep_ms else {}),
+        **({"ttl_ms": remaining_ttl_ms} if remaining_ttl_ms > 0 else {}),
+    }

@@ -1,0 +1,88 @@
+"""The `ResourceAdapter` for sets."""
+
+from asyncio import Future
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+from copycat.adapters.base import (
+    LIFETIME_AND_LISTENER_SECTIONS,
+    CliArguments,
+    ImportEntry,
+    OutputLine,
+    PageReader,
+    ResourceAdapter,
+    SnapshotEntry,
+    format_inline,
+    format_key,
+    format_standalone,
+    infer_key,
+    output_line,
+    page_key_range,
+    snapshot_tables,
+)
+from copycat.adapters.json_form import key_from_json, key_to_json
+from copycat.collections import DistributedSet
+from copycat.collections import set as set_machine
+from copycat.errors import CopycatError
+
+
+class SetAdapter(ResourceAdapter):
+    """The adapter for `DistributedSet`."""
+
+    name = "set"
+    handle = DistributedSet
+    has_keys = shows_size = True
+    summary_query = (set_machine.SIZE,)
+    required_fields = ("member",)
+
+    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry] | None:
+        return ((member, None, 0) for member in part) if section == "members" else None
+
+    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+        return {"member": key_to_json(key)}
+
+    def read(self, *json_fields: Any) -> tuple[bytes, None]:
+        return key_from_json(json_fields[0]), None
+
+    def write(self, handle: DistributedSet[Any], item: ImportEntry) -> Future[Any]:
+        return handle.command(set_machine.ADD, item.key, item.ttl_ms, 0, what="import")
+
+    def query_existing_entry(self, handle: DistributedSet[Any], item: ImportEntry) -> Future[Any]:
+        return handle.query(set_machine.CONTAINS, item.key, what="import")
+
+    def inspect_state(self, parts: list[Any]) -> Any:
+        shown = snapshot_tables(parts, {"members": ("key",), **LIFETIME_AND_LISTENER_SECTIONS})
+        return {**shown, "members": [row["key"] for row in shown["members"]]}
+
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+        size = await reader.run_query(target, set_machine.SIZE)
+        last, *keys = await reader.query_key_page(target, set_machine.PAGE, *page_key_range(prefix, after))
+        return {
+            "size": size,
+            "members": [*map(format_key, keys[: reader.rows_per_page])],
+            "after": reader.next_page_cursor(last, keys),
+        }
+
+    async def get(self, handle: DistributedSet[Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+        if arguments.key is None:
+            async for member in handle.members(arguments.prefix):
+                yield output_line(format_inline(member), member=member)
+            return
+        member = await infer_key(arguments.key, handle.members())
+        if not await handle.contains(member):
+            raise CopycatError(f"{arguments.path!r} has no member {format_inline(member)}")
+        yield output_line(format_standalone(member), member=member)
+
+    async def put(self, handle: DistributedSet[Any], arguments: CliArguments) -> OutputLine:
+        is_text = isinstance(arguments.value, str)
+        member = arguments.value if is_text else await infer_key(arguments.text, handle.members())
+        is_new = await handle.add(member, guard=arguments.guard)
+        return output_line(
+            f"{format_inline(member)}: {'added' if is_new else 'a member already'}", member=member, is_new=is_new
+        )
+
+    async def delete(self, handle: DistributedSet[Any], arguments: CliArguments) -> OutputLine:
+        member = await infer_key(self.key_to_delete(arguments), handle.members())
+        if not await handle.remove(member, guard=arguments.guard):
+            raise CopycatError(f"{arguments.path!r} has no member {format_inline(member)}")
+        return output_line(f"{format_inline(member)}: removed", member=member)

@@ -1,0 +1,64 @@
+"""The built-in resources that every server supports, and a factory for such a server.
+
+The keeper process uses this module, so it does not import the code that only client programs need.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+from copycat import atomic, collections, coordination
+from copycat.backups import describe_backup_problem
+from copycat.etcd.store import EtcdStore
+from copycat.raft.machine.executor import Machines
+from copycat.raft.machine.host import ReplicaContext
+from copycat.raft.protocol.members import Member
+from copycat.raft.protocol.operations import ValueCodec
+from copycat.raft.server.driver import Driver
+from copycat.raft.server.health import HealthChecks
+from copycat.raft.server.machines import MakeMachines
+from copycat.raft.server.server import RaftServer
+from copycat.resource.loading import machines_of, resources_in
+from copycat.resource.manager import ResourceManager
+from copycat.resource.resource import Resource
+
+BUILTIN_RESOURCES: tuple[type[Resource], ...] = (*resources_in(atomic, collections, coordination), EtcdStore)
+"""The built-in resource classes, which every server allows."""
+
+
+def machine_factory(resources: Iterable[Any] = ()) -> MakeMachines:
+    """Return a factory for a server's state machines, which allows the built-in resources and `resources`.
+
+    Raises:
+        ConfigurationError: If `resources` is invalid.
+    """
+    allowed = machines_of([*BUILTIN_RESOURCES, *resources])
+
+    def machines(context: ReplicaContext, codec: ValueCodec) -> Machines:
+        return ResourceManager(context, codec, allowed)
+
+    return machines
+
+
+def make_server(
+    member: str | Member,
+    members: str | Iterable[str | Member],
+    *,
+    resources: Iterable[Any] = (),
+    **options: Any,
+) -> RaftServer:
+    """Create a server that hosts the built-in resources and `resources`. `options` are passed to RaftServer.
+
+    Raises:
+        ConfigurationError: If the members, resources or options are invalid.
+    """
+    server = RaftServer(member, members, machines=machine_factory(resources), **options)
+    server.health.checks["no_backup"] = _check_backups
+    return server
+
+
+def _check_backups(health: HealthChecks, driver: Driver) -> str | None:
+    """Return a description of a failing or overdue backup, or None.
+
+    Every member runs this health check. If only the leader did, a leader change would look like a new backup.
+    """
+    return describe_backup_problem(driver.executor.machines, health.now_ms())

@@ -1,0 +1,123 @@
+"""Connects a command to a shared data directory, through the process that serves the directory."""
+
+import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+
+from copycat.cli.command import SettingError, import_resource_classes, suppress_logging
+from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError
+from copycat.io.storage.disk import OsDisk
+from copycat.io.storage.locks import find_lock_holder
+from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, to_storage_error
+from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
+from copycat.io.transport.unix import UnixTransport
+from copycat.opening import open
+from copycat.raft.protocol.members import STANDALONE_MEMBER, Member
+from copycat.shared.files import SHARED_ON_PREFIX, SOCKET_FILE, read_notes
+from copycat.shared.holder import SHARED_SERVER_ADDRESS
+from copycat.util.address import Address
+
+
+class SharedDirectoryTransport:
+    """A `Transport` that reaches the process serving a shared directory through its Unix socket.
+
+    It never serves the directory itself.
+
+    Args:
+        network: The transport for all other addresses, such as those of other members.
+    """
+
+    def __init__(self, directory: str, network: Transport) -> None:
+        self._unix_transport = UnixTransport(f"{directory}/{SOCKET_FILE}")
+        self._network_transport = network
+        self._local_addresses = (SHARED_SERVER_ADDRESS, Address(STANDALONE_MEMBER.host, STANDALONE_MEMBER.port))
+
+    async def connect(
+        self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
+    ) -> Connection:
+        """Connect through the Unix socket if `address` means the serving process, and over the network otherwise."""
+        transport: Transport = self._unix_transport if address in self._local_addresses else self._network_transport
+        return await transport.connect(address, hello, handler, timeout=timeout)
+
+    async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> Server:
+        """Listen on the network transport."""
+        return await self._network_transport.listen(address, accept, handler)
+
+    def statistics(self) -> TransportStatistics:
+        """Return the combined counters of the Unix and network transports."""
+        return self._unix_transport.statistics() + self._network_transport.statistics()
+
+    async def close(self) -> None:
+        """Close both underlying transports. It is safe to call this twice."""
+        await self._unix_transport.close()
+        await self._network_transport.close()
+
+
+@asynccontextmanager
+async def open_shared_directory(
+    directory: str, network: Transport, resources: Sequence[str]
+) -> AsyncIterator[tuple[tuple[Member, ...], dict[str, Any]]]:
+    """Open a shared directory, and yield the members and client arguments for connecting to its serving process.
+
+    The command opens the directory like any program that shares it, so it can serve the directory itself if no other
+    process does, or if the serving process exits.
+
+    The command then uses a separate session, which other processes do not end early if this process is killed. This
+    matters because a program that runs under a lock may outlive the command for a moment. Errors from `copycat.open`
+    propagate.
+
+    Raises:
+        SettingError: If the directory contains files that are not Copycat's.
+    """
+    _require_data_directory(directory)
+    async with AsyncExitStack() as stack:
+        try:
+            with suppress_logging():
+                await stack.enter_async_context(
+                    open(directory, shared=True, resources=import_resource_classes(resources))
+                )
+            info = _connection_info(directory, network)
+        # For example, the directory belongs to a member of a cluster.
+        except (DirectoryInUseError, ForeignDirectoryError) as error:
+            if find_lock_holder(f"{directory}/{LOCK_FILE}") is None:
+                raise ConnectError(
+                    f"no process of this host has {directory} open, and a command cannot hold it: {error}"
+                ) from error
+            info = find_serving_process(directory, network)
+        yield info
+
+
+def _require_data_directory(directory: str) -> None:
+    """Raise SettingError unless the directory is empty or is a Copycat data directory."""
+    try:
+        is_other = not os.path.exists(f"{directory}/{LOCK_FILE}") and set(os.listdir(directory)) - {GITIGNORE_FILE}
+    except OSError as error:
+        raise to_storage_error(directory, error) from error
+    if is_other:
+        raise SettingError(f"{directory} is not a Copycat data directory: name the directory that your programs open")
+
+
+def find_serving_process(directory: str, network: Transport) -> tuple[tuple[Member, ...], dict[str, Any]]:
+    """Return the members and client arguments for connecting to the process that serves a shared directory.
+
+    Raises:
+        ConnectError: If no process has the directory open, or that process does not share it.
+    """
+    lock = f"{directory}/{LOCK_FILE}"
+    try:
+        holder = find_lock_holder(lock)
+        notes = [] if holder is None else read_notes(OsDisk(), lock)
+    except OSError as error:
+        raise to_storage_error(directory, error) from error
+    if holder is None:
+        raise ConnectError(f"no process has {directory} open; to see what is in it: copycat inspect {directory}")
+    if not any(note.startswith(SHARED_ON_PREFIX) for note in notes):
+        raise ConnectError(f"{directory} is in use by {holder}, which does not share it: name its address instead")
+    return _connection_info(directory, network)
+
+
+def _connection_info(directory: str, network: Transport) -> tuple[tuple[Member, ...], dict[str, Any]]:
+    return (Member("shared", SHARED_SERVER_ADDRESS.host, SHARED_SERVER_ADDRESS.port),), {
+        "transport": SharedDirectoryTransport(directory, network)
+    }

@@ -1,0 +1,198 @@
+"""Scopes that hold several grants for one body: either all of them, or none.
+
+`hold_all` acquires locks in a global order. Two programs that need the same locks therefore never deadlock, regardless
+of the order in which they list them. All grants are released together.
+"""
+
+import asyncio
+from asyncio import CancelledError, Future
+from collections.abc import Awaitable, Callable
+from functools import partial
+from math import inf
+from types import TracebackType
+from typing import Any, Generic, TypeVar, overload
+
+from copycat.coordination.claims import Grant, LockRequester, LockRequestFuture
+from copycat.coordination.scope import AsyncScope, HeldScope, body_exit_error
+from copycat.errors import ConfigurationError, LockTimeoutError, LostError, NoAnswerError, UsageError
+from copycat.util.usage_hints import formerly
+from copycat.util.waiting import check_timeout
+
+R = TypeVar("R")
+A = TypeVar("A", bound=Grant)
+B = TypeVar("B", bound=Grant)
+C = TypeVar("C", bound=Grant)
+D = TypeVar("D", bound=Grant)
+E = TypeVar("E", bound=Grant)
+
+
+@formerly(stand_in="_proxy_for_body", leave="_release_all")
+class HeldTogether(AsyncScope, Generic[R]):
+    """An `async with` scope that combines several scopes around a single body.
+
+    Args:
+        enter: Enters the inner scopes one by one, and appends each to the given list as soon as it has been entered.
+            Its result is the value of the `as` clause.
+    """
+
+    def __init__(self, enter: Callable[[list[HeldScope[Any]]], Awaitable[R]]) -> None:
+        self._enter_scopes: Callable[[list[HeldScope[Any]]], Awaitable[R]] | None = enter
+        self._scopes: list[HeldScope[Any]] = []
+
+    @property
+    def _usage_example(self) -> str:
+        return "hold_all(...) or jobs.take_many(...) as held"
+
+    async def __aenter__(self) -> R:
+        enter, self._enter_scopes = self._enter_scopes, None
+        if enter is None:
+            raise UsageError("a scope is entered once; make another")
+        try:
+            return await enter(self._scopes)
+        except BaseException:
+            await self._release_all(CancelledError())  # the body never started
+            raise
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._release_all(body_exit_error(error))
+
+    def _proxy_for_body(self, is_caller: Callable[[], bool]) -> list[Grant]:
+        """Make the entering task a proxy for a body that runs elsewhere, and return the grants of all scopes."""
+        return [scope._proxy_for_body(is_caller) for scope in self._scopes]
+
+    async def _release_all(self, error: BaseException | None) -> None:
+        """Release all grants together after the body has finished or raised `error`.
+
+        Raises:
+            LostError: If any grant was lost, unless the body raised an unrelated error.
+        """
+        losses: list[LostError] = []
+        ended: list[tuple[HeldScope[Any], Future[bool] | None, BaseException | None]] = []
+        why = error
+        for scope in reversed(self._scopes):
+            try:
+                ended.append((scope, scope._start_release(why), why))
+            except LostError as loss:
+                losses.append(loss)
+                why = why or CancelledError()  # release the others as if the body had been cancelled
+        for scope, released, why in ended:
+            try:
+                await scope._wait_for_release(released, why)
+            except LostError as loss:
+                losses.append(loss)
+        if losses:
+            raise losses[0] from error
+
+
+@overload
+def hold_all(a: HeldScope[A], b: HeldScope[B], /, *, timeout: float | None = ...) -> HeldTogether[tuple[A, B]]: ...
+@overload
+def hold_all(
+    a: HeldScope[A], b: HeldScope[B], c: HeldScope[C], /, *, timeout: float | None = ...
+) -> HeldTogether[tuple[A, B, C]]: ...
+@overload
+def hold_all(
+    a: HeldScope[A], b: HeldScope[B], c: HeldScope[C], d: HeldScope[D], /, *, timeout: float | None = ...
+) -> HeldTogether[tuple[A, B, C, D]]: ...
+@overload
+def hold_all(
+    a: HeldScope[A],
+    b: HeldScope[B],
+    c: HeldScope[C],
+    d: HeldScope[D],
+    e: HeldScope[E],
+    /,
+    *,
+    timeout: float | None = ...,
+) -> HeldTogether[tuple[A, B, C, D, E]]: ...
+@overload
+def hold_all(*scopes: HeldScope[Any], timeout: float | None = ...) -> HeldTogether[tuple[Any, ...]]: ...
+def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldTogether[tuple[Any, ...]]:
+    """Return a scope that holds several locks at once, either all of them or none.
+        async with hold_all(stock.hold(), orders.hold(7)) as held:
+            ...
+
+    Copycat always acquires the locks in the same order, so two programs cannot deadlock, regardless of the order of the
+    arguments. If entering fails, no lock is held.
+
+    If any of the locks is lost, the body is cancelled, and LockLostError is raised.
+
+    Args:
+        *scopes: Scopes of locks, read-write locks or semaphores. The body receives a tuple of their values, in argument
+            order.
+        timeout: Total seconds to wait for all locks. Zero means not to wait, and None means no limit.
+
+    Raises:
+        ConfigurationError: Immediately, if an argument is not a scope, or if a lock is given twice.
+        LockTimeoutError: On entering, if the timeout expires.
+        NoAnswerError: On entering, if the cluster did not respond.
+    """
+    seconds = check_timeout(timeout, is_wait=True)
+    if not scopes:
+        raise ConfigurationError("hold_all takes at least one scope")
+    for scope in scopes:
+        if not isinstance(scope, HeldScope):
+            raise ConfigurationError(f"hold_all takes scopes, such as `lock.hold()`, not {scope!r}")
+    places = [acquisition_order(scope) for scope in scopes]
+    if len(set(places)) < len(places):
+        raise ConfigurationError("hold_all was given the same lock twice: it would wait for itself")
+
+    async def enter(entered: list[HeldScope[Any]]) -> tuple[Any, ...]:
+        held: dict[HeldScope[Any], Any] = {}
+        requests: list[tuple[LockRequester, LockRequestFuture]] = []
+        allowed = scopes[0]._requester._response_timeout if seconds == 0 else seconds
+        time_limit = asyncio.timeout(None if allowed == inf else allowed)
+        try:
+            async with time_limit:
+                for scope in sorted(scopes, key=acquisition_order):
+                    if seconds == 0:
+                        scope._acquire = partial(_acquire_nowait, scope._acquire)
+                    scope._acquire = partial(_acquire_and_record, scope, scope._acquire, requests)
+                    held[scope] = await scope.__aenter__()
+                    entered.append(scope)
+        except TimeoutError as error:
+            if not time_limit.expired():
+                raise
+            for claimant, claim in requests[-1:]:
+                if not claimant._is_confirmed_waiting(claim):
+                    raise NoAnswerError(f"{claim.what}: no answer in time; nothing is held") from error
+            raise LockTimeoutError(f"not all of {len(scopes)} locks were granted within {seconds:g} s") from error
+        return tuple(held[scope] for scope in scopes)
+
+    return HeldTogether(enter)
+
+
+def _acquire_and_record(
+    scope: HeldScope[Any],
+    acquire: Callable[[], LockRequestFuture],
+    requests: list[tuple[LockRequester, LockRequestFuture]],
+) -> LockRequestFuture:
+    """Send a scope's lock request with `acquire`, and append the request to `requests`."""
+    claim = acquire()
+    requests.append((scope._requester, claim))
+    return claim
+
+
+def _acquire_nowait(acquire: Callable[[], LockRequestFuture]) -> LockRequestFuture:
+    """Send a lock request, and withdraw it unless the cluster grants it immediately."""
+    claim = acquire()
+
+    def on_response(answered: Future[Any]) -> None:
+        if claim.done():
+            return
+        if claim.command_future is not answered:  # the session was lost, and the request was resent
+            claim.command_future.add_done_callback(on_response)
+            return
+        claim.set_exception(LockTimeoutError(f"{claim.what}: another has it"))
+        claim.on_abandoned()
+
+    claim.command_future.add_done_callback(on_response)
+    return claim
+
+
+def acquisition_order(scope: HeldScope[Any]) -> tuple[bytes, int, bytes]:
+    """Return the sort key that defines the global acquisition order: cluster id, resource id and lock key."""
+    claimant = scope._requester
+    return claimant.session.cluster_id, claimant._target, scope._lock_key

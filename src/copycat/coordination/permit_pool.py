@@ -1,0 +1,250 @@
+"""The server-side wait queue of resources with several holders, such as the permits of a semaphore.
+
+Requests wait in log order. The first request is granted as soon as enough is available for it, and no request overtakes
+it, so small requests cannot starve a large one. A request returns its grant to the pool when it is released or
+withdrawn, or when its session ends. Requests that can then be satisfied are granted at that same log index.
+
+Source: protocol §4.3, §6.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+from typing import Any, ClassVar, Final
+
+from copycat.coordination.wait_queue import (
+    ACQUIRE,
+    CHECK_TOKEN,
+    GRANTED,
+    LIST_REQUESTS,
+    REFUSED,
+    RELEASE,
+    WAITING,
+    WITHDRAW,
+    AcquireRequest,
+    RequestKey,
+    WaitQueueMachine,
+)
+from copycat.resource import (
+    NO_RIGHT,
+    Commit,
+    Derived,
+    Executor,
+    Right,
+    Session,
+    found_sessions,
+    iter_parts,
+    rows,
+    section,
+)
+
+TOKENS_PER_INDEX: Final = 1 << 16
+"""The number of fencing tokens that are reserved for each log index.
+
+A whole wait queue may be granted at one index. With this spacing, a resource that is deleted and recreated soon
+afterwards still starts above all those tokens.
+"""
+
+
+class PoolRequest(AcquireRequest):
+    """A request for a share of a pool, such as permits, a keyed lock or a queue item.
+
+    Args:
+        terms: The parameters of the request, such as the number of permits. The subclass of PoolMachine defines them.
+        token: The fencing token of the grant, or 0 while the request is waiting.
+    """
+
+    __slots__ = ("terms", "token")
+
+    def __init__(self, session: Session, instance: int, request: int, terms: Iterable[Any], token: int = 0) -> None:
+        super().__init__(session, instance, request)
+        self.terms: tuple[Any, ...] = tuple(terms)
+        self.token = token
+
+
+class _GrantsBySession(dict[int, dict[RequestKey, PoolRequest]], Derived):
+    """The granted requests of each session id, in token order."""
+
+
+class PoolMachine(WaitQueueMachine[PoolRequest]):
+    """The base class of state machines that grant shares of a pool to several holders, in queue order.
+
+    A subclass gives the type a name, and defines what the pool contains.
+
+    Attributes:
+        frees: Whether granted items are eventually removed, so that members that are short of memory still accept
+            requests.
+    """
+
+    frees: ClassVar[bool] = False
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._fencing_token = 0  # the fencing token of the newest grant
+        self._grants_by_token: dict[int, PoolRequest] = {}  # by token
+        self._grants_by_session = _GrantsBySession()
+
+    def configure(self, executor: Executor) -> None:
+        self._executor = executor
+        executor.register_command(ACQUIRE, self._acquire, needs=Right.LOCK, frees=self.frees)
+        executor.register_command(WITHDRAW, self._withdraw, needs=NO_RIGHT, frees=True)
+        executor.register_command(RELEASE, self._release, needs=NO_RIGHT, frees=True)
+        executor.register_check(CHECK_TOKEN, self._check_token, needs=Right.LOCK)
+        executor.register_query(LIST_REQUESTS, self._list_requests)
+
+    # -- for subclasses ------------------------------------------------------------------------------------------------
+
+    def _validate_terms(self, *terms: int) -> None:
+        """Raise an exception if a request's parameters are invalid, or can never be satisfied."""
+        raise NotImplementedError
+
+    def _can_satisfy(self, claim: PoolRequest) -> bool:
+        """Return whether the pool currently has enough available to grant the request."""
+        raise NotImplementedError
+
+    def _can_grant_immediately(self, claim: PoolRequest) -> bool:
+        """Return whether a new request can be granted without waiting."""
+        return not self._wait_queue and self._can_satisfy(claim)
+
+    def _take_from_pool(self, claim: PoolRequest) -> list[Any]:
+        """Take a granted request's share out of the pool, and return the values to send along with its token."""
+        raise NotImplementedError
+
+    def _return_to_pool(self, claim: PoolRequest) -> None:
+        """Return the share of a request that has ended to the pool."""
+        raise NotImplementedError
+
+    def _holders(self) -> Mapping[int, PoolRequest]:
+        return self._grants_by_token
+
+    # -- granting and releasing ----------------------------------------------------------------------------------------
+
+    @found_sessions
+    def close(self, session: Session) -> None:
+        """End the session's requests, and grant what they held to waiting requests at the same log index."""
+        self._remove_session_waiters(session)
+        for claim in list(self._grants_by_session.get(session.id, {}).values()):
+            self._end_grant(claim)
+        self._serve_waiters()
+
+    def delete(self) -> None:
+        """Notify the holders and the waiters that the resource was deleted, and release all grants."""
+        self._notify_deleted(self._grants_by_token.values())
+        for claim in list(self._grants_by_token.values()):
+            self._end_grant(claim)
+
+    def _acquire(self, commit: Commit, request: int, wait_ms: int, *terms: int) -> int | list[Any]:
+        if type(request) is not int or type(wait_ms) is not int:
+            raise TypeError("a claim has a number, and waits for a number of milliseconds")
+        self._validate_terms(*terms)
+        claim = PoolRequest(commit.session, commit.instance, request, terms)
+        if claim.key in self._wait_queue or claim.key in self._grants_by_session.get(commit.session.id, ()):
+            raise ValueError(f"there is a claim with the number {request} already")
+        if self._can_grant_immediately(claim):
+            return self._grant(claim)
+        if wait_ms == 0:
+            return REFUSED
+        if wait_ms > 0:
+            claim.timer = self._executor.schedule(wait_ms, self._time_out, *claim.key)
+        self._add_waiter(claim)
+        return WAITING
+
+    def _withdraw(self, commit: Commit, request: int) -> None:
+        key = (commit.session.id, commit.instance, request)
+        claim = self._grants_by_session.get(commit.session.id, {}).get(key)
+        if claim is not None:
+            self._end_grant(claim)
+        else:
+            self._remove_waiter(key)
+        self._serve_waiters()
+
+    def _release(self, commit: Commit, token: int) -> bool:
+        claim = self._grants_by_token.get(token)
+        if claim is None or claim.session.id != commit.session.id:
+            return False
+        self._end_grant(claim)
+        self._serve_waiters()
+        return True
+
+    def _check_token(self, _commit: Commit, token: int) -> int | None:
+        """Return None if `token` is the fencing token of a current holder, and otherwise 0 as the refusal.
+
+        Any session may use the token, because a holder may pass it to another process.
+        """
+        return None if token in self._grants_by_token else 0
+
+    def _time_out(self, session_id: int, instance: int, request: int) -> None:
+        super()._time_out(session_id, instance, request)
+        self._serve_waiters()  # the next request may need less
+
+    def _serve_waiters(self) -> None:
+        """Grant waiting requests in order, until the pool does not have enough for the first one."""
+        while self._wait_queue:
+            claim = next(iter(self._wait_queue.values()))
+            if not self._can_satisfy(claim):
+                return
+            self._grant_to_waiter(claim)
+
+    def _grant_to_waiter(self, claim: PoolRequest) -> None:
+        self._remove_waiter(claim.key)
+        self._executor.publish(claim.session, claim.instance, GRANTED, claim.request_id, *self._grant(claim))
+
+    def _grant(self, claim: PoolRequest) -> list[Any]:
+        """Grant a request and issue its fencing token. Return the token, followed by any values for the holder."""
+        self._fencing_token = claim.token = max(self._executor.index * TOKENS_PER_INDEX, self._fencing_token + 1)
+        self._record_grant(claim)
+        return [claim.token, *self._take_from_pool(claim)]
+
+    def _record_grant(self, claim: PoolRequest) -> None:
+        self._grants_by_token[claim.token] = claim
+        self._request_times[claim.key] = self._executor.time
+        self._grants_by_session.setdefault(claim.session.id, {})[claim.key] = claim
+
+    def _end_grant(self, claim: PoolRequest) -> None:
+        del self._grants_by_token[claim.token]
+        self._request_times.pop(claim.key, None)
+        holdings = self._grants_by_session[claim.session.id]
+        del holdings[claim.key]
+        if not holdings:
+            del self._grants_by_session[claim.session.id]
+        self._return_to_pool(claim)
+
+    # -- snapshots -----------------------------------------------------------------------------------------------------
+
+    def snapshot(self) -> Iterator[Any]:
+        """Return the newest fencing token, the holders, the wait queue, and the ages of the requests."""
+        return chain(
+            section("token", [[self._fencing_token]]),
+            section("held", iter_parts([_snapshot_row(claim) for claim in self._grants_by_token.values()])),
+            section("line", iter_parts([_snapshot_row(claim) for claim in self._wait_queue.values()])),
+            self._snapshot_ages(),
+        )
+
+    def restore(self, parts: Iterable[Any]) -> None:
+        ages = []
+        for name, part in parts:
+            if name == "token":
+                (self._fencing_token,) = part
+            elif name in ("held", "line"):
+                self._restore_requests(part)
+            elif name == "ages":
+                ages.append(part)
+            else:
+                self.restore_section(name, part)
+        self._restore_ages(ages)
+
+    def restore_section(self, name: str, part: list[Any]) -> None:
+        """Load a snapshot part that a subclass added. Raise ValueError for an unknown section."""
+        raise ValueError(f"there are no {name!r} here")
+
+    def _restore_requests(self, part: list[Any]) -> None:
+        for session_id, instance, request, timer_id, token, terms in rows(part, 6):
+            claim = PoolRequest(self._restored_session(session_id), instance, request, terms, token)
+            claim.timer = self._executor.timer(timer_id)
+            if token:
+                self._record_grant(claim)
+            else:
+                self._add_waiter(claim)
+
+
+def _snapshot_row(claim: PoolRequest) -> tuple[Any, ...]:
+    return (*claim.key, 0 if claim.timer is None else claim.timer.id, claim.token, claim.terms)

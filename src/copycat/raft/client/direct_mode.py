@@ -1,0 +1,268 @@
+"""Direct mode, in which a calling thread writes its request to the socket and reads the response itself.
+
+Passing a call to the event-loop thread, and its result back, takes longer than a server on the same host needs to
+respond. So while the client is idle, the event loop lets other threads use its session and connection, for one call at
+a time.
+
+A thread handles only the common case: it sends one frame, and the next incoming frame is the response. Anything else
+ends direct mode: an event, a refusal, a lost connection, a slow response, a concurrent call or a timer. The event loop
+then continues the call as if the loop had sent it. Errors, deadlines, retries and event ordering are therefore
+implemented only once, on the event loop.
+
+A signal handler may interrupt a thread at any line, for any length of time. Three rules make that harmless:
+
+- A thread never modifies the session, only a copy of its counters. The event loop reads them when direct mode ends.
+- A thread records a call before writing it. The event loop continues a recorded call under the same sequence number, so
+  that the servers execute it once.
+- A thread holds a lock while it writes or reads, but not while it waits. If it is interrupted halfway, the state of the
+  byte stream is unknown. The event loop then reconnects and resends the call.
+"""
+
+import threading
+from asyncio import Future
+from collections.abc import Callable, Generator
+from typing import Any, Final
+
+from copycat.io.transport.borrowed_socket import BorrowedSocket
+from copycat.io.transport.frame import UNFRAGMENTED_BYTES_MAX
+from copycat.raft.client.in_flight import HEADER_BYTES_MAX, DirectSessionState, ResultsReady, resolve_futures
+from copycat.util.clock import monotonic, wall_seconds
+from copycat.util.fail_fast import FailFast
+from copycat.util.loop_thread import unpatched
+
+DIRECT_OPERATION_BYTES_MAX: Final = UNFRAGMENTED_BYTES_MAX - HEADER_BYTES_MAX
+"""The size limit of an operation in direct mode. A larger operation has to be sent in parts, by the event loop."""
+
+
+class PreparedCall:
+    """An encoded command or query that has not been started yet. It provides the result methods of a future.
+
+    Args:
+        seconds: The timeout, or None for no limit.
+        consistency: The consistency level of a query, or None for a command.
+
+    Attributes:
+        started_at: When the call was made, on the monotonic clock.
+        future: The future under which the event loop continues the call, if direct mode ended after the call was sent.
+    """
+
+    __slots__ = ("consistency", "decode", "error", "future", "operation", "seconds", "started_at", "value", "what")
+
+    def __init__(
+        self,
+        operation: bytes,
+        seconds: float | None,
+        decode: Callable[[Any], Any] | None,
+        what: str,
+        consistency: int | None = None,
+    ) -> None:
+        self.operation = operation
+        self.seconds = seconds
+        self.decode = decode
+        self.what = what
+        self.consistency = consistency
+        self.started_at = monotonic()
+        self.future: Future[Any] | None = None
+        self.value: Any = None
+        self.error: BaseException | None = None
+
+    @property
+    def seconds_left(self) -> float | None:
+        """The time until the call times out, which is always positive, or None if there is no limit."""
+        if self.seconds is None:
+            return None
+        left = max(1e-6, self.started_at + self.seconds - monotonic())
+        return self.seconds.with_remaining(left) if isinstance(self.seconds, FailFast) else left
+
+    def done(self) -> bool:
+        """Return False: only the calling thread sets the result, and it does so only once."""
+        return False
+
+    def set_result(self, value: Any) -> None:
+        """Store the result of the call."""
+        self.value = value
+
+    def set_exception(self, error: BaseException) -> None:
+        """Store the exception that `result` will raise."""
+        self.error = error
+
+    def result(self) -> Any:
+        """Return the result, or raise the error."""
+        if self.error is None:
+            return self.value
+        try:
+            raise self.error
+        finally:
+            self.error = None  # break the reference cycle through the traceback
+
+    def __await__(self) -> Generator["PreparedCall", None, Any]:
+        """Yield this call to the thread that drives the coroutine, so that the thread executes it."""
+        yield self
+        return self.result()
+
+
+class DirectMode:
+    """One period in which calling threads use a client's session and socket directly, bypassing the event loop.
+
+    Args:
+        seconds: How long the session is guaranteed to stay alive. Later calls are left to the event loop, which will
+            have ended direct mode long before unless the process was paused. The wall clock is checked too, because
+            only it reveals a pause of the whole machine.
+
+    Attributes:
+        was_connection_aborted: Whether `end` had to abort the connection.
+    """
+
+    __slots__ = (
+        "_call_in_flight",
+        "_current_caller",
+        "_frames_for_loop",
+        "_has_ended",
+        "_is_io_in_progress",
+        "_is_thread_waiting_for_loop",
+        "_lock",
+        "_session",
+        "_socket",
+        "_valid_until",
+        "_valid_until_wall",
+        "was_connection_aborted",
+    )
+
+    def __init__(self, session: DirectSessionState, tap: BorrowedSocket, seconds: float) -> None:
+        self._valid_until = monotonic() + seconds
+        self._valid_until_wall = wall_seconds() + seconds
+        self._session = session
+        self._socket = tap
+        # The calling thread and its call. This is a dict with at most one entry, because `setdefault` is atomic.
+        self._current_caller: dict[None, tuple[int, PreparedCall]] = {}
+        self._lock = unpatched("_thread", "allocate_lock")()
+        self._call_in_flight: tuple[PreparedCall, int, int] | None = (
+            None  # the unanswered call, and the sequence and request numbers before it
+        )
+        self._frames_for_loop: list[bytes] = []
+        # Whether a thread has started to write or read, and has not finished.
+        self._is_io_in_progress = False
+        # Whether that thread cannot finish, because a signal handler on it is waiting for the event loop.
+        self._is_thread_waiting_for_loop = False
+        self._has_ended = False
+        self.was_connection_aborted = False
+        tap.is_in_use = self._current_caller.__len__
+
+    # -- on any thread -------------------------------------------------------------------------------------------------
+
+    @property
+    def is_free(self) -> bool:
+        """Whether no thread is currently making a direct call."""
+        return not self._current_caller
+
+    def try_call(self, call: PreparedCall) -> bool:
+        """Try to execute a call on the current thread, and store its result in `call`.
+
+        If this raises an exception, the thread must call `release_after_interrupt`, and the event loop must call `end`.
+
+        Returns:
+            True if the call completed. If False, the call may or may not have been sent, and the event loop must call
+            `end` and take over the call.
+        """
+        if call.started_at >= self._valid_until or wall_seconds() >= self._valid_until_wall:
+            return False
+        user = threading.get_ident(), call
+        if len(call.operation) > DIRECT_OPERATION_BYTES_MAX or self._current_caller.setdefault(None, user) is not user:
+            return False
+        results = self._receive(call) if self._send(call) else None
+        del self._current_caller[None]
+        if results is None:
+            return False
+        resolve_futures(ResultsReady([call], results, call.consistency is None))
+        return True
+
+    def release_after_interrupt(self, call: PreparedCall) -> None:
+        """Release the connection after the thread that was executing `call` was interrupted by an exception."""
+        if (user := self._current_caller.get(None)) is not None and user[1] is call:
+            self.before_waiting_for_loop()
+            del self._current_caller[None]
+
+    def _send(self, call: PreparedCall) -> bool:
+        session = self._session
+        tap = self._socket
+        with self._lock:
+            if (
+                self._has_ended or self._is_io_in_progress or self._call_in_flight is not None
+            ):  # has ended, or is about to end
+                return False
+            tap.begin_use()
+            self._is_io_in_progress = True
+            self._call_in_flight = call, session.sequence, session.request
+            tap.write(session.build_frame(call.operation, call.consistency))
+            self._is_io_in_progress = False
+        return not tap.needs_event_loop
+
+    def _receive(self, call: PreparedCall) -> list[Any] | None:
+        session = self._session
+        tap = self._socket
+        seconds = (
+            tap.response_wait_seconds
+            if call.seconds is None or call.seconds > tap.response_wait_seconds
+            else call.seconds
+        )
+        while tap.wait_readable(seconds):
+            with self._lock:
+                if self._has_ended:
+                    return None
+                self._is_io_in_progress = True
+                frames = tap.read()
+                results = None
+                if frames and len(frames) == 1 and not tap.needs_event_loop:
+                    results = session.accept_response(frames[0], call.consistency)
+                if results is None:
+                    self._frames_for_loop = frames or []
+                # The event loop stopped waiting for this thread, and does not know about the frame that was read.
+                elif self.was_connection_aborted:
+                    return None
+                else:
+                    tap.end_use()
+                    self._call_in_flight = None
+                self._is_io_in_progress = False
+            if frames is None or frames or tap.needs_event_loop:
+                return results
+            if monotonic() > call.started_at + seconds:  # a large response is arriving slowly
+                break
+        return None
+
+    def before_waiting_for_loop(self) -> None:
+        """Record that this thread is about to wait for the event loop, so that the loop does not wait for it in turn.
+
+        This matters only if a signal handler has interrupted the same thread in the middle of a direct call.
+        """
+        user = self._current_caller.get(None)
+        if user is not None and user[0] == threading.get_ident() and self._lock.locked():
+            self._is_thread_waiting_for_loop = True
+
+    # -- on the loop ---------------------------------------------------------------------------------------------------
+
+    def end(self, timeout: float) -> tuple[DirectSessionState, PreparedCall | None]:
+        """End direct mode, and return the connection to the event loop.
+
+        Args:
+            timeout: Seconds to wait for a thread that is writing or reading.
+
+        Returns:
+            The counters with which the session continues, and the unanswered call, if any. That call may have been
+            sent, so it must get the next sequence or request number.
+        """
+        has_lock = self._lock.acquire(timeout=0 if self._is_thread_waiting_for_loop else timeout)
+        try:
+            self.was_connection_aborted = self._is_io_in_progress or not has_lock
+            self._has_ended = True
+            if self.was_connection_aborted:
+                self._socket.shut_down("a thread was interrupted while it used the connection")
+            # Read this after aborting the connection: a call that is recorded later cannot reach the server.
+            sent = self._call_in_flight
+            self._socket.reclaim(self._frames_for_loop)
+        finally:
+            if has_lock:
+                self._lock.release()
+        if sent is None:
+            return self._session, None
+        call, sequence, request = sent
+        return self._session.rewound_to(sequence, request), call

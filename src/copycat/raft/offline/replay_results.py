@@ -1,0 +1,146 @@
+"""Replays a log and records each command's result, to compare two versions of a state machine class.
+
+A change to a class can pass every test and still alter results, because a year's log contains calls that the author has
+forgotten. The log itself therefore serves as the test: it is applied again, and every result and the final state are
+compared.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Any
+
+from copycat.errors import DecodeError, Outcome
+from copycat.io.storage.disk import Disk
+from copycat.io.storage.inspection import Inspection, read_valid_blocks
+from copycat.io.storage.record import Block
+from copycat.raft.machine.executor import BatchRefused, LogExecutor, Results
+from copycat.raft.machine.host import MachineHost
+from copycat.raft.protocol.entries import BlockKind, ItemKind, iterate_items
+from copycat.raft.protocol.operations import OperationFailure, ValueCodec, operation_methods
+from copycat.raft.protocol.state_machine import StateMachine, is_builtin_type
+from copycat.raft.protocol.wire import decode_operations, decode_results, encode_msgpack
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayedCommand:
+    """A command from the log, and the result of replaying it.
+
+    Attributes:
+        index: The command's log index.
+        call: The command, formatted as a method call.
+        result: A description of the returned value or the raised exception.
+        digest: A value for comparing results. For an exception it is only the type, without the message.
+        is_supported: False if the state machine class does not accept this call, so that it had no effect.
+    """
+
+    index: int
+    call: str
+    result: str
+    digest: str
+    is_supported: bool
+
+
+def replay_commands(disk: Disk, inspection: Inspection, executor: LogExecutor) -> Iterator[ReplayedCommand]:
+    """Apply the rest of the log to `executor`, and yield the result of each command on a user-defined resource.
+
+    Errors that would halt a member propagate.
+    """
+    for block in read_valid_blocks(disk, inspection, executor.applied_index + 1):
+        before = dict(executor.machines.hosts)  # a batch may delete a resource that it has called
+        outcomes = executor.apply(block)
+        executor.take_published()
+        if block.kind == BlockKind.ITEMS:
+            results = [each for each in outcomes if isinstance(each, Results | BatchRefused)]
+            yield from _commands_in_block(executor, {**before, **executor.machines.hosts}, block, results)
+
+
+def _commands_in_block(
+    executor: LogExecutor, hosts: dict[int, MachineHost], block: Block, outcomes: list[Results | BatchRefused]
+) -> Iterator[ReplayedCommand]:
+    left = iter(outcomes)
+    index = block.first_index
+    for kind, _, sequence, _, count, blob in iterate_items(block.body):
+        if kind == ItemKind.COMMANDS:
+            outcome = next(left)
+            results = list[Any]()
+            while isinstance(outcome, Results):
+                results += decode_results(outcome.data)
+                if outcome.first + outcome.count == sequence + count:
+                    break
+                outcome = next(left)  # large results are split into parts
+            # Otherwise the batch is a duplicate that was applied earlier.
+            if isinstance(outcome, Results) and outcome.index == index + count - 1:
+                pairs = zip(decode_operations(blob), results, strict=True)
+                for place, (operation, result) in enumerate(pairs, index):
+                    host = hosts.get(operation[0])
+                    if host is not None and not is_builtin_type(host.machine.type_name):
+                        yield _describe_command(executor.machines.codec, place, host, operation, result)
+        index += count
+
+
+def _describe_command(
+    codec: ValueCodec, index: int, host: MachineHost, operation: list[Any], result: Any
+) -> ReplayedCommand:
+    call = describe_call(codec, host, operation)
+    if isinstance(result, OperationFailure):
+        is_understood = result.outcome is not Outcome.NOT_APPLIED
+        return ReplayedCommand(index, call, f"raises {result.kind}: {result.message}", result.kind, is_understood)
+    return ReplayedCommand(
+        index, call, f"returns {_short_repr(_try_decode(codec, result))}", _digest(encode_msgpack(result)), True
+    )
+
+
+def describe_call(codec: ValueCodec, host: MachineHost, operation: list[Any]) -> str:
+    """Format an operation, given as [target, instance, id, *arguments], as a method call on its resource."""
+    target = host.path or host.machine.type_name
+    method = next((each for each in operation_methods(type(host.machine)) if each.operation_id == operation[2]), None)
+    name = f"operation {operation[2]} " if method is None else method.name
+    arguments = operation[3:]
+    if len(arguments) == 1 and isinstance(taken := _try_decode(codec, arguments[0]), tuple):
+        arguments = [*taken]
+    return f"{target}.{name}({', '.join(map(_short_repr, arguments))})"
+
+
+def state_digests(executor: LogExecutor) -> dict[str, str]:
+    """Return a digest of the state of each user-defined resource, for comparing two replays.
+
+    A state machine that stores its state in attributes gets one digest per attribute.
+    """
+    codec = executor.machines.codec
+    digests = dict[str, str]()
+    for host in executor.machines.hosts.values():
+        if is_builtin_type(host.machine.type_name):
+            continue
+        parts = list(host.snapshot(to_compare=True))
+        if type(host.machine).snapshot is StateMachine.snapshot:
+            named = [codec.decode_state(part) for part in parts]
+            digests |= {f"{name!r} of {host.where}": _digest(value) for name, value in named}
+        else:
+            digests[host.where] = _digest(b"".join(parts))
+    return digests
+
+
+def _digest(data: bytes) -> str:
+    return blake2b(data, digest_size=16).hexdigest()
+
+
+def _try_decode(codec: ValueCodec, value: Any) -> Any:
+    """Decode an encoded argument or result of a method, or return it unchanged if it is not encoded.
+
+    The values of operations that are registered by number are not encoded.
+    """
+    if not isinstance(value, bytes):
+        return value
+    try:
+        return codec.decode_value(value, Any)
+    except DecodeError:
+        return value
+
+
+REPR_CHARS_MAX = 200
+
+
+def _short_repr(value: Any) -> str:
+    text = repr(value)
+    return text if len(text) <= REPR_CHARS_MAX else f"{text[:REPR_CHARS_MAX]}..."

@@ -1,0 +1,280 @@
+"""The leader's periodic tasks, such as expiring idle sessions and logging the time for pending timers.
+
+The leader also logs changed member addresses, and the state machine types, commands and feature levels that all members
+support. A resource type can be created only after the log records that every member supports it, so no member ever
+encounters an unknown type.
+
+These tasks run on each heartbeat, when the leader is awake anyway. The leader of a single-member cluster sends no
+heartbeats. It sleeps until a task is due, but no longer than until the next beat of the process-wide periodic timer.
+
+Source: protocol §2.4, §3.4, §4.2, §4.3, §7.2, §7.3.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from math import inf
+
+from copycat.raft.core import full_disks
+from copycat.raft.core.events import ChangeProposed, Event
+from copycat.raft.core.leader import Leader
+from copycat.raft.core.raft import Raft
+from copycat.raft.machine.executor import Machines
+from copycat.raft.machine.timers import Timers
+from copycat.raft.protocol.entries import ItemKind, pack_types
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
+from copycat.raft.protocol.members import decode_configuration
+from copycat.raft.server.admission import Admission
+from copycat.raft.server.clients import ClientRequests
+from copycat.raft.server.driver import Driver
+from copycat.raft.server.identity import Identity
+from copycat.util.waiting import call_at_next_tick
+
+BUILTIN_TYPE_PREFIX = "copycat."
+"""The prefix of the names of Copycat's built-in state machine types."""
+
+LEVEL_RAISE_DELAY_MS = 600_000
+TICK_INTERVAL_MS_MIN = 500
+TICK_INTERVAL_DIVISOR = 100
+"""Sets how often the leader logs the time while a timer is pending.
+
+The leader logs the time every `TICK_INTERVAL_MS_MIN`, or after 1 % of the remaining delay if that is longer. If the
+whole cluster stops, the timer fires late by at most that interval plus the downtime.
+"""
+
+
+def propose_address_changes(raft: Raft, identity: Identity, post: Callable[[Event], None]) -> None:
+    """Propose a configuration with the members' newly announced addresses.
+
+    Nothing is proposed while another membership change is uncommitted.
+    """
+    if raft.membership.index <= raft.commit_index:
+        configuration = decode_configuration(raft.membership.body)
+        moved = identity.with_announced_addresses(configuration)
+        if moved is not configuration:
+            post(ChangeProposed(moved.encode()))
+
+
+def propose_types(admission: Admission, machines: Machines, identity: Identity) -> None:
+    """Propose a log entry that lists the state machine types and commands that every member supports.
+
+    Nothing is proposed if the list is unchanged, or if some member has not announced its types yet.
+
+    New built-in types are withheld until Copycat's newest feature level is active. Otherwise, members on the previous
+    release would halt on resources of those types, and could not be restarted. Every release that adds a type also adds
+    a feature level.
+    """
+    allowed = machines.recorded_capabilities
+    common = identity.common_types(allowed)
+    if (
+        common is not None
+        and allowed
+        and not admission.has_feature_level(identity.levels.get(CORE_LEVEL_NAME, Level.FIRST))
+    ):
+        common = [each for each in common if each in allowed or not each[0].startswith(BUILTIN_TYPE_PREFIX)]
+    if common is not None and common != allowed:
+        admission.add(ItemKind.TYPES, blob=pack_types(common))
+
+
+def next_tick_time(timers: Timers, log_time: int) -> float:
+    """Return the log time at which the leader should append a TICK entry, or infinity if no timer is pending.
+
+    Args:
+        log_time: The log time of the latest entry.
+    """
+    due = timers.next_due()
+    return (
+        inf
+        if due is None
+        else min(due, log_time + max(TICK_INTERVAL_MS_MIN, (due - log_time) // TICK_INTERVAL_DIVISOR))
+    )
+
+
+class FeatureLevelRaiser:
+    """Raises the cluster's feature levels once every member supports a higher level and the members have been stable.
+
+    A feature level is never lowered, and raising it locks out older releases. To allow a rolling upgrade to be
+    reverted, the leader waits until all members have been reachable for ten minutes, without restarting or announcing
+    different levels. A new cluster, in which no member has restarted yet, has no older release to return to, so its
+    levels are raised at once.
+
+    A single-member cluster may never run for ten minutes, for example in a script, or when many processes serve the
+    directory in succession. Its waiting period therefore starts with the first run that supported the same levels, and
+    includes later runs.
+
+    Source: protocol §7.3.
+
+    Args:
+        is_up: Returns whether the connection to a given member is established.
+        quiet_ms: How long the members must stay unchanged before levels are raised.
+    """
+
+    def __init__(self, identity: Identity, is_up: Callable[[str], bool], quiet_ms: int = LEVEL_RAISE_DELAY_MS) -> None:
+        self._identity = identity
+        self._is_up = is_up
+        self._delay_ms = quiet_ms
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the observed member states and the proposed levels, at the start of a leadership."""
+        self._last_peer_states: object = None
+        self._stable_since_ms = 0
+        # Each level is proposed only once, because it is either applied or this leadership ends.
+        self._proposed_levels: list[tuple[str, int]] = []
+
+    def propose(self, admission: Admission, in_force: Mapping[str, int], log_time: int, now_ms: int) -> None:
+        """Propose the feature levels that all members support, if the members have been stable for long enough.
+
+        Copycat's own level is proposed first, then the levels of the state machine types. All are proposed together, so
+        that no client of a new cluster sees a resource whose features are not enabled yet.
+        """
+        identity = self._identity
+        others = [name for name in identity.ids if name != identity.member.id]
+        peer_states = {
+            name: (identity.starts.get(name), identity.announced_levels.get(name), self._is_up(name)) for name in others
+        }
+        if peer_states != self._last_peer_states:
+            self._last_peer_states = peer_states
+            self._stable_since_ms = now_ms if others else identity.levels_stable_since_ms
+        is_new = log_time < self._delay_ms and identity.highest_start_counter <= 1
+        is_early = not is_new and now_ms < self._stable_since_ms + self._delay_ms
+        if is_early or not all(map(self._is_up, others)):
+            return
+        common = identity.common_levels()
+        rising = [(name, level) for name, level in common.items() if level > in_force.get(name, Level.FIRST)]
+        rising = [each for each in rising if each not in self._proposed_levels]
+        self._proposed_levels += rising
+        for is_own in (True, False):
+            if levels := [each for each in rising if (each[0] == CORE_LEVEL_NAME) is is_own]:
+                admission.raise_levels(levels)
+
+
+HEARTBEATS_BEFORE_EXPIRY = 4
+"""The number of heartbeat intervals before a session expires at which a single-member leader stops sleeping.
+
+From then on, the leader runs its tasks on every heartbeat. If its own process stalled, the session's keep-alives may
+still have to be read and batched.
+"""
+
+
+class LeaderTasks:
+    """Schedules and runs the periodic tasks of a leader, such as session expiry, timer ticks and feature level raises.
+
+    Attributes:
+        next_run_ms: The time at which the tasks are due next.
+    """
+
+    def __init__(
+        self, driver: Driver, requests: ClientRequests, identity: Identity, level_raiser: FeatureLevelRaiser
+    ) -> None:
+        self.next_run_ms = 0
+        self._last_run_ms = 0
+        self._driver = driver
+        self._requests = requests
+        self._identity = identity
+        self._level_raiser = level_raiser
+        self._timer: asyncio.TimerHandle | None = None  # used only in a single-member cluster
+
+    def start_leading(self, admission: Admission) -> None:
+        """Propose feature levels and state machine types at the start of a leadership.
+
+        Call this before any command is admitted, so that these entries precede all commands in the log.
+        """
+        self.next_run_ms = 0
+        self._level_raiser.reset()
+        self._propose_levels(admission)
+        propose_types(admission, self._driver.executor.machines, self._identity)
+
+    def run(self, now: int) -> None:
+        """Run all leader tasks, and schedule the next run.
+
+        The driver calls this only after the leader has applied the first entry of its term.
+        """
+        driver = self._driver
+        raft = driver.raft
+        admission = self._requests.admission
+        role = raft.role
+        heartbeat_ms = raft.config.heartbeat_ms
+        if not isinstance(role, Leader):
+            return
+        if admission is not None and 0 < self.next_run_ms < now - heartbeat_ms:
+            admission.expiry_tracker.discount_stall(now - self._last_run_ms - heartbeat_ms, now)
+        self._last_run_ms = now
+        self.next_run_ms = now + heartbeat_ms
+        self.close()
+        lacking, stops = full_disks.find_full_followers(raft, role)
+        driver.snapshots.space.update_full_members(lacking, blocks_quorum=stops)
+        if admission is not None:
+            self._propose_housekeeping(admission, now)
+        if not role.members:
+            self._schedule_wakeup(now)
+
+    def _propose_housekeeping(self, admission: Admission, now: int) -> None:
+        """Propose the leader's own entries, such as state checks, session expiries and timer ticks."""
+        driver = self._driver
+        raft = self._driver.raft
+        executor = self._driver.executor
+        self._requests.state_checks.propose(admission, now)
+        propose_address_changes(raft, self._identity, driver.post)
+        admission.expire_idle_sessions(now)
+        if admission.quotas is not None:
+            admission.quotas.request_background_counts()
+        admission.send_delayed_refusals()
+        self._propose_levels(admission)
+        if executor.access.refusals.total_count:
+            self._requests.administration.log_new_denials()
+        if executor.applied_index == raft.log.last_index:  # all entries are applied
+            propose_types(admission, executor.machines, self._identity)
+            # Append a TICK if no other entry will advance the log time, and a timer is due or has been pending for a
+            # while without any write.
+            if not admission.has_pending_items and raft.log_time_at(now) >= next_tick_time(
+                executor.context.timers, raft.log_time
+            ):
+                admission.add(ItemKind.TICK)
+
+    def _propose_levels(self, admission: Admission) -> None:
+        context = self._driver.executor.context
+        self._level_raiser.propose(admission, context.levels, context.time, self._driver.now_ms())
+
+    def reschedule_after_apply(self, now: int) -> None:
+        """Bring the next run forward if the entries that were just applied set a timer that is due earlier."""
+        # Overdue timers are left, so the next block must be proposed at once.
+        if self._driver.executor.has_overdue_timers:
+            self.next_run_ms = now
+            self._driver.wake()
+        elif self._timer is not None and now + self._idle_ms(now) < self.next_run_ms:
+            self._schedule_wakeup(now)
+
+    def _idle_ms(self, now: int) -> float:
+        """Return how long the leader can sleep before a timer tick or a session expiry needs attention.
+
+        The result is at least one heartbeat interval.
+        """
+        raft = self._driver.raft
+        admission = self._requests.admission
+        heartbeat_ms = raft.config.heartbeat_ms
+        if admission is None:
+            return heartbeat_ms
+        due = next_tick_time(self._driver.executor.context.timers, raft.log_time) - raft.log_time_at(now)
+        return max(heartbeat_ms, min(due, admission.ms_until_next_expiry(now, HEARTBEATS_BEFORE_EXPIRY * heartbeat_ms)))
+
+    def _schedule_wakeup(self, now: int) -> None:
+        loop = asyncio.get_running_loop()
+        self.close()
+        self._timer = call_at_next_tick(self._on_timer)
+        beat_ms = (self._timer.when() - loop.time()) * 1000
+        idle_ms = self._idle_ms(now)
+        if idle_ms < beat_ms:
+            self.close()
+            self._timer = loop.call_later(idle_ms / 1000, self._on_timer)
+        self.next_run_ms = now + int(min(idle_ms, beat_ms))
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.next_run_ms = min(self.next_run_ms, self._driver.now_ms())
+        self._driver.wake()
+
+    def close(self) -> None:
+        """Cancel the wakeup timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

@@ -1,0 +1,180 @@
+"""Helpful errors for calls that users guess from other libraries, and aliases for renamed attributes.
+
+A guess such as `counter.incr()` fails with an error that names the correct call. Former names, which were public by
+accident and now have an underscore, keep working. Neither kind of name is visible to `dir`, `help`, editors or type
+checkers.
+
+A documented name that has a better replacement stays visible, and is marked `deprecated` so that editors strike it
+through.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+if TYPE_CHECKING:
+    from typing_extensions import deprecated as deprecated
+else:
+
+    def deprecated(instead):
+        """A no-op at run time, so that programs print no warning and do not need `typing_extensions`."""
+        return lambda old: old
+
+
+C = TypeVar("C", bound=type[Any])
+F = TypeVar("F", bound=Callable[..., Any])
+
+SPECIAL_METHODS_BY_SYNTAX: Final = {
+    "()": (),
+    "[]": ("__getitem__",),
+    "[]=": ("__setitem__",),
+    "del": ("__delitem__",),
+    "in": ("__contains__",),
+    "len()": ("__len__",),
+    "+=": ("__iadd__",),
+    "for": ("__iter__",),
+    "async for": ("__aiter__",),
+    "with": ("__enter__", "__exit__"),
+    "async with": ("__aenter__", "__aexit__"),
+}
+"""The special methods behind each piece of Python syntax for which a usage hint can be given."""
+
+
+def add_usage_hints(cls: type[Any], instead: Mapping[str, str]) -> None:
+    """Make instances of `cls` respond to unsupported usage with an error that names the correct call.
+
+    Hints that base classes have registered still apply.
+
+    Args:
+        instead: The code to suggest for each mistake. A key is an attribute name, a key of SPECIAL_METHODS_BY_SYNTAX,
+            or a method with an argument that it does not take, such as "get(block=)" or "delete(key)". An argument hint
+            wraps the method, which costs 0.15 µs per call, or 2 % of a pipelined put. With the prefix "blocking ", it
+            therefore applies only to the blocking version of the class.
+    """
+    known: dict[str, str] = {**getattr(cls, "_instead", {}), **instead}
+    cls._instead = known
+    if known.keys() - SPECIAL_METHODS_BY_SYNTAX.keys():  # `__getattr__` slows down every attribute access
+        cls.__getattr__ = _getattr_with_hints
+    if "()" in instead:
+        cls.__init__ = _init_with_hint(cls.__init__, instead["()"])
+    for sign in SPECIAL_METHODS_BY_SYNTAX.keys() & instead.keys():
+        for method in SPECIAL_METHODS_BY_SYNTAX[sign]:
+            setattr(cls, method, _unsupported_syntax_method(sign, instead[sign]))
+    if "len()" in instead:
+        cls.__bool__ = _always_true
+    for method in {
+        guess.partition("(")[0]
+        for guess in instead
+        if "(" in guess and guess not in SPECIAL_METHODS_BY_SYNTAX and " " not in guess
+    }:
+        setattr(cls, method, with_argument_hints(getattr(cls, method), instead))
+
+
+def with_argument_hints(function: F, instead: Mapping[str, str] | None = None) -> F:
+    """Wrap a synchronous function so that an unsupported argument raises a TypeError with a usage hint.
+
+    The hint comes from `instead`, or otherwise from the function's actual parameters.
+    """
+
+    @wraps(function)
+    def call(*given: Any, **named: Any) -> Any:
+        try:
+            return function(*given, **named)
+        except TypeError:
+            if answer := _argument_hint(function, len(given), named, instead or {}):
+                raise TypeError(answer) from None
+            raise
+
+    return cast("F", call)
+
+
+def formerly(*names: str, **renamed: str) -> Callable[[C], C]:
+    """Return a class decorator that keeps the attribute names of earlier releases working: `@formerly("end")`.
+
+    Aliases that base classes have declared still apply.
+
+    Args:
+        names: Former names whose current name is the same with a leading underscore.
+        renamed: The current name of each other attribute, keyed by its former name.
+    """
+
+    def add_aliases(kind: Any) -> Any:
+        kind._former = {**getattr(kind, "_former", {}), **{name: f"_{name}" for name in names}, **renamed}
+        kind.__getattr__ = _getattr_with_hints
+        return kind
+
+    return add_aliases
+
+
+def blocking_usage_hints(instead: Mapping[str, str]) -> dict[str, str]:
+    """Convert the usage hints of an asynchronous class into hints for its blocking version."""
+    return {
+        guess.removeprefix("async ").removeprefix("blocking "): call.replace("await ", "").replace("async ", "")
+        for guess, call in instead.items()
+    }
+
+
+def _getattr_with_hints(self: object, name: str) -> Any:
+    """Implement `__getattr__` by resolving a former name, or by raising AttributeError with a usage hint if any."""
+    if now := getattr(type(self), "_former", {}).get(name):
+        return getattr(self, now)
+    kind = type(self).__name__
+    call = getattr(type(self), "_instead", {}).get(name)
+    if call is None:
+        raise AttributeError(f"{kind!r} object has no attribute {name!r}", name=name, obj=self)
+    raise AttributeError(f"{kind} has no {name!r}: write {call}")
+
+
+def _argument_hint(
+    function: Callable[..., Any], count: int, named: Iterable[str], instead: Mapping[str, str]
+) -> str | None:
+    """Return a usage hint for a call with unsupported arguments, or None if Python's own error is sufficient.
+
+    Args:
+        count: The number of positional arguments in the call.
+    """
+    from difflib import get_close_matches
+    from inspect import signature
+
+    name = function.__name__
+    parameters = signature(function).parameters
+    known = [each for each in parameters if each != "self"]
+    if count > sum(each.kind is not each.KEYWORD_ONLY for each in parameters.values()):
+        for guess, call in instead.items():
+            if guess.startswith(f"{name}(") and "=" not in guess:
+                return f"there is no {guess}: write {call}"
+    for guess in named:
+        if guess not in known:
+            near = [f"{each}=" for each in get_close_matches(guess, known, n=1)]
+            call = instead.get(f"{name}({guess}=)") or "".join(near) or f"{name}({', '.join(known)})"
+            return f"{name}() takes no {guess}=: write {call}"
+    return None
+
+
+def _init_with_hint(make: Callable[..., None], call: str) -> Callable[..., None]:
+    """Wrap a handle's `__init__` so that calling the class directly raises a TypeError that suggests `call`.
+
+    A direct call is recognized by having no arguments, a string argument, or a first argument with a `create` method.
+    Copycat itself never passes those.
+    """
+
+    @wraps(make)
+    def init(self: object, *given: Any, **named: Any) -> None:
+        guessed = (*given, *named.values())
+        if not guessed or hasattr(guessed[0], "create") or any(isinstance(each, str) for each in guessed):
+            raise TypeError(f"a {type(self).__name__} is not made like this: write {call}")
+        make(self, *given, **named)
+
+    return init
+
+
+def _unsupported_syntax_method(sign: str, call: str) -> Callable[..., Any]:
+    def refuse(self: object, *_: object) -> Any:
+        raise TypeError(f"{sign!r} does not work with a {type(self).__name__}: write {call}")
+
+    return refuse
+
+
+def _always_true(_: object) -> bool:
+    """Implement `__bool__` as True, so that truth tests do not fall back to a `__len__` that raises."""
+    return True
