@@ -19,7 +19,7 @@ from copycat import blocking
 ending, *places = sys.argv[1:]
 if ending in ("exit", "sys.exit"):
     from copycat.blocking import bridge
-    bridge.EXIT_SECONDS = 60.0  # so that nothing depends on how quick the host is
+    bridge.EXIT_TIMEOUT_SECONDS = 60.0  # so that nothing depends on how quick the host is
 
 with ExitStack() as stack:
     for place in places:

@@ -213,7 +213,7 @@ def test_started_operation_continues_after_get_times_out(cc: blocking.Copycat) -
 
     pending = cc._bridge.start(work)
 
-    with pytest.raises(CommandTimeoutError, match=r"no result within 0\.001 s.*get\(\) waits on") as caught:
+    with pytest.raises(CommandTimeoutError, match=r"no result within 0\.001 s.*call get\(\) to keep waiting") as caught:
         pending.get(timeout=0.001)
     going.set()
     assert caught.value.operation.get() == 5

@@ -348,11 +348,11 @@ def while_waiting(monkeypatch: pytest.MonkeyPatch, happening: Callable[[], objec
 
     def first(line: BorrowedSocket, seconds: float) -> bool:
         if seconds:
-            monkeypatch.setattr(BorrowedSocket, "wait", wait)
+            monkeypatch.setattr(BorrowedSocket, "wait_readable", wait)
             happening()
         return wait(line, seconds)
 
-    monkeypatch.setattr(BorrowedSocket, "wait", first)
+    monkeypatch.setattr(BorrowedSocket, "wait_readable", first)
     yield
     assert BorrowedSocket.wait_readable is wait
 

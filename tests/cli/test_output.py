@@ -72,7 +72,7 @@ def test_background_writer_drops_and_counts_the_oldest_lines_when_full(
 
 def test_process_logs_prints_and_exits_even_if_its_output_pipe_is_full(full_pipe: Pipe) -> None:
     program = """
-output.EXIT_SECONDS = 0.01
+output.DRAIN_TIMEOUT_SECONDS = 0.01
 logging.getLogger("uvicorn.error").warning("a")
 warnings.warn("b")
 print("c", flush=True)
@@ -90,8 +90,8 @@ sys.exit(7)
     [
         ("logging.critical('the end')", 0, "the end"),
         (
-            "from copycat.raft.server import disk; disk.FINAL_LOG_TIMEOUT_SECONDS = 60; disk.end_process(OSError(5, "
-            "'the end'))",
+            "from copycat.raft.server import disk; disk.FINAL_LOG_TIMEOUT_SECONDS = 60; "
+            "disk.exit_on_disk_failure(OSError(5, 'the end'))",
             EXIT_STATUS,
             "the disk failed, so this process ends now: [Errno 5] the end",
         ),
@@ -101,7 +101,7 @@ def test_slow_reader_receives_the_last_lines_and_a_json_notice_of_dropped_lines(
     end: str, status: int, last: str
 ) -> None:
     program = f"""
-output.EXIT_SECONDS = 60
+output.DRAIN_TIMEOUT_SECONDS = 60
 output.BUFFER_BYTES = 2000
 write = os.write
 os.write = lambda *arguments: (time.sleep(0.1), write(*arguments))[1]  # a slow reader

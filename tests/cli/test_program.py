@@ -99,10 +99,10 @@ async def test_program_is_terminated_even_if_the_terminating_task_is_cancelled(t
 
 HOLDER = """
 import asyncio, os, sys
-from copycat.cli.lock import Program
+from copycat.cli.lock import ChildProgram
 
 async def main():
-    program = Program(["sh", "-c", sys.argv[1]], dict(os.environ), 0.1)
+    program = ChildProgram(["sh", "-c", sys.argv[1]], dict(os.environ), 0.1)
     print("guarded", flush=True)
     await program.wait()
 
@@ -125,13 +125,13 @@ async def test_program_and_its_children_exit_when_the_parent_process_is_killed(t
 
 SUSPENDED = """
 import asyncio, os, signal, sys
-from copycat.cli.lock import Program
+from copycat.cli.lock import ChildProgram
 
 async def main():
-    program = Program(["sh", "-c", "read name; exit 7"], dict(os.environ), 0.1)
+    program = ChildProgram(["sh", "-c", "read name; exit 7"], dict(os.environ), 0.1)
     while ") T" not in open(f"/proc/{program._pid}/stat").read():
-        pass  # until the kernel has stopped it for reading; this loop keeps the Program from noticing
-    program.send(signal.SIGTSTP)
+        pass  # until the kernel has stopped it for reading; this loop keeps the ChildProgram from noticing
+    program.send_signal(signal.SIGTSTP)
     sys.exit(await program.wait())
 
 asyncio.run(main())

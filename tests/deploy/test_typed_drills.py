@@ -36,7 +36,7 @@ import sys
 from copycat.cli.main import main
 from copycat.io.transport import tls
 
-tls.LOOK_SECONDS = 0.5  # for new certificates, instead of once a minute
+tls.RELOAD_INTERVAL_SECONDS = 0.5  # for new certificates, instead of once a minute
 sys.exit(main())
 """
 

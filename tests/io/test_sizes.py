@@ -154,7 +154,7 @@ def doubled(value: Any, times: int) -> Any:
     ],
     ids=["list", "texts", "tuples", "records", "registered", "structs", "opaque", "doubled"],
 )
-@pytest.mark.parametrize("method", ["_encode_result", "encode_with_enum_values", "encode_without_defaults"])
+@pytest.mark.parametrize("method", ["_encode_result", "encode_by_type", "encode_lasting"])
 def test_oversized_value_of_repeated_references_is_refused_with_bounded_memory(value: Any, method: str) -> None:
     encode = getattr(serializer(), method)
     tracemalloc.start()

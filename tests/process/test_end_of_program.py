@@ -28,7 +28,7 @@ def end_all_and_tell(end_all=loop_thread._stop_all_threads):  # the last of all
     print(sorted(each.name for each in threading.enumerate() if not getattr(each, "is_parked", each is main)))
 
 loop_thread._stop_all_threads = end_all_and_tell
-loop_thread.LAST_SECONDS = bridge.EXIT_SECONDS = 50  # however busy this machine is
+loop_thread.EXIT_WAIT_SECONDS = bridge.EXIT_TIMEOUT_SECONDS = 50  # however busy this machine is
 
 def hold(cc, is_held):
     with cc.create("another lock", DistributedLock).hold() as held:

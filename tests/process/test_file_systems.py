@@ -136,7 +136,7 @@ async def test_writes_and_snapshots_work_when_statvfs_reports_zero_size(
     monkeypatch.setattr(os, "statvfs", lambda _: sizes)
     await use(tmp_path)
     storage = Storage(tmp_path)
-    assert storage.snapshot_threshold_bytes(0) == storage.snapshot_log_size
+    assert storage.log_until_snapshot(0) == storage.snapshot_log_size
     Storage(tmp_path / "other").open_snapshots().require_free_space(1 << 20)
 
 

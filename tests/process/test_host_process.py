@@ -108,7 +108,7 @@ def test_started_writes_complete_before_earlier_registered_atexit_handler_runs(t
     program = """
         atexit.register(lambda: print(all(write.is_done for write in writes)))
         from copycat import blocking
-        blocking.bridge.EXIT_SECONDS = 50
+        blocking.bridge.EXIT_TIMEOUT_SECONDS = 50
         entries = blocking.open("data").create("map", blocking.DistributedMap)
         writes = [entries.start.put(key, 1) for key in range(100)]
         """
@@ -138,8 +138,8 @@ def test_replica_does_not_halt_when_directory_is_removed_during_exit(tmp_path: P
         def remove():
             logging.disable(logging.WARNING)  # about files that the replica may be preparing
             os.rename("data", "removed")
-            looks, check = threading.Semaphore(0), Storage.check_directory_lock
-            Storage.check_directory_lock = lambda storage: (check(storage), looks.release())
+            looks, check = threading.Semaphore(0), Storage.check_place
+            Storage.check_place = lambda storage: (check(storage), looks.release())
             print(looks.acquire(timeout=10))
 
         blocking.open("data")
@@ -166,7 +166,7 @@ def test_multiprocessing_child_flushes_started_writes_on_exit(tmp_path: Path) ->
     program = """
         import multiprocessing
         from copycat import blocking
-        blocking.bridge.EXIT_SECONDS = 50
+        blocking.bridge.EXIT_TIMEOUT_SECONDS = 50
 
         def write():
             entries = blocking.open("data").create("map", blocking.DistributedMap)
@@ -240,7 +240,7 @@ def test_daemon_worker_finishes_current_item_at_exit_and_takes_no_others(tmp_pat
         import time
         from copycat import blocking
         from copycat.util.loop_thread import exit_callbacks
-        blocking.bridge.EXIT_SECONDS = 50
+        blocking.bridge.EXIT_TIMEOUT_SECONDS = 50
         jobs = blocking.open("data").create("jobs", blocking.DistributedQueue)
         for item in range(3):
             jobs.put(item)

@@ -193,7 +193,7 @@ import asyncio, ctypes, os, sys
 sys.path.insert(0, os.getcwd())
 from tests.process.test_keeper import DistributedLock, KeeperSpawner, keeper_of, shared
 from copycat.shared import holder, keeping
-holder.LEAVE_SECONDS = keeping.END_SECONDS = 100  # for a busy host
+holder.KEEPER_EXIT_TIMEOUT_SECONDS = keeping.REAP_TIMEOUT_SECONDS = 100  # for a busy host
 
 async def main(directory, starter, ending):
     ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER: it gets orphans, as process 1 does

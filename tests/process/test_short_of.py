@@ -335,10 +335,10 @@ class Trial:
         async with self._other() as cc:
             ending = asyncio.ensure_future((await self._start()).hear())
             self._ends.callback(ending.cancel)
-            while "(keeper)" not in cc.holder and not ending.done():
+            while "(keeper)" not in cc.serving_process and not ending.done():
                 await asyncio.wait([ending], timeout=0.01)
             await self._visit()
-            self._has_served = "(keeper)" in cc.holder
+            self._has_served = "(keeper)" in cc.serving_process
         await ending
 
     async def _as_opener(self) -> None:

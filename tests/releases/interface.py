@@ -93,16 +93,18 @@ NUMBERED = (
     "copycat.collections.set",
     "copycat.atomic.value",
     "copycat.atomic.counter",
-    "copycat.coordination.wait_queue",
+    "copycat.coordination.claim_queue",
     "copycat.coordination.queue_machine",
     "copycat.coordination.semaphore",
     "copycat.coordination.topic",
-    "copycat.coordination.permit_pool",
+    "copycat.coordination.claim_pool",
     "copycat.etcd.machine",
 )
 """Modules whose numbers are in logs, in snapshots and on the wire."""
 
 FORMER = {
+    "copycat.coordination.claim_pool": "copycat.coordination.permit_pool",
+    "copycat.coordination.claim_queue": "copycat.coordination.wait_queue",
     "copycat.raft.protocol.chunks": "copycat.raft.protocol.wire",
     "copycat.raft.protocol.configuration": "copycat.raft.protocol.members",
     "copycat.raft.protocol.hashes": "copycat.raft.protocol.status",

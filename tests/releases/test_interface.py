@@ -23,6 +23,7 @@ from tests.releases import interface
 from tests.releases.commits import COMMITS
 from tests.releases.interface import DOCUMENTED
 from tests.releases.released import HERE, ROOT, Release, released
+from tests.releases.renamed_constants import current_name
 from tests.test_project import logged_lines, unlogged
 
 PARTS = [
@@ -121,7 +122,7 @@ def is_free(fact: str) -> bool:
 @cache
 def facts(release: Release) -> dict[str, Any]:
     found: dict[str, Any] = json.loads(run_python(release, ROOT, interface.__file__))
-    return found
+    return {current_name(name): value for name, value in found.items()}
 
 
 @pytest.fixture(scope="module")

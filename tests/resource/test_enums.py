@@ -132,4 +132,4 @@ async def test_enum_as_map_type_argument_needs_no_registration() -> None:
 @pytest.mark.parametrize("value", [Place.ROME, [Place.ROME]])
 def test_enum_with_non_primitive_values_must_be_registered(value: Any) -> None:
     with pytest.raises(SerializationError, match="register Place"):
-        Serializer().encode_with_enum_values(value, Any)
+        Serializer().encode_by_type(value, Any)

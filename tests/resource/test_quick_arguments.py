@@ -81,4 +81,4 @@ def test_fast_argument_encoder_matches_general_encoder() -> None:
     serializer = Serializer()
     for row in ROWS:
         if isinstance(row, tuple) and all(type(each) in (int, str, bytes, bool, type(None)) for each in row):
-            assert outcome(serializer.encode_scalar_tuple, row) == outcome(serializer.encode_value, row)
+            assert outcome(serializer.encode_row, row) == outcome(serializer.encode_value, row)

@@ -168,9 +168,7 @@ class Client:
         return self._proof.alive_until(now, 100)
 
     def witness(self) -> LastWillPublisher:
-        return LastWillPublisher(
-            self.registry, lambda there: self.storage.set_lock_file_line(LAST_WILLS_HONOURED_NOTE, present=there)
-        )
+        return LastWillPublisher(self.registry, lambda there: self.storage.note(LAST_WILLS_HONOURED_NOTE, there=there))
 
 
 @pytest.fixture

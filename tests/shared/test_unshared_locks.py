@@ -105,10 +105,10 @@ def test_repeated_later_openers_do_not_displace_the_lock_owner(tmp_path: Path) -
     storage.lock()
     text = (tmp_path / "lock").read_text()
     for _ in range(locks.CHECKS_TO_CONFIRM_LOCK):
-        storage.check_directory_lock()
+        storage.check_place()
     for pid in range(3):
         (tmp_path / "lock").write_text(f"pid {pid} (far), started today\n")
-        storage.check_directory_lock()
+        storage.check_place()
         assert (tmp_path / "lock").read_text() == text
     storage.close()
 
@@ -136,7 +136,7 @@ def test_opener_writing_during_a_lock_check_does_not_displace_the_owner(
     storage.lock()
     text = (tmp_path / "lock").read_text()
     for _ in range(locks.CHECKS_TO_CONFIRM_LOCK):
-        storage.check_directory_lock()
+        storage.check_place()
     newcomer = "pid 1 (far)\n"
     read = locks.FileLock.read
 
@@ -147,7 +147,7 @@ def test_opener_writing_during_a_lock_check_does_not_displace_the_owner(
     (tmp_path / "lock").write_text(newcomer + text[len(newcomer) :])
     monkeypatch.setattr(locks.FileLock, "read", truncate_and_read)
     try:
-        storage.check_directory_lock()
+        storage.check_place()
     finally:
         storage.close()
 

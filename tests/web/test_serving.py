@@ -130,7 +130,7 @@ async def test_server_accepts_tls_credentials_as_file_directory_or_context(tmp_p
 async def test_renewed_certificate_is_loaded_while_serving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("copycat.web.serving.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("copycat.web.serving.RELOAD_INTERVAL_SECONDS", 0.01)
     certificates = Certificates(tmp_path)
     file, new = certificates.member("a"), certificates.member("b")
     server = HttpServer(say_who_calls, ANY_PORT, tls=file)

@@ -34,7 +34,7 @@ from copycat.cli.service import Service
 from copycat.client import CopycatClient
 from copycat.errors import ConfigurationError, CopycatError, StorageError
 from copycat.raft.client.backup import Backup
-from copycat.raft.client.client import BACKUP_TIMEOUT_SECONDS, RaftClient
+from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
 from copycat.raft.protocol.members import parse_servers
 from copycat.util.clock import Clock, SystemClock
 from copycat.util.waiting import Backoff
@@ -43,9 +43,7 @@ _log = logging.getLogger(__name__)
 
 SETTINGS = (
     *CLUSTER_SETTINGS,
-    timeout_setting(
-        BACKUP_TIMEOUT_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"
-    ),
+    timeout_setting(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
     FORCE_SETTING,
     Setting(
         name="every",

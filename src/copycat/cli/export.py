@@ -22,7 +22,7 @@ from copycat.cli.files import input_path, is_stdout, output_path
 from copycat.cli.servers import reach_servers
 from copycat.errors import StorageError
 from copycat.portable.exporting import BACKUP_FILE_NAME, AtomicFileWriter, Export, temporary_directory, write_export
-from copycat.raft.client.client import BACKUP_TIMEOUT_SECONDS, RaftClient
+from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
 
 SETTINGS = (
     *CLUSTER_SETTINGS,
@@ -43,9 +43,7 @@ SETTINGS = (
     ),
     Setting(name="output", metavar="FILE", help="write to this file instead of stdout; it appears once it is complete"),
     FORCE_SETTING,
-    timeout_setting(
-        BACKUP_TIMEOUT_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"
-    ),
+    timeout_setting(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
 )
 
 EPILOG = """\

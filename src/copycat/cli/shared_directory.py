@@ -19,7 +19,7 @@ from copycat.shared.holder import SHARED_SERVER_ADDRESS
 from copycat.util.address import Address
 
 
-class SharedDirectoryTransport:
+class ServingProcessTransport:
     """A `Transport` that reaches the process serving a shared directory through its Unix socket.
 
     It never serves the directory itself.
@@ -119,5 +119,5 @@ def find_serving_process(directory: str, network: Transport) -> tuple[tuple[Memb
 
 def _connection_info(directory: str, network: Transport) -> tuple[tuple[Member, ...], dict[str, Any]]:
     return (Member("shared", SHARED_SERVER_ADDRESS.host, SHARED_SERVER_ADDRESS.port),), {
-        "transport": SharedDirectoryTransport(directory, network)
+        "transport": ServingProcessTransport(directory, network)
     }

@@ -296,7 +296,7 @@ class Serializer:
         if counted.size > self.max_size:
             raise self._too_large_error(counted.size)
 
-    def encode_scalar_tuple(self, row: tuple[Any, ...]) -> bytes:
+    def encode_row(self, row: tuple[Any, ...]) -> bytes:
         """Encode a tuple of None, bools, ints, strings and bytes like `encode_value`, but without type checks."""
         try:
             body = encode_plain(row)
@@ -304,8 +304,8 @@ class Serializer:
             return self.encode_value(row)
         return self._enforce_max_size(encode_plain(msgspec.msgpack.Ext(TUPLE, body)))
 
-    def scalar_tuple_decoder(self, type: Any, otherwise: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-        """Return a fast decoder for the tuples that `encode_scalar_tuple` encodes.
+    def row_decoder(self, type: Any, otherwise: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+        """Return a fast decoder for the tuples that `encode_row` encodes.
 
         Args:
             type: The tuple type to decode.
@@ -324,7 +324,7 @@ class Serializer:
 
         return decode
 
-    def encode_with_enum_values(self, value: object, type: Any) -> bytes | None:
+    def encode_by_type(self, value: object, type: Any) -> bytes | None:
         """Encode a value that contains unregistered Enums, which the reader restores by decoding it as `type`.
 
         Returns:
@@ -368,7 +368,7 @@ class Serializer:
             try:
                 data = encode(value)
             except SerializationError:
-                if (by_type := self.encode_with_enum_values(value, type)) is None:
+                if (by_type := self.encode_by_type(value, type)) is None:
                     raise
                 return by_type
             if cls in same:
@@ -573,7 +573,7 @@ class Serializer:
         """
         return self._comparison_encoding.encode(value)
 
-    def encode_without_defaults(self, value: object, type: Any) -> bytes:
+    def encode_lasting(self, value: object, type: Any) -> bytes:
         """Encode a value that will be decoded as `type`, omitting fields that have their default value.
 
         All members then store the same bytes, even if some of them run a version of the class with an additional field.

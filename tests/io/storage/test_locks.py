@@ -26,7 +26,7 @@ def storage(tmp_path: Path) -> Iterator[Storage]:
     storage = Storage(tmp_path / "data")
     storage.lock()
     (tmp_path / "data" / FIRST_METADATA_FILE).write_text("data")
-    storage.check_directory_lock()
+    storage.check_place()
     yield storage
     storage.close()
 
@@ -72,15 +72,15 @@ def test_moved_or_deleted_data_directory_raises_directory_gone_error(
     with pytest.raises(
         DirectoryGoneError, match=rf"{data}, or the data in it, was deleted, moved or exchanged.*put it"
     ):
-        storage.check_directory_lock()
+        storage.check_place()
 
 
 def test_data_directory_is_accepted_again_after_it_is_moved_back(storage: Storage, tmp_path: Path) -> None:
     (tmp_path / "data").rename(tmp_path / "moved")
     with pytest.raises(DirectoryGoneError):
-        storage.check_directory_lock()
+        storage.check_place()
     (tmp_path / "moved").rename(tmp_path / "data")
-    storage.check_directory_lock()
+    storage.check_place()
 
 
 def test_directory_stays_locked_when_the_lock_file_is_removed_or_replaced(storage: Storage, tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_directory_stays_locked_when_the_lock_file_is_removed_or_replaced(storag
             lock.write_text(replacement)
         with pytest.raises(DirectoryInUseError):
             Storage(tmp_path / "data").lock()
-        storage.check_directory_lock()
+        storage.check_place()
         assert lock.read_text() == text
         with pytest.raises(DirectoryInUseError):  # as earlier releases lock it
             OsDisk().lock(str(lock))
@@ -102,7 +102,7 @@ def test_storage_yields_to_a_process_that_locked_the_recreated_lock_file(storage
     (tmp_path / "data" / "lock").unlink()
     earlier = OsDisk().lock(f"{tmp_path}/data/lock")
     with pytest.raises(DirectoryInUseError, match=f"in use by pid {os.getpid()}"):
-        storage.check_directory_lock()
+        storage.check_place()
     earlier.close()
 
 
@@ -113,16 +113,16 @@ def test_later_process_gives_up_the_directory_when_flock_is_ineffective(
     first, second = Storage(tmp_path), Storage(tmp_path)
     first.lock()
     for _ in range(CHECKS_TO_CONFIRM_LOCK):
-        first.check_directory_lock()
+        first.check_place()
     second.lock()
-    second.check_directory_lock()
-    first.check_directory_lock()
+    second.check_place()
+    first.check_place()
     with pytest.raises(DirectoryInUseError, match=r"though this process could lock it, too: .* keeps locks to itself"):
-        second.check_directory_lock()
-    first.check_directory_lock()
+        second.check_place()
+    first.check_place()
     second.close()
     second.lock()  # who is not heard
-    first.check_directory_lock()
+    first.check_place()
     first.close()
     second.close()
 
@@ -133,12 +133,12 @@ def test_storage_gives_up_when_another_process_keeps_overwriting_the_lock_file(
     storage = Storage(tmp_path)
     storage.lock()
     for _ in range(CHECKS_TO_CONFIRM_LOCK):
-        storage.check_directory_lock()
+        storage.check_place()
     (tmp_path / "lock").write_text("pid 7 (far), started today\n")
-    storage.check_directory_lock()
+    storage.check_place()
     (tmp_path / "lock").write_text("pid 7 (far), started today\n")
     with pytest.raises(DirectoryInUseError, match="in use by pid 7"):
-        storage.check_directory_lock()
+        storage.check_place()
     storage.close()
 
 

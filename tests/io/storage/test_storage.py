@@ -242,8 +242,8 @@ def test_memory_storage_retains_metadata_and_log_blocks() -> None:
 
 def test_snapshot_threshold_grows_with_state_size_unless_configured() -> None:
     small, large = 1 << 20, 200 << 20
-    assert [Storage("d").snapshot_threshold_bytes(size) for size in (0, small, large)] == [32 << 20, 32 << 20, large]
-    assert Storage("d", snapshot_log_size=small).snapshot_threshold_bytes(large) == small
+    assert [Storage("d").log_until_snapshot(size) for size in (0, small, large)] == [32 << 20, 32 << 20, large]
+    assert Storage("d", snapshot_log_size=small).log_until_snapshot(large) == small
 
 
 class SmallDisk(FaultyDisk):
@@ -255,9 +255,9 @@ class SmallDisk(FaultyDisk):
 
 def test_small_disk_lowers_default_free_space_and_segment_size() -> None:
     small, large = Storage("data", disk=SmallDisk()), Storage("data", disk=FaultyDisk())
-    assert [each.effective_free_space_min() // MEBIBYTE for each in (small, large)] == [8, 128]
-    assert [each.snapshot_threshold_bytes(0) // MEBIBYTE for each in (small, large)] == [4, 32]
-    assert small.snapshot_threshold_bytes(9 * MEBIBYTE) == 9 * MEBIBYTE
+    assert [each.free_space_wanted() // MEBIBYTE for each in (small, large)] == [8, 128]
+    assert [each.log_until_snapshot(0) // MEBIBYTE for each in (small, large)] == [4, 32]
+    assert small.log_until_snapshot(9 * MEBIBYTE) == 9 * MEBIBYTE
     logs = [each.open_log() for each in (small, large)]
     assert [log.max_segment_size // MEBIBYTE for log in logs if isinstance(log, Log)] == [4, 32]
 
@@ -268,5 +268,5 @@ def test_explicit_settings_override_the_small_disk_defaults() -> None:
     )
     log = chosen.open_log()
     assert isinstance(log, Log)
-    assert (chosen.effective_free_space_min(), chosen.snapshot_threshold_bytes(0)) == (0, 50 * MEBIBYTE)
+    assert (chosen.free_space_wanted(), chosen.log_until_snapshot(0)) == (0, 50 * MEBIBYTE)
     assert log.max_segment_size == 60 * MEBIBYTE

@@ -13,18 +13,18 @@ class Pipe:
 
     def __init__(self, *, broken: bool = False) -> None:
         self.is_established = True
-        self.is_to_be_flushed = False
+        self.is_flush_scheduled = False
         self.broken = broken
         self.flushed = 0
         self.error: Exception | None = None
 
     def send(self, group: ConnectionGroup) -> None:
-        if not self.is_to_be_flushed:
-            self.is_to_be_flushed = True
+        if not self.is_flush_scheduled:
+            self.is_flush_scheduled = True
             group.flush_soon(self)
 
     def flush(self) -> None:
-        self.is_to_be_flushed = False
+        self.is_flush_scheduled = False
         if self.broken:
             raise OSError("nobody reads this")
         self.flushed += 1
@@ -40,11 +40,11 @@ async def test_group_flushes_each_connection_once_per_loop_iteration() -> None:
     for _ in range(2):
         for pipe in (*pipes, *pipes):
             pipe.send(group)
-        assert [pipe.is_to_be_flushed for pipe in pipes] == [True, True]
+        assert [pipe.is_flush_scheduled for pipe in pipes] == [True, True]
         before = [pipe.flushed for pipe in pipes]
         await asyncio.sleep(0)
         assert [pipe.flushed for pipe in pipes] == [count + 1 for count in before]
-        assert [pipe.is_to_be_flushed for pipe in pipes] == [False, False]
+        assert [pipe.is_flush_scheduled for pipe in pipes] == [False, False]
 
 
 async def test_group_skips_a_connection_that_was_already_flushed() -> None:

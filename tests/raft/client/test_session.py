@@ -6,7 +6,7 @@ import pytest
 
 from copycat.errors import ProtocolError
 from copycat.raft.client import session as session_module
-from copycat.raft.client.in_flight import KeepAliveConfirmed, RegistrationRefused, ResultsReady, SessionTerminated
+from copycat.raft.client.in_flight import KeepAliveConfirmed, RegistrationRefused, ResultsReady, SessionEndReport
 from copycat.raft.client.session import LOST_TIMEOUT_FRACTION, UNKNOWN_SESSION_MESSAGE, KeepAlive
 from copycat.raft.protocol.entries import SESSION_WINDOW, SessionEndReason
 from copycat.raft.protocol.operations import ConsistencyLevel
@@ -306,7 +306,7 @@ def test_session_end_classifies_commands_as_resolved_sent_or_unsent(client: Clie
     client.hear(rejected(2, Reason.OVERLOADED))  # so that d stays
     assert client.hear(ended(SessionEndReason.EXPIRED)) == [
         resolved("c"),
-        SessionTerminated(why="expired", sent=["b"], unsent=["d"], refused=[]),
+        SessionEndReport(why="expired", sent=["b"], unsent=["d"], refused=[]),
     ]
 
 
@@ -342,7 +342,7 @@ def test_new_session_resets_nonce_and_sequence_but_keeps_the_minimum_read_index(
 def test_session_ended_without_a_leader_registers_again_once_a_leader_is_known(client: Client) -> None:
     client.session.suspend()
     (outcome,) = client.session.end("the test says so")
-    assert outcome == SessionTerminated(why="the test says so", sent=[], unsent=[], refused=[])
+    assert outcome == SessionEndReport(why="the test says so", sent=[], unsent=[], refused=[])
     assert client.frames() == []
     client.hear(leader())
     client.register(9)
@@ -362,7 +362,7 @@ def test_session_ended_without_a_leader_registers_again_once_a_leader_is_known(c
 def test_session_ends_when_the_server_does_not_recognize_it(client: Client, frame: bytes, why: str) -> None:
     client.call("a")
     client.frames()
-    assert client.hear(frame) == [SessionTerminated(why=why, sent=["a"], unsent=[], refused=[])]
+    assert client.hear(frame) == [SessionEndReport(why=why, sent=["a"], unsent=[], refused=[])]
 
 
 def test_query_refused_for_an_unknown_session_is_retried_in_the_next_session(client: Client) -> None:
@@ -371,7 +371,7 @@ def test_query_refused_for_an_unknown_session_is_retried_in_the_next_session(cli
     client.frames()
     assert client.hear(query_refused(9, Reason.UNKNOWN_SESSION)) == []
     assert client.hear(query_refused(1, Reason.UNKNOWN_SESSION, "session 7 has ended")) == [
-        SessionTerminated(why="session 7 has ended", sent=["a"], unsent=[], refused=[])
+        SessionEndReport(why="session 7 has ended", sent=["a"], unsent=[], refused=[])
     ]
     client.register(9)
     assert client.sent() == [("QUERY", 2, 0, 0, SERIALIZABLE, ["q"])]
@@ -387,7 +387,7 @@ def test_permanently_rejected_batch_ends_the_session_and_later_commands_count_as
     client.session.suspend()
     client.call("d")
     assert client.hear(rejected(2, reason, "too much")) == [
-        SessionTerminated(why="too much", sent=["a"], refused=["b"], unsent=["c", "d"], reason=reason)
+        SessionEndReport(why="too much", sent=["a"], refused=["b"], unsent=["c", "d"], reason=reason)
     ]
 
 
@@ -404,7 +404,7 @@ def test_leave_unregisters_after_sent_commands_and_sends_no_new_commands(client:
     assert client.is_waiting()
     assert client.hear(results(1, "A"), ended(SessionEndReason.UNREGISTERED)) == [
         resolved("a"),
-        SessionTerminated(why="unregistered", sent=[], unsent=["b"], refused=[]),
+        SessionEndReport(why="unregistered", sent=[], unsent=["b"], refused=[]),
     ]
     client.hear(leader("c", 3))
     assert client.frames() == []

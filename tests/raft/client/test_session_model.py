@@ -10,7 +10,7 @@ from collections import deque
 
 import pytest
 
-from copycat.raft.client.in_flight import CommandsRefused, ResultsReady, SessionReport, SessionTerminated
+from copycat.raft.client.in_flight import CommandsRefused, ResultsReady, SessionEndReport, SessionReport
 from copycat.raft.client.session import ClientSession
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.wire import Reason
@@ -160,7 +160,7 @@ class World:
             case CommandsRefused(tokens):
                 for word in tokens:
                     self.settle(word, "never")
-            case SessionTerminated():
+            case SessionEndReport():
                 for fate, tokens in (("unknown", outcome.sent), ("never", outcome.unsent + outcome.refused)):
                     for word in tokens:
                         self.settle(word, fate)

@@ -394,14 +394,14 @@ async def test_altered_or_truncated_download_raises_corruption_error(tmp_path: P
         await Server(bytes(altered)).fetch(tmp_path / "backup")
     with pytest.raises(CorruptionError):
         await Server(SOUND[:-1]).fetch(tmp_path / "backup")
-    with pytest.raises(CorruptionError, match="index 8 came"):
+    with pytest.raises(CorruptionError, match="received index 8"):
         await Server(snapshot_bytes(snapshot_header(8))).fetch(tmp_path / "backup")
     assert left_in(tmp_path) == []
 
 
 async def test_repeatedly_interrupted_download_is_abandoned(tmp_path: Path) -> None:
     server = Server(cut=0)
-    with pytest.raises(ConnectError, match=f"began {TRANSFER_ATTEMPTS_MAX} times"):
+    with pytest.raises(ConnectError, match=f"interrupted {TRANSFER_ATTEMPTS_MAX} times"):
         await server.fetch(tmp_path / "backup")
     assert server.begun == TRANSFER_ATTEMPTS_MAX
     assert left_in(tmp_path) == []

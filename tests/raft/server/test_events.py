@@ -111,10 +111,10 @@ async def test_events_and_responses_are_sent_together_before_disk_flush() -> Non
             turns.append(f"{len(driver.requests.unflushed_origins)} told")
             flush()
 
-        def kicking(*, beside: bool) -> None:
-            if not beside:
+        def kicking(*, in_background: bool) -> None:
+            if not in_background:
                 turns.append("disk")
-            kick(in_background=beside)
+            kick(in_background=in_background)
 
         driver.requests.flush = flushing  # type: ignore[method-assign]  # as below: this one driver is watched
         driver.flusher.start_flush = kicking  # type: ignore[method-assign]  # watched

@@ -14,13 +14,13 @@ from copycat.raft.protocol.entries import ItemKind, MemberStart, unpack_types
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Hello, parse_members
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.leader_tasks import LEVEL_RAISE_DELAY_MS, FeatureLevelRaiser, propose_types
+from copycat.raft.server.leader_tasks import QUIET_MS, FeatureLevelRaiser, propose_types
 from copycat.util.clock import SystemClock
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, Notebook
 
 MEMBERS = parse_members("a=h:1,b=h:2,c=h:3")
-OLD = LEVEL_RAISE_DELAY_MS  # the log time of a cluster that is no new one
+OLD = QUIET_MS  # the log time of a cluster that is no new one
 
 
 class Able(SingleMachine):
@@ -245,7 +245,7 @@ OLD_TYPES, QUEUE, BANK = [("copycat.map", 1)], ("copycat.queue", 1), ("shop.bank
 
 
 @pytest.mark.parametrize(
-    ("level", "recorded_capabilities", "recorded"),
+    ("level", "allowed", "recorded"),
     [
         pytest.param(1, OLD_TYPES, [*OLD_TYPES, BANK], id="going back is possible: only types of one's own are new"),
         pytest.param(2, OLD_TYPES, [*OLD_TYPES, QUEUE, BANK], id="levels have risen"),

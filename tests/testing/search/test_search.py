@@ -199,7 +199,7 @@ def test_invalid_plan_raises_plan_error(text: str, why: str) -> None:
 
 def test_shrinking_a_plan_removes_irrelevant_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     guilty, others = PlannedFault(2, "drop", "b", "Append"), [PlannedFault(n, "late", "c", "Append") for n in (1, 3)]
-    monkeypatch.setattr("tools.search.search.run", lambda plan: "5: a leader lacks 7" if guilty in plan.mishaps else "")
+    monkeypatch.setattr("tools.search.search.run", lambda plan: "5: a leader lacks 7" if guilty in plan.faults else "")
 
     plan = Plan("core", "writes", (others[0], guilty, others[1]))
     assert shrink_plan(plan, "5: a leader lacks 9") == Plan("core", "writes", (guilty,))

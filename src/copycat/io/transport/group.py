@@ -269,7 +269,7 @@ class GroupedTransport:
                 with contextlib.suppress(RuntimeError):  # that loop is closed, and its connections with it
                     group.loop.call_soon_threadsafe(each.close_nowait)
 
-    def outgoing_group(self, hello: bytes) -> ConnectionGroup:
+    def dialling_group(self, hello: bytes) -> ConnectionGroup:
         """Return the group for outgoing connections on the running event loop, after checking the size of `hello`."""
         self.check_open()
         if len(hello) > min(HANDSHAKE_BYTES_MAX, self._limits.max_frame):

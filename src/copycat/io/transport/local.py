@@ -95,7 +95,7 @@ class LocalTransport(GroupedTransport):
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
         """Connect to the in-process server at `address` and complete the handshake; see `Transport.connect`."""
-        group = self.outgoing_group(hello)
+        group = self.dialling_group(hello)
         server = self.registry.find(address)
         if server is None:
             raise DialError(address, self._get_refusal_reason(), refused=True)

@@ -194,7 +194,7 @@ class TcpTransport(GroupedTransport, Buildable):
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
         """Connect to `address` and complete the handshake; see `Transport.connect`."""
-        group = self.outgoing_group(hello)
+        group = self.dialling_group(hello)
         resolver = self._resolver_by_loop.setdefault(group.loop, HostResolver())
         connection = await _ConnectAttempt(address, group, hello, handler, self._client_tls_settings(), timeout).run(
             resolver

@@ -137,7 +137,7 @@ class QueriesRefused(Struct):
     detail: str
 
 
-class SessionTerminated(Struct, kw_only=True):
+class SessionEndReport(Struct, kw_only=True):
     """Reports that the session has ended. Pending queries are not affected, and continue in the next session.
 
     Attributes:
@@ -161,7 +161,7 @@ SessionReport = (
     | EventsReceived
     | CommandsRefused
     | QueriesRefused
-    | SessionTerminated
+    | SessionEndReport
 )
 """A report from the session to the engine. Each report covers a whole frame or batch of operations."""
 

@@ -43,9 +43,9 @@ from copycat.raft.client.in_flight import (
     PendingQueries,
     RegistrationRefused,
     ResultsReady,
+    SessionEndReport,
     SessionReport,
     SessionStarted,
-    SessionTerminated,
     Token,
     count_that_fits,
     next_batch_count_max,
@@ -747,7 +747,7 @@ class ClientSession:
             refused_from: The first sequence number of the refused batch, if a refusal ended the session.
             reason: The server's reason for refusing that batch.
         """
-        ended = SessionTerminated(why=why, sent=[], unsent=[], refused=[], reason=reason)
+        ended = SessionEndReport(why=why, sent=[], unsent=[], refused=[], reason=reason)
         outcomes: list[SessionReport] = []
         # Resend the queries that were held back behind no-ops, because no later response might arrive to release them.
         self.queries.shift_sequences(self._first_no_op_sequence(), 0)

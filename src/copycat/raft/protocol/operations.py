@@ -268,11 +268,11 @@ class ValueCodec(Protocol):
     def value_decoder(self, kind: Any, /) -> Callable[[bytes], Any]:
         """Return a version of `decode_value` specialized for values of type `kind`."""
 
-    def encode_scalar_tuple(self, row: tuple[Any, ...], /) -> bytes:
+    def encode_row(self, row: tuple[Any, ...], /) -> bytes:
         """Encode a tuple that contains only None, bool, int, str and bytes values, as `encode_value` would."""
 
-    def scalar_tuple_decoder(self, kind: Any, otherwise: Callable[[bytes], Any], /) -> Callable[[bytes], Any]:
-        """Return a function that decodes the output of `encode_scalar_tuple` as the tuple type `kind`.
+    def row_decoder(self, kind: Any, otherwise: Callable[[bytes], Any], /) -> Callable[[bytes], Any]:
+        """Return a function that decodes the output of `encode_row` as the tuple type `kind`.
 
         The function falls back to `otherwise` for data that does not match.
         """
@@ -290,7 +290,7 @@ class ValueCodec(Protocol):
                 versions to decode.
         """
 
-    def encode_with_enum_values(self, value: Any, kind: Any, /) -> bytes | None:
+    def encode_by_type(self, value: Any, kind: Any, /) -> bytes | None:
         """Encode a value with unregistered Enums, which `encode_value` refuses, if the annotation `kind` names them.
 
         Returns:
@@ -323,7 +323,7 @@ class ValueCodec(Protocol):
         The result is for comparing states, and is never decoded.
         """
 
-    def encode_without_defaults(self, value: Any, kind: Any, /) -> bytes:
+    def encode_lasting(self, value: Any, kind: Any, /) -> bytes:
         """Encode a value for storage, to be decoded as type `kind`, omitting fields that have their default value."""
 
     def decode_state(self, data: bytes, kind: Any = Any, /) -> Any:
@@ -509,7 +509,7 @@ class Method:
         """Return `read` bound to `codec`, with a fast path if all parameters are simple scalars."""
         kinds: Any = self.kinds
         read = partial(self.read, codec)
-        return codec.scalar_tuple_decoder(tuple[kinds], read) if kinds and self._has_only_scalar_parameters else read
+        return codec.row_decoder(tuple[kinds], read) if kinds and self._has_only_scalar_parameters else read
 
     def read(self, codec: ValueCodec, data: bytes) -> Any:
         """Decode the arguments of a call into the types that the method's annotations specify.
@@ -543,7 +543,7 @@ class Method:
         try:
             return codec._encode_result(result)
         except SerializationError:
-            data = codec.encode_with_enum_values(result, self._hints["return"]) if by_type else None
+            data = codec.encode_by_type(result, self._hints["return"]) if by_type else None
             if data is None:
                 raise
             return data
@@ -555,12 +555,12 @@ class Method:
             SerializationError: If the members could not decode the arguments.
         """
         if self._has_only_scalar_parameters and self._classes_match_annotations(arguments):
-            return codec.encode_scalar_tuple(arguments)
+            return codec.encode_row(arguments)
         try:
             data = encode(arguments)
         except SerializationError:
             kinds: Any = self.kinds
-            by_type = codec.encode_with_enum_values(arguments, tuple[kinds])
+            by_type = codec.encode_by_type(arguments, tuple[kinds])
             if by_type is None:
                 raise
             return by_type

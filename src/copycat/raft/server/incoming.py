@@ -485,7 +485,7 @@ class IncomingFrames:
         stale = self._read_stale(client, details)
         may_see_all = self._may_see_full_status(client)
         if not may_see_all or knows_rules or not _is_subject_to_rules(client.caller):
-            client.send(self._server.status_frame(request, details, include_private=may_see_all, stale=stale))
+            client.send(self._server.status_frame(request, details, is_whole=may_see_all, stale=stale))
             return
         status = self._server.status().as_dict()
         response = {

@@ -32,7 +32,7 @@ from copycat.util.waiting import call_at_next_tick
 BUILTIN_TYPE_PREFIX = "copycat."
 """The prefix of the names of Copycat's built-in state machine types."""
 
-LEVEL_RAISE_DELAY_MS = 600_000
+QUIET_MS = 600_000
 TICK_INTERVAL_MS_MIN = 500
 TICK_INTERVAL_DIVISOR = 100
 """Sets how often the leader logs the time while a timer is pending.
@@ -108,7 +108,7 @@ class FeatureLevelRaiser:
         quiet_ms: How long the members must stay unchanged before levels are raised.
     """
 
-    def __init__(self, identity: Identity, is_up: Callable[[str], bool], quiet_ms: int = LEVEL_RAISE_DELAY_MS) -> None:
+    def __init__(self, identity: Identity, is_up: Callable[[str], bool], quiet_ms: int = QUIET_MS) -> None:
         self._identity = identity
         self._is_up = is_up
         self._delay_ms = quiet_ms

@@ -32,7 +32,7 @@ from copycat.raft.client.engine import ClientEngine
 from copycat.raft.client.options import ClientState
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.members import Member
-from copycat.raft.server.leader_tasks import LEVEL_RAISE_DELAY_MS
+from copycat.raft.server.leader_tasks import QUIET_MS
 from copycat.raft.server.machines import MakeMachines
 from copycat.testing.simulator.hindrance import Hindrance, PermanentFaults
 from copycat.testing.simulator.invariants import Invariants
@@ -45,7 +45,7 @@ R = TypeVar("R")
 
 _log = logging.getLogger(__name__)
 
-LEADER_WAIT_SECONDS = 60.0  # a cluster without faults must elect a leader within this time
+LEADER_SECONDS = 60.0  # a cluster without faults must elect a leader within this time
 POLL_SECONDS = 0.02
 # A session may expire slightly early, because injected clock drift makes the leader's and client's clocks differ.
 SESSION_TIMEOUT_FRACTION_MIN = 0.97
@@ -97,7 +97,7 @@ class SimulatedCluster:
         options: Mapping[str, Any] | None = None,
         late: Iterable[str] = (),
         releases: Mapping[str, Release] | None = None,
-        quiet_ms: int = LEVEL_RAISE_DELAY_MS,
+        quiet_ms: int = QUIET_MS,
         step_seconds: float = 0.0,
     ) -> None:
         loop = asyncio.get_running_loop()
@@ -347,7 +347,7 @@ class SimulatedCluster:
         server = self.nodes[name].server
         return server.driver.raft.term if server is not None and server.driver is not None else 0
 
-    async def elected(self, seconds: float = LEADER_WAIT_SECONDS) -> str:
+    async def elected(self, seconds: float = LEADER_SECONDS) -> str:
         """Wait until all running members agree on a running leader, and return the leader's name.
 
         Members with a permanent fault are ignored.
@@ -362,7 +362,7 @@ class SimulatedCluster:
 
         return await self.until(agreed_leader, seconds, "all members to agree on a leader")
 
-    async def level(self, seconds: float = LEADER_WAIT_SECONDS) -> int:
+    async def level(self, seconds: float = LEADER_SECONDS) -> int:
         """Wait until all running members have applied the current log, and compare their states.
 
         Live sessions keep appending keep-alives, so distant members may never be at the same index at the same time.

@@ -436,7 +436,7 @@ class SimulatedTransport(LocalTransport):
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
         """Dial `address`; see `Transport.connect`."""
-        group = self.outgoing_group(hello)
+        group = self.dialling_group(hello)
         network = self._network
         connection = FramedConnection(group, handler, hello=hello, remote=str(address))
         try:
