@@ -89,6 +89,15 @@ def test_key_round_trips_through_json_to_identical_bytes(key: Any) -> None:
     assert '{"$raw"' not in msgspec.json.encode(shown).decode()
 
 
+@pytest.mark.parametrize("body", [b"", b"\x00", b"\x91\x01", b"\xff" * 3, b"\x7f" * 12, b"\x80" * 16], ids=bytes.hex)
+def test_unknown_or_malformed_extension_round_trips_through_json(body: bytes) -> None:
+    for code in range(256):
+        data = bytes([0xC7, len(body), code]) + body
+
+        assert value_from_json(through_json(value_to_json(data))) == data
+        assert key_from_json(through_json(key_to_json(data))) == data
+
+
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(st.binary(max_size=40))
 def test_arbitrary_bytes_round_trip_through_json(data: bytes) -> None:

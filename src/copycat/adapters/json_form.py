@@ -16,6 +16,7 @@ written as an object with a single member, whose name is a type tag that starts 
 A user's dict that looks like one of these tagged objects is written as a "$dict".
 """
 
+import struct
 from base64 import b64decode, b64encode
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
@@ -38,6 +39,7 @@ from copycat.io.msgpack import (
     INT_MIN,
     REGISTERED_TYPE,
     SET,
+    TIMEDELTA,
     TUPLE,
     UUID_BYTES,
     array_header,
@@ -85,7 +87,7 @@ def value_to_json(data: bytes) -> Any:
         shown = value if _needs_no_conversion(value) else _to_json(value)
         if (_encode(value) if shown is value else value_from_json(shown)) == data:
             return shown
-    except (*DECODE_ERRORS, ValueError, TypeError, CopycatError):
+    except (*DECODE_ERRORS, ValueError, TypeError, OverflowError, struct.error, CopycatError):
         pass
     return {"$raw": _base64(data)}
 
@@ -161,6 +163,8 @@ def _extension_to_json(value: _Extension) -> Any:
         return {"$uuid": str(UUID(bytes=data))}
     if code in _TEXT_TAG_BY_CODE:
         return {_TEXT_TAG_BY_CODE[code]: data.decode()}
+    if code != TIMEDELTA:
+        raise TypeError(f"unknown MessagePack extension {code}")
     duration = EXTENSION_DECODERS[code](data)
     return {"$timedelta": [duration.days, duration.seconds, duration.microseconds]}
 
