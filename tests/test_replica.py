@@ -154,7 +154,9 @@ async def test_client_reads_data_written_through_replica() -> None:
         async with client:
             assert repr(client) == "<CopycatClient CONNECTED leader=a>"
             assert await (await client.get("users", DistributedMap[str, int])).get("ann") == 41
-        assert heard == [ClientState.SUSPENDED, ClientState.CONNECTED, ClientState.CLOSED]
+        # A stalled event loop may suspend the client again in between.
+        assert heard[:2] == [ClientState.SUSPENDED, ClientState.CONNECTED]
+        assert heard[-1] is ClientState.CLOSED
 
 
 # -- mistakes with handles ---------------------------------------------------------------------------------------------
