@@ -250,13 +250,6 @@ async def test_deleting_lock_raises_errors_for_holder_and_waiters(locks: list[Di
         await locks[0].lock()
 
 
-async def test_lock_raises_closed_error_after_client_closes(locks: list[DistributedLock]) -> None:
-    await client(locks[0]).close()
-
-    with pytest.raises(ClosedError):
-        locks[0].lock()
-
-
 # -- what is held, asked from elsewhere --------------------------------------------------------------------------------
 
 

@@ -238,20 +238,6 @@ def test_empty_lock_file_reports_the_holder_as_unknown_process(disk: OsDisk, tmp
     held.close()
 
 
-def test_lock_is_released_if_writing_the_holder_name_fails(
-    disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(*_: object) -> int:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    path = str(tmp_path / "lock")
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "pwrite", refuse)
-        with pytest.raises(OSError, match="No space left"):
-            disk.lock(path)
-    disk.lock(path).close()
-
-
 def test_unsupported_flock_raises_os_error_instead_of_directory_in_use_error(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

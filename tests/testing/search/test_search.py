@@ -31,19 +31,13 @@ def test_raft_core_survives_every_fault_at_every_step(ground: str, workload: str
 
 @pytest.mark.long
 @pytest.mark.simulation
-@pytest.mark.parametrize(("ground", "workload"), CORE)
-def test_raft_core_survives_a_sample_of_faults_of_each_kind(ground: str, workload: str) -> None:
-    assert not search(ground, workload, 1, choice=FaultFilter(every=11))[0].findings
-
-
-@pytest.mark.long
-@pytest.mark.simulation
 @pytest.mark.parametrize("kind", members.FAULT_DURATIONS_SECONDS)
-def test_growing_cluster_survives_every_fault_at_every_step(kind: str) -> None:
-    whole, _ = search("members", "growth", 1, choice=FaultFilter(frozenset({kind})))
+def test_growing_cluster_survives_each_fault_type_at_every_second_step(kind: str) -> None:
+    """`make search` tries every step."""
+    whole, _ = search("members", "growth", 1, choice=FaultFilter(frozenset({kind}), every=2))
 
     assert not whole.findings
-    assert whole.schedules > 50
+    assert whole.schedules > 25
 
 
 @pytest.mark.long

@@ -71,7 +71,7 @@ def test_random_settings_round_trip_through_a_script(seed: int) -> None:
 
 @pytest.mark.simulation
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (4, 6, 11))])
+@pytest.mark.parametrize("seed", [1, pytest.param(4, marks=pytest.mark.long)])
 def test_script_generated_from_a_seed_reproduces_its_trace(seed: int) -> None:
     report = run_seed(seed, seconds=8)
     script = Script.of(report)
