@@ -88,6 +88,7 @@ async def _do_a_job(here: Copycat, there: Copycat) -> None:
         await here.transaction(write)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "way",
     [_use, _submit, _guard_a_call, _guard_by_token, _guard_a_transaction, _do_a_job],

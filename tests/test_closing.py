@@ -56,6 +56,7 @@ asyncio.run(main(*sys.argv[1:]))
 LONG = [pytest.param(ending, marks=pytest.mark.long) for ending in ("with", "sys.exit", "async with")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ending", ["close", "exit", *LONG])
 def test_started_writes_are_flushed_on_close_or_exit(
     ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

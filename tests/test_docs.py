@@ -177,6 +177,7 @@ def test_documented_commands_are_accepted_by_cli_parser() -> None:
         parser.parse_args(shlex.split(command))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page", PAGES, ids=name)
 def test_python_blocks_in_docs_compile(page: Path) -> None:
     """What imports Copycat looks like a file that can be saved and run, unless the page is for the prompt."""
@@ -208,6 +209,7 @@ def test_documented_programs_run_in_sequence_in_one_directory(program: str, read
     assert reader.run(program)
 
 
+@pytest.mark.long
 def test_documented_example_keeps_data_when_growing_to_three_replicas(reader: Reader) -> None:
     (program,) = blocks(GROWING)
 
@@ -307,6 +309,7 @@ def test_custom_resource_example_prints_expected_output(reader: Reader) -> None:
     assert reader.run(EXAMPLES_TEXT["custom_resource.py"]) == "balance: 50\nrefused: only 50 left\n"
 
 
+@pytest.mark.long
 def test_nightly_job_example_runs_once_across_leader_change(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two leaders follow each other, and each looks twice, on a day that does not change meanwhile."""
     answers = iter([False, False, True] * 2)
@@ -317,6 +320,7 @@ def test_nightly_job_example_runs_once_across_leader_change(reader: Reader, monk
     assert [reader.run(program), reader.run(program)] == ["sending the invoices of 2026-12-24\n", ""]
 
 
+@pytest.mark.long
 def test_raft_only_example_survives_leader_failure(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["raft_only.py", three_members()])
 
@@ -325,6 +329,7 @@ def test_raft_only_example_survives_leader_failure(reader: Reader, monkeypatch: 
     assert [line.partition(": ")[2] for line in ast.literal_eval(shown)] == ["one", "two", "three"]
 
 
+@pytest.mark.long
 async def test_workers_example_runs_each_job_exactly_once(reader: Reader, capfd: pytest.CaptureFixture[str]) -> None:
     main, members = runpy.run_path(str(EXAMPLES / "workers.py"))["main"], three_members()
 

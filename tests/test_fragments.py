@@ -57,6 +57,7 @@ IMPORTED: Final = (
 """What pages import before, or leave to their readers."""
 
 
+@pytest.mark.long
 async def test_code_fragments_in_docs_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     whole = {each.values[0] for each in PROGRAMS} | {test for _, test in TESTS} | {*EXAMPLES_TEXT.values()}

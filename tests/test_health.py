@@ -50,6 +50,7 @@ async def test_opening_replica_is_live_and_reports_that_it_waits_for_members() -
     assert (health.live, health.ready) == (True, False)
 
 
+@pytest.mark.long
 def test_client_health_includes_problems_reported_by_its_server() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()

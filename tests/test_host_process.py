@@ -83,6 +83,7 @@ print(json.dumps(sorted(effects)))
 """
 
 
+@pytest.mark.long
 def test_importing_public_names_has_no_process_wide_side_effects() -> None:
     plugins = [f"copycat.{name}" for name in ("celery", "channels", "django", "limits") if find_spec(name)]
 
@@ -108,6 +109,7 @@ print(0)
 """
 
 
+@pytest.mark.long
 def test_gevent_patching_after_import_emits_no_warning() -> None:
     pytest.importorskip("gevent")
 
@@ -147,6 +149,7 @@ print(json.dumps([name for name in on_loop if not name.startswith("encodings.")]
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "place", ["directory", "shared directory", "member", pytest.param("shared member", marks=pytest.mark.long)]
 )
@@ -158,6 +161,7 @@ def test_open_and_create_import_no_modules_on_event_loop(place: str, tmp_path: P
     assert run(RECORD_LOOP, "asyncio", tmp_path, json.dumps(options)) == []
 
 
+@pytest.mark.long
 def test_importing_copycat_before_asyncio_loads_only_small_modules_on_event_loop() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with blocking.open(id="a", members=f"a={address}"):
@@ -239,5 +243,6 @@ print(json.dumps(sorted({"early", "relative", "wrong"}.intersection(os.listdir(s
 """
 
 
+@pytest.mark.long
 def test_deferred_copycat_behaves_like_fully_loaded_copycat(tmp_path: Path) -> None:
     assert run(USE_DEFERRED, tmp_path) == ["early", "relative"]

@@ -81,6 +81,7 @@ def test_only_flag_in_url_disables_server_discovery() -> None:
         assert client._session.discover is discover
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [str, Path])
 async def test_data_in_directory_persists_across_reopen(tmp_path: Path, make: Any) -> None:
     target = make(tmp_path / "data")
@@ -425,6 +426,7 @@ async def test_open_all_closes_everything_before_raising_close_error() -> None:
     assert [door.events[-1] for door in doors] == ["closed"] * 2
 
 
+@pytest.mark.long
 async def test_open_all_forms_cluster_from_three_replicas() -> None:
     registry = LocalRegistry()
     members = "a=127.0.0.1:1,b=127.0.0.1:2,c=127.0.0.1:3"
@@ -439,6 +441,7 @@ async def test_open_all_forms_cluster_from_three_replicas() -> None:
         assert {replica.leader for replica in replicas} <= {"a", "b", "c"}
 
 
+@pytest.mark.long
 async def test_opening_grown_cluster_without_address_explains_missing_leader(tmp_path: Path) -> None:
     async with copycat.open(tmp_path / "a"):
         pass

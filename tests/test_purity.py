@@ -9,6 +9,8 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 SOURCE = Path(__file__).parent.parent / "src"
 
 PURE_PACKAGES = ("copycat.raft.core", "copycat.raft.machine")
@@ -25,6 +27,7 @@ PURE_NAMES = {"msgspec.Struct", "msgspec.field"}
 """To define records: there a Struct is what a dataclass is, and takes a twentieth of the time."""
 
 
+@pytest.mark.long
 def test_core_and_machine_packages_import_only_pure_modules() -> None:
     assert find_impurities(SOURCE, PURE_PACKAGES) == []
 

@@ -230,6 +230,7 @@ KINDS = (
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLBACKS)
 def test_exception_in_callback_or_job_is_contained_and_logged_once(

@@ -162,6 +162,7 @@ async def test_client_reads_data_written_through_replica() -> None:
 # -- mistakes with handles ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("call", "error", "message"),
     [
@@ -314,6 +315,7 @@ async def test_call_from_another_thread_is_rejected_without_side_effects() -> No
     await cc.close()
 
 
+@pytest.mark.long
 async def test_forked_child_cannot_use_but_can_close_inherited_replica() -> None:
     cc = await alone()
     users = await cc.create("users", DistributedMap)
@@ -363,6 +365,7 @@ async def test_backup_works_only_on_open_replica_and_never_overwrites(replica: C
     assert not (tmp_path / "early").exists()
 
 
+@pytest.mark.long
 async def test_call_error_includes_reason_why_embedded_server_halted() -> None:
     class Tree(StateMachine, name="test.deep tree"):
         @command

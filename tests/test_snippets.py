@@ -50,6 +50,7 @@ class Deeds(list[str]):
         return do
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("page", "deeds"), SHOWN.items())
 async def test_snippets_on_resource_pages_run(page: str, deeds: set[str]) -> None:
     path = ROOT / "docs" / "resources" / f"{page}.md"
@@ -92,6 +93,7 @@ async def test_snippets_on_resource_pages_run(page: str, deeds: set[str]) -> Non
     assert deeds <= set(done)
 
 
+@pytest.mark.long
 async def test_documented_console_example_admits_only_administrator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

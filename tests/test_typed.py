@@ -123,7 +123,6 @@ class Cluster:
         return shlex.split(TLS.sub("", line), comments=True)
 
 
-@pytest.mark.long
 def test_documented_shell_commands_produce_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

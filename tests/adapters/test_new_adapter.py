@@ -87,6 +87,7 @@ def gauge(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
             sys.modules.pop(name, None)
 
 
+@pytest.mark.long
 async def test_new_resource_type_works_with_cli_commands_and_console(
     gauge: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -79,6 +79,7 @@ def test_value_round_trips_through_json_to_identical_bytes(value: Any) -> None:
     assert '{"$raw"' not in msgspec.json.encode(shown).decode()
 
 
+@pytest.mark.long
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(keys)
 def test_key_round_trips_through_json_to_identical_bytes(key: Any) -> None:

@@ -94,6 +94,7 @@ async def test_server_rejects_invalid_set_and_add_arguments(
     assert await counter.get() == 7
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["add", "set"]), st.integers(-3, 3)), max_size=20))
 def test_on_change_reports_only_writes_that_change_the_count(plan: list[tuple[str, int]]) -> None:

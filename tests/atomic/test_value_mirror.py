@@ -126,6 +126,7 @@ async def test_mirror_resumes_when_read_permission_is_restored(
         assert (await told.get(), local.value) == (2, 2)
 
 
+@pytest.mark.long
 def test_blocking_api_mirrors_values_and_sets() -> None:
     with blocking.open() as cc:
         price = cc.create("price", blocking.DistributedAtomicValue[int])
@@ -142,6 +143,7 @@ def test_blocking_api_mirrors_values_and_sets() -> None:
             _ = local.value
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 def test_mirrors_are_monotonic_under_server_crashes_and_session_loss(seed: int) -> None:

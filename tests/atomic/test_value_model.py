@@ -3,6 +3,7 @@
 import asyncio
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -113,6 +114,7 @@ class World:
         return await getattr(handle, verb)(*given_values, **lifetime)
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.lists(steps, max_size=30))
 def test_atomic_value_matches_reference_model_under_random_operations(plan: list[tuple[Any, ...]]) -> None:

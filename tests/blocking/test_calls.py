@@ -55,6 +55,7 @@ def test_blocking_access_api_grants_revokes_and_logs_user_rights(cc: blocking.Co
     ]
 
 
+@pytest.mark.long
 def test_closed_directory_can_be_reopened_immediately_with_its_data(tmp_path: Path) -> None:
     for expected in (None, 0, 1):
         with blocking.open(tmp_path) as cc:

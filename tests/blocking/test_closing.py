@@ -124,6 +124,7 @@ def test_signal_handler_can_call_close_while_close_is_in_progress() -> None:
     assert line > 30
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("closes_handle", [False, True], ids=["copycat", "handle"])
 @pytest.mark.parametrize("scope", [DistributedLock.hold, DistributedLeaderElection.lead])
 def test_close_inside_held_scope_does_not_deadlock(

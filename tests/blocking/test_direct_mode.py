@@ -161,6 +161,7 @@ def simple_calls(cc: blocking.Copycat) -> Iterator[Callable[[], object]]:
 # -- the usual ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", WAYS, indirect=True)
 def test_direct_calls_return_same_results_as_event_loop_calls(place: Place, made: list[str]) -> None:
     with blocking.open(resources=[Bank]) as alone:
@@ -199,7 +200,6 @@ def test_guarded_ephemeral_and_overridden_calls_do_not_use_direct_mode(place: Pl
     assert threads == ["copycat-blocking"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("place", WAYS, indirect=True)
 @pytest.mark.parametrize("size", [10_000, 60_000, 900_000])
 def test_large_values_round_trip_in_direct_mode(place: Place, size: int) -> None:
@@ -246,6 +246,7 @@ def test_direct_mode_has_cooldown_after_ending_with_too_few_calls(
 # -- order -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_direct_call_does_not_overtake_earlier_started_operation(place: Place) -> None:
     cc = place.open()
     counter = cc.create("counter", DistributedCounter)
@@ -372,6 +373,7 @@ def test_direct_call_survives_shutdown_of_serving_process(
     assert counter.add() == 2 + is_command
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["directory"], indirect=True)
 def test_idle_client_in_direct_mode_takes_over_when_serving_process_closes(place: Place) -> None:
     cc, is_back = place.open(), threading.Event()
@@ -421,6 +423,7 @@ def is_refused_in_a_child(cc: blocking.Copycat, counter: DistributedCounter, soc
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_forked_child_cannot_use_direct_connection_of_parent(place: Place) -> None:
     cc = place.open()
@@ -466,7 +469,6 @@ def at_each_line(cc: blocking.Copycat, work: Callable[[], object], *handler: Cal
         yield
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("place", ["tcp", "tls"], indirect=True)
 def test_ctrl_c_during_direct_call_preserves_session_and_command_order(
     place: Place, caplog: pytest.LogCaptureFixture

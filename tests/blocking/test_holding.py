@@ -180,6 +180,7 @@ def test_reacquiring_lock_on_same_thread_raises_instead_of_deadlocking(locks: li
     assert first.try_lock()
 
 
+@pytest.mark.long
 def test_losing_lock_wakes_holder_and_raises_lock_lost_error_on_exit(locks: list[DistributedLock]) -> None:
     told: list[bool] = []
 
@@ -194,6 +195,7 @@ def test_losing_lock_wakes_holder_and_raises_lock_lost_error_on_exit(locks: list
     assert told == [True]
 
 
+@pytest.mark.long
 def test_guarded_write_is_rejected_after_lock_is_released(cc: blocking.Copycat, locks: list[DistributedLock]) -> None:
     stock = cc.create("stock", DistributedMap[str, int])
     with locks[0].hold() as held:
@@ -223,6 +225,7 @@ def test_garbage_collected_scope_releases_its_lock(locks: list[DistributedLock])
     assert locks[1].lock(timeout=150)
 
 
+@pytest.mark.long
 def test_event_loop_keeps_no_reference_to_entered_scope(
     locks: list[DistributedLock], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -333,6 +336,7 @@ def test_election_rejects_coroutine_function_as_job(cc: blocking.Copycat, call: 
         cc.create("job", DistributedLeaderElection).run(lambda term: job(term))
 
 
+@pytest.mark.long
 def test_queue_run_processes_items_concurrently_on_threads(cc: blocking.Copycat) -> None:
     mail = cc.create("mail", DistributedQueue[int])
     together = threading.Barrier(3, timeout=150)
@@ -359,6 +363,7 @@ def test_queue_run_processes_items_concurrently_on_threads(cc: blocking.Copycat)
         mail.run(asyncio.sleep)
 
 
+@pytest.mark.long
 def test_closing_queue_notifies_running_handler_and_requeues_its_item(cc: blocking.Copycat) -> None:
     mail = cc.create("mail", DistributedQueue[int])
     mail.put(1)

@@ -74,6 +74,7 @@ def test_close_delivers_pending_events_and_then_the_closed_state() -> None:
     listener.close()
 
 
+@pytest.mark.long
 def test_topic_iterator_yields_messages_and_unsubscribes_when_loop_exits(cc: blocking.Copycat) -> None:
     news = cc.create("news", DistributedTopic[int])
     is_heard = threading.Event()

@@ -68,6 +68,7 @@ def test_close_aborts_pending_calls_on_all_threads() -> None:
         assert {type(call.exception()) for call in calls} <= {ClosedError, IndeterminateError}
 
 
+@pytest.mark.long
 def test_forked_child_must_open_its_own_copycat_instead_of_using_inherited_handles(cc: blocking.Copycat) -> None:
     users, scope = cc.create("users", DistributedMap[str, int]), cc.create("lock", DistributedLock).hold()
     never: blocking.Pending[object] = cc._bridge.start(asyncio.Event().wait)
@@ -100,6 +101,7 @@ def test_forked_child_must_open_its_own_copycat_instead_of_using_inherited_handl
     assert users.is_empty()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("copy", [pickle.dumps, deepcopy])
 def test_handles_cannot_be_pickled_or_copied(cc: blocking.Copycat, copy: Callable[[object], object]) -> None:
     users = cc.create("users", DistributedMap[str, int])
@@ -156,6 +158,7 @@ def test_open_on_uwsgi_master_thread_waits_for_fork_before_raising(monkeypatch: 
     assert paused == [surroundings.UWSGI_FORK_DELAY_SECONDS]
 
 
+@pytest.mark.long
 def test_import_under_uwsgi_loads_open_eagerly() -> None:
     program = "import sys; sys.modules['uwsgi'] = sys; from copycat import blocking; assert 'open' in vars(blocking)"
     subprocess.run([sys.executable, "-c", program], check=True)

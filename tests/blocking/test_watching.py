@@ -81,6 +81,7 @@ def test_map_mirror_raises_after_fork_or_close(cc: blocking.Copycat) -> None:
             local.get("a")
 
 
+@pytest.mark.long
 def test_closing_shared_iterator_stops_all_consuming_threads(cc: blocking.Copycat) -> None:
     flags, news = cc.create("flags", DistributedMap[str, int]), cc.create("news", blocking.DistributedTopic[int])
     heard: list[Any] = []

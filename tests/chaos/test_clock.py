@@ -27,6 +27,7 @@ def library(tmp_path: Path) -> Path:
         pytest.skip(str(error))
 
 
+@pytest.mark.long
 def test_clock_shift_immediately_changes_the_wall_clock_but_not_the_monotonic_clock(
     library: Path, tmp_path: Path
 ) -> None:

@@ -195,6 +195,7 @@ async def test_undoing_a_pause_fault_resumes_the_process(
     assert servers.done == [("pause", "a"), ("resume", "a")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("what", "arguments", "call"),
     [

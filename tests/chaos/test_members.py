@@ -32,6 +32,7 @@ async def filled(directory: Path, *, snapshot: bool) -> int:
     return found.last_index
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("snapshot", [False, True])
 async def test_members_with_identical_logs_compare_equal(tmp_path: Path, snapshot: bool) -> None:
     index = await filled(tmp_path / "a", snapshot=snapshot)
@@ -43,6 +44,7 @@ async def test_members_with_identical_logs_compare_equal(tmp_path: Path, snapsho
     assert found.has_passed
 
 
+@pytest.mark.long
 async def test_compare_members_reports_divergent_and_truncated_logs(tmp_path: Path) -> None:
     index, other = [await filled(tmp_path / name, snapshot=False) for name in "ab"]
 

@@ -54,7 +54,6 @@ def serial_of(file: Path) -> str:
     return str(ssl._ssl._test_decode_cert(str(file))["serialNumber"])  # type: ignore[attr-defined]  # CPython has it
 
 
-@pytest.mark.long
 async def test_grant_and_revoke_commands_control_user_rights_and_certificates(run: Run, tmp_path: Path) -> None:
     url, file = f"copycat://{(tmp_path / 'members').read_text()}", tmp_path / "orders.pem"
     serial = serial_of(file)
@@ -144,7 +143,6 @@ async def test_admin_commands_work_on_a_shared_directory_without_a_certificate(
         assert "member/node-1 (no certificate): grant ann users read" in capsys.readouterr().out
 
 
-@pytest.mark.long
 async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run, tmp_path: Path) -> None:
     url = f"copycat://{(tmp_path / 'members').read_text()}"
     async with copycat.open(url, tls=tmp_path / "admin.pem") as cc:
@@ -176,7 +174,6 @@ async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run,
     assert "no right" not in (await run("access", "log"))[1]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("type_", [DistributedLock, DistributedLeaderElection, DistributedSemaphore, DistributedQueue])
 async def test_release_ends_the_session_of_the_holder_and_names_the_admin_in_the_error(
     run: Run, tmp_path: Path, type_: Any
@@ -231,7 +228,6 @@ async def test_lock_command_reports_the_admin_action_that_ended_its_lock(
     assert (process.returncode, reason in said, "no contact" in said) == (125, True, False), said
 
 
-@pytest.mark.long
 async def test_access_log_is_chronological_and_can_be_filtered_by_user_and_time(run: Run) -> None:
     await run("grant", "ann", "read")
     await run("grant", "orders", "administer", by="orders")
@@ -276,7 +272,6 @@ async def test_user_sees_only_their_own_quota_in_the_cli_and_the_console(run: Ru
     assert page["quotas"] == [{"team": "path shop", "shares": {"bytes": [0, 2048]}, "refusals": 0}]
 
 
-@pytest.mark.long
 async def test_control_characters_in_names_cannot_forge_output_or_log_lines(
     run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -315,6 +310,7 @@ async def test_control_characters_in_names_cannot_forge_output_or_log_lines(
     assert [each for each in caplog.messages if not each.isprintable()] == []
 
 
+@pytest.mark.long
 async def test_permission_error_for_an_admin_command_lists_the_allowed_callers(run: Run) -> None:
     status, said = await run("grant", "orders", "write", by="orders")
 

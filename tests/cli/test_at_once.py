@@ -18,6 +18,7 @@ signal.pause()
 """
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
 def test_command_running_as_pid_1_exits_on_a_signal(name: str) -> None:

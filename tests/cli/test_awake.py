@@ -105,6 +105,7 @@ async def test_busy_polling_stops_when_the_member_stops() -> None:
     assert not await member.is_awake()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("text", ["-1", "soon", "10001"])
 def test_invalid_awake_flag_value_is_a_usage_error(text: str) -> None:
     from tests.cli.support import copycat

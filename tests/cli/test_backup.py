@@ -25,6 +25,7 @@ def members(tmp_path: Path) -> Iterator[str]:
         finish(process)
 
 
+@pytest.mark.long
 def test_backup_reports_its_metadata_and_can_be_inspected(members: str, tmp_path: Path) -> None:
     path = tmp_path / "backup"
 
@@ -37,6 +38,7 @@ def test_backup_reports_its_metadata_and_can_be_inspected(members: str, tmp_path
     assert [(each["index"], each["cluster_id"]) for each in seen["snapshots"]] == [(told["index"], told["cluster_id"])]
 
 
+@pytest.mark.long
 def test_backup_overwrites_an_existing_file_only_with_force(members: str, tmp_path: Path) -> None:
     path = tmp_path / "backup"
     path.write_text("mine")
@@ -50,6 +52,7 @@ def test_backup_overwrites_an_existing_file_only_with_force(members: str, tmp_pa
     assert forced.stdout.startswith(f"{path}: the state of cluster ")
 
 
+@pytest.mark.long
 def test_backup_of_an_unreachable_cluster_fails_without_a_traceback(tmp_path: Path) -> None:
     done = copycat("backup", one_member(), str(tmp_path / "backup"), "--timeout", "0.3")
 

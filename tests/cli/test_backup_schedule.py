@@ -77,6 +77,7 @@ def nothing() -> None:
     """Only time passes."""
 
 
+@pytest.mark.long
 def test_backup_is_taken_at_startup_and_then_at_each_interval(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.run((10, lambda: host.there == [FIRST] or pytest.fail(str(host.there))), (13 * HOUR, nothing))

@@ -15,6 +15,7 @@ echo "${{COMPREPLY[*]}}"
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(which("bash") is None, reason="needs bash")
 @pytest.mark.parametrize(
     ("typed", "completed"),

@@ -18,6 +18,7 @@ def read(url: str, path: str, **headers: str) -> str:
         return str(response.read().decode())
 
 
+@pytest.mark.long
 def test_console_serves_its_page_before_and_after_the_cluster_has_a_leader() -> None:
     member = one_member()
     console = start("console", "--members", member, "--port", "0", "--json")

@@ -43,6 +43,7 @@ def test_demo_detects_a_sabotaged_value_and_keeps_its_data_directory(
     assert {"a", "b", "c"} <= {path.name for path in directory.iterdir()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL]
 )

@@ -45,6 +45,7 @@ def options(*flags: str, environment: Mapping[str, str] | None = None) -> Namesp
     return given
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_server_serves_etcd_clients_until_sigterm(tmp_path: Path) -> None:
     (port,) = free_ports(1)
@@ -66,6 +67,7 @@ def test_server_serves_etcd_clients_until_sigterm(tmp_path: Path) -> None:
         finish(server)
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_etcd_port_with_tls_requires_a_client_certificate(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
@@ -124,7 +126,6 @@ async def test_member_keeps_running_while_its_etcd_gateway_cannot_start(
         await server.close()
 
 
-@pytest.mark.long
 async def test_etcd_gateway_enforces_the_access_rules_of_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

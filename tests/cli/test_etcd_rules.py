@@ -103,6 +103,7 @@ async def serving(folder: Path | None = None) -> AsyncIterator[Port]:
         await cluster.close()
 
 
+@pytest.mark.long
 async def test_member_with_a_full_disk_serves_until_it_misses_an_access_rule_change() -> None:
     async with serving() as port:
         server = port.cluster.server("c")
@@ -159,6 +160,7 @@ async def test_open_streams_are_denied_once_permissions_are_enabled() -> None:
             assert (await observer.next())["error"]["http_code"] == 403
 
 
+@pytest.mark.long
 async def test_write_is_refused_if_its_body_arrives_after_certificate_revocation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,6 +202,7 @@ async def test_watch_survives_an_outage_but_ends_when_the_member_misses_a_revoca
             assert (await watch.next())["error"]["http_code"] in (403, 503)
 
 
+@pytest.mark.long
 async def test_request_waits_for_an_election_when_the_leader_is_unreachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -235,6 +238,7 @@ async def test_member_list_is_served_while_the_leader_is_unreachable(monkeypatch
         assert await port.status("cluster/member/list") == 200
 
 
+@pytest.mark.long
 async def test_first_request_of_a_new_user_does_not_close_the_session_of_another_user(
     tmp_path: Path,
 ) -> None:

@@ -73,6 +73,7 @@ def test_export_and_import_round_trip_between_clusters(
     assert sorted(os.listdir(tmp_path)) == ["first.jsonl", "second.jsonl"]
 
 
+@pytest.mark.long
 def test_export_and_import_work_through_pipes(clusters: list[str]) -> None:
     out = forked.run([*COPYCAT, "export", clusters[0]], capture_output=True, timeout=150, check=True)
     assert out.stderr.startswith(b"exported: the state at index ")
@@ -86,6 +87,7 @@ def test_export_and_import_work_through_pipes(clusters: list[str]) -> None:
     assert b"copycat import: -, line 3003: " in cut.stderr
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
 def test_export_reports_a_full_disk_on_stdout(clusters: list[str]) -> None:
     with open("/dev/full", "wb") as full:

@@ -137,6 +137,7 @@ def test_writing_to_a_fifo_without_a_reader_fails_and_keeps_the_fifo(
     assert stat.S_ISFIFO((tmp_path / "pipe").stat().st_mode)
 
 
+@pytest.mark.long
 def test_config_can_be_read_from_stdin(folder: Path) -> None:
     table = b'[get]\nmembers = "data"\n'
     found = run(folder, "get", "--config", "-", "users", "ann", "--json", input=table)

@@ -97,6 +97,7 @@ async def filled(directory: Path, *, snapshot: bool = True) -> int:
         return index
 
 
+@pytest.mark.long
 async def test_inspect_reports_member_id_snapshots_and_segments_without_modifying_files(
     tmp_path: Path, shown: Shown
 ) -> None:
@@ -162,6 +163,7 @@ async def test_inspect_reports_a_diverged_member_and_its_quarantined_snapshot(tm
     assert shown(aside, "--at", "end", "--resource", "limit")["state"]["value"] == 7
 
 
+@pytest.mark.long
 async def test_inspect_works_on_a_directory_in_use(tmp_path: Path, shown: Shown) -> None:
     async with copycat.open(tmp_path) as cc:
         await fill(cc)
@@ -223,6 +225,7 @@ async def test_inspect_shows_sessions_and_their_locks_and_subscriptions(tmp_path
     assert audience
 
 
+@pytest.mark.long
 async def test_inspect_accepts_a_single_snapshot_file(tmp_path: Path, shown: Shown) -> None:
     index = await filled(tmp_path)
     (path,) = tmp_path.glob("*.snapshot")
@@ -257,6 +260,7 @@ async def test_inspect_describes_log_records_in_readable_text(tmp_path: Path, sh
     assert some[-1]["last_index"] >= 3
 
 
+@pytest.mark.long
 async def test_inspect_shows_the_active_feature_levels(
     tmp_path: Path, shown: Shown, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -307,7 +311,6 @@ async def test_inspect_rejects_an_unknown_index_or_resource_with_a_hint(
     assert words in capsys.readouterr().err
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

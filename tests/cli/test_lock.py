@@ -40,6 +40,7 @@ async def ended(process: "Popen[str]") -> tuple[int, str]:
     return process.returncode, complaints(error)
 
 
+@pytest.mark.long
 async def test_program_runs_under_the_lock_and_receives_the_fencing_token(cc: Copycat, tmp_path: Path) -> None:
     lock = await cc.create("invoices", DistributedLock)
     program = (
@@ -67,6 +68,7 @@ async def test_program_runs_under_the_lock_and_receives_the_fencing_token(cc: Co
     assert not await lock.is_locked()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_held_first", [False, True])
 async def test_lock_command_serves_the_shared_directory_when_no_other_process_does(
     tmp_path: Path, is_held_first: bool
@@ -92,6 +94,7 @@ async def test_lock_command_serves_the_shared_directory_when_no_other_process_do
         finish(process)
 
 
+@pytest.mark.long
 async def test_program_is_terminated_when_the_lock_is_lost(cc: Copycat, tmp_path: Path) -> None:
     process = start("lock", "invoices", "--members", str(tmp_path), "--", "sh", "-c", "echo begun; sleep 100")
     try:

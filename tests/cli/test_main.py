@@ -51,6 +51,7 @@ def test_top_level_help_lists_only_public_commands(capsys: pytest.CaptureFixture
     assert "bench-client" not in help
 
 
+@pytest.mark.long
 def test_server_command_does_not_import_testing_or_chaos_modules() -> None:
     program = (
         "import sys, copycat.cli.main as main; main.make_parsers([main.load('server')]); print(*sorted(sys.modules))"
@@ -194,6 +195,7 @@ def test_output_encoding_error_suggests_setting_pythonioencoding(
     assert r"ascii cannot encode '\xf6\xdf': set PYTHONIOENCODING=utf-8" in capsys.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_python_dash_m_copycat_runs_the_cli() -> None:
     done = run_copycat("--version")

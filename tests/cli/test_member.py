@@ -14,6 +14,7 @@ from tests.process.support import running
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
+@pytest.mark.long
 async def test_transfer_command_moves_leadership_or_explains_the_failure(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = (await cluster.wait_for_leader())["leader"]

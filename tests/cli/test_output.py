@@ -70,6 +70,7 @@ def test_background_writer_drops_and_counts_the_oldest_lines_when_full(
     assert notices > 0
 
 
+@pytest.mark.long
 def test_process_logs_prints_and_exits_even_if_its_output_pipe_is_full(full_pipe: Pipe) -> None:
     program = """
 output.DRAIN_TIMEOUT_SECONDS = 0.01
@@ -85,6 +86,7 @@ sys.exit(7)
     assert os.get_blocking(writing)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("end", "status", "last"),
     [
@@ -117,6 +119,7 @@ for number in range(1000):
     assert re.fullmatch(r"dropped \d+ lines of stderr, .*", notices[0]["message"])
 
 
+@pytest.mark.long
 def test_server_responds_and_stops_even_if_its_output_is_not_read(full_pipe: Pipe, tmp_path: Path) -> None:
     _, writing = full_pipe
     members = one_member()
@@ -135,6 +138,7 @@ def test_server_responds_and_stops_even_if_its_output_is_not_read(full_pipe: Pip
         finish(server)
 
 
+@pytest.mark.long
 def test_lock_command_exits_even_if_its_stderr_pipe_is_full(full_pipe: Pipe, tmp_path: Path) -> None:
     _, writing = full_pipe
     (tmp_path / "data").mkdir()

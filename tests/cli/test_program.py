@@ -110,6 +110,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 async def test_program_and_its_children_exit_when_the_parent_process_is_killed(tmp_path: Path) -> None:
     noted = tmp_path / "pids"
     script = f"trap '' TERM; sleep 100 & echo $$ $! > {noted}; wait; sleep 100"
@@ -138,6 +139,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="asks Linux whether a process is stopped")
 def test_suspend_signal_during_the_terminal_handover_stops_the_process() -> None:
     pid, terminal = pty.fork()

@@ -63,6 +63,7 @@ async def test_repair_saves_the_entries_before_the_corruption_as_a_restorable_ba
         assert await numbers.put(100, 1) is None
 
 
+@pytest.mark.long
 async def test_repair_of_an_intact_single_member_directory_loses_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

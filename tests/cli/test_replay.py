@@ -81,7 +81,6 @@ OTHER_STATE = ("self.accounts.clear()", 'self.accounts = {"bob": 1}')
 OTHER_WORDS = ('ValueError("no")', 'ValueError("not now")')
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("changes", "status", "said"),
     [

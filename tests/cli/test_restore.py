@@ -96,6 +96,7 @@ async def lost_nothing_by_a_restart(directory: Path, members: str) -> bool:
         return await (await cc.get("users", Users)).get("ann") == 41
 
 
+@pytest.mark.long
 async def test_members_can_be_restored_one_at_a_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     await backed_up(tmp_path / "backup")
     members = three()
@@ -108,6 +109,7 @@ async def test_members_can_be_restored_one_at_a_time(tmp_path: Path, capsys: pyt
     assert "all checksums are right" in capsys.readouterr().out
 
 
+@pytest.mark.long
 async def test_restored_member_starts_even_with_the_join_option_set(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     members = three()
@@ -191,6 +193,7 @@ def test_usage_error_exits_with_status_2(
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.long
 async def test_resource_created_after_the_backup_is_absent_after_restore(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     members = one_member()
@@ -202,6 +205,7 @@ async def test_resource_created_after_the_backup_is_absent_after_restore(tmp_pat
         assert await (await cc.get("users", Users)).get("late") is None
 
 
+@pytest.mark.long
 async def test_interrupted_restore_can_be_rerun_until_the_cluster_has_formed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -235,6 +239,7 @@ async def test_restore_does_not_overwrite_a_directory_restored_from_another_back
     assert "is not empty" in capsys.readouterr().err
 
 
+@pytest.mark.long
 async def test_restore_check_summarizes_the_backup_and_leaves_no_files(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -253,6 +258,7 @@ async def test_restore_check_summarizes_the_backup_and_leaves_no_files(
     assert list(elsewhere.iterdir()) == []
 
 
+@pytest.mark.long
 async def test_restore_check_requires_the_custom_resource_classes(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -60,6 +60,7 @@ def test_server_responds_to_the_status_command(server: "subprocess.Popen[str]", 
     assert cluster["members"]["a"]["role"] == "leader"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_server_exits_with_status_0_on_a_shutdown_signal(
     server: "subprocess.Popen[str]", number: signal.Signals
@@ -70,6 +71,7 @@ def test_server_exits_with_status_0_on_a_shutdown_signal(
     assert (server.returncode, complaints(errors)) == (0, "")
 
 
+@pytest.mark.long
 def test_second_server_on_a_directory_reports_the_pid_of_the_first(
     server: "subprocess.Popen[str]", tmp_path: Path
 ) -> None:
@@ -80,6 +82,7 @@ def test_second_server_on_a_directory_reports_the_pid_of_the_first(
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.long
 def test_server_refuses_the_data_directory_of_another_member(tmp_path: Path, member: str) -> None:
     first = start("server", "--id", "a", "--members", member, "--data", str(tmp_path))
     try:
@@ -93,6 +96,7 @@ def test_server_refuses_the_data_directory_of_another_member(tmp_path: Path, mem
     assert "belongs to member 'a', not to 'b'" in done.stderr
 
 
+@pytest.mark.long
 def test_server_reports_a_port_in_use(tmp_path: Path, member: str) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", int(member.rpartition(":")[2])))
@@ -104,6 +108,7 @@ def test_server_reports_a_port_in_use(tmp_path: Path, member: str) -> None:
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.long
 def test_listening_beyond_loopback_requires_tls_or_the_insecure_flag(tmp_path: Path, member: str) -> None:
     data = tmp_path / "data"
     address = f"127.1:{member.rpartition(':')[2]}"  # counts as a name, so that this cannot reach beyond if it fails
@@ -116,6 +121,7 @@ def test_listening_beyond_loopback_requires_tls_or_the_insecure_flag(tmp_path: P
     assert not data.exists() or not list(data.iterdir())  # it can still become another member's
 
 
+@pytest.mark.long
 def test_json_flag_prints_the_startup_status_as_json(member: str) -> None:
     process = start("server", "--id", "a", "--members", member, "--memory", "--json")
     try:
@@ -126,6 +132,7 @@ def test_json_flag_prints_the_startup_status_as_json(member: str) -> None:
     assert (status["id"], status["role"], status["leader"]) == ("a", "leader", "a")
 
 
+@pytest.mark.long
 def test_server_reads_settings_from_the_environment_and_a_config_file(tmp_path: Path, member: str) -> None:
     (tmp_path / "copycat.toml").write_text(f'[server]\nid = "a"\nmembers = "{member}"\nmemory = false\n')
     process = start("server", "--config", str(tmp_path / "copycat.toml"), COPYCAT_DATA=str(tmp_path / "data"))
@@ -136,6 +143,7 @@ def test_server_reads_settings_from_the_environment_and_a_config_file(tmp_path: 
         finish(process)
 
 
+@pytest.mark.long
 def test_server_without_a_quorum_waits_and_logs_the_reason(tmp_path: Path) -> None:
     first, second = one_member(), one_member("b")
     process = start("server", "--id", "a", "--members", f"{first},{second}", "--data", str(tmp_path))
@@ -154,6 +162,7 @@ def test_server_without_a_quorum_waits_and_logs_the_reason(tmp_path: Path) -> No
         finish(process)
 
 
+@pytest.mark.long
 def test_server_with_until_eof_exits_when_its_stdin_closes(tmp_path: Path, member: str) -> None:
     process = forked.Popen(
         [*COPYCAT, "server", "--until-eof", "--id", "a", "--members", member, "--data", str(tmp_path)],
@@ -237,6 +246,7 @@ def test_no_vote_flag_without_join_logs_a_warning(member: str, caplog: pytest.Lo
         assert [line.startswith("--no-vote changes nothing") for line in caplog.messages] == [True] * lines
 
 
+@pytest.mark.long
 def test_health_and_metrics_are_served_at_the_http_address(tmp_path: Path, member: str) -> None:
     address = one_member().removeprefix("a=")
     process = start(
@@ -312,6 +322,7 @@ def test_metrics_over_tls_require_the_metrics_permission(tmp_path: Path, member:
     assert process.returncode == 0
 
 
+@pytest.mark.long
 def test_startup_failure_is_logged_as_json_with_the_json_log_format(tmp_path: Path, member: str) -> None:
     wrong = (
         (("--data", str(tmp_path / "a"), "--http-actions"), 2, "--http-actions requires --http"),
@@ -325,6 +336,7 @@ def test_startup_failure_is_logged_as_json_with_the_json_log_format(tmp_path: Pa
         assert reason in last["message"]
 
 
+@pytest.mark.long
 def test_stay_flag_keeps_a_halted_server_alive_to_report_its_error(tmp_path: Path, member: str) -> None:
     keeper = Storage(tmp_path).open_metadata()
     keeper.load()
@@ -355,6 +367,7 @@ def _answer(http: str, path: str) -> tuple[int, str]:
         return 0, ""
 
 
+@pytest.mark.long
 def test_admin_commands_are_audit_logged_by_default(member: str) -> None:
     process = start("server", "--id", "a", "--members", member, "--memory")
     try:

@@ -19,6 +19,7 @@ async def run(*arguments: str | Path) -> int:
     return await asyncio.to_thread(main, [str(each) for each in arguments])
 
 
+@pytest.mark.long
 async def test_commands_connect_to_the_process_serving_a_shared_directory(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -37,6 +38,7 @@ async def test_commands_connect_to_the_process_serving_a_shared_directory(
     assert await run("inspect", backup) == 0
 
 
+@pytest.mark.long
 async def test_commands_open_a_shared_directory_that_is_not_in_use(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

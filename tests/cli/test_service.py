@@ -68,6 +68,7 @@ def test_watchdog_pings_are_sent_only_when_systemd_requests_them_for_this_proces
     assert heard == [b"WATCHDOG=1"] * is_wanted
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_server_notifies_ready_when_it_listens_even_without_a_leader(tmp_path: Path) -> None:
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))

@@ -15,6 +15,7 @@ from tests.resource.machines import Counter
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
+@pytest.mark.long
 def test_programs_survive_a_killed_shared_server_and_a_new_server_takes_over(tmp_path: Path) -> None:
     flags = ("server", "--shared", "--data", str(tmp_path))
     first = start(*flags)
@@ -42,6 +43,7 @@ def test_programs_survive_a_killed_shared_server_and_a_new_server_takes_over(tmp
         finish(first)
 
 
+@pytest.mark.long
 def test_server_keeps_serving_the_directory_if_it_has_the_resource_classes_of_the_program(tmp_path: Path) -> None:
     process = start("server", "--shared", "--data", str(tmp_path), "--resources", "tests.resource.machines:Counter")
 
@@ -56,6 +58,7 @@ def test_server_keeps_serving_the_directory_if_it_has_the_resource_classes_of_th
         finish(process)
 
 
+@pytest.mark.long
 def test_shared_server_can_be_a_cluster_member(tmp_path: Path) -> None:
     process = start("server", "--shared", "--data", str(tmp_path), "--id", "a", "--members", one_member(), "--json")
     try:
@@ -64,6 +67,7 @@ def test_shared_server_can_be_a_cluster_member(tmp_path: Path) -> None:
         finish(process)
 
 
+@pytest.mark.long
 def test_shared_server_serves_health_checks_and_the_console_over_http(tmp_path: Path) -> None:
     address = one_member().removeprefix("a=")
     process = start("server", "--shared", "--data", str(tmp_path), "--http", address)
@@ -80,6 +84,7 @@ def test_shared_server_serves_health_checks_and_the_console_over_http(tmp_path: 
         finish(process)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("flags", "problem"),
     [

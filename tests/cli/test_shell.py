@@ -92,6 +92,7 @@ async def test_values_put_from_the_cli_are_readable_from_python(cc: Copycat, run
     }
 
 
+@pytest.mark.long
 async def test_values_put_from_python_are_readable_from_the_cli(cc: Copycat, run: Run) -> None:
     users = await cc.create("users", DistributedMap)
     for key, value in {"ann": 41, "bob": "two\nlines", "al": User("al")}.items():
@@ -108,6 +109,7 @@ async def test_values_put_from_python_are_readable_from_the_cli(cc: Copycat, run
     assert (await run("get", "users", "--prefix", "an"))[1] == "ann\t41\n"
 
 
+@pytest.mark.long
 async def test_value_of_an_unregistered_type_round_trips_through_get_and_put(cc: Copycat, run: Run) -> None:
     users = await cc.create("users", DistributedMap)
     await users.put("ann", User("ann"))
@@ -151,6 +153,7 @@ async def test_get_put_and_remove_work_on_sets_values_counters_and_queues(cc: Co
     assert await (await cc.get("mail", DistributedQueue[str])).size() == 2
 
 
+@pytest.mark.long
 async def test_commands_on_a_missing_resource_fail_without_creating_the_resource(cc: Copycat, run: Run) -> None:
     for arguments in (("get", "users"), ("get", "users", "ann"), ("remove", "users", "ann"), ("put", "limit", "5")):
         status, out, error = await run(*arguments)
@@ -160,7 +163,6 @@ async def test_commands_on_a_missing_resource_fail_without_creating_the_resource
     assert await cc.paths() == []
 
 
-@pytest.mark.long
 async def test_unsupported_operation_suggests_the_correct_command(cc: Copycat, run: Run) -> None:
     await cc.create("users", DistributedMap)
     await cc.create("limit", DistributedAtomicValue)
@@ -361,6 +363,7 @@ async def test_watching_a_topic_prints_each_message(
     assert capfd.readouterr().out == "hello\n"
 
 
+@pytest.mark.long
 async def test_stale_read_prints_its_age_on_stderr(cc: Copycat, run: Run) -> None:
     users = await cc.create("users", DistributedMap)
     await users.put("ann", 41)

@@ -100,6 +100,7 @@ def test_undecided_history_is_reported_as_a_shortcoming() -> None:
     assert find_coverage_gaps(reports, FAULT_PHASE_SECONDS) == ["1 histories that the checker did not decide in time"]
 
 
+@pytest.mark.long
 def test_coverage_is_not_required_for_a_small_number_of_seeds(report: Report) -> None:
     assert find_coverage_gaps([report], 2) == []
 
@@ -127,6 +128,7 @@ def test_parallel_run_reproduces_the_trace_of_a_seed(report: Report) -> None:
     assert whole["invoked"] == sum(each["invoked"] for each in whole["reports"])
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.slow
 def test_ctrl_c_stops_simulate_and_all_its_workers() -> None:
@@ -172,7 +174,6 @@ def test_simulate_runs_a_script_file_and_reports_its_trace(tmp_path: Path, capsy
     assert capsys.readouterr().out.startswith(f"seed 5: ok, trace {parse(TEXT).run().trace}")
 
 
-@pytest.mark.long
 def test_seed_flag_overrides_the_seed_of_a_script(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "script.txt"
     file.write_text(TEXT)
@@ -223,7 +224,6 @@ def test_shrink_flag_does_nothing_for_a_passing_seed(capsys: pytest.CaptureFixtu
     assert " of 200: " not in capsys.readouterr().out
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

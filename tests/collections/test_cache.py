@@ -294,6 +294,7 @@ class Model:
         return ENTRY_OVERHEAD_BYTES + 2 + 2 + (len(value) > 255) + len(value)
 
 
+@pytest.mark.long
 @settings(max_examples=30, deadline=None)
 @given(st.lists(STEPS, max_size=25))
 def test_cache_matches_ordered_dict_model_including_on_joining_members(plan: list[tuple[Any, ...]]) -> None:

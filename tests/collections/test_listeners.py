@@ -144,6 +144,7 @@ async def test_listener_receives_each_later_event_once_and_in_order(programs: li
     assert ear.heard == [1, 2, 3]
 
 
+@pytest.mark.long
 async def test_listeners_on_different_clients_receive_same_events(programs: list[Any], kind: Kind) -> None:
     ears = [Ear(kind) for _ in programs]
     for handle, ear in zip(programs, ears, strict=True):
@@ -223,6 +224,7 @@ async def test_listener_exception_does_not_affect_other_listeners(
     assert "RuntimeError: of the listener" in caplog.text
 
 
+@pytest.mark.long
 async def test_a_listener_may_close_itself(programs: list[Any], replicas: Replicas, kind: Kind) -> None:
     ear = Ear(kind)
 

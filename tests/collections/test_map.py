@@ -212,6 +212,7 @@ async def test_put_if_absent_on_existing_key_keeps_value_and_ttl(
     assert await users.get("ann") == 41
 
 
+@pytest.mark.long
 async def test_overwriting_a_key_often_does_not_pile_up_timers(
     users: DistributedMap[Any, Any], replicas: Replicas
 ) -> None:

@@ -25,6 +25,7 @@ async def test_concurrent_gets_of_many_large_values_all_succeed() -> None:
         assert Counter(value == VALUE for value in read) == {True: 60}
 
 
+@pytest.mark.long
 async def test_concurrent_removes_return_all_large_previous_values() -> None:
     async with open_copycat() as cc:
         values = await cc.create("values", DistributedMap[int, bytes])

@@ -7,6 +7,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -193,6 +194,7 @@ class World:
         return await getattr(handle, verb)(*arguments, **lifetime)
 
 
+@pytest.mark.long
 @settings(max_examples=80, deadline=None)
 @given(st.lists(steps, max_size=30))
 def test_map_matches_dict_model_under_random_operations(

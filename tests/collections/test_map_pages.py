@@ -96,6 +96,7 @@ async def test_tuple_prefix_matches_leading_elements_of_tuple_keys(users: Distri
         assert set(await listed(users.keys(prefix))) == wanted
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("prefix", ["", "a", "ab", "abcd", "ä", "z", "zzz", b"", b"a", b"\xff", None])
 async def test_str_or_bytes_prefix_matches_only_keys_of_same_type(
     users: DistributedMap[Any, Any], prefix: str | bytes | None
@@ -118,6 +119,7 @@ async def test_str_or_bytes_prefix_matches_only_keys_of_same_type(
 # -- pages -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "queries"), [(1, 1), (999, 1), (1000, 2), (1001, 2), (2500, 3)])
 async def test_page_holds_at_most_1000_keys(
     users: DistributedMap[Any, Any], cc: Copycat, count: int, queries: int
@@ -272,6 +274,7 @@ async def test_server_rejects_page_query_with_malformed_arguments(
 # -- the order of the keys ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_sorted_key_index_is_not_part_of_replicated_state() -> None:
     """Only the server that is asked knows it, so replicas and replays must count as equal with and without."""
     bank = StateMachineHarness(MapMachine)
@@ -334,6 +337,7 @@ async def test_iteration_is_complete_while_keys_are_sorted_incrementally(
     assert await listed(users.items(reverse=True)) == [(str(number), number) for number in range(5, -1, -1)]
 
 
+@pytest.mark.long
 def test_key_order_sorts_many_keys_incrementally_during_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """While they are, some come and some go."""
     monkeypatch.setattr(order, "SORT_BATCH_KEYS", 100)

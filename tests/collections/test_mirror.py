@@ -167,6 +167,7 @@ async def test_mirror_resyncs_after_gap_and_reports_differences(
         assert told == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kept", [8, 10_000])
 async def test_mirror_equals_map_at_every_version(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch, kept: int

@@ -139,6 +139,7 @@ def test_range_query_matches_sorted_and_filtered_keys(seed: int) -> None:
 # -- what it costs, and who has it -------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_range_index_is_built_only_on_first_range_query() -> None:
     """And the one that is asked has it beside its state: replicas differ in it, and replays count as equal."""
     machine = StateMachineHarness(MapMachine)

@@ -422,6 +422,7 @@ async def test_per_call_consistency_and_timeout_override_handle_defaults(users: 
     assert (session.calls[-1]["consistency"], session.calls[-1]["timeout"]) == (ConsistencyLevel.SERIALIZABLE, 2)
 
 
+@pytest.mark.long
 def test_set_log_replay_is_deterministic() -> None:
     members = StateMachineHarness(SetMachine)
     session = members.session()

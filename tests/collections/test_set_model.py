@@ -7,6 +7,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -95,6 +96,7 @@ class World:
         self.sets[writer] = await (await connect(self.replicas)).create(PATH, DistributedSet)
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, SetMachine.latest_version), st.lists(steps, max_size=30))
 def test_set_matches_reference_model_under_random_operations(version: int, plan: list[tuple[Any, ...]]) -> None:

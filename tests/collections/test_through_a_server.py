@@ -12,6 +12,7 @@ from copycat.errors import DecodeError, Outcome
 from copycat.opening import open as open_copycat
 
 
+@pytest.mark.long
 async def test_listeners_are_notified_of_ttl_expiry() -> None:
     gone: asyncio.Queue[Any] = asyncio.Queue()
     async with open_copycat() as cc:

@@ -95,6 +95,7 @@ async def test_partitioned_holder_stops_before_next_holder_is_granted_lock() -> 
             assert diaries == [["held", "cancelled", "lost", "granted to the next"]] * PAIRS
 
 
+@pytest.mark.long
 async def test_lock_considered_lost_is_released_if_session_survives() -> None:
     async with Cluster(3, make=make_server) as cluster:
         holding = await handle(cluster, "holder", "lock", DistributedLock, SESSION_SECONDS)
@@ -135,6 +136,7 @@ async def test_lock_of_partitioned_holder_is_in_doubt_but_not_yet_lost() -> None
 # -- leaders that are lost ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_locks_elections_and_wait_queues_survive_raft_leader_failover() -> None:
     async with Cluster(3, faulty=True, make=make_server) as cluster:
         leader = await cluster.elected()
@@ -206,6 +208,7 @@ async def test_lock_ensures_mutual_exclusion_under_leader_crashes_and_broken_lin
         assert tokens == sorted(set(tokens))
 
 
+@pytest.mark.long
 async def test_next_candidate_is_elected_when_leading_client_closes() -> None:
     async with Cluster(3, make=make_server) as cluster:
         first = await handle(cluster, "one", "election", DistributedLeaderElection)
@@ -222,6 +225,7 @@ async def test_next_candidate_is_elected_when_leading_client_closes() -> None:
             second.resign(epochs[0])
 
 
+@pytest.mark.long
 async def test_closing_client_fails_all_pending_waits_with_closed_error() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)
@@ -246,6 +250,7 @@ async def test_closing_client_fails_all_pending_waits_with_closed_error() -> Non
         assert [type(end).__name__ for end in ends] == ["ClosedError"] * 3
 
 
+@pytest.mark.long
 async def test_session_expiry_with_close_recovery_fails_all_pending_waits() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)
@@ -270,6 +275,7 @@ async def test_session_expiry_with_close_recovery_fails_all_pending_waits() -> N
         assert strict.state is ClientState.CLOSED
 
 
+@pytest.mark.long
 async def test_call_from_wrong_thread_raises_thread_error_and_leaks_nothing() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)

@@ -300,6 +300,7 @@ async def test_join_is_refused_on_older_release_without_watch_support() -> None:
     assert await old[0].members() == {}
 
 
+@pytest.mark.long
 def test_leave_during_partition_completes_after_partition_heals() -> None:
     """However long that takes, if the session lives on."""
 

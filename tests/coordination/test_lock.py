@@ -202,6 +202,7 @@ async def test_unlock_cannot_release_lock_acquired_with_hold(locks: list[Distrib
         assert await locks[1].is_locked()
 
 
+@pytest.mark.long
 async def test_unlock_of_already_released_lock_raises_with_unknown_outcome() -> None:
     """The outcome is that of the work. No release was applied, either."""
     async with copycat.open() as cc:
@@ -374,6 +375,7 @@ async def _shield(lock: DistributedLock) -> None:
         await asyncio.shield(lock.lock())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", [_wait, _first_of_two, _as_completed, _shield], ids=lambda way: way.__name__)
 async def test_abandoned_lock_request_never_keeps_the_lock(
     way: Callable[[DistributedLock], Awaitable[None]], locks: list[DistributedLock], replicas: Replicas

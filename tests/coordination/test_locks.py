@@ -327,6 +327,7 @@ async def test_expired_lease_frees_lock_even_if_body_ignores_cancellation(
             await task
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lease", [0, -1, float("nan"), "5", True, 1e12])
 async def test_hold_rejects_invalid_lease(leased: Any, lease: Any) -> None:
     with pytest.raises(ConfigurationError, match="a lease is"):

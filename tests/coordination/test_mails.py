@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from copycat.coordination import DistributedQueue, HeldItem
 from copycat.testing import SimulatedCluster, simulate
 
@@ -11,6 +13,7 @@ DOWN = range(5, 65)
 """Seconds in which the mail server does not answer."""
 
 
+@pytest.mark.long
 def test_mail_worker_loses_no_mail_during_outage_or_redeployment() -> None:
     sent: list[str] = []
 

@@ -518,6 +518,7 @@ async def test_cancelled_get_retries_requeueing_until_it_succeeds(
     assert (refused, await mail[1].size()) == (2, 0)
 
 
+@pytest.mark.long
 async def test_concurrent_workers_all_receive_large_items() -> None:
     """Together they are larger than an answer."""
     large = bytes(1_000_000)

@@ -391,6 +391,7 @@ async def counts(queue: Mail, error: Exception, **options: Any) -> bool:
     return bool([dead async for dead in queue.dead()])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("error", OUTAGES + FAULTS, ids=lambda error: type(error).__name__)
 async def test_outage_errors_do_not_count_as_failed_attempts(mail: list[Mail], error: Exception, form: str) -> None:

@@ -261,6 +261,7 @@ async def no_snapshot(cluster: SimulatedCluster, runbook: Runbook) -> None:
 QUICK = {"no_leader", "etcd_open", "low_space", "wrong_clock", "no_snapshot"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in DRILLS]
 )

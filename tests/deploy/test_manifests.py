@@ -136,6 +136,7 @@ def test_documented_kustomization_scales_from_three_to_five_members(tmp_path: Pa
         assert {"COPYCAT_ID", "COPYCAT_TLS", "COPYCAT_RENEW"} <= {each["name"] for each in container["env"]}
 
 
+@pytest.mark.long
 @pytest.mark.skipif(which("kubectl") is None, reason="needs kubectl")
 @pytest.mark.parametrize("section", ["Grow to five members", "Replace a lost volume", "Renew certificates"])
 def test_documented_kubernetes_secret_has_a_certificate_for_each_pod(section: str, tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ async def leases(etcd: GrpcCaller, *ids: int) -> None:
         await etcd.ask(LEASE + "LeaseGrant", pack((1, 10), (2, id_)))
 
 
+@pytest.mark.long
 def test_lock_passes_to_next_waiter_on_unlock_or_lease_revocation() -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await leases(etcd, 7, 8, 9)
@@ -56,6 +57,7 @@ def test_waiting_lock_request_fails_when_permission_is_revoked() -> None:
     by_grpc(scenario, check=check)
 
 
+@pytest.mark.long
 def test_cancelled_grpc_lock_request_leaves_the_wait_queue() -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await etcd.ask(LOCK + "Lock", JOB)

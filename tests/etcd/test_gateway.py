@@ -161,7 +161,6 @@ def test_gateway_without_urls_advertises_the_address_of_the_request() -> None:
     on_a_gateway(scenario)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("path", "body", "status", "code", "message"),
     [
@@ -225,6 +224,7 @@ def test_insecure_gateway_accepts_remote_plaintext_clients() -> None:
     on_a_gateway(scenario, insecure=True)
 
 
+@pytest.mark.long
 async def test_gateways_on_a_shared_directory_see_the_same_keys(tmp_path: Path) -> None:
     async with (
         copycat.open(tmp_path, shared=True) as one,
@@ -292,6 +292,7 @@ def test_put_on_a_full_disk_returns_resource_exhausted() -> None:
     simulate(scenario, resources=[EtcdStore], storage={"free_space_min": 1 << 20})
 
 
+@pytest.mark.long
 def test_puts_are_applied_exactly_once_across_a_leader_crash() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with gateway(cluster) as etcd:

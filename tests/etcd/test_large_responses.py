@@ -124,7 +124,6 @@ def test_slow_clients_share_one_copy_of_a_range_and_do_not_block_other_clients(o
     on_a_gateway(scenario)
 
 
-@pytest.mark.long
 def test_large_grpc_ranges_arrive_complete_and_unread_responses_share_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await fill(Caller(etcd.app))
@@ -177,6 +176,7 @@ def test_grpc_stops_sending_as_soon_as_the_transport_is_full(monkeypatch: pytest
     by_grpc(scenario)
 
 
+@pytest.mark.long
 def test_blocked_watches_share_one_copy_of_a_large_event() -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         calls = [etcd.start(WATCH, WATCH_ALL, more=True) for _ in range(60)]

@@ -157,6 +157,7 @@ def test_range_is_paginated_unless_it_is_inside_a_transaction(store: Store) -> N
     assert (len(whole.kvs), whole.more, whole.count) == (5, False, 5)
 
 
+@pytest.mark.long
 def test_keys_of_an_ended_lease_are_deleted_in_a_single_revision(store: Store) -> None:
     session = store.harness.session()
     store.harness.apply(LISTEN, session=session)

@@ -52,7 +52,6 @@ def some_range(random: Random) -> RangeRequest:
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_calculated_response_size_equals_the_encoded_size(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)

@@ -128,7 +128,6 @@ def test_watch_cancelled_while_replaying_history_sends_only_one_cancel_response(
     on_a_gateway(scenario)
 
 
-@pytest.mark.long
 def test_idle_watch_receives_progress_notifications_when_requested() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream(WATCH, create(progress_notify=True), create(B, watch_id=7)) as stream:
@@ -159,6 +158,7 @@ def test_slow_watch_client_receives_all_events_in_order(monkeypatch: pytest.Monk
     on_a_gateway(scenario)
 
 
+@pytest.mark.long
 def test_watch_misses_no_events_across_leader_crashes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with gateway(cluster) as etcd, gateway(cluster) as other, other.stream(WATCH, create()) as stream:

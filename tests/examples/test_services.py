@@ -103,6 +103,7 @@ async def under(load: Load) -> AsyncIterator[None]:
     await load.check()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_example_services_survive_rolling_upgrade_in_simulation(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -123,6 +124,7 @@ def test_example_services_survive_rolling_upgrade_in_simulation(seed: int) -> No
     simulate(scenario, releases=dict.fromkeys("abc", first), seed=seed, quiet_ms=round(QUIET_S * 1000))
 
 
+@pytest.mark.long
 async def test_example_services_survive_rolling_upgrade_on_real_servers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

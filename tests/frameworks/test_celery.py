@@ -67,6 +67,7 @@ def app(place: Location) -> Iterator[Any]:
     assert not copycat_celery.role.is_worker_or_beat()  # so that `delay()` fails fast again
 
 
+@pytest.mark.long
 def test_get_returns_results_of_tasks_groups_and_chains(app: Any) -> None:
     add, fail, again = (app.tasks[name] for name in ("add", "fail", "again"))
 
@@ -78,7 +79,6 @@ def test_get_returns_results_of_tasks_groups_and_chains(app: Any) -> None:
     assert celery.chain(add.s(1, 2), add.s(3), app=app)().get(timeout=SOON) == 6
 
 
-@pytest.mark.long
 def test_chord_body_receives_results_of_all_header_tasks(app: Any) -> None:
     add, total, fail = (app.tasks[name] for name in ("add", "total", "fail"))
     adds = [add.s(number, 1) for number in range(3)]
@@ -298,6 +298,7 @@ def test_large_arguments_and_results_round_trip_without_leaking_parts(app: Any, 
         pauses.block()
 
 
+@pytest.mark.long
 def test_large_result_overwrites_earlier_state_unless_task_already_succeeded(app: Any, place: Location) -> None:
     one, other = "a" * (1 << 20), "b" * (1 << 20)
     for value, state, then in [(one, "BUSY", one), (other, "BUSY", other), (1, "BUSY", 1), (one, "SUCCESS", one)]:

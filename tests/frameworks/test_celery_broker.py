@@ -100,6 +100,7 @@ def parts(place: Location, queue: str) -> int:
     return place.copycat.create(f"celery/parts/queue/{queue}", DistributedMap).size()
 
 
+@pytest.mark.long
 def test_unacked_message_is_redelivered_immediately_when_connection_is_released(connect: Connect) -> None:
     queue = kombu.Queue("left")
     first, second = connect(), connect()
@@ -188,7 +189,6 @@ def test_priority_strategy_drains_first_queue_first_within_prefetch_limit(connec
     assert worker.wait(6) == [f"{queue} {number}" for queue in ("urgent", "usual") for number in range(3)]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("limit", [1, 4])
 @pytest.mark.parametrize(
     ("strategy", "worker_options", "order"),
@@ -311,6 +311,7 @@ def test_worker_prefetch_limit_is_derived_from_pool_concurrency(worker: Celery |
     assert Pool(receiver._receive_callback).capacity == expected
 
 
+@pytest.mark.long
 def test_priority_queue_delivers_highest_priority_first(connect: Connect) -> None:
     queue, usual, connection = kombu.Queue("ranked", max_priority=10), kombu.Queue("unranked"), connect()
     for priority in (3, None, 10, 6, 3, 99):
@@ -391,6 +392,7 @@ def test_message_expires_by_its_own_ttl_or_queue_ttl(connect: Connect) -> None:
         assert connection.default_channel.basic_get(queue.name) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("queue_ttl", "expiration"), [(0, None), (None, 0), (None, -1)])
 def test_message_with_zero_ttl_is_accepted_and_expires(
     connect: Connect, queue_ttl: int | None, expiration: int | None
@@ -578,6 +580,7 @@ def test_requeued_reply_can_be_fetched_again(connect: Connect) -> None:
     queue.delete()
 
 
+@pytest.mark.long
 def test_long_queue_names_stay_distinct_inside_a_namespace(connect: Connect) -> None:
     connection = connect(open={"namespace": "shop"})
     queues = [kombu.Queue("long" * 200 + end) for end in "ab"]
@@ -632,6 +635,7 @@ def test_large_message_is_redelivered_intact_and_cleaned_up_after_ack(
     assert parts(place, "large") == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["got", "purged", "deleted", "expired"])
 def test_parts_of_large_body_are_deleted_with_their_message(
     connect: Connect, place: Location, monkeypatch: pytest.MonkeyPatch, end: str
@@ -654,6 +658,7 @@ def test_parts_of_large_body_are_deleted_with_their_message(
     send(connection, kombu.Queue(end), LARGE)  # and the queue takes more
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["purge", "delete"])
 def test_purge_or_delete_from_new_connection_covers_all_priorities_and_large_bodies(
     connect: Connect, place: Location, end: str

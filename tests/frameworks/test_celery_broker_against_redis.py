@@ -473,7 +473,6 @@ def urls(redis_server: RedisServer, url: str, monkeypatch: pytest.MonkeyPatch) -
     kombu.pools.reset()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_kombu_calls_give_same_results_as_redis(urls: tuple[str, str], seed: int) -> None:
     compare(Messaging(urls[0], seed), Messaging(urls[1], seed), 80)
@@ -487,6 +486,7 @@ def test_random_celery_commands_give_same_results_as_redis(
     compare(Commands(urls[0], seed, redis_server.url(1)), Commands(urls[1], seed, redis_server.url(2)), 15)
 
 
+@pytest.mark.long
 def test_migrate_copies_more_tasks_than_prefetch_limit(urls: tuple[str, str], redis_server: RedisServer) -> None:
     scenarios = [Commands(each, 0, redis_server.url(1)) for each in urls]
     results = [each.migrate(70, ack_messages=False) for each in scenarios]

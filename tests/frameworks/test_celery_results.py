@@ -54,6 +54,7 @@ def server(tmp_path_factory):
         Location(server.url, setting="TEST").copycat.close()
 
 
+@pytest.mark.long
 def test_result_backend_and_beat_scheduler_are_registered_as_entry_points():
     assert entry_points(group="celery.result_backends")["copycat"].load() is results.Backend
     assert entry_points(group="celery.beat_schedulers")["copycat"].load().__name__ == "Scheduler"
@@ -81,6 +82,7 @@ def test_backend_set_rejects_list_value(url):
         application(url).backend.set("key", ["parts"])
 
 
+@pytest.mark.long
 def test_concurrent_writers_of_large_results_leave_no_orphaned_parts(place, url):
     app = application(url)
 
@@ -165,6 +167,7 @@ def test_get_during_outage_times_out_or_resumes_after_server_restart(server):
         assert [each.result() for each in waiting] == [2, 2, [1, 2]] * 2
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.parametrize("is_worker", [False, True])
 def test_read_blocks_through_outage_in_worker_or_without_socket_timeout(server, monkeypatch, is_worker):

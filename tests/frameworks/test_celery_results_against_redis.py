@@ -71,6 +71,7 @@ def run_workflow(app, seed):
     return calls.outcome(call, app, None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 3))
 def test_random_workflows_run_same_tasks_with_same_results_as_redis(urls, seed, caplog):
     caplog.set_level(logging.CRITICAL, "celery")  # formatting the tracebacks would take most of the time

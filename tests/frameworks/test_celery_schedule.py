@@ -74,6 +74,7 @@ def site(place, url):
         beat.close()
 
 
+@pytest.mark.long
 def test_readded_schedule_entry_waits_full_interval_before_running(site):
     site.deploy("invoices", "report")
     site.deploy("report")
@@ -165,6 +166,7 @@ def test_standby_beat_does_not_warn_while_active_beat_sends_its_entries(site, ca
     assert caplog.messages == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["x" * 5000, "lone \udc80", 7], ids=["long", "surrogate", "number"])
 def test_schedule_entry_can_have_any_name_that_celery_accepts(site, name):
     site.deploy(name)

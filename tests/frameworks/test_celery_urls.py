@@ -87,6 +87,7 @@ def test_worker_fails_over_to_alternate_url_instead_of_waiting_out_outage(
     assert "broker_url: no answer from" in str(errors[0])  # the words of a call that fails fast
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_celery_cli_does_not_import_plugin_eagerly() -> None:
     program = "import sys, celery.bin.celery; print(*sys.modules)"

@@ -399,6 +399,7 @@ async def test_layer_works_with_permissions_required_by_release_0_9(tmp_path: Pa
             await layers[0].flush()
 
 
+@pytest.mark.long
 async def test_flush_empties_queues_even_when_quota_is_exceeded(tmp_path: Path) -> None:
     layer = Layer(tmp_path)
     for _ in range(3):
@@ -467,7 +468,6 @@ async def largest_step(counter: list[Any], total: int) -> int:
     return largest
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("sockets", "size_bytes", "receivers_max"), [(1500, 1, 64), (40, 100_000, 3)])
 async def test_large_group_send_is_split_across_event_loop_iterations(
     other: Layer, monkeypatch: pytest.MonkeyPatch, sockets: int, size_bytes: int, receivers_max: int
@@ -514,6 +514,7 @@ async def test_send_does_not_overtake_earlier_group_send(other: Layer, monkeypat
     assert await other.receive(names[-1]) == {"type": "first"}
 
 
+@pytest.mark.long
 async def test_registered_custom_type_is_preserved_in_messages(tmp_path: Path) -> None:
     layer = Layer(tmp_path, open={"serializer": Serializer().register(HTTPStatus, id=1)})
     channel = await layer.new_channel()
@@ -543,6 +544,7 @@ def test_relative_location_is_rejected() -> None:
         Layer("data")
 
 
+@pytest.mark.long
 async def test_documented_chat_example_delivers_message_to_both_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -305,7 +305,6 @@ async def test_random_call_sequence_gives_same_results_as_redis(compare, seed):
         await both.check(*call)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_channel_capacity_is_enforced_as_on_redis(compare, redis_server, seed):
     """Each worker has one socket, to which only that worker sends: the page lists the other cases."""
@@ -345,6 +344,7 @@ async def test_message_values_are_converted_or_rejected_as_on_redis(compare, nam
     await send_by_every_route(await compare(), message, ROUTES[1:] if name in REFUSED else ROUTES)
 
 
+@pytest.mark.long
 async def test_a_message_may_be_a_subclass_of_dict_or_empty(compare):
     both = await compare()
     await send_by_every_route(both, ReturnDict({"type": State.PAID}, serializer=None))
@@ -360,6 +360,7 @@ async def test_invalid_message_is_rejected_as_on_redis(compare, message):
         assert await both.check("send", 0, channel, message) is AssertionError
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ONLY_COPYCAT)
 async def test_copycat_transports_some_types_that_redis_rejects(compare, name):
     both = await compare()
@@ -387,6 +388,7 @@ async def test_invalid_channel_or_group_name_is_rejected_as_on_redis(compare):
             assert await both.check(method, 0, *arguments) is TypeError
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("group", "queue"), [*zip(GROUPS, QUEUES, strict=True)], ids=range(len(GROUPS)))
 async def test_valid_channel_and_group_names_are_accepted_as_on_redis(compare, group, queue):
     both = await compare()
@@ -411,6 +413,7 @@ async def test_group_change_by_another_worker_applies_to_next_message(compare):
             await both.check("drain", 0, channel)
 
 
+@pytest.mark.long
 async def test_flush_empties_the_channels_and_groups_of_every_worker(compare):
     both = await compare()
     channels = [Socket(0), Socket(1), "thumbnails"]
@@ -434,6 +437,7 @@ async def test_layer_has_same_attributes_as_redis_and_works_after_close_pools(co
     await both.check("drain", 0, Socket(0))
 
 
+@pytest.mark.long
 async def test_very_large_expiry_values_are_accepted(compare):
     await send_by_every_route(await compare(expiry=10**13, group_expiry=10**13), {"type": "event"})
 

@@ -140,7 +140,6 @@ def entries(place: Location) -> DistributedCache[str, Any]:
     return place.handle("django/cache", DistributedCache[str, Any])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("alias", ["default", "copied"])
 @pytest.mark.parametrize(("write", "end"), list(zip(WRITES, ENDS, strict=True)))
 def test_large_value_is_stored_in_hidden_parts_that_are_deleted_with_it(
@@ -198,6 +197,7 @@ def test_small_set_over_large_value_removes_parts_in_a_single_command(
     assert list(entries.keys(None)) == [":1:large"]
 
 
+@pytest.mark.long
 def test_concurrent_writers_of_large_values_leave_no_orphaned_parts(entries: DistributedCache[str, Any]) -> None:
     def write(value: object) -> None:
         caches["default"].set("large", value)
@@ -259,6 +259,7 @@ def test_bulk_calls_send_their_commands_in_batches(entries: DistributedCache[str
 KEYS = ["a", "ab", "ac", "a*", "b", "a:b", "a\\", "[", "-", "é"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("pattern", "keys"),
     [
@@ -302,6 +303,7 @@ def test_ttl_persist_and_expire_read_and_change_entry_lifetime(alias: str) -> No
     assert (cache.ttl("timed"), cache.ttl("lasting")) == (None, pytest.approx(450, abs=50))
 
 
+@pytest.mark.long
 def test_cache_lock_is_exclusive_and_survives_cache_clear() -> None:
     cache = caches["default"]
     with cache.lock("report") as held:

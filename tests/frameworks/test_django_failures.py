@@ -80,6 +80,7 @@ def call(target: object, name: str, *arguments: Any) -> Any:
     return asyncio.run(result) if asyncio.iscoroutine(result) else result
 
 
+@pytest.mark.long
 def test_deletions_raise_connect_error_during_outage(cache: Cache) -> None:
     arguments = {"delete": ["price"], "delete_many": [["price"]], "clear": []}
     arguments |= {f"a{name}": each for name, each in arguments.items()} | {"delete_pattern": ["p*"]}
@@ -89,6 +90,7 @@ def test_deletions_raise_connect_error_during_outage(cache: Cache) -> None:
                 call(cache, name, *each)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["delete", "adelete"])
 def test_failed_delete_takes_effect_after_outage(cache: Cache, entries, name: str) -> None:
     with late_removals():
@@ -351,6 +353,7 @@ def test_lock_is_released_when_with_statement_exit_is_interrupted(lock) -> None:
     assert not held.locked()
 
 
+@pytest.mark.long
 def test_lock_owned_and_release_report_loss_after_session_ends(lock, place: Location) -> None:
     paused = lock()
     assert paused.acquire()

@@ -94,6 +94,7 @@ def test_storage_supports_check_and_reset_and_rejects_invalid_uri(url: str, plac
         limits.storage.storage_from_string("copycat://data")
 
 
+@pytest.mark.long
 def test_documented_example_allows_ten_hits_then_rejects(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shutil.copy(EXAMPLES / "with_limits.py", tmp_path)
     try:

@@ -137,6 +137,7 @@ def limiters_of():
             storage.get_connection().close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_random_storage_calls_give_same_results_as_redis(strategy, seed, url, redis_server, clock, limiters_of):

@@ -20,6 +20,7 @@ from tests.frameworks.copycat_server import CopycatServer, running_server
 Entries = collections.DistributedMap[str, int]
 
 
+@pytest.mark.long
 def test_fail_fast_timeout_applies_to_every_type_of_call(place, monkeypatch):
     hasty = Location(str(place), setting="HASTY", patience=20)
     timeouts = []

@@ -31,6 +31,7 @@ LARGE = "x" * (1 << 20)
 PROJECT = Path(__file__).parent.parent.parent / "pyproject.toml"
 
 
+@pytest.mark.long
 def test_location_caches_copycat_instance_and_reopens_it_after_close(place: Location) -> None:
     first = place.copycat
 
@@ -57,6 +58,7 @@ def test_call_can_be_awaited_or_cancelled_from_another_event_loop(place: Locatio
     assert asyncio.run(reach()) == 1
 
 
+@pytest.mark.long
 def test_location_reopens_in_forked_child(place: Location) -> None:
     counter = place.handle("children", DistributedCounter)
     counter.add()
@@ -102,6 +104,7 @@ def test_check_framework_rejects_unsupported_old_version(name: str) -> None:
         check_framework(SimpleNamespace(__name__=name, __version__="1.10rc2"), least)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", PLUGINS)
 def test_plugins_use_only_public_api(name: str) -> None:
     """So a plug-in for another framework can do what these do."""
@@ -273,6 +276,7 @@ def test_text_with_lone_surrogates_round_trips_through_parts(place: Location) ->
     assert place.loop.wait(parts.read, write_value(place, parts, "é\udcff")) == "é\udcff"
 
 
+@pytest.mark.long
 def test_writing_large_value_in_parts_does_not_block_other_calls(place: Location) -> None:
     entries = place.handle("parts", collections.DistributedMap[str, bytes])
 

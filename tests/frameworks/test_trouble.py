@@ -201,6 +201,7 @@ def test_web_request_calls_fail_fast_when_cluster_is_down_or_full(shop: Shop, na
     assert matches(found, expected), found
 
 
+@pytest.mark.long
 def test_threads_do_not_queue_behind_slow_open_attempt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -226,6 +227,7 @@ def test_threads_do_not_queue_behind_slow_open_attempt(
     assert sum("the cache has no entries" in each for each in caplog.messages) == 1
 
 
+@pytest.mark.long
 def test_calls_fail_fast_once_stalled_server_is_detected(tmp_path: Path) -> None:
     """The client notices that only after a second of silence, and that second counts."""
     shop = Shop(tmp_path / "a")

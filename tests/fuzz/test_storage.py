@@ -98,6 +98,7 @@ SEGMENT_HEADERS = st.builds(
 )
 
 
+@pytest.mark.long
 @fuzz
 @given(data=damaged(SEGMENT_HEADERS) | st.binary(max_size=80))
 def test_decoding_an_arbitrary_segment_header_raises_only_documented_errors(data: bytes) -> None:
@@ -151,6 +152,7 @@ def test_corrupted_log_recovers_the_same_prefix_of_its_blocks_on_every_open(
 PLACES = st.none() | st.integers(0, 7)
 
 
+@pytest.mark.long
 @fuzz
 @given(data=st.data(), blocks=LOGS, covered=PLACES, discarded=PLACES, reset=st.booleans(), reopened=st.booleans())
 def test_corrupted_log_with_snapshot_recovers_the_same_contiguous_blocks_on_every_open(
@@ -234,6 +236,7 @@ def test_snapshot_header_and_chunks_round_trip(header: SnapshotHeader, chunks: l
     assert open_snapshot(disk, f"{DIRECTORY}/snapshot").header == header
 
 
+@pytest.mark.long
 @fuzz
 @given(data=st.data(), sound=SNAPSHOTS)
 def test_modified_snapshot_bytes_are_always_detected(data: st.DataObject, sound: bytes) -> None:
@@ -242,6 +245,7 @@ def test_modified_snapshot_bytes_are_always_detected(data: st.DataObject, sound:
     assert (found is not None) == (rotten == sound)
 
 
+@pytest.mark.long
 @fuzz
 @given(payload=DOCUMENTS | damaged(HEADERS.map(encode_msgpack)))
 def test_arbitrary_snapshot_header_raises_only_documented_errors(payload: bytes) -> None:
@@ -249,6 +253,7 @@ def test_arbitrary_snapshot_header_raises_only_documented_errors(payload: bytes)
     judge(lambda: read_snapshot(data), len(data), CorruptionError, ForeignDirectoryError)
 
 
+@pytest.mark.long
 @fuzz
 @given(data=st.data())
 def test_newest_snapshot_on_a_corrupted_disk_is_valid_or_raises_a_documented_error(
@@ -286,6 +291,7 @@ PAYLOADS = DOCUMENTS | st.builds(with_field, NAMES, DOCUMENTS) | st.just(encode_
 COPIES = st.none() | PAYLOADS.map(framed) | damaged(PAYLOADS.map(framed)) | st.binary(max_size=40)
 
 
+@pytest.mark.long
 @fuzz
 @given(first=COPIES, second=COPIES, version=st.sampled_from([1, 1, 1, 2]))
 def test_corrupted_metadata_loads_consistently_or_raises_a_documented_error(

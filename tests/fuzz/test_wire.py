@@ -54,6 +54,7 @@ def test_decoders_accept_their_valid_sample_inputs(name: str) -> None:
     assert all(TARGETS[name].read(each) is not None for each in TARGETS[name].sound)
 
 
+@pytest.mark.long
 @fuzz
 @given(document=DOCUMENTS, field=st.sampled_from(Hello.__struct_fields__))
 def test_hello_with_arbitrary_field_values_is_decoded_or_raises_protocol_error(document: bytes, field: str) -> None:
@@ -122,6 +123,7 @@ LIES = st.builds(
 PIECES = st.lists(st.binary(max_size=60).map(encode_frame) | LIES, max_size=6).map(b"".join)
 
 
+@pytest.mark.long
 @fuzz
 @given(stream=damaged(PIECES.map(PREAMBLE.__add__)), cuts=st.lists(st.integers(0, 400), max_size=12))
 def test_malformed_frames_give_the_same_error_however_the_stream_is_chunked(stream: bytes, cuts: list[int]) -> None:

@@ -148,6 +148,7 @@ def test_out_of_range_position_or_limit_raises_index_error() -> None:
         Buffer.allocate(2, 1)
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(-(2**63), 2**63 - 1)), st.text(), st.binary())
 def test_arbitrary_longs_strings_and_bytes_round_trip_through_a_buffer(
     numbers: list[int], text: str, data: bytes

@@ -368,6 +368,7 @@ def test_decode_key_rejects_a_mismatched_type_argument(key: Any, kind: Any) -> N
         serializer.decode_key(serializer.encode_key(key), kind)
 
 
+@pytest.mark.long
 @given(
     st.binary(max_size=40) | st.binary(max_size=40).map(lambda data: b"(" + data) | KEYS.map(registered().encode_key)
 )
@@ -410,6 +411,7 @@ def test_values_encode_identically_only_if_type_and_value_are_equal(one: Any, ot
     assert (serializer.encode_value(one) == serializer.encode_value(other)) == (typed(one) == typed(other))
 
 
+@pytest.mark.long
 @given(st.lists(st.integers() | st.text(max_size=4), unique=True))
 def test_set_encoding_is_independent_of_insertion_order(members: list[Any]) -> None:
     assert encode_value(set(members)) == encode_value({*members[::-1]})

@@ -40,6 +40,7 @@ ENDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ENDS)
 def test_lock_is_released_immediately_when_program_exits(end: str, tmp_path: Path) -> None:
     line, status = ENDS[end]

@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.slow]
 BLOCKED_SECONDS = 3.0
 
 
+@pytest.mark.long
 async def test_blocked_application_event_loop_loses_neither_leadership_nor_session(tmp_path: Path) -> None:
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))
     replicas = {name: CopycatReplica(name, members, storage=Storage(tmp_path / name)) for name in "abc"}

@@ -38,6 +38,7 @@ def make_fail(process: "subprocess.Popen[str]") -> None:
     assert first_line(process) == "fails from now on\n"
 
 
+@pytest.mark.long
 async def test_server_exits_without_acknowledging_write_when_fsync_fails(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, 1)
     process = start_failing(cluster, "a")
@@ -62,6 +63,7 @@ async def test_server_exits_without_acknowledging_write_when_fsync_fails(tmp_pat
         cluster.kill()
 
 
+@pytest.mark.long
 async def test_cluster_stays_available_after_disk_failure_on_one_member(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path)
     process = start_failing(cluster, "a")
@@ -97,6 +99,7 @@ async def test_disk_failure_during_cluster_bootstrap_exits_process(syncs: int, s
         cluster.kill()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("syncs", [0, 1])
 def test_disk_failure_at_startup_prints_one_line_error(syncs: int, tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, 1)

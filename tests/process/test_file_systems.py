@@ -222,6 +222,7 @@ async def test_no_gitignore_is_written_to_directory_containing_user_files(name: 
     assert [path.read_text() for path in tmp_path.glob(".gitignore")] == ["mine"] * (name == ".gitignore")
 
 
+@pytest.mark.long
 async def test_deleted_gitignore_is_not_recreated(tmp_path: Path) -> None:
     await use(tmp_path)
     (tmp_path / ".gitignore").unlink()

@@ -71,12 +71,14 @@ def test_lock_timeouts_work_when_time_is_frozen_before_import(loop: str, tmp_pat
     assert run(program, tmp_path, is_fresh=True) == ["True", "False"]
 
 
+@pytest.mark.long
 def test_event_loop_ignores_frozen_time_without_uvloop(tmp_path: Path) -> None:
     pytest.importorskip("freezegun")
     program = FREEZE["freezegun"] + "sys.modules['uvloop'] = None" + OPEN + "frozen.start()" + USE
     assert run(program, tmp_path) == ["True", "False"]
 
 
+@pytest.mark.long
 def test_async_api_works_under_freezegun_with_real_asyncio_option(tmp_path: Path) -> None:
     pytest.importorskip("freezegun")
     call = 'freeze_time("2024-02-29", real_asyncio=True)'

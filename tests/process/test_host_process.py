@@ -68,6 +68,7 @@ USES = {
 }
 
 
+@pytest.mark.long
 @needs_late_threads
 @pytest.mark.parametrize("when", ["after_main", pytest.param("atexit.register", marks=pytest.mark.long)])
 @pytest.mark.parametrize("api", USES)
@@ -75,6 +76,7 @@ def test_first_open_works_after_main_thread_has_exited(api: str, when: str, tmp_
     assert run(dedent(USES[api]) + f"{when}(use)", tmp_path) == ["1"]
 
 
+@pytest.mark.long
 def test_atexit_handlers_registered_before_or_after_open_can_use_copycat(tmp_path: Path) -> None:
     program = """
         atexit.register(lambda: print(counter.add(), lock.try_lock()))
@@ -88,6 +90,7 @@ def test_atexit_handlers_registered_before_or_after_open_can_use_copycat(tmp_pat
     assert run(program, tmp_path) == ["1", "2 None"]
 
 
+@pytest.mark.long
 @needs_late_threads
 def test_copycat_opened_in_atexit_handler_is_flushed_and_closed(tmp_path: Path) -> None:
     program = """
@@ -104,6 +107,7 @@ def test_copycat_opened_in_atexit_handler_is_flushed_and_closed(tmp_path: Path) 
         assert cc.create("lock", blocking.DistributedLock).try_lock() is not None
 
 
+@pytest.mark.long
 def test_started_writes_complete_before_earlier_registered_atexit_handler_runs(tmp_path: Path) -> None:
     program = """
         atexit.register(lambda: print(all(write.is_done for write in writes)))
@@ -115,6 +119,7 @@ def test_started_writes_complete_before_earlier_registered_atexit_handler_runs(t
     assert run(program, tmp_path) == ["True"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shared", [False, True])
 def test_atexit_handler_can_remove_directory_of_open_copycat(shared: bool, tmp_path: Path) -> None:
     program = f"""
@@ -126,6 +131,7 @@ def test_atexit_handler_can_remove_directory_of_open_copycat(shared: bool, tmp_p
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.long
 def test_replica_does_not_halt_when_directory_is_removed_during_exit(tmp_path: Path) -> None:
     program = """
         import logging
@@ -147,6 +153,7 @@ def test_replica_does_not_halt_when_directory_is_removed_during_exit(tmp_path: P
     assert run(program, tmp_path) == ["True"]
 
 
+@pytest.mark.long
 def test_interrupt_in_one_exit_hook_does_not_skip_remaining_cleanup(tmp_path: Path) -> None:
     program = """
         from copycat import blocking
@@ -162,6 +169,7 @@ def test_interrupt_in_one_exit_hook_does_not_skip_remaining_cleanup(tmp_path: Pa
     assert run(program, tmp_path) == ["KeyboardInterrupt True"]
 
 
+@pytest.mark.long
 def test_multiprocessing_child_flushes_started_writes_on_exit(tmp_path: Path) -> None:
     program = """
         import multiprocessing
@@ -203,6 +211,7 @@ def test_shared_directory_takeover_works_after_main_thread_has_exited(when: str,
     assert run(program, tmp_path, is_fresh=True) == ["2 True"]
 
 
+@pytest.mark.long
 def test_default_executor_works_after_main_thread_has_exited(tmp_path: Path) -> None:
     program = """
         from copycat import blocking
@@ -215,6 +224,7 @@ def test_default_executor_works_after_main_thread_has_exited(tmp_path: Path) -> 
 # -- queue workers -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_queue_worker_keeps_running_after_main_thread_has_exited(tmp_path: Path) -> None:
     program = """
         from copycat import blocking
@@ -235,6 +245,7 @@ def test_queue_worker_keeps_running_after_main_thread_has_exited(tmp_path: Path)
     assert run(program, tmp_path) == ["True"]
 
 
+@pytest.mark.long
 def test_daemon_worker_finishes_current_item_at_exit_and_takes_no_others(tmp_path: Path) -> None:
     program = """
         import time

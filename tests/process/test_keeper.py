@@ -70,6 +70,7 @@ async def test_keeper_starts_for_two_processes_and_exits_when_last_one_is_killed
         await end_of(keeper)
 
 
+@pytest.mark.long
 async def test_calls_block_while_keeper_is_paused_and_last_close_frees_directory(tmp_path: Path) -> None:
     async with kept(tmp_path) as (cc, keeper):
         numbers = await cc.create("numbers", DistributedMap[str, int])
@@ -99,6 +100,7 @@ async def test_keeper_started_by_root_runs_as_directory_owner_with_given_setting
         shutil.rmtree(data, ignore_errors=True)  # the keeper may remove a file of its own just now
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 async def test_clients_keep_their_locks_when_keeper_is_killed(tmp_path: Path, number: signal.Signals) -> None:
     async with kept(tmp_path) as (cc, keeper), (await cc.create("lock", DistributedLock)).hold() as held:

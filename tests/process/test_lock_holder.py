@@ -16,6 +16,7 @@ SESSION_SECONDS = 2.0
 HOLDER = Path(__file__).parent / "holder.py"
 
 
+@pytest.mark.long
 async def test_lock_of_killed_process_passes_to_next_waiter_with_larger_fencing_token(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster, client_of(cluster) as client:
         lock = await client.create("lock", DistributedLock)

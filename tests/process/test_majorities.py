@@ -11,6 +11,7 @@ from tests.process.support import Numbers, client_at, client_of, running
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "deaths"), [(3, 1), pytest.param(5, 2, marks=pytest.mark.long)])
 async def test_cluster_tolerates_minority_failure_and_blocks_until_quorum_returns(
     size: int, deaths: int, tmp_path: Path

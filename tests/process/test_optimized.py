@@ -18,6 +18,7 @@ from tests.process.support import Numbers, ProcessCluster, client_of, running
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
+@pytest.mark.long
 def test_failed_check_raises_invariant_error_under_python_optimize_flag() -> None:
     program = "from copycat.errors import check\nassert False, 'dropped'\ncheck(1 > 2, 'order holds')"
     done = subprocess.run([sys.executable, "-O", "-c", program], capture_output=True, text=True, check=False)

@@ -59,6 +59,7 @@ def test_server_refuses_to_start_with_unwritable_directory(tmp_path: Path) -> No
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.long
 def test_server_refuses_to_start_if_data_path_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("mine")
 
@@ -69,6 +70,7 @@ def test_server_refuses_to_start_if_data_path_is_a_file(tmp_path: Path) -> None:
     assert (tmp_path / "a").read_text() == "mine"
 
 
+@pytest.mark.long
 def test_server_refuses_to_start_if_its_id_is_not_in_member_list(tmp_path: Path) -> None:
     member = one_member()
 
@@ -78,6 +80,7 @@ def test_server_refuses_to_start_if_its_id_is_not_in_member_list(tmp_path: Path)
     assert not (tmp_path / "z").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("what", ["id", "address"])
 def test_server_refuses_to_start_with_duplicate_member_id_or_address(what: str, tmp_path: Path) -> None:
     one, two = free_ports(2)
@@ -90,6 +93,7 @@ def test_server_refuses_to_start_with_duplicate_member_id_or_address(what: str, 
     assert f"every {what} must be listed once" in message
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("files", "checksum_at"), [("metadata-*", -4), ("*.log", 84)])
 def test_server_refuses_to_start_with_unknown_format_version(files: str, checksum_at: int, tmp_path: Path) -> None:
     member, directory = one_member(), tmp_path / "a"
@@ -132,6 +136,7 @@ async def test_existing_member_halts_if_its_directory_was_wiped(tmp_path: Path) 
         assert f"\ncopycat server: {advice}\n" in cluster.log_file("a").read_text()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_new_member_halts_if_existing_cluster_does_not_list_it(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, 2)

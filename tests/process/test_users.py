@@ -152,6 +152,7 @@ def test_keeper_of_one_user_serves_another_user_and_exits_after_last_close(data:
     assert {path.stat().st_mode & 0o067 for path in data.rglob("*")} == {0o060}
 
 
+@pytest.mark.long
 def test_user_outside_group_is_denied_access(data: Path, start: Start) -> None:
     assert start(WEB).do(SHARE) == "None"
     stranger = start(STRANGER)
@@ -164,6 +165,7 @@ def test_user_outside_group_is_denied_access(data: Path, start: Start) -> None:
         assert stranger.do(f"os.stat('{data}/{name}')").startswith("PermissionError")
 
 
+@pytest.mark.long
 def test_group_member_is_denied_access_without_group_option(start: Start) -> None:
     assert start(WEB).do("open()") == "None"
     assert start(CELERY).do("open()").startswith("StorageError: cannot use")

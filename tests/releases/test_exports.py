@@ -21,6 +21,7 @@ from tests.releases.released import HERE, Release
 from tests.releases.support import MixedCluster
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commit", COMMITS, ids=COMMITS.values())
 async def test_everything_in_a_released_backup_is_exported_and_imported(commit: str, tmp_path: Path) -> None:
     with tarfile.open(ARCHIVE_DIRECTORY / f"{commit}.tar.xz") as archive:

@@ -34,6 +34,7 @@ def save(disk: FaultyDisk, directory: Path) -> None:
         directory.joinpath(name).write_bytes(disk.contents(f"{DIRECTORY}/{name}"))
 
 
+@pytest.mark.long
 def test_after_a_minute_in_which_processes_took_over_the_earlier_release_opens_the_directory(
     kept: ReleaseArchive, tmp_path: Path
 ) -> None:

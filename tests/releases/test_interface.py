@@ -137,6 +137,7 @@ def test_every_documented_name_takes_what_it_took(old: Release, here: griffe.Mod
     assert not found, "\n".join(found)
 
 
+@pytest.mark.long
 def test_every_value_that_programs_data_and_scripts_rely_on_is_what_it_was(old: Release) -> None:
     found = changes(facts(old), facts(HERE))
 
@@ -147,6 +148,7 @@ def test_what_is_derived_now_is_what_it_was() -> None:
     assert (RaftConfig().heartbeat_ms, RaftConfig().lease_ms) == (100, 250)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 def test_every_documented_line_of_the_log_is_logged_in_the_same_words(commit: str) -> None:
     """People search for them, and tools look out for them."""
@@ -216,6 +218,7 @@ CHANGED = (
 """Breakages, each of a line that is there once."""
 
 
+@pytest.mark.long
 def test_values_that_have_changed_are_missed(tmp_path: Path) -> None:
     shutil.copytree(HERE.source, tmp_path / "src", ignore=shutil.ignore_patterns("__pycache__"))
     for name, before, after in CHANGED:

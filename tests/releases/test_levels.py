@@ -80,6 +80,7 @@ def test_while_no_level_is_above_one_members_write_and_say_what_they_always_did(
     assert msgspec.msgpack.encode(asked) == msgspec.msgpack.encode(asked_before)
 
 
+@pytest.mark.long
 def test_an_earlier_release_halts_at_a_level_and_takes_neither_its_snapshot_nor_its_directory(old: Release) -> None:
     with pytest.raises(InvariantError, match="an item of unknown kind 9: a newer version wrote it"):
         log_of(old).append(ItemKind.LEVEL, 0, 0, 0, 1, LEVEL_2)

@@ -92,7 +92,6 @@ def test_a_single_result_becomes_too_large_at_the_same_byte(level: int) -> None:
     pair.check_states()
 
 
-@pytest.mark.long
 def test_a_batch_exceeds_its_limit_at_the_same_byte() -> None:
     pair = Pair()
     first = pair.new.returning("list", MIB, 12)
@@ -104,6 +103,7 @@ def test_a_batch_exceeds_its_limit_at_the_same_byte() -> None:
     pair.check_states()
 
 
+@pytest.mark.long
 def test_in_a_batch_of_two_one_result_may_exceed_the_limit_of_a_single_result() -> None:
     pair = Pair()
     largest = SPLIT_RESULTS_BYTES_MAX // 2 - 100 - BYTES_IN_ANSWER - 1
@@ -113,6 +113,7 @@ def test_in_a_batch_of_two_one_result_may_exceed_the_limit_of_a_single_result() 
     assert pair.run(other, pair.new.returning("list", largest + 1)) == [True, True]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("is_single", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_results_and_errors_of_every_shape_are_the_same(level: int, is_single: bool) -> None:

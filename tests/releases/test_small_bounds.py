@@ -39,6 +39,7 @@ NAMES_IN_0_9 = {
 """The names that release 0.9 has for the bounds that have been renamed since."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [4, 5, 6, *(pytest.param(each, marks=pytest.mark.long) for each in range(7, 16))])
 def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_other(
     seed: int, caplog: pytest.LogCaptureFixture

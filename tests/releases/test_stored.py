@@ -38,6 +38,7 @@ def formats(directory: Path) -> dict[str, int]:
     return {name: struct.unpack_from("<I", data, 8)[0] for name, data in begins.items() if data[:7] == b"COPYCAT"}
 
 
+@pytest.mark.long
 async def test_a_member_alone_has_everything_and_writes_what_its_release_could_read(
     kept: ReleaseArchive, tmp_path: Path
 ) -> None:
@@ -51,6 +52,7 @@ async def test_a_member_alone_has_everything_and_writes_what_its_release_could_r
     assert set(written.values()) == set(formats(kept.directory / "alone").values())
 
 
+@pytest.mark.long
 async def test_a_cluster_has_everything_and_holds_what_a_silent_client_held(
     kept: ReleaseArchive, tmp_path: Path
 ) -> None:
@@ -88,6 +90,7 @@ since_0_2 = pytest.mark.parametrize("kept", list(COMMITS)[1:], indirect=True, id
 """These releases have stored what `threaded.py` writes, too."""
 
 
+@pytest.mark.long
 @since_0_2
 @pytest.mark.parametrize("directory", ["shared", "etcd"])
 def test_so_are_queues_semaphores_histories_and_leases(directory: str, kept: ReleaseArchive, tmp_path: Path) -> None:
@@ -115,6 +118,7 @@ def lines(export: Path) -> list[str]:
     return found
 
 
+@pytest.mark.long
 @since_0_2
 async def test_an_export_is_imported_and_the_same_state_is_exported_in_the_same_lines(
     kept: ReleaseArchive, tmp_path: Path
@@ -132,6 +136,7 @@ async def test_an_export_is_imported_and_the_same_state_is_exported_in_the_same_
     assert lines(imported) == [line for line in resources if '"bank"' not in line]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("file", ["backup", "a/*.snapshot"])
 async def test_a_backup_and_a_snapshot_make_a_new_cluster(file: str, kept: ReleaseArchive, tmp_path: Path) -> None:
     (source,) = kept.directory.glob(file)

@@ -121,6 +121,7 @@ async def test_session_restored_from_snapshot_is_assumed_to_have_used_every_reso
     assert told == [["close", "test.own", local_client(cc).session]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [DistributedLock, DistributedSemaphore, DistributedQueue, DistributedLocks])
 async def test_session_end_after_restore_calls_only_machines_holding_its_state(kind: Any) -> None:
     """However many locks there are, and however they were used before."""

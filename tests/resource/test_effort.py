@@ -244,6 +244,7 @@ def test_deleted_resource_is_freed_without_garbage_collector(kind: Any) -> None:
         gc.enable()
 
 
+@pytest.mark.long
 def test_effort_helper_grows_with_executed_lines() -> None:
     def look(count: int) -> int:
         return len([number for number in range(count) if number % 2])

@@ -87,6 +87,7 @@ def test_annotated_enum_needs_no_registration() -> None:
     flags.check_replay()
 
 
+@pytest.mark.long
 async def test_annotated_enum_works_unregistered_across_restart(tmp_path: Path) -> None:
     for _ in range(2):
         async with copycat.open(tmp_path, resources=[Flags]) as cc:

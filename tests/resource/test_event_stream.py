@@ -231,6 +231,7 @@ async def test_events_are_not_published_until_every_member_supports_the_stream()
     assert [*capture(again.executor)] == [*capture(new.executor)]
 
 
+@pytest.mark.long
 def test_blocking_api_can_watch_events() -> None:
     with blocking.open(resources=[Flags]) as cc:
         flags = cc.create("flags", Flags)

@@ -74,6 +74,7 @@ class Renewed(StateMachine, name="acme.bank", version=2, upgrades=1):
         return self.cents
 
 
+@pytest.mark.long
 async def test_open_fails_if_class_lacks_a_command_in_the_log(tmp_path: Path) -> None:
     async with copycat.open(tmp_path, resources=[Bank]) as cc:
         bank = await cc.create("bank", Bank)
@@ -98,6 +99,7 @@ async def test_error_names_missing_registered_command_by_id(tmp_path: Path) -> N
             pass
 
 
+@pytest.mark.long
 async def test_uncalled_or_unknown_command_does_not_block_restart(tmp_path: Path) -> None:
     for release, unknown in ((Bank, 4711), (Poorer, Bank.bonus.operation_id), (Poorer, 4711)):
         async with copycat.open(tmp_path, resources=[release]) as cc:
@@ -110,6 +112,7 @@ async def test_uncalled_or_unknown_command_does_not_block_restart(tmp_path: Path
         assert await (await cc.create("bank", Poorer)).balance() == 15
 
 
+@pytest.mark.long
 async def test_new_class_version_may_drop_a_command(tmp_path: Path) -> None:
     async with copycat.open(tmp_path, resources=[Bank]) as cc:
         await (await cc.create("bank", Bank)).bonus()
@@ -133,6 +136,7 @@ def test_command_stays_recorded_until_no_member_supports_it() -> None:
     assert capabilities_to_record([first, earlier], first) == [bank]  # a member that knows nothing of it
 
 
+@pytest.mark.long
 async def test_member_lacking_a_command_halts_while_other_members_continue(tmp_path: Path) -> None:
     """Instead of a state that is not theirs."""
     transport, members = LocalTransport(), "a=127.0.0.1:1,b=127.0.0.1:2,c=127.0.0.1:3"

@@ -163,6 +163,7 @@ async def test_sessions_are_listed_in_pages_and_without_their_secrets(cc: Copyca
     assert [row[1:] for row in rest] == [[5_000, ""]] * 3
 
 
+@pytest.mark.long
 async def test_paths_response_is_limited_to_page_size(cc: Copycat) -> None:
     ask = catalog(cc)
     for number in range(PAGE_ITEMS_MAX + 1):

@@ -76,6 +76,7 @@ async def test_method_exception_reaches_caller_as_application_error(how: str) ->
         assert str(caught.value) == str(REFUSALS[how])
 
 
+@pytest.mark.long
 async def test_permission_error_in_method_does_not_halt_member_or_block_restart(tmp_path: Any) -> None:
     for _ in range(2):
         async with copycat.open(tmp_path, resources=[Jobs]) as cc:

@@ -74,12 +74,12 @@ def built_in_operations() -> Iterator[tuple[str, int]]:
             yield from ((host.machine.type_name, each) for each in (*table.commands, *table.queries, *table.checks))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(ROUND))
 def test_snapshot_restore_and_queries_do_not_make_replicas_diverge(seed: int) -> None:
     check_seed(seed)
 
 
+@pytest.mark.long
 def test_workload_covers_every_built_in_machine_and_operation() -> None:
     sources = (path.read_text(encoding="utf-8") for path in Path(copycat.__file__).parent.rglob("*.py"))
     names = {name for text in sources for name in re.findall(r'\bname="(copycat\.\w+)"', text)}
@@ -103,7 +103,6 @@ def test_more_seeds_pass_and_cover_every_operation_timer_and_admin_command() -> 
     assert missing == set()
 
 
-@pytest.mark.long
 def test_equivalence_check_detects_injected_queue_divergence(monkeypatch: pytest.MonkeyPatch) -> None:
     """With all items in one heap, the queue behaves as it did before version 5."""
     monkeypatch.setattr(QueueMachine, "_make_ready", lambda queue, id_, _until: heappush(queue._ready_ids, id_))

@@ -95,6 +95,7 @@ def test_audience_attribute_drops_ended_sessions_and_survives_snapshot() -> None
     harness.check_replay()
 
 
+@pytest.mark.long
 async def test_member_restores_custom_state_from_snapshot_on_restart(tmp_path: Path) -> None:
     for round in range(2):
         async with copycat.open(tmp_path, resources=[Ledger]) as cc:

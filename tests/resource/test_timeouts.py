@@ -115,6 +115,7 @@ async def test_hold_all_and_mirror_wait_for_support_zero_timeout() -> None:
     assert not await two.is_locked()
 
 
+@pytest.mark.long
 async def test_wait_is_unlimited_by_default_or_with_timeout_none(waiting: tuple[Any, Wait]) -> None:
     """What `open(timeout=)` says is for answers of the cluster."""
     handle, wait = waiting
@@ -129,6 +130,7 @@ async def test_wait_is_unlimited_by_default_or_with_timeout_none(waiting: tuple[
     await turns()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "5", True, 1e12])
 async def test_every_wait_rejects_invalid_timeouts(waiting: tuple[Any, Wait], timeout: Any) -> None:
     handle, wait = waiting

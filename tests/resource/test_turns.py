@@ -88,6 +88,7 @@ async def test_mass_expiry_does_bounded_work_per_block(kind: Any) -> None:
     assert await most(MANY) < 1.3 * await most(FEW)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 async def test_expired_entries_are_invisible_to_reads_before_removal(kind: Any) -> None:
     replicas, handle = await some_with_entries_that_end(kind, FEW, others=2)
@@ -128,6 +129,7 @@ async def test_expired_entries_are_invisible_to_commands_before_removal() -> Non
     assert await users.size() == 3
 
 
+@pytest.mark.long
 async def test_id_of_expired_queue_item_is_reusable_before_removal() -> None:
     replicas, jobs = await some_with_entries_that_end(DistributedQueue, FEW)
     replicas.tick()
@@ -151,6 +153,7 @@ async def test_take_does_constant_work_regardless_of_expired_backlog() -> None:
     assert await taking(MANY) < 1.3 * await taking(FEW)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "after"), [(DistributedAtomicValue, None), (DistributedCounter, 0)])
 async def test_values_appear_expired_while_their_timers_are_backlogged(kind: Any, after: object) -> None:
     replicas = Replicas(kind, count=2)
@@ -221,6 +224,7 @@ async def test_clear_and_delete_take_constant_work(kind: Any, ttl: int | None, w
     assert await one(MANY) <= await one(FEW) + 50
 
 
+@pytest.mark.long
 async def test_queue_clear_takes_constant_work_while_an_item_is_taken() -> None:
     async def one(count: int) -> int:
         jobs = await (await connect(Replicas(DistributedQueue))).create("jobs", DistributedQueue)
@@ -304,7 +308,6 @@ async def test_ephemeral_entries_are_restored_with_bounded_work_per_command(kind
     assert await most(4 * RESTORE_BATCH_SIZE) < 1.1 * await most(2 * RESTORE_BATCH_SIZE)
 
 
-@pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("level", [Level.SESSION_LEVEL_UPGRADES, Level.TIMERS_IN_PARTS])
 async def test_all_ephemeral_entries_are_restored_for_clients_of_any_release(kind: Any, level: Level) -> None:

@@ -44,6 +44,7 @@ async def kept(*names: str, machine: SharedMachine) -> None:
     assert machine.serving_process() == "keeper-1"
 
 
+@pytest.mark.long
 def test_keeper_takes_over_without_data_loss_when_a_second_process_opens() -> None:
     async def scenario(machine: SharedMachine) -> None:
         await machine.client("a")
@@ -115,6 +116,7 @@ def test_paused_or_exited_worker_does_not_delay_other_workers() -> None:
     simulate_machine(scenario, keepers=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["close", "kill"])
 def test_keeper_exits_with_its_last_client(how: str) -> None:
     async def scenario(machine: SharedMachine) -> None:
@@ -134,6 +136,7 @@ def test_keeper_exits_with_its_last_client(how: str) -> None:
     simulate_machine(scenario, keepers=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["kill", "close"])
 def test_worker_serves_until_a_new_keeper_starts_after_an_early_keeper_exit(how: str) -> None:
     async def scenario(machine: SharedMachine) -> None:
@@ -181,6 +184,7 @@ def test_calls_wait_and_locks_survive_while_the_keeper_is_paused() -> None:
     simulate_machine(scenario, keepers=True)
 
 
+@pytest.mark.long
 def test_process_with_new_resource_classes_takes_over_from_the_keeper() -> None:
     async def scenario(machine: SharedMachine) -> None:
         await kept(*"ab", machine=machine)

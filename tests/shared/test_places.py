@@ -28,6 +28,7 @@ def losses(machine: SharedMachine, name: str) -> list[Any]:
     return told
 
 
+@pytest.mark.long
 def test_replacing_the_directory_makes_all_processes_lose_their_locks_promptly() -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
@@ -51,6 +52,7 @@ def test_replacing_the_directory_makes_all_processes_lose_their_locks_promptly()
     simulate_machine(scenario)
 
 
+@pytest.mark.long
 def test_existing_processes_do_not_recreate_a_moved_directory() -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":

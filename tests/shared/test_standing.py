@@ -92,6 +92,7 @@ def test_lock_survives_a_slow_startup_of_the_next_serving_process(monkeypatch: p
     simulate_machine(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("holder_ends", [False, True])
 def test_paused_process_sees_its_lock_as_lost_before_it_resumes_work(holder_ends: bool) -> None:
     async def scenario(machine: SharedMachine) -> None:

@@ -38,6 +38,7 @@ class Ledger(StateMachine):
         return self.total
 
 
+@pytest.mark.long
 def test_new_release_uses_its_new_resource_class_while_the_old_release_runs() -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "ab":
@@ -60,6 +61,7 @@ def test_new_release_uses_its_new_resource_class_while_the_old_release_runs() ->
     simulate_machine(scenario)
 
 
+@pytest.mark.long
 def test_new_process_preloads_the_state_before_taking_over(monkeypatch: pytest.MonkeyPatch) -> None:
     holders: list[str | None] = []
     watches: list[MemoryMonitor] = []
@@ -100,6 +102,7 @@ def test_state_is_not_preloaded_without_memory_for_two_copies(monkeypatch: pytes
     simulate_machine(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("classes", [[Old], [], [Ledger]], ids=["the same", "fewer", "others"])
 def test_process_takes_over_only_with_a_strict_superset_of_resource_classes(classes: list[type[StateMachine]]) -> None:
     async def scenario(machine: SharedMachine) -> None:

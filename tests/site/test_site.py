@@ -14,6 +14,7 @@ from tests.web.browser import MISSING, Browser
 needs_browser = pytest.mark.skipif(bool(MISSING), reason=f"needs {' and '.join(MISSING)}")
 
 
+@pytest.mark.long
 def test_every_link_points_to_an_existing_page_or_image(tmp_path: Path) -> None:
     SiteSources(tmp_path).write()
     pages = [each for each in (tmp_path / "pages").rglob("*.md") if each.parent.name != "api"]

@@ -152,6 +152,7 @@ async def read_map(caller: Caller, users: DistributedMap[str, int], chooser: ran
     await caller.record("get", partial(users.get, key), key=key)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 async def test_map_is_linearizable_under_leader_stops_and_partitions(seed: int) -> None:
@@ -193,6 +194,7 @@ async def test_lock_is_exclusive_with_increasing_tokens_under_leader_stops_and_p
     assert scene.recorder.history.counts()[OK] >= CALLS_BETWEEN * len(FAULTS)
 
 
+@pytest.mark.long
 async def test_checker_detects_a_stale_read_from_a_partitioned_member() -> None:
     async with new_cluster() as cluster:
         scene = Scene(cluster, seed=0)

@@ -338,7 +338,6 @@ class Hides(Fragile):
         self.hidden: list[int] = []
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "error", "message"),
     [

@@ -82,6 +82,7 @@ def test_checker_agrees_with_brute_force_search_for_the_group_model(operations: 
     assert bool(check(operations, GroupModel())) == is_linearizable(operations, GroupModel())
 
 
+@pytest.mark.long
 @settings(max_examples=80, deadline=None)
 @given(overlapping(REGISTER))
 def test_failure_reports_a_valid_prefix_that_no_stuck_operation_can_extend(operations: list[Operation]) -> None:
@@ -238,6 +239,7 @@ def simulated(seed: int, count: int = 300, clients: int = 5, unknown: float = 0.
     return Simulation(ValueModel(), chooser, clients=clients, unknown=unknown).run(register_calls(chooser), count)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("unknown", [0.0, 0.1])
 def test_history_generated_from_the_model_is_linearizable(seed: int, unknown: float) -> None:
@@ -281,6 +283,7 @@ def with_value(history: History, place: int, value: Any) -> History:
     return History(tuple(events))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_checking_a_thousand_operations_takes_few_steps_per_operation(seed: int) -> None:
     verdict = check(simulated(seed, count=1000), ValueModel(), steps_max=10_000)

@@ -77,6 +77,7 @@ class TestIt:
     result.assert_outcomes(passed=2)
 
 
+@pytest.mark.long
 def test_other_async_tests_still_run_under_pytest_asyncio(pytester: pytest.Pytester) -> None:
     result = run(
         pytester,
@@ -172,6 +173,7 @@ async def test_it(copycat_cluster):
     run(pytester, text, *WAYS[way], again).assert_outcomes(failed=1)
 
 
+@pytest.mark.long
 def test_simulation_error_fails_the_test(pytester: pytest.Pytester) -> None:
     shown = told(
         pytester,
@@ -269,6 +271,7 @@ def test_it():
     subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=environment, check=True)
 
 
+@pytest.mark.long
 def test_importing_the_plugin_loads_no_other_modules() -> None:
     program = f"""
 import sys, pytest

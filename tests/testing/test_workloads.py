@@ -20,6 +20,7 @@ KINDS = ("ledger", "value", "lock", "topic", "reads", "watch")
 """Some that make notes of every sort."""
 
 
+@pytest.mark.long
 def test_history_read_from_a_file_gets_the_same_verdict(tmp_path: Path) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         site = WorkloadContext(cluster, Recorder(clock=SimulatedClock(lambda: cluster.now)), pace=0.3)

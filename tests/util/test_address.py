@@ -30,6 +30,7 @@ def test_invalid_address_raises_configuration_error(text: str) -> None:
         Address.parse(text)
 
 
+@pytest.mark.long
 @given(st.text())
 def test_arbitrary_text_parses_or_raises_configuration_error(text: str) -> None:
     try:

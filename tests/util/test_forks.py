@@ -64,6 +64,7 @@ def test_child_drops_registered_descriptors_even_if_one_is_already_closed() -> N
     assert os.waitpid(process, 0)[1] == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_child_inherits_only_descriptors_that_are_not_registered(is_kept: bool) -> None:
     ours, theirs = socket.socketpair()
@@ -100,6 +101,7 @@ def test_port_is_free_even_if_a_child_inherited_the_listener() -> None:
         socket.create_server(address).close()
 
 
+@pytest.mark.long
 def test_child_forked_while_a_file_is_being_opened_does_not_inherit_its_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,6 +129,7 @@ def test_child_forked_while_a_file_is_being_opened_does_not_inherit_its_lock(
         children.__exit__(None, None, None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("thread", [True, False])
 async def test_replica_can_be_reopened_while_a_forked_child_lives(tmp_path: Path, thread: bool) -> None:
     members = f"a=127.0.0.1:{free_ports(1)[0]}"
@@ -195,6 +198,7 @@ def test_fork_waits_for_a_copycat_import_in_another_thread(tmp_path: Path, modul
     assert fork_during_import(tmp_path, module, thread) == {"waits", "42"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("thread", ["program", "copycat-listeners", "copycat-function_0"])
 def test_fork_does_not_wait_for_an_application_import(tmp_path: Path, thread: str) -> None:
     assert fork_during_import(tmp_path, "slow", thread) == {"0"}

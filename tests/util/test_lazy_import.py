@@ -20,6 +20,7 @@ def run(program: str) -> str:
     return subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, text=True).stdout
 
 
+@pytest.mark.long
 def test_opening_a_client_imports_no_server_modules() -> None:
     loaded = run(
         "import sys, copycat; copycat.open('copycat://127.0.0.1:5001'); from copycat.raft import RaftClient; "

@@ -51,6 +51,7 @@ def test_failed_thread_start_leaks_no_descriptors(monkeypatch: pytest.MonkeyPatc
     assert os.listdir("/dev/fd") == descriptors
 
 
+@pytest.mark.long
 def test_descriptor_exhaustion_raises_os_error_instead_of_aborting() -> None:
     program = """
 import os, resource, sys
@@ -83,6 +84,7 @@ async def test_close_runs_the_final_coroutine_and_propagates_its_error(thread: L
     await thread.close(answer())  # harmless, and the work is not left unawaited
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("times", [1, 2, 1000])
 async def test_cancelled_close_cancels_the_final_coroutine_and_waits_for_it(thread: LoopThread, times: int) -> None:
     steps: list[str] = []

@@ -124,6 +124,7 @@ def test_hidden_file_thread_does_not_keep_other_descriptors_open(hidden: ThreadP
     assert not is_free(tmp_path)
 
 
+@pytest.mark.long
 def test_directory_lock_is_freed_when_its_owner_is_killed_despite_a_living_child(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", OWNER, str(tmp_path)], stdout=subprocess.PIPE, text=True) as owner:
         assert owner.stdout is not None

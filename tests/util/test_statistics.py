@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from copycat.util.statistics import Histogram, Latencies
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(0, 2**63), min_size=1), st.floats(0, 1))
 def test_quantile_estimate_is_within_a_factor_of_two(durations: list[int], q: float) -> None:
     histogram = Histogram()

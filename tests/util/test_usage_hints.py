@@ -152,6 +152,7 @@ async def test_lock_supports_the_conventional_release_method() -> None:
     assert not await lock.is_locked()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "start",
     [lambda users: users.put("a", 1), lambda users: users.get("a"), lambda users: users.on_add(print)],

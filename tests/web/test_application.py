@@ -126,6 +126,7 @@ def test_halted_member_fails_the_liveness_check() -> None:
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_stalled_event_loop_fails_the_liveness_check() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
@@ -143,6 +144,7 @@ def test_stalled_event_loop_fails_the_liveness_check() -> None:
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_closed_member_is_not_reported_as_stalled() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()

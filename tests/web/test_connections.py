@@ -188,6 +188,7 @@ async def test_a_client_that_does_not_finish_its_request_is_disconnected(port: P
     await wait_until(lambda: not port.connections or port.tls)  # TLS waits for the client's goodbye
 
 
+@pytest.mark.long
 async def test_only_sufficient_body_progress_extends_the_request_deadline(port: Port) -> None:
     port.start()
     client = port.connect(post(1 << 20))
@@ -202,6 +203,7 @@ async def test_only_sufficient_body_progress_extends_the_request_deadline(port: 
     await wait_until(lambda: connection.waiting_since() > since)
 
 
+@pytest.mark.long
 async def test_request_timeout_does_not_close_watches_or_idle_connections(port: Port, shorten: Shorten) -> None:
     port.start()
     watch = port.connect(WATCH)
@@ -217,6 +219,7 @@ async def test_request_timeout_does_not_close_watches_or_idle_connections(port: 
     read_until(idle, b"done.")
 
 
+@pytest.mark.long
 async def test_idle_timeout_applies_when_the_response_precedes_the_request_body(port: Port) -> None:
     port.start(idle_seconds=0.05)
     client = port.connect(post(1, b"/"))
@@ -225,6 +228,7 @@ async def test_idle_timeout_applies_when_the_response_precedes_the_request_body(
     assert read_to_end(client) == b""
 
 
+@pytest.mark.long
 async def test_pipelined_requests_are_all_answered(port: Port) -> None:
     port.start()
     count = 2 * connections.UNPARSED_BYTES_MAX // 500
@@ -243,7 +247,6 @@ async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(p
     await wait_until(lambda: not port.connections)
 
 
-@pytest.mark.long
 async def test_slow_watch_client_is_exempt_from_the_unread_response_timeout(
     port: Port, shorten: Shorten, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -257,6 +260,7 @@ async def test_slow_watch_client_is_exempt_from_the_unread_response_timeout(
     assert b"done." in read_to_end(client)
 
 
+@pytest.mark.long
 async def test_watch_ends_on_disconnect_despite_pipelined_requests(port: Port) -> None:
     port.start()
     client = port.connect(post(0, b"/watch") + GET * 200)
@@ -288,6 +292,7 @@ async def test_connection_limit_evicts_the_longest_idle_connection_but_never_a_w
         read_until(watch, b"hello")
 
 
+@pytest.mark.long
 async def test_the_open_file_limit_lowers_the_number_of_connections(
     port: Port, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -300,6 +305,7 @@ async def test_the_open_file_limit_lowers_the_number_of_connections(
     assert len(port.connections) == 32 // 8
 
 
+@pytest.mark.long
 async def test_http_port_does_not_use_descriptors_reserved_for_files(
     port: Port, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -169,6 +169,7 @@ async def test_cross_origin_or_invalid_action_requests_are_refused(
     assert not caplog.records
 
 
+@pytest.mark.long
 async def test_ending_a_session_releases_its_lock_after_the_holder_stops(
     console: Console, cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -60,6 +60,7 @@ def test_all_documented_metrics_exist_before_the_cluster_forms() -> None:
     assert {name: tuple(labels.split(",")) if labels else () for name, labels in named} == seen
 
 
+@pytest.mark.long
 def test_metrics_reflect_cluster_activity_and_member_failure() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
@@ -140,6 +141,7 @@ def test_metric_label_values_are_escaped() -> None:
     assert text.splitlines()[-1] == r'copycat_x{member="a\"\\\n"} 1'
 
 
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed; Debian has it in prometheus")
 def test_metrics_output_passes_promtool_check() -> None:
     texts = []

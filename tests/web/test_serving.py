@@ -112,6 +112,7 @@ def test_missing_uvicorn_raises_an_error_with_install_instructions(monkeypatch: 
         HttpServer(say_who_calls, ANY_PORT)
 
 
+@pytest.mark.long
 async def test_server_accepts_tls_credentials_as_file_directory_or_context(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     file = certificates.member("a")

@@ -208,6 +208,7 @@ def test_repeated_reopening_does_not_accumulate_files() -> None:
     assert len(disk.list(DIRECTORY)) <= 2
 
 
+@pytest.mark.long
 def test_preallocation_concurrent_with_flushes_loses_no_blocks(tmp_path: Path) -> None:
     log = Log.open(OsDisk(), str(tmp_path), max_segment_size=3 << 20, cache_size=1 << 20)
     blocks = []

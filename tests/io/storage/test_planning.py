@@ -282,6 +282,7 @@ def zeros_ahead(disk: FaultyDisk, log: Log) -> int:
     return len(disk.contents(newest_segment(disk))) - log._segments[-1].end_offset
 
 
+@pytest.mark.long
 def test_preallocation_doubles_and_is_renewed_when_a_quarter_remains() -> None:
     disk = make_disk()
     log = open_log(disk, segment=64 << 20)

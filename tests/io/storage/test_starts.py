@@ -44,6 +44,7 @@ def leave_a_segment_each(monkeypatch: pytest.MonkeyPatch, disk: FaultyDisk, star
     return held
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("closes", [True, False], ids=["closed", "killed"])
 def test_hundred_restarts_leave_a_single_small_segment(closes: bool) -> None:
     disk = make_disk()
@@ -66,6 +67,7 @@ def test_opening_merges_small_segments_left_by_earlier_restarts(monkeypatch: pyt
     assert disk.list(DIRECTORY) == [segment_file_name("copycat", 51, 1)]
 
 
+@pytest.mark.long
 def test_merged_segment_does_not_exceed_the_maximum_segment_size(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = make_disk()
     held = leave_a_segment_each(monkeypatch, disk, 50)
@@ -78,6 +80,7 @@ def test_merged_segment_does_not_exceed_the_maximum_segment_size(monkeypatch: py
         assert SEGMENT_HEADER_BYTES + 800 < len(disk.contents(f"{DIRECTORY}/{newest}")) <= size
 
 
+@pytest.mark.long
 def test_restarts_with_large_writes_have_bounded_copying_and_disk_overhead() -> None:
     disk, body = make_disk(), bytes(300_000)
     written = 0
@@ -93,6 +96,7 @@ def test_restarts_with_large_writes_have_bounded_copying_and_disk_overhead() -> 
         assert copied <= SEGMENT_HEADER_BYTES + MERGE_BYTES_MAX
 
 
+@pytest.mark.long
 def test_crash_while_merging_segments_loses_no_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(80):
         disk = make_disk()

@@ -40,6 +40,7 @@ def test_a_log_on_a_real_disk_survives_reopening(tmp_path: Path) -> None:
     assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "deep" / "data").iterdir()} == {0o600}
 
 
+@pytest.mark.long
 def test_locking_a_directory_in_use_reports_the_pid_of_the_holder(tmp_path: Path) -> None:
     program = (
         "import sys; from copycat.io.storage import Storage\n"

@@ -101,6 +101,7 @@ async def test_send_now_preserves_order_with_buffered_frames(world: World) -> No
     assert there.frames == [b"one", b"two", b"three", b"four"]
 
 
+@pytest.mark.long
 async def test_frames_keep_their_order_both_ways(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
@@ -306,6 +307,7 @@ async def test_failing_close_callback_does_not_skip_later_callbacks(
     assert "on_close callback failed" in caplog.text
 
 
+@pytest.mark.long
 async def test_back_pressure_pauses_and_resumes(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
@@ -327,6 +329,7 @@ async def test_back_pressure_pauses_and_resumes(world: World) -> None:
     assert connection.writable
 
 
+@pytest.mark.long
 async def test_a_peer_that_never_reads_is_dropped(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
@@ -452,6 +455,7 @@ async def test_oversized_hello_raises_too_large_error(world: World) -> None:
         await world.transport().connect(server.address, b"x" * 70_000, there.handle)
 
 
+@pytest.mark.long
 async def test_five_hundred_request_response_round_trips_complete(world: World) -> None:
     done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 

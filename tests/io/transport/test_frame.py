@@ -38,6 +38,7 @@ def reason_of(data: bytes, max_frame: int = 1024) -> str:
     return str(caught.value)
 
 
+@pytest.mark.long
 @given(payloads=st.lists(st.binary(max_size=300)), cuts=st.lists(st.integers(0, 4000)))
 def test_any_chunking_gives_the_same_frames(payloads: list[bytes], cuts: list[int]) -> None:
     stream = PREAMBLE + encode_frames(payloads)
@@ -48,6 +49,7 @@ def test_any_chunking_gives_the_same_frames(payloads: list[bytes], cuts: list[in
     assert not decoder.is_partial
 
 
+@pytest.mark.long
 @given(payloads=st.lists(st.binary(max_size=40), max_size=5))
 def test_decoder_handles_input_one_byte_at_a_time(payloads: list[bytes]) -> None:
     decoder = FrameDecoder()
@@ -55,6 +57,7 @@ def test_decoder_handles_input_one_byte_at_a_time(payloads: list[bytes]) -> None
     assert [frame for byte in stream for frame in decoder.feed(bytes([byte]))] == payloads
 
 
+@pytest.mark.long
 @given(garbage=st.binary(max_size=400), valid_start=st.booleans(), chunk=st.integers(1, 50))
 def test_decoder_raises_only_protocol_error_on_random_bytes(garbage: bytes, valid_start: bool, chunk: int) -> None:
     decoder = FrameDecoder(64)
@@ -65,6 +68,7 @@ def test_decoder_raises_only_protocol_error_on_random_bytes(garbage: bytes, vali
                 assert len(frame) <= 64
 
 
+@pytest.mark.long
 @given(payloads=st.lists(st.binary(min_size=1, max_size=50), min_size=1, max_size=5), data=st.data())
 def test_flipped_bit_never_yields_a_corrupted_frame(payloads: list[bytes], data: st.DataObject) -> None:
     """Goal: what comes out is a prefix of what went in, whichever bit was flipped."""
@@ -199,6 +203,7 @@ def in_parts(frame: bytes, size: int) -> list[bytes]:
     return [encode_fragment(frame, start, min(start + size, len(frame))) for start in range(0, len(frame), size)]
 
 
+@pytest.mark.long
 @given(large=st.binary(min_size=1, max_size=300), size=st.integers(1, 100), chunk=st.integers(1, 200))
 def test_fragmented_frame_is_reassembled_around_interleaved_frames_and_marks(
     large: bytes, size: int, chunk: int

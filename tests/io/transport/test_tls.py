@@ -182,7 +182,6 @@ def test_tls_client_does_not_fall_back_to_a_plaintext_server(run: Run, certifica
     run(test())
 
 
-@pytest.mark.long
 def test_cancelled_tls_connect_leaves_no_unhandled_exceptions(run: Run, certificates: Certificates) -> None:
     file = certificates.member("a")
 
@@ -294,6 +293,7 @@ def test_an_oversized_hello_over_tls_is_refused(run: Run, certificates: Certific
     run(test())
 
 
+@pytest.mark.long
 def test_tls_handshake_succeeds_when_sent_byte_by_byte(run: Run, certificates: Certificates) -> None:
     """However the network cuts it, it is the same."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()

@@ -13,6 +13,7 @@ from copycat.raft.protocol.wire import Tag
 from tests.raft.client.loops import Cluster, now, reach, say, virtual
 
 
+@pytest.mark.long
 @virtual
 async def test_close_sends_commands_queued_beyond_the_session_window() -> None:
     async with Cluster() as cluster:

@@ -231,6 +231,7 @@ def words(cluster: Cluster) -> list[int]:
     return [HEADER_BATCH.unpack_from(frame)[1] for frame in cluster.a.frames if frame[0] == Tag.BATCH]
 
 
+@pytest.mark.long
 @virtual
 async def test_congested_connection_is_shared_fairly_between_clients() -> None:
     async with Cluster() as cluster:

@@ -134,6 +134,7 @@ async def test_timed_out_command_has_unknown_outcome_and_can_still_be_awaited() 
         assert await caught.value.operation == cluster.model.executed["a"]
 
 
+@pytest.mark.long
 @virtual
 async def test_handled_command_timeout_is_not_logged_as_unawaited(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster() as cluster:
@@ -630,6 +631,7 @@ async def test_copycat_future_works_with_asyncio_wait_gather_and_shield(new: Beg
     assert [await each for each in asyncio.as_completed([first, second])]
 
 
+@pytest.mark.long
 async def test_unawaited_failure_is_logged_once_with_its_operation_and_outcome(
     new: Begin, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -645,6 +647,7 @@ async def test_unawaited_failure_is_logged_once_with_its_operation_and_outcome(
     assert (vars(record)["operation"], vars(record)["outcome"]) == ("map 'users'.put", "unknown")
 
 
+@pytest.mark.long
 async def test_unawaited_non_copycat_exception_is_logged_with_unknown_outcome(
     new: Begin, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -657,6 +660,7 @@ async def test_unawaited_non_copycat_exception_is_logged_with_unknown_outcome(
     ]
 
 
+@pytest.mark.long
 async def test_retrieved_successful_and_cancelled_futures_log_nothing(
     new: Begin, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -149,6 +149,7 @@ def test_oversized_frame_that_cannot_be_parsed_gets_no_substitute_frame(tag: Tag
     assert oversized_frame_replacement(bytes([Tag.LEADER]) * 64, LARGE, FRAME) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("small_end", ["client", "server"])
 async def test_only_the_command_with_an_oversized_result_fails_in_a_batch(small_end: str) -> None:
     async with Stage(small_end) as stage:

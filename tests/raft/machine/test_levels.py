@@ -241,6 +241,7 @@ class Crowd(StateMachine, name="test.crowd"):
             self._executor.publish(commit.session, 0, 9, bytes(1 << 20))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("client", [None, Level.RESULTS_AS_RETURNED, Level.EVENTS_IN_PARTS])
 def test_event_burst_ends_only_sessions_that_cannot_receive_split_batches(client: int | None) -> None:
     replica = Replica(Crowd)
@@ -263,6 +264,7 @@ def test_event_burst_ends_only_sessions_that_cannot_receive_split_batches(client
     assert list(capture(restored.executor)) == list(capture(replica.executor))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("others", [[], [[7]]], ids=["alone", "with others"])
 @pytest.mark.parametrize("operation_id", [1, 2, 3])
 def test_too_deeply_nested_values_fail_without_halting_the_member(operation_id: int, others: list[list[Any]]) -> None:

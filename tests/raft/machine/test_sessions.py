@@ -27,6 +27,7 @@ acks = st.tuples(st.just("acknowledge"), st.integers(0, 30))
 events = st.tuples(st.just("publish"), st.just(0))
 
 
+@pytest.mark.long
 @given(st.lists(batches | acks | events, max_size=30))
 def test_results_are_cached_until_their_whole_batch_is_acknowledged(steps: list[tuple[str, int]]) -> None:
     session = ServerSession(1, b"nonce", b"secret", 5000)
@@ -209,6 +210,7 @@ def test_event_larger_than_a_frame_overflows_the_queue_even_with_splitting_enabl
     assert overflows == [False, False, True]
 
 
+@pytest.mark.long
 @given(
     st.lists(
         st.one_of(

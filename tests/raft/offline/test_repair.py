@@ -69,6 +69,7 @@ async def test_repair_from_a_majority_of_intact_directories_loses_nothing(tmp_pa
     assert saved(salvage, tmp_path / "backup").total == 10
 
 
+@pytest.mark.long
 async def test_repair_from_one_of_three_directories_warns_of_possible_loss(tmp_path: Path) -> None:
     await written(tmp_path)
 
@@ -131,6 +132,7 @@ async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_p
     assert "may have been acknowledged" in loss
 
 
+@pytest.mark.long
 async def test_most_up_to_date_directory_is_chosen_regardless_of_argument_order(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
@@ -150,6 +152,7 @@ async def test_most_up_to_date_directory_is_chosen_regardless_of_argument_order(
         assert saved(salvage, tmp_path / f"backup-{'-'.join(names)}").total == 7
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("share", [0.3, 0.5, 0.8])
 async def test_repair_saves_the_log_before_a_corrupt_range_and_reports_the_rest(tmp_path: Path, share: float) -> None:
     await written(tmp_path, 1, 40)
@@ -227,6 +230,7 @@ async def test_directories_of_two_clusters_are_not_mixed(tmp_path: Path) -> None
         plan_repair(ReadOnlyDisk(), [*found_in(tmp_path / "one", "a"), *found_in(tmp_path / "other", "a")])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
 async def test_any_majority_of_directories_contains_all_acknowledged_writes(tmp_path: Path, seed: int) -> None:
     """Members stop at different times; any two directories of three have all that was acknowledged."""

@@ -82,6 +82,7 @@ def test_former_voter_does_not_count_toward_the_quorum(tmp_path: Path, kind: Cha
     assert losses(tmp_path, "b", "a") == ""
 
 
+@pytest.mark.long
 def test_promoted_learner_counts_toward_the_quorum(tmp_path: Path) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await join(cluster, "c", vote=False)
@@ -92,6 +93,7 @@ def test_promoted_learner_counts_toward_the_quorum(tmp_path: Path) -> None:
     assert losses(tmp_path, "b", "c") == ""
 
 
+@pytest.mark.long
 def test_the_uncommitted_configuration_of_a_deposed_leader_is_not_used(tmp_path: Path) -> None:
     """By that configuration, which has the highest index, two directories would be a majority."""
     names: list[str] = []
@@ -123,6 +125,7 @@ def test_the_uncommitted_configuration_of_a_deposed_leader_is_not_used(tmp_path:
     assert losses(tmp_path, *names) == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("failed_starts", [0, 1, 5])
 def test_stale_copy_does_not_count_if_a_peer_recorded_a_later_start(tmp_path: Path, failed_starts: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -217,6 +220,7 @@ async def test_restored_directory_cannot_be_combined_with_directories_of_the_old
     assert losses(tmp_path, "new-a", "new-b") == ""
 
 
+@pytest.mark.long
 def test_learner_reveals_that_a_copy_predates_its_joining(tmp_path: Path) -> None:
     (tmp_path / "alone").mkdir()
     play(lambda cluster: join(cluster, "b", vote=False), 1, tmp_path)

@@ -79,6 +79,7 @@ def restored_cluster(restored: RestoredState, size: int = 3, *, names: str = "ab
 # -- what it has -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_restored_cluster_keeps_the_state_and_gets_a_new_cluster_id(tmp_path: Path) -> None:
     last = await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
@@ -96,6 +97,7 @@ async def test_restored_cluster_keeps_the_state_and_gets_a_new_cluster_id(tmp_pa
         assert all(each.values == notebooks[0].values and each.ended == notebooks[0].ended for each in notebooks)
 
 
+@pytest.mark.long
 async def test_restore_expires_old_sessions_and_keeps_timers_pending(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
@@ -110,6 +112,7 @@ async def test_restore_expires_old_sessions_and_keeps_timers_pending(tmp_path: P
     assert restored.executor.context.time == restored.base.time
 
 
+@pytest.mark.long
 async def test_restored_state_digest_depends_only_on_the_backup(tmp_path: Path) -> None:
     await backed_up(tmp_path / "one")
     await backed_up(tmp_path / "other", total=4)
@@ -118,6 +121,7 @@ async def test_restored_state_digest_depends_only_on_the_backup(tmp_path: Path) 
     assert read(tmp_path / "one").digest != read(tmp_path / "other").digest
 
 
+@pytest.mark.long
 async def test_restored_cluster_can_take_snapshots_and_restart(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     async with restored_cluster(read(tmp_path / "backup")) as cluster:
@@ -134,6 +138,7 @@ async def test_restored_cluster_can_take_snapshots_and_restart(tmp_path: Path) -
         assert len(cluster_ids) == 1
 
 
+@pytest.mark.long
 async def test_restored_cluster_survives_a_power_loss(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     async with restored_cluster(read(tmp_path / "backup")) as cluster:
@@ -144,6 +149,7 @@ async def test_restored_cluster_survives_a_power_loss(tmp_path: Path) -> None:
         assert await add(client, 1) == 5
 
 
+@pytest.mark.long
 async def test_backup_of_a_restored_cluster_can_be_restored(tmp_path: Path) -> None:
     await backed_up(tmp_path / "first")
     first = read(tmp_path / "first")
@@ -159,6 +165,7 @@ async def test_backup_of_a_restored_cluster_can_be_restored(tmp_path: Path) -> N
         assert (await get(client, "k"), await get(client, "again")) == ("v", 1)
 
 
+@pytest.mark.long
 async def test_backup_of_three_members_restores_to_a_single_member(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     async with restored_cluster(read(tmp_path / "backup"), 1, names="a") as cluster:
@@ -174,7 +181,6 @@ async def joined(cluster: Cluster, name: str, restored: RestoredState) -> None:
     assert cluster.status(name).cluster_id == cluster.status("a").cluster_id
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 3])
 async def test_member_joining_after_a_restore_receives_the_restored_snapshot(size: int, tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
@@ -197,6 +203,7 @@ async def test_member_joining_after_a_restore_receives_the_restored_snapshot(siz
         assert await add(await cluster.client(), 1) == 5
 
 
+@pytest.mark.long
 async def test_joining_member_survives_a_power_loss_after_receiving_the_restored_snapshot(
     tmp_path: Path,
 ) -> None:
@@ -254,6 +261,7 @@ async def test_restoring_a_backup_again_never_reuses_log_indexes(tmp_path: Path,
         last = newest
 
 
+@pytest.mark.long
 async def test_restoring_an_older_backup_does_not_reuse_indexes_of_a_newer_restore(tmp_path: Path) -> None:
     await backed_up(tmp_path / "monday")
     monday_ms = read(tmp_path / "monday").executor.context.wall_ms
@@ -265,6 +273,7 @@ async def test_restoring_an_older_backup_does_not_reuse_indexes_of_a_newer_resto
     assert first > last
 
 
+@pytest.mark.long
 async def test_restore_tolerates_a_slow_clock_and_rejects_a_clock_far_ahead(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     behind = read(tmp_path / "backup", now_ms=0)
@@ -314,7 +323,6 @@ async def test_restored_member_must_start_with_the_same_member_list(tmp_path: Pa
     await cluster.close()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("share", [0.0, 0.3, 0.9, 1.0])
 async def test_truncated_or_corrupt_backup_is_rejected(tmp_path: Path, share: float) -> None:
     path = tmp_path / "backup"
@@ -338,6 +346,7 @@ class Other(StateMachine, name="test.other"):
         """It does nothing."""
 
 
+@pytest.mark.long
 async def test_backup_of_another_state_machine_is_rejected(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     with pytest.raises(SnapshotError, match=r"holds a state machine 'test\.notebook'"):
@@ -455,6 +464,7 @@ def blocks_of(gap: IndexGap) -> list[Block]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 def test_later_restore_starts_at_a_higher_index_and_preserves_log_matching(seed: int) -> None:
     chance = random.Random(seed)
@@ -475,6 +485,7 @@ def test_later_restore_starts_at_a_higher_index_and_preserves_log_matching(seed:
     assert all(later - earlier >= 1000 for earlier, later in pairwise(ends))
 
 
+@pytest.mark.long
 def test_gap_blocks_of_the_same_term_never_partly_overlap() -> None:
     """So no log holds another entry of the same index and term."""
     chance = random.Random(1)

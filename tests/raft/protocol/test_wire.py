@@ -23,6 +23,7 @@ sizes = st.sampled_from(
 )
 
 
+@pytest.mark.long
 @given(st.lists(sizes, max_size=8))
 def test_records_of_any_size_round_trip_through_bounded_chunks(lengths: list[int]) -> None:
     records: list[list[Any]] = [[number + 1, bytes(length), "text"] for number, length in enumerate(lengths)]

@@ -67,6 +67,7 @@ async def test_access_control_is_inactive_before_first_admin_command(cluster: Cl
         assert access_of(cluster, name).owners == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["leader", "follower"])
 async def test_first_admin_command_records_owner_of_session_that_sends_no_keep_alives(
     cluster: ClusterOfUsers, place: str
@@ -84,6 +85,7 @@ async def test_first_admin_command_records_owner_of_session_that_sends_no_keep_a
     assert access_of(cluster, leader).owners[session] == Caller("user/ann", "a")
 
 
+@pytest.mark.long
 async def test_enabling_permissions_is_refused_while_a_session_has_no_owner(
     cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -102,6 +104,7 @@ async def test_enabling_permissions_is_refused_while_a_session_has_no_owner(
     await admin.access.set_mode("on")
 
 
+@pytest.mark.long
 async def test_non_admin_cannot_grant_rights_and_error_names_allowed_users(cluster: ClusterOfUsers) -> None:
     for cc in (await cluster.user("plain", is_plain=True), await cluster.user("ann")):
         with pytest.raises(PermissionDeniedError, match="members, user admin, and who has the right to administer may"):
@@ -133,6 +136,7 @@ async def call_as(cluster: ClusterOfUsers, user: str, member: str) -> caller.Cal
     return await caller.call(cluster, member)
 
 
+@pytest.mark.long
 async def test_certificate_of_removed_member_is_refused_for_client_connections(
     cluster: ClusterOfUsers,
 ) -> None:
@@ -151,6 +155,7 @@ async def test_certificate_of_removed_member_is_refused_for_client_connections(
     assert (await admin.status())["leader"] == leader
 
 
+@pytest.mark.long
 async def test_lock_passes_to_next_waiter_only_after_revoked_holder_notices_the_loss(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     await admin.access.grant("ann", "job", Right.LOCK | Right.CREATE)
@@ -181,6 +186,7 @@ async def test_lock_passes_to_next_waiter_only_after_revoked_holder_notices_the_
         await mine.lock()
 
 
+@pytest.mark.long
 async def test_call_after_right_is_revoked_raises_permission_denied_error(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.access.grant("ann", "users", Right.READ | Right.WRITE | Right.CREATE)
@@ -288,6 +294,7 @@ async def test_etcd_access_stays_closed_after_last_etcd_right_is_revoked(way: st
         assert let_in() == everywhere
 
 
+@pytest.mark.long
 async def test_open_etcd_is_refused_until_all_members_support_it() -> None:
     async with ClusterOfUsers(1, level_max=Level.SESSION_LEVEL_UPGRADES) as cluster:
         admin = await cluster.user("admin")
@@ -315,6 +322,7 @@ async def test_backup_requires_administer_right_and_is_audited(
     assert [(each.caller, each.act) for each in log.acts][-2:] == [("user/admin", "mode"), ("user/ops", "backup")]
 
 
+@pytest.mark.long
 async def test_repeated_permission_denial_is_logged_once(
     cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -369,6 +377,7 @@ async def test_mistyped_path_or_certificate_owner_is_refused_before_reaching_the
     assert (await admin.access.show()).revoked == {"4f2a": "user/red"}
 
 
+@pytest.mark.long
 async def test_grant_is_refused_until_all_members_support_permissions() -> None:
     async with ClusterOfUsers(level_max=6) as cluster:
         admin = await cluster.user("admin")
@@ -379,6 +388,7 @@ async def test_grant_is_refused_until_all_members_support_permissions() -> None:
         assert await admin.create("users", DistributedMap[str, int])
 
 
+@pytest.mark.long
 async def test_embedded_or_shared_directory_client_acts_as_the_member(tmp_path: Path) -> None:
     for directory, options in (("alone", {}), ("shared", {"shared": True})):
         async with copycat.open(tmp_path / directory, session_timeout=0.6, **options) as cc:

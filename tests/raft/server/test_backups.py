@@ -71,6 +71,7 @@ def left_in(directory: Path) -> list[str]:
 # -- what is in it -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_backup_contains_all_writes_acknowledged_before_the_request(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         client = await cluster.client()
@@ -90,6 +91,7 @@ async def test_backup_contains_all_writes_acknowledged_before_the_request(tmp_pa
         assert left_in(tmp_path) == ["backup"]
 
 
+@pytest.mark.long
 async def test_backup_can_be_fetched_via_any_member_address(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         client = await cluster.client()
@@ -123,6 +125,7 @@ async def test_fetch_backup_finds_leader_when_advertised_addresses_are_unreachab
         assert backup.size == (tmp_path / "backup").stat().st_size
 
 
+@pytest.mark.long
 async def test_large_backup_is_consistent_while_writes_continue(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         client = await cluster.client()
@@ -228,6 +231,7 @@ async def test_partitioned_leader_serves_no_backup(tmp_path: Path) -> None:
         assert left_in(tmp_path) == []
 
 
+@pytest.mark.long
 async def test_connect_error_lists_tried_addresses_if_no_server_is_reachable(tmp_path: Path) -> None:
     async with make_cluster(2) as cluster:
         cluster.network.separate(["saver"], ["a", "b"])

@@ -91,6 +91,7 @@ async def test_rolled_back_member_grants_no_vote_until_it_has_caught_up(
         assert await put(client, "k", 20) == 19
 
 
+@pytest.mark.long
 async def test_rolled_back_member_does_not_help_elect_a_leader(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,6 +124,7 @@ async def test_rolled_back_member_does_not_help_elect_a_leader(
         assert cluster.machines["c"].values == {"k": 1}
 
 
+@pytest.mark.long
 async def test_rolled_back_leader_rejoins_as_follower_and_catches_up(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
@@ -141,6 +143,7 @@ async def test_rolled_back_leader_rejoins_as_follower_and_catches_up(tmp_path: P
         assert await get(client, "k") == 19
 
 
+@pytest.mark.long
 async def test_second_process_with_same_member_id_is_refused_while_first_keeps_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +169,7 @@ async def test_second_process_with_same_member_id_is_refused_while_first_keeps_r
         assert machine.values == {"k": 4}
 
 
+@pytest.mark.long
 async def test_start_without_peer_contact_is_counted_and_causes_no_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

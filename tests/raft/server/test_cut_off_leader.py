@@ -97,7 +97,6 @@ QUESTIONS = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("question", QUESTIONS)
 def test_deposed_partitioned_leader_sends_no_stale_responses(question: str) -> None:
     frame, answer = QUESTIONS[question]
@@ -114,6 +113,7 @@ def test_deposed_partitioned_leader_sends_no_stale_responses(question: str) -> N
     simulate(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 def test_client_keeps_session_and_lock_when_it_contacts_deposed_leader(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -44,6 +44,7 @@ def reader(monkeypatch: pytest.MonkeyPatch) -> Reader:
     return reader
 
 
+@pytest.mark.long
 async def test_event_loop_keeps_running_while_large_state_is_loaded(data: Path, reader: Reader) -> None:
     asyncio.get_running_loop().call_soon(reader.may.set)  # never called, if the loop waited
     async with copycat.open(data) as cc:

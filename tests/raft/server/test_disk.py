@@ -186,6 +186,7 @@ async def opened(cluster: SimulatedCluster, **options: Any) -> tuple[CopycatClie
     return client, await client.create("users", DistributedMap[str, int])
 
 
+@pytest.mark.long
 def test_leader_low_on_disk_space_refuses_commands_but_serves_reads() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster)
@@ -210,6 +211,7 @@ def test_leader_low_on_disk_space_refuses_commands_but_serves_reads() -> None:
     simulate(scenario, storage=STORAGE, seed=3)
 
 
+@pytest.mark.long
 def test_low_disk_space_still_allows_opening_resources_and_removing_keys() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client, users = await opened(cluster)
@@ -230,6 +232,7 @@ def test_low_disk_space_still_allows_opening_resources_and_removing_keys() -> No
     simulate(scenario, storage=STORAGE, seed=12)
 
 
+@pytest.mark.long
 def test_command_waits_for_disk_space_and_then_executes_once() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster)
@@ -293,6 +296,7 @@ def test_sessions_and_timers_keep_working_while_disk_space_is_low() -> None:
     simulate(scenario, storage=STORAGE, seed=5)
 
 
+@pytest.mark.long
 def test_membership_changes_and_elections_work_while_disk_space_is_low() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster)
@@ -311,6 +315,7 @@ def test_membership_changes_and_elections_work_while_disk_space_is_low() -> None
     simulate(scenario, storage=STORAGE, seed=7)
 
 
+@pytest.mark.long
 def test_low_disk_space_blocks_writes_only_on_the_leader() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster)
@@ -367,6 +372,7 @@ def test_full_follower_stops_appending_and_catches_up_when_space_is_freed(
     simulate(scenario, storage=STORAGE, seed=8)
 
 
+@pytest.mark.long
 def test_leader_refuses_commands_and_names_full_followers_that_block_quorum() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster, session_timeout=120.0)
@@ -413,6 +419,7 @@ def test_with_equal_disks_leader_refuses_writes_before_any_follower_is_full() ->
     simulate(scenario, storage=STORAGE, seed=10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_cluster_survives_filling_its_disks_and_recovers_when_space_is_freed(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

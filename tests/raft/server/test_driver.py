@@ -91,6 +91,7 @@ async def watched(cluster: Cluster) -> tuple[list[list[Any]], list[list[Any]]]:
         await client.close()
 
 
+@pytest.mark.long
 async def test_leader_processes_own_flush_together_with_first_follower_response() -> None:
     async with Cluster(faulty=True) as cluster:
         leader, _ = await watched(cluster)
@@ -103,6 +104,7 @@ async def test_leader_processes_own_flush_together_with_first_follower_response(
     assert any(type(event) is Received for events in answered for event in events)
 
 
+@pytest.mark.long
 async def test_non_urgent_append_response_is_deferred_to_next_driver_wakeup() -> None:
     async with Cluster(faulty=True) as cluster:
         leader = await cluster.elected()
@@ -128,6 +130,7 @@ async def test_non_urgent_append_response_is_deferred_to_next_driver_wakeup() ->
         await wait_until(lambda: any(taken in events for turn in watch.turns for events in turn))  # within a heartbeat
 
 
+@pytest.mark.long
 async def test_follower_acknowledges_append_before_applying_committed_entries() -> None:
     async with Cluster(faulty=True, config=PATIENT) as cluster:
         _, follower = await watched(cluster)
@@ -137,6 +140,7 @@ async def test_follower_acknowledges_append_before_applying_committed_entries() 
     assert [turn for turn in both if turn.index("answer") > turn.index("apply")] == []
 
 
+@pytest.mark.long
 async def test_leader_replies_to_clients_in_same_loop_iteration_as_apply() -> None:
     async with Cluster(faulty=True) as cluster:
         leader, _ = await watched(cluster)

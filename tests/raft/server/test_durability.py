@@ -38,6 +38,7 @@ async def followers_of(cluster: Cluster) -> tuple[str, str, str]:
 # -- slow and held syncs -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_put_is_acknowledged_only_when_durable_on_a_majority() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
@@ -55,6 +56,7 @@ async def test_put_is_acknowledged_only_when_durable_on_a_majority() -> None:
         assert cluster.disks[other].held
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("is_leader_slow", [False, True], ids=["both followers", "leader and one follower"])
 async def test_put_waits_for_sync_if_two_of_three_disks_are_slow(is_leader_slow: bool) -> None:
@@ -70,6 +72,7 @@ async def test_put_waits_for_sync_if_two_of_three_disks_are_slow(is_leader_slow:
             assert time.monotonic() - started >= SYNC_SECONDS
 
 
+@pytest.mark.long
 async def test_put_does_not_wait_for_slowest_of_three_disks() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
@@ -85,6 +88,7 @@ async def test_put_does_not_wait_for_slowest_of_three_disks() -> None:
         await cluster.level()
 
 
+@pytest.mark.long
 async def test_two_followers_can_commit_put_before_leader_has_synced_it() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
@@ -97,6 +101,7 @@ async def test_two_followers_can_commit_put_before_leader_has_synced_it() -> Non
         assert cluster.status(leader).durable_index < cluster.status(leader).last_index
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.usefixtures("impatient")
 async def test_leader_is_replaced_if_its_flush_hangs_for_an_election_timeout() -> None:
@@ -127,6 +132,7 @@ def fill(disk: SpoiltDisk) -> None:
     disk.is_full = True
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize(
     ("spoil", "number", "hurt"),
@@ -168,6 +174,7 @@ def open_nothing(disk: SpoiltDisk) -> None:
     disk.open_error = errno.EMFILE
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("trouble", [fill, open_nothing])
 async def test_leader_with_transient_disk_error_is_replaced_and_recovers_without_restart(
@@ -241,6 +248,7 @@ async def test_single_member_survives_being_temporarily_unable_to_open_files(
         assert len(cluster.machines["a"].values) == 30
 
 
+@pytest.mark.long
 async def test_follower_with_externally_filled_disk_catches_up_when_space_is_freed() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
@@ -268,6 +276,7 @@ async def test_follower_with_externally_filled_disk_catches_up_when_space_is_fre
         assert cluster.machines[hurt].values == {"k": 19}
 
 
+@pytest.mark.long
 async def test_no_write_is_acknowledged_while_all_disks_are_full() -> None:
     async with Cluster(3, faulty=True, config=PATIENT) as cluster:  # whose votes would find no room either
         client = await cluster.client(session_timeout=60.0)
@@ -285,6 +294,7 @@ async def test_no_write_is_acknowledged_while_all_disks_are_full() -> None:
         assert not any(cluster.fatal.values())
 
 
+@pytest.mark.long
 async def test_no_write_is_acknowledged_while_all_disks_fail_to_sync() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client(session_timeout=60.0)
@@ -305,6 +315,7 @@ async def test_no_write_is_acknowledged_while_all_disks_fail_to_sync() -> None:
         assert await put(client, "k", 2) == 1
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_member_grants_no_vote_if_it_cannot_persist_the_vote() -> None:
     async with Cluster(3, faulty=True) as cluster:
@@ -326,6 +337,7 @@ async def test_member_grants_no_vote_if_it_cannot_persist_the_vote() -> None:
 PUTS = 300
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
 async def test_cluster_wide_power_loss_neither_loses_nor_repeats_acknowledged_writes(seed: int) -> None:

@@ -574,6 +574,7 @@ async def test_keep_alives_and_their_responses_are_batched_between_follower_and_
         assert 1 <= sent(Tag.RELAY_MANY, source=leader, target=follower) < len(callers)
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_idle_sessions_stay_alive_and_share_keep_alive_log_entries(seed: int) -> None:

@@ -97,6 +97,7 @@ async def ears(cluster: Cluster, *names: str, **options: Any) -> list[Ear]:
 # -- when --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("disk_is_never_slow")
 async def test_events_and_responses_are_sent_together_before_disk_flush() -> None:
     async with Cluster(3, make=make) as cluster:
@@ -207,6 +208,7 @@ async def test_events_are_delivered_once_and_in_order_despite_faults(fault: Faul
 # -- what the servers keep ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_members_retain_events_until_client_acknowledgement_is_logged() -> None:
     async with Cluster(3, make=make) as cluster:
         (ear,) = await ears(cluster, "ear", session_timeout=0.9)  # a keep-alive every 0.3 s
@@ -221,6 +223,7 @@ async def test_members_retain_events_until_client_acknowledgement_is_logged() ->
         assert ear.heard == list(range(50))
 
 
+@pytest.mark.long
 async def test_requested_events_are_resent_on_the_requesting_connection() -> None:
     async with Cluster(3, make=make) as cluster:
         leader = await cluster.elected()
@@ -273,6 +276,7 @@ async def test_slow_reader_blocks_no_other_client_and_eventually_receives_all_ev
         assert slow.heard == words
 
 
+@pytest.mark.long
 async def test_event_queue_overflow_ends_session_at_same_index_on_all_members(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -303,6 +307,7 @@ async def test_event_queue_overflow_ends_session_at_same_index_on_all_members(
         await wait_until(lambda: "again" in deaf.heard)
 
 
+@pytest.mark.long
 async def test_oversized_event_batch_ends_session_without_halting_any_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

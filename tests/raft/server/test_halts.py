@@ -90,6 +90,7 @@ def transport_of(cluster: SimulatedCluster) -> Transport:
     return cluster._transports["client"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_any_exception_in_query_is_returned_as_application_error(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -104,6 +105,7 @@ def test_any_exception_in_query_is_returned_as_application_error(error: str) -> 
     simulate(scenario, resources=[Fragile], options={"observer": None})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_backup_of_unserializable_state_fails_without_breaking_later_snapshots(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -121,6 +123,7 @@ def test_backup_of_unserializable_state_fails_without_breaking_later_snapshots(e
     simulate(scenario, resources=[Fragile], options={"observer": None})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_state_check_skips_unserializable_resource(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -133,7 +136,6 @@ def test_state_check_skips_unserializable_resource(error: str) -> None:
     simulate(scenario, resources=[Fragile], options={"observer": None, "check_interval": 1})
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_quota_skips_resource_whose_size_cannot_be_measured(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -182,6 +184,7 @@ def test_adding_member_is_refused_if_configuration_would_outgrow_metadata() -> N
         apply_change(configuration, ChangeRequest(Change.ADD, "d=host:2", bytes(16)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("operation", [[], [0], [[], 0, 0], [0, 0, {}]], ids=str)
 async def test_malformed_command_in_slow_block_halts_no_member(
     operation: list[Any], monkeypatch: pytest.MonkeyPatch

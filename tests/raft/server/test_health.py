@@ -266,6 +266,7 @@ def test_every_health_problem_type_has_a_fault_that_triggers_it() -> None:
     assert {*FAULTS, "halted"} == set(KINDS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in FAULTS]
 )
@@ -317,6 +318,7 @@ def test_flapping_link_logs_only_a_few_warnings(caplog: pytest.LogCaptureFixture
     assert {name: told.count(name) for name in told if told.count(name) > 4} == {}
 
 
+@pytest.mark.long
 def test_requested_leadership_transfers_are_not_reported_as_problem() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
@@ -354,6 +356,7 @@ def test_no_spare_member_warning_persists_until_lost_member_is_replaced() -> Non
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_quorum_loss_reports_only_the_no_leader_problem() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
@@ -410,6 +413,7 @@ def test_member_with_expired_certificate_reports_why_it_is_not_ready() -> None:
     simulate(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hours", [3, -30])
 def test_only_member_started_with_skewed_clock_reports_wrong_clock(hours: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -437,7 +441,6 @@ def test_both_members_of_a_pair_report_clock_skew_until_it_is_corrected() -> Non
     simulate(scenario, 2)
 
 
-@pytest.mark.long
 def test_high_latency_problem_recommends_longer_election_timeout() -> None:
     async def scenario(cluster: SimulatedCluster) -> str:
         server = server_of(cluster, cluster.leader())
@@ -483,6 +486,7 @@ def test_restart_does_not_report_previously_expired_sessions_as_lost() -> None:
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_status_requests_are_not_counted_as_clients() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
@@ -495,6 +499,7 @@ def test_status_requests_are_not_counted_as_clients() -> None:
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_halted_member_reports_only_the_halted_problem() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         server = server_of(cluster, await cluster.elected())
@@ -508,6 +513,7 @@ def test_halted_member_reports_only_the_halted_problem() -> None:
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_healthy_cluster_reports_no_problems_or_warnings(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()

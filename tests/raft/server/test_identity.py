@@ -377,6 +377,7 @@ async def test_member_restarted_at_new_address_is_found_by_peers_and_clients(
         assert await get(reader, "k") == 1
 
 
+@pytest.mark.long
 async def test_new_addresses_are_recorded_when_all_members_move_or_swap(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         await cluster.stop()
@@ -390,6 +391,7 @@ async def test_new_addresses_are_recorded_when_all_members_move_or_swap(tmp_path
         await cluster.level()
 
 
+@pytest.mark.long
 async def test_all_members_can_move_together_and_return_to_former_addresses(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         for ports in ({"a": 6001, "b": 6002, "c": 6003}, {"a": 5001, "b": 5002, "c": 5003}):

@@ -64,6 +64,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 # -- clients -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_leader_drops_and_counts_client_that_sends_malformed_frames(cluster: Cluster) -> None:
     leader = await cluster.elected()
     other = await call(cluster, leader)
@@ -86,6 +87,7 @@ async def test_follower_drops_and_counts_client_that_sends_malformed_frames(clus
     await other.register()
 
 
+@pytest.mark.long
 async def test_forwarded_malformed_client_frame_does_not_close_member_link(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -101,6 +103,7 @@ async def test_forwarded_malformed_client_frame_does_not_close_member_link(
     assert errors(cluster, leader) == 0
 
 
+@pytest.mark.long
 async def test_repeated_protocol_error_is_counted_each_time_but_logged_once(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -115,6 +118,7 @@ async def test_repeated_protocol_error_is_counted_each_time_but_logged_once(
     assert "a client sent a frame with tag 63, which no client sends" in complaints[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
@@ -194,6 +198,7 @@ async def test_member_that_forwards_invalid_client_frames_keeps_its_link(
     assert not caller.connection.is_closed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [

@@ -57,6 +57,7 @@ class Jobs(StateMachine, name="test.many jobs"):
         return sorted({job.turns for job in self.jobs.values()})
 
 
+@pytest.mark.long
 async def test_snapshot_capture_delays_commands_without_blocking_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

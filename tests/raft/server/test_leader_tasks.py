@@ -39,6 +39,7 @@ def test_idle_single_member_wakes_only_once_per_periodic_tick(monkeypatch: pytes
     assert IDLE_SECONDS - 1 <= len(turns) <= IDLE_SECONDS / TICK_SECONDS + 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lives", [0.25, 1.37, 8.04])
 def test_timer_fires_on_time_on_idle_member(lives: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -187,6 +187,7 @@ def test_copycat_feature_level_is_raised_before_resource_type_levels() -> None:
     assert leader.asks(0, log_time=0, copycat=2) == [[("copycat", 2)], [("acme.bank", 2)]]
 
 
+@pytest.mark.long
 async def test_new_cluster_reaches_highest_feature_level_before_first_session() -> None:
     async with Cluster(faulty=True, **knowing(2)) as cluster:
         client = await cluster.client()
@@ -196,6 +197,7 @@ async def test_new_cluster_reaches_highest_feature_level_before_first_session() 
         assert client.session_id > 2  # its index: behind the first leader's entry, and the level
 
 
+@pytest.mark.long
 async def test_member_below_feature_level_of_its_directory_refuses_to_start() -> None:
     async with Cluster(faulty=True, **knowing(2)) as cluster:
         await cluster.level()

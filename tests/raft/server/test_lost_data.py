@@ -32,6 +32,7 @@ def without_last_record(files: dict[str, bytes]) -> dict[str, bytes]:
     return {**files, newest: bytes(log)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 @pytest.mark.parametrize("all_stop", [False, True], ids=["one runs on", "all stop"])
 @pytest.mark.parametrize("loss", ["an older copy", "a rotten last record"])
@@ -93,6 +94,7 @@ async def move_to_another_port(cluster: SimulatedCluster, name: str, reach: Call
     return name
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 @pytest.mark.parametrize("machine", ["refuses", "is off for a moment", "is off for long"])
 @pytest.mark.parametrize(
@@ -162,6 +164,7 @@ def test_redial_does_nothing_after_peer_links_are_closed() -> None:
     assert simulate(scenario) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(6, quick=2))
 @pytest.mark.parametrize("spared", ["leader", "follower"])
 def test_rollback_of_a_majority_never_silently_loses_a_write(spared: str, seed: int) -> None:

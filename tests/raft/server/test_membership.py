@@ -85,6 +85,7 @@ def terms(cluster: Cluster) -> int:
 # -- joining -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_joining_member_catches_up_and_becomes_voter() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
@@ -101,6 +102,7 @@ async def test_joining_member_catches_up_and_becomes_voter() -> None:
         assert await put(client, "k", 50) == 49
 
 
+@pytest.mark.long
 async def test_failed_join_error_lists_addresses_tried() -> None:
     async with Growing() as cluster:
         nobody = Member("a", "127.0.0.1", 1)
@@ -109,6 +111,7 @@ async def test_failed_join_error_lists_addresses_tried() -> None:
             await lost.open(timeout=1)
 
 
+@pytest.mark.long
 async def test_join_error_names_unreachable_advertised_address() -> None:
     async with Growing() as cluster:
         there = cluster.members["d"]
@@ -131,6 +134,7 @@ async def test_clients_discover_newly_joined_members() -> None:
         assert await put(client, "k", 2) == 1
 
 
+@pytest.mark.long
 async def test_learner_replicates_state_and_serves_serializable_reads() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
@@ -153,6 +157,7 @@ async def test_learner_replicates_state_and_serves_serializable_reads() -> None:
         await cluster.voting("a", "b", "c")
 
 
+@pytest.mark.long
 async def test_member_joins_via_snapshot_after_log_compaction() -> None:
     cluster = Growing()
     cluster.storage_options = {"snapshot_log_size": 64 * KIBIBYTE, "max_segment_size": MEBIBYTE}
@@ -170,6 +175,7 @@ async def test_member_joins_via_snapshot_after_log_compaction() -> None:
         assert cluster.roles()["d"] in ("follower", "leader")
 
 
+@pytest.mark.long
 async def test_joining_member_that_crashes_before_promotion_is_promoted_after_restart() -> None:
     async with Growing() as cluster:
         server = cluster.new_server("d", members=[cluster.members[each] for each in "abcd"], join=True)
@@ -189,6 +195,7 @@ async def test_joining_member_that_crashes_before_promotion_is_promoted_after_re
         await cluster.voting("a", "b", "c")  # whose vote was taken does not ask for another
 
 
+@pytest.mark.long
 async def test_learner_is_not_promoted_before_it_has_caught_up() -> None:
     async with Growing() as cluster:
         await cluster.join("d", vote=False)
@@ -211,6 +218,7 @@ async def test_join_with_id_or_address_in_use_is_refused_with_explanation(proble
         assert len(cluster.status("a").members) == 3
 
 
+@pytest.mark.long
 async def test_id_of_removed_member_cannot_be_reused() -> None:
     async with Growing() as cluster:
         await cluster.join("d")
@@ -225,6 +233,7 @@ async def test_id_of_removed_member_cannot_be_reused() -> None:
         await cluster.stop("d")
 
 
+@pytest.mark.long
 async def test_cluster_with_thousands_of_removed_members_works_after_restart() -> None:
     async with Growing() as cluster:
         leader = cluster.servers[await cluster.elected()]
@@ -245,6 +254,7 @@ async def test_cluster_with_thousands_of_removed_members_works_after_restart() -
         )
 
 
+@pytest.mark.long
 async def test_removed_member_with_forgotten_id_cannot_rejoin_or_disturb_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -354,6 +364,7 @@ async def test_repeated_membership_change_is_idempotent() -> None:
             await cluster.ask(Change.REMOVE, "x")
 
 
+@pytest.mark.long
 async def test_membership_change_without_quorum_raises_indeterminate_error() -> None:
     async with Growing() as cluster:
         leader = await cluster.elected()
@@ -366,6 +377,7 @@ async def test_membership_change_without_quorum_raises_indeterminate_error() -> 
         await cluster.elected()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hangs_up", [False, True])
 async def test_unanswered_membership_change_request_raises_indeterminate_error(hangs_up: bool) -> None:
     """As when a server ends with the question in its hands. One that was never reached has done nothing."""
@@ -403,6 +415,7 @@ async def pending(cluster: Growing, change: Change) -> AsyncIterator[tuple[str, 
         cluster.disks[name].release_syncs()
 
 
+@pytest.mark.long
 async def test_second_membership_change_is_refused_while_first_is_uncommitted() -> None:
     async with Growing() as cluster:
         async with pending(cluster, Change.DEMOTE) as (_, other):
@@ -411,6 +424,7 @@ async def test_second_membership_change_is_refused_while_first_is_uncommitted() 
         await cluster.elected()
 
 
+@pytest.mark.long
 async def test_refusal_based_on_uncommitted_membership_change_is_retryable() -> None:
     async with Growing() as cluster:
         async with pending(cluster, Change.REMOVE) as (one, _):
@@ -424,6 +438,7 @@ async def test_refusal_based_on_uncommitted_membership_change_is_retryable() -> 
 # -- after a restart ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_stored_configuration_overrides_member_arguments_on_restart() -> None:
     async with Growing(1) as cluster:
         client = await cluster.client()
@@ -460,6 +475,7 @@ async def test_transfer_leadership_elects_the_named_member() -> None:
             await cluster.servers[successor].transfer_leadership("z")
 
 
+@pytest.mark.long
 async def test_transfer_change_request_moves_leadership_to_named_member() -> None:
     async with Growing() as cluster:
         leader = await cluster.elected()
@@ -471,6 +487,7 @@ async def test_transfer_change_request_moves_leadership_to_named_member() -> Non
             await cluster.ask(Change.TRANSFER, "x")
 
 
+@pytest.mark.long
 async def test_closing_leader_is_replaced_within_one_term() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
@@ -495,6 +512,7 @@ async def test_transfer_leadership_times_out_if_no_follower_is_reachable() -> No
         assert await put(client, "k", 1) is None
 
 
+@pytest.mark.long
 async def test_commands_during_leadership_transfer_execute_exactly_once() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
@@ -508,6 +526,7 @@ async def test_commands_during_leadership_transfer_execute_exactly_once() -> Non
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_replacing_all_members_under_load_neither_loses_nor_repeats_writes() -> None:
     async with Growing() as cluster:
         client = await cluster.client()

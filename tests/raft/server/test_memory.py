@@ -51,6 +51,7 @@ def status(cluster: SimulatedCluster, name: str) -> Status:
     return server.status()
 
 
+@pytest.mark.long
 def test_leader_low_on_memory_accepts_only_commands_that_free_memory() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
@@ -88,6 +89,7 @@ def test_leader_low_on_memory_accepts_only_commands_that_free_memory() -> None:
     simulate(scenario, options=OPTIONS, seed=1)
 
 
+@pytest.mark.long
 def test_removal_succeeds_behind_many_writes_refused_for_low_memory() -> None:
     """They fail at once: if they waited, so would what was called after them."""
 
@@ -134,6 +136,7 @@ def test_removal_succeeds_behind_pending_writes_after_leader_change_on_low_memor
     simulate(scenario, options=OPTIONS, seed=5)
 
 
+@pytest.mark.long
 def test_commands_wait_for_free_memory_at_older_feature_level() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
@@ -149,6 +152,7 @@ def test_commands_wait_for_free_memory_at_older_feature_level() -> None:
     simulate(scenario, options={**OPTIONS, "level_max": Level.TRANSACTIONS}, seed=2)
 
 
+@pytest.mark.long
 def test_workers_can_drain_queue_while_memory_is_low() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
@@ -335,6 +339,7 @@ def test_default_memory_limit_is_four_fifths_of_machine_or_cgroup_limit(tmp_path
     assert default_memory_limit(tmp_path) == 80_000
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="needs Linux, where a process can ask what it takes")
 def test_process_memory_measures_allocations_and_returns_freed_pages() -> None:
     """In a process of its own: one that has done much before may have room for what comes."""

@@ -65,6 +65,7 @@ async def watching(
     await counting
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_serializable_read_from_paused_leader_stays_within_staleness_bound(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -124,6 +124,7 @@ async def test_command_order_via_follower_is_preserved_when_leader_fails(fault: 
         assert client.connected_to == follower
 
 
+@pytest.mark.long
 async def test_command_order_is_preserved_when_leader_is_partitioned_with_its_client() -> None:
     async with Cluster(3, faulty=True) as cluster:
         leader = await cluster.elected()
@@ -140,6 +141,7 @@ async def test_command_order_is_preserved_when_leader_is_partitioned_with_its_cl
         await chain.check(cluster)
 
 
+@pytest.mark.long
 @SEEDS
 async def test_command_order_is_preserved_when_connected_server_crashes(seed: int) -> None:
     async with Cluster(3, faulty=True) as cluster:
@@ -171,6 +173,7 @@ async def test_command_order_is_preserved_while_links_break_at_random(seed: int)
         await chain.check(cluster)
 
 
+@pytest.mark.long
 async def test_unanswered_commands_are_resent_to_next_leader() -> None:
     async with Cluster(3, faulty=True) as cluster:
         old = await cluster.elected()
@@ -192,6 +195,7 @@ async def test_unanswered_commands_are_resent_to_next_leader() -> None:
 # -- servers that are full ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_commands_beyond_session_window_are_sent_as_results_arrive() -> None:
     async with Cluster(3) as cluster:
         chain = Chain(await cluster.client())
@@ -199,6 +203,7 @@ async def test_commands_beyond_session_window_are_sent_as_results_arrive() -> No
         await chain.check(cluster)
 
 
+@pytest.mark.long
 async def test_command_order_is_preserved_when_leader_rejects_batches_as_overloaded() -> None:
     async with Cluster(3, faulty=True, limits=ServerLimits(max_pending_bytes=1000)) as cluster:
         client = await cluster.client()
@@ -209,6 +214,7 @@ async def test_command_order_is_preserved_when_leader_rejects_batches_as_overloa
         await chain.check(cluster)
 
 
+@pytest.mark.long
 async def test_command_order_is_preserved_when_new_leader_cannot_buffer_requests() -> None:
     async with Cluster(3, faulty=True, limits=ServerLimits(max_held_bytes=1)) as cluster:
         one, other = cluster.others(await cluster.elected())
@@ -221,6 +227,7 @@ async def test_command_order_is_preserved_when_new_leader_cannot_buffer_requests
 # -- many clients ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_commands_of_many_clients_execute_exactly_once_across_leader_change() -> None:
     async with Cluster(3, faulty=True) as cluster:
         clients = [await cluster.client(name, session_timeout=30.0) for name in ("one", "two", "three")]

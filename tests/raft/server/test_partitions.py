@@ -65,6 +65,7 @@ async def test_cluster_acknowledges_writes_only_while_a_majority_is_alive(size: 
 # -- a leader that is cut off ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE])
 async def test_partitioned_leader_serves_no_stale_read(
@@ -93,6 +94,7 @@ def has_lease(cluster: Cluster, name: str) -> bool:
     return isinstance(raft.role, Leader) and leader_lease_deadline(raft, raft.role) > raft.now
 
 
+@pytest.mark.long
 async def test_partitioned_leader_serves_lease_reads_until_expiry_but_no_linearizable_reads() -> None:
     clock = StoppableClock()
     async with Cluster(3, clock=clock) as cluster:
@@ -117,6 +119,7 @@ async def test_partitioned_leader_serves_lease_reads_until_expiry_but_no_lineari
         assert await linearizable == await leased == 1
 
 
+@pytest.mark.long
 async def test_uncommitted_writes_of_partitioned_leader_are_executed_once_by_new_leader() -> None:
     async with Cluster(3, faulty=True) as cluster:
         old = await cluster.elected()
@@ -143,6 +146,7 @@ async def test_uncommitted_writes_of_partitioned_leader_are_executed_once_by_new
 # -- members that are cut off ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_partitioned_member_rejoins_without_increasing_the_term() -> None:
     async with Cluster(3) as cluster:
@@ -179,6 +183,7 @@ async def test_leader_in_majority_partition_keeps_its_term() -> None:
         assert {cluster.status(name).term for name in cluster.servers} == {term}
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_follower_partitioned_from_leader_alone_does_not_trigger_new_term() -> None:
     async with Cluster(3) as cluster:
@@ -197,6 +202,7 @@ async def test_follower_partitioned_from_leader_alone_does_not_trigger_new_term(
 # -- cuts in one direction ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_leader_that_can_send_but_not_receive_steps_down() -> None:
     async with Cluster(3) as cluster:
@@ -215,6 +221,7 @@ async def test_leader_that_can_send_but_not_receive_steps_down() -> None:
         assert {cluster.status(name).term for name in cluster.servers} == {term}
 
 
+@pytest.mark.long
 async def test_leader_that_can_receive_but_not_send_is_replaced() -> None:
     async with Cluster(3) as cluster:
         old = await cluster.elected()
@@ -232,6 +239,7 @@ async def test_leader_that_can_receive_but_not_send_is_replaced() -> None:
         assert cluster.leader() == new
 
 
+@pytest.mark.long
 async def test_reset_links_reconnect_without_an_election() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()

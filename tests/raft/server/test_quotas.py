@@ -62,6 +62,7 @@ async def usage(admin: CopycatClient, *, user: str | None = None, path: str | No
     return found
 
 
+@pytest.mark.long
 async def test_path_at_entry_quota_accepts_only_removals(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     carts = await ann.create("shop/carts", DistributedMap[str, int])
@@ -149,6 +150,7 @@ async def test_client_gets_new_session_once_session_quota_allows_it(cluster: Clu
     assert await adding == 1
 
 
+@pytest.mark.long
 async def test_transaction_is_refused_if_any_path_it_writes_is_over_quota(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     names = await ann.create("shop/names", DistributedSet[str])
@@ -169,6 +171,7 @@ async def test_transaction_is_refused_if_any_path_it_writes_is_over_quota(cluste
     assert await admin.access.quotas() == []
 
 
+@pytest.mark.long
 async def test_new_leader_enforces_existing_quotas_and_usage(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     carts = await ann.create("carts", DistributedMap[str, int])
@@ -182,6 +185,7 @@ async def test_new_leader_enforces_existing_quotas_and_usage(cluster: ClusterOfU
         await carts.put("c", 1)
 
 
+@pytest.mark.long
 async def test_set_quota_requires_administer_right_once_permissions_are_on(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     await ann.access.set_quota(path="carts", entries=2)
@@ -191,7 +195,6 @@ async def test_set_quota_requires_administer_right_once_permissions_are_on(clust
         await ann.access.set_quota(path="carts")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mode", ["off", "watch", "on"])
 async def test_user_sees_only_quotas_that_apply_to_own_calls(cluster: ClusterOfUsers, mode: str) -> None:
     admin = await cluster.user("admin")
@@ -238,6 +241,7 @@ async def test_invalid_quota_is_refused_by_client_before_sending(asked: dict[str
         await client.access.set_quota(**asked)  # type: ignore[arg-type]  # mypy does not look into the keywords
 
 
+@pytest.mark.long
 async def test_quota_for_overlong_path_is_refused_by_cluster(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
 
@@ -245,6 +249,7 @@ async def test_quota_for_overlong_path_is_refused_by_cluster(cluster: ClusterOfU
         await admin.access.set_quota(path="x" * 600, entries=1)
 
 
+@pytest.mark.long
 async def test_quotas_are_refused_until_all_members_support_them() -> None:
     async with ClusterOfUsers(1, level_max=Level.BACKUP_RIGHT) as cluster:
         admin = await cluster.user("admin")
@@ -294,7 +299,6 @@ def test_client_over_rate_quota_causes_only_a_few_refusals_per_second() -> None:
     simulate(scenario, members=1)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("refusals", [0, 300], ids=["told at once", "held back"])
 @pytest.mark.parametrize("later", ["removal", "put"])
 def test_quota_refusal_does_not_fail_other_pipelined_commands(later: str, refusals: int) -> None:

@@ -257,6 +257,7 @@ class Steps(Observer):
         self.reads += sum(isinstance(event, ReadRequested) for event in events)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "is_asked"), [(1, False), (2, True), (3, True)])
 async def test_only_single_member_leader_skips_read_index_round(size: int, is_asked: bool) -> None:
     async with Cluster(size) as cluster:
@@ -285,6 +286,7 @@ async def test_single_member_leader_answers_query_after_earlier_commands() -> No
 # -- followers ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_up_to_date_follower_serves_serializable_read_locally() -> None:
     clock = StoppableClock()
     async with Cluster(3, clock=clock) as cluster:
@@ -401,6 +403,7 @@ async def test_client_retries_queries_refused_by_waiting_limit(level: Consistenc
         assert await asyncio.gather(*(get(client, "k", level) for client in clients)) == [1] * 5
 
 
+@pytest.mark.long
 async def test_slow_client_retries_queries_whose_responses_were_dropped() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
@@ -430,6 +433,7 @@ def reader(cluster: Cluster, *names: str, caller: str = "reader") -> StaleClient
     return StaleClient(members, transport=cluster.network.transport(caller), timeout=10.0)
 
 
+@pytest.mark.long
 async def test_stale_read_without_quorum_returns_committed_value_and_its_age() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.elected()
@@ -503,6 +507,7 @@ async def test_stale_read_error_names_member_running_earlier_release(monkeypatch
             await reader(cluster).open()
 
 
+@pytest.mark.long
 async def test_stale_reads_enforce_permissions_and_report_denials_to_leader() -> None:
     async with ClusterOfUsers() as cluster:
         leader = await cluster.elected()

@@ -44,6 +44,7 @@ async def start_alone(cluster: Cluster, name: str) -> None:
         await cluster.new_server(name).open(MOMENT)
 
 
+@pytest.mark.long
 async def test_member_with_corrupt_log_is_not_a_voter_until_it_has_caught_up() -> None:
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)
@@ -60,6 +61,7 @@ async def test_member_with_corrupt_log_is_not_a_voter_until_it_has_caught_up() -
         assert await put(cluster.clients[0], "k", 30) == 29
 
 
+@pytest.mark.long
 async def test_no_leader_error_names_member_that_cannot_vote_due_to_corrupt_log() -> None:
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)

@@ -12,6 +12,7 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 COUNT, SIZE = 16, 1000
 
 
+@pytest.mark.long
 def test_large_results_split_into_parts_survive_leader_crash(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "RESULTS_PART_BYTES", 3 * SIZE)
     parts = list[int]()

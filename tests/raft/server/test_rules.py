@@ -70,6 +70,7 @@ async def join_learner(cluster: ClusterOfUsers) -> None:
 # -- knowing the rules -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_lagging_member_confirms_access_rules_unless_it_missed_a_rule_change(cluster: ClusterOfUsers) -> None:
     leader = await cluster.elected()
     name = cluster.others(leader)[0]
@@ -107,6 +108,7 @@ async def test_response_from_earlier_release_confirms_rules_only_if_member_is_ca
     assert not await server.authorizer.confirm_rules(0.1, 60)
 
 
+@pytest.mark.long
 async def test_rules_are_confirmed_with_leader_even_if_its_level_max_is_low(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ClusterOfUsers(1, faulty=True) as cluster:
         admin = await cluster.user("admin")
@@ -162,6 +164,7 @@ async def scrape(server: RaftServer, user: str, serial: str = "01") -> int:
     return 200
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_grant", [False, True])
 async def test_restarted_leaderless_member_serves_status_if_permissions_are_off(
     has_grant: bool, monkeypatch: pytest.MonkeyPatch
@@ -220,6 +223,7 @@ async def test_restarted_member_is_unavailable_once_known_to_have_lost_data() ->
         assert await scrape(server, "ann") == 503
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("has_caught_up", "status"), [(False, 503), (True, 200)])
 async def test_restarted_learner_is_unavailable_unless_it_caught_up_after_joining(
     has_caught_up: bool, status: int, monkeypatch: pytest.MonkeyPatch

@@ -23,6 +23,7 @@ from tests.raft.server.cluster import Cluster, get, put
 MOMENT = 0.3  # how long to wait for a leader that cannot come
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 async def test_members_form_cluster_and_elect_one_leader(size: int) -> None:
     async with Cluster(size) as cluster:
@@ -52,6 +53,7 @@ async def test_open_timeout_error_lists_reached_and_unreachable_members() -> Non
     await cluster.close()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_server_keeps_running_after_open_timeout_and_forms_cluster_later() -> None:
     cluster = Cluster(3)
@@ -130,6 +132,7 @@ async def test_member_answering_at_wrong_address_is_not_mistaken_for_expected_me
 # -- starting again ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_full_cluster_restart_preserves_cluster_id_and_data(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
@@ -149,6 +152,7 @@ async def test_full_cluster_restart_preserves_cluster_id_and_data(tmp_path: Path
         assert len({repr(machine.values) for machine in cluster.machines.values()}) == 1
 
 
+@pytest.mark.long
 async def test_restarted_member_catches_up(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
@@ -161,6 +165,7 @@ async def test_restarted_member_catches_up(tmp_path: Path) -> None:
         assert cluster.machines["c"].values == {"before": 1, "meanwhile": 2}
 
 
+@pytest.mark.long
 async def test_in_memory_cluster_survives_loss_of_its_leader() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -169,6 +174,7 @@ async def test_in_memory_cluster_survives_loss_of_its_leader() -> None:
         assert await get(client, "k") == 1
 
 
+@pytest.mark.long
 async def test_wiped_member_halts_with_recovery_advice(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         await cluster.stop("c")
@@ -190,6 +196,7 @@ async def test_wiped_member_halts_with_recovery_advice(tmp_path: Path) -> None:
         assert cluster.servers["a"].identity.incarnations["c"] != wiped.identity.incarnation
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_wiped_member_grants_no_vote(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
@@ -211,6 +218,7 @@ async def test_wiped_member_grants_no_vote(tmp_path: Path) -> None:
 # -- another list than before ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_conflicting_member_list_is_ignored_with_warning_after_cluster_has_formed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -234,6 +242,7 @@ async def test_conflicting_member_list_is_ignored_with_warning_after_cluster_has
         await cluster.level()
 
 
+@pytest.mark.long
 async def test_changed_member_address_is_used_after_restart(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster(3, tmp_path) as cluster:
         await cluster.stop()

@@ -33,6 +33,7 @@ def ended(cluster: Cluster) -> list[list[tuple[int, int, bool]]]:
 # -- sessions that go silent -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_idle_client_keeps_its_session_alive() -> None:
     async with Cluster(3) as cluster:
@@ -46,6 +47,7 @@ async def test_idle_client_keeps_its_session_alive() -> None:
         assert {each[0] for each in cluster.machines["a"].ended} == {vanishing.session_id}
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_session_of_lost_client_expires_after_timeout_at_same_index_on_all_members() -> None:
     async with Cluster(3) as cluster:
@@ -63,6 +65,7 @@ async def test_session_of_lost_client_expires_after_timeout_at_same_index_on_all
         assert {cluster.status(name).sessions for name in cluster.servers} == {0}
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_leader_change_does_not_expire_sessions_early() -> None:
     async with Cluster(3) as cluster:
@@ -79,6 +82,7 @@ async def test_leader_change_does_not_expire_sessions_early() -> None:
         assert [{each[0] for each in members} for members in ended(cluster)] == [{session}] * 2
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_reconnecting_client_keeps_its_session_unless_it_has_expired() -> None:
     async with Cluster(3) as cluster:
@@ -132,6 +136,7 @@ async def test_invalid_server_limits_are_refused() -> None:
         ServerLimits(session_timeout_ms_min=5, session_timeout_ms_max=4)
 
 
+@pytest.mark.long
 async def test_repeated_registration_returns_same_session_via_any_member() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.elected()
@@ -143,6 +148,7 @@ async def test_repeated_registration_returns_same_session_via_any_member() -> No
         assert cluster.status(leader).sessions == 2
 
 
+@pytest.mark.long
 async def test_using_a_session_requires_its_secret() -> None:
     async with Cluster(3) as cluster:
         member = cluster.others(await cluster.elected())[0]
@@ -168,6 +174,7 @@ async def test_using_a_session_requires_its_secret() -> None:
 # -- time in the log ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_timer_fires_after_its_delay_at_same_index_on_all_idle_members() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=30.0)
@@ -182,6 +189,7 @@ async def test_timer_fires_after_its_delay_at_same_index_on_all_idle_members() -
         assert all(each.fired == machine.fired for each in cluster.machines.values())
 
 
+@pytest.mark.long
 async def test_idle_cluster_without_timers_appends_no_entries() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=30.0)
@@ -193,6 +201,7 @@ async def test_idle_cluster_without_timers_appends_no_entries() -> None:
         assert await get(client, "k") == 1
 
 
+@pytest.mark.long
 async def test_timer_survives_full_cluster_restart_and_fires_identically_on_all_members() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client(session_timeout=30.0)

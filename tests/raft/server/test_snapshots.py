@@ -115,6 +115,7 @@ async def test_members_stagger_their_snapshots_within_the_log_size_limit() -> No
         assert len(set(places)) > 1
 
 
+@pytest.mark.long
 async def test_restart_from_snapshot_restores_state_sessions_and_timers() -> None:
     async with make_cluster(1) as cluster:
         client = await cluster.client()
@@ -138,6 +139,7 @@ async def test_restart_from_snapshot_restores_state_sessions_and_timers() -> Non
         assert driver.executor.context.time >= after.set[0][1]
 
 
+@pytest.mark.long
 async def test_first_snapshot_after_start_covers_entire_existing_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -154,6 +156,7 @@ async def test_first_snapshot_after_start_covers_entire_existing_log(
         assert cluster.status("a").snapshot_index >= found
 
 
+@pytest.mark.long
 async def test_commands_are_not_executed_again_after_restart_from_snapshot() -> None:
     async with make_cluster(3) as cluster:
         client = await cluster.client()
@@ -170,6 +173,7 @@ async def test_commands_are_not_executed_again_after_restart_from_snapshot() -> 
                 assert await unanswered == number
 
 
+@pytest.mark.long
 async def test_take_snapshot_covers_applied_index_and_is_idempotent() -> None:
     async with make_cluster(3) as cluster:
         client = await cluster.client()
@@ -194,6 +198,7 @@ async def test_request_during_running_snapshot_gets_a_later_snapshot() -> None:
         assert await first <= await second == cluster.status("a").applied_index
 
 
+@pytest.mark.long
 async def test_snapshot_is_taken_after_snapshot_interval() -> None:
     cluster = make_cluster(1)
     cluster.storage_options["snapshot_interval"] = 1
@@ -269,6 +274,7 @@ async def test_disk_failure_during_snapshot_halts_member() -> None:
         await wait_until(lambda: cluster.fatal["a"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rotten", [1, 2], ids=["the newest", "both"])
 async def test_corrupt_snapshot_falls_back_to_previous_snapshot(rotten: int) -> None:
     async with make_cluster(1, log_size=MEBIBYTE) as cluster:
@@ -422,6 +428,7 @@ async def left_behind(cluster: Cluster) -> tuple[str, RaftClient]:
     return behind, client
 
 
+@pytest.mark.long
 async def test_lagging_member_catches_up_from_leader_snapshot() -> None:
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, client = await left_behind(cluster)
@@ -442,6 +449,7 @@ async def test_lagging_member_catches_up_from_leader_snapshot() -> None:
         assert cluster.machines[behind].values == cluster.machines[again].values
 
 
+@pytest.mark.long
 async def test_member_restored_from_leader_snapshot_serves_clients() -> None:
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, client = await left_behind(cluster)
@@ -489,6 +497,7 @@ async def test_follower_with_full_disk_installs_snapshot_once_space_is_freed() -
         assert cluster.status(behind).first_index > 1
 
 
+@pytest.mark.long
 async def test_member_with_corrupt_log_is_repaired_by_snapshot() -> None:
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, client = await left_behind(cluster)

@@ -110,6 +110,7 @@ def test_peer_detects_rollback_even_after_learning_later_starts_from_others(
     simulate(scenario, members=5, seed=seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(8, quick=1))
 def test_power_loss_never_makes_healthy_directory_appear_rolled_back(
     seed: int, caplog: pytest.LogCaptureFixture
@@ -135,6 +136,7 @@ def test_power_loss_never_makes_healthy_directory_appear_rolled_back(
     assert warned(caplog) == []
 
 
+@pytest.mark.long
 def test_start_history_overflow_causes_no_false_rollback_warning(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
@@ -170,6 +172,7 @@ def test_full_start_history_keeps_oldest_and_newest_starts() -> None:
     assert [start.number for start in history] == [1, 2, 8, 9]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("starts", [0, 4])
 def test_learner_detects_leader_rolled_back_to_single_member_state(starts: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

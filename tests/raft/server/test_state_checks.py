@@ -155,6 +155,7 @@ def test_single_member_runs_no_state_checks() -> None:
     simulate(scenario, 1, resources=[Dice], options=OPTIONS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_restarts_snapshots_elections_and_lag_cause_no_false_divergence(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -192,6 +193,7 @@ def test_restarts_snapshots_elections_and_lag_cause_no_false_divergence(seed: in
     )
 
 
+@pytest.mark.long
 def test_member_restored_from_snapshot_takes_part_in_later_checks() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
@@ -272,7 +274,6 @@ class Cup(StateMachine, name="test.cup"):
         self.shown["last"] = faces.get(host.name if host is not None else "", 0)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("wrong", ["follower", "leader", "all"])
 def test_divergence_error_names_the_differing_attribute(wrong: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -290,6 +291,7 @@ def test_divergence_error_names_the_differing_attribute(wrong: str) -> None:
     simulate(scenario, resources=[Cup], options=OPTIONS, seed=3)
 
 
+@pytest.mark.long
 def test_diverged_leader_halts_and_other_members_continue() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
@@ -305,6 +307,7 @@ def test_diverged_leader_halts_and_other_members_continue() -> None:
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=7)
 
 
+@pytest.mark.long
 def test_two_differently_diverged_members_of_five_both_halt() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
@@ -316,6 +319,7 @@ def test_two_differently_diverged_members_of_five_both_halt() -> None:
     simulate(scenario, 5, resources=[Dice], options=OPTIONS, seed=8)
 
 
+@pytest.mark.long
 def test_diverged_learners_halt_without_affecting_voters() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
@@ -330,6 +334,7 @@ def test_diverged_learners_halt_without_affecting_voters() -> None:
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=15)
 
 
+@pytest.mark.long
 def test_replacement_for_diverged_member_passes_state_check() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
@@ -347,6 +352,7 @@ def test_replacement_for_diverged_member_passes_state_check() -> None:
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=16)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("members", "faces"), [(3, {"a": 1, "b": 2}), (2, {"a": 1}), (5, {"a": 1, "b": 1, "c": 2, "d": 2})]
 )
@@ -364,6 +370,7 @@ def test_all_members_halt_if_no_majority_shares_a_state(members: int, faces: dic
     simulate(scenario, members, resources=[Dice], options=OPTIONS, seed=members)
 
 
+@pytest.mark.long
 def test_no_member_halts_while_absent_member_could_break_the_tie() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
@@ -385,6 +392,7 @@ def test_no_member_halts_while_absent_member_could_break_the_tie() -> None:
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=9)
 
 
+@pytest.mark.long
 def test_divergence_is_detected_after_leader_change() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
@@ -424,6 +432,7 @@ def test_diverged_member_refuses_to_restart_unless_checks_are_disabled() -> None
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=11)
 
 
+@pytest.mark.long
 def test_member_with_checks_disabled_is_not_compared() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
@@ -441,6 +450,7 @@ def test_member_with_checks_disabled_is_not_compared() -> None:
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=12)
 
 
+@pytest.mark.long
 def test_diverged_member_halts_even_if_disk_is_too_full_for_dump() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)
@@ -457,6 +467,7 @@ def test_diverged_member_halts_even_if_disk_is_too_full_for_dump() -> None:
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=13)
 
 
+@pytest.mark.long
 def test_number_of_retained_state_check_reports_is_bounded() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, box = await opened(cluster)

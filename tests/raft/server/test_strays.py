@@ -75,6 +75,7 @@ def test_members_of_former_cluster_without_quorum_are_refused(
     simulate(scenario, members=len(founders), options=UNOBSERVED)
 
 
+@pytest.mark.long
 def test_sole_voter_of_former_cluster_does_not_halt_new_cluster() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await grow(cluster, "c")
@@ -89,6 +90,7 @@ def test_sole_voter_of_former_cluster_does_not_halt_new_cluster() -> None:
     simulate(scenario, members=2, options=UNOBSERVED)
 
 
+@pytest.mark.long
 def test_new_cluster_halts_when_quorum_of_former_voters_connects() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await grow(cluster, "cd")
@@ -106,7 +108,6 @@ def test_new_cluster_halts_when_quorum_of_former_voters_connects() -> None:
     simulate(scenario, members=2, options=UNOBSERVED)
 
 
-@pytest.mark.long
 def test_stray_members_connecting_at_different_times_do_not_count_as_quorum() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await grow(cluster, "cde")
@@ -248,6 +249,7 @@ def test_member_removed_before_it_finishes_joining_halts() -> None:
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_working_rolled_back_cluster_refuses_single_newer_member_with_warning(caplog: pytest.LogCaptureFixture) -> None:
     """They cannot tell it from a stray. Had it called before they had a leader, they would have believed it."""
 

@@ -131,6 +131,7 @@ def test_removal_frees_quota_for_next_write(is_awaited: bool) -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_expired_entries_free_their_quota() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await maps[0].put(1, bytes(3500), ttl=5)
@@ -165,6 +166,7 @@ def test_small_writes_do_not_starve_large_write_that_fits_quota() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_repeated_quota_refusals_do_not_each_trigger_a_usage_count(monkeypatch: pytest.MonkeyPatch) -> None:
     advance, counts = UsageMeter.advance, []
 
@@ -185,6 +187,7 @@ def test_repeated_quota_refusals_do_not_each_trigger_a_usage_count(monkeypatch: 
     run(scenario)
 
 
+@pytest.mark.long
 def test_a_deferred_write_is_admitted_when_the_quota_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await used_bytes(client)
@@ -201,6 +204,7 @@ def test_a_deferred_write_is_admitted_when_the_quota_is_removed(monkeypatch: pyt
     run(scenario)
 
 
+@pytest.mark.long
 def test_read_behind_deferred_write_is_answered_when_write_is_refused() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await maps[0].put(0, VALUE)
@@ -283,6 +287,7 @@ def test_deferred_write_keeps_its_queue_position_when_client_reconnects(monkeypa
     run(scenario, members=1)
 
 
+@pytest.mark.long
 def test_a_session_with_many_deferred_writes_does_not_starve_another() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         entries = await (await cluster.client()).get("shop/0", DistributedMap[int, bytes])
@@ -317,6 +322,7 @@ def test_deferred_writes_within_rate_quota_are_not_refused(monkeypatch: pytest.M
     run(scenario, members=1)
 
 
+@pytest.mark.long
 def test_deleting_resource_frees_quota_for_next_write() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await maps[0].put(1, bytes(3500))
@@ -330,6 +336,7 @@ def test_deleting_resource_frees_quota_for_next_write() -> None:
     run(scenario, members=1)
 
 
+@pytest.mark.long
 def test_new_quota_counts_writes_in_flight_when_it_was_set() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         admin = await cluster.client()
@@ -395,6 +402,7 @@ def test_entries_awaiting_removal_cause_no_quota_refusal(end: str, limit: dict[s
         simulate(scenario)
 
 
+@pytest.mark.long
 def test_usage_counts_for_many_quotas_are_spread_over_event_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     advance = Quotas.advance
     durations = []

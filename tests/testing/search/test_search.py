@@ -50,6 +50,7 @@ def test_members_complete_the_workload_after_a_kill_fault(workload: str) -> None
     assert not run(plan)
 
 
+@pytest.mark.long
 def test_fault_plans_are_generated_deterministically() -> None:
     for ground in TARGETS:
         assert single_fault_plans(ground, "writes") == single_fault_plans(ground, "writes")
@@ -63,6 +64,7 @@ def test_each_injected_bug_matches_existing_source_lines(mistake: Canary) -> Non
     assert mistake.function
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "mishaps"),
@@ -106,6 +108,7 @@ def test_saved_two_fault_plan_exposes_a_bug_with_rolled_back_directories(name: s
 # -- two mishaps -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_second_fault_is_tried_at_each_later_step_and_equal_states_are_merged() -> None:
     first = single_fault_plans("core", "writes")[100]
     apart, merged = explore(first, 1, FEW), explore(first, 1, FEW, {})
@@ -146,6 +149,7 @@ def test_forked_runs_survive_the_same_faults_as_full_runs(monkeypatch: pytest.Mo
     assert 0 < len(borne) < len(mishaps)
 
 
+@pytest.mark.long
 def test_search_resumes_from_its_saved_progress(tmp_path: Path) -> None:
     def go(seconds: float) -> tuple[int, int]:
         whole, left = search("core", "writes", 1, choice=FEW, seconds=seconds, folder=tmp_path)
@@ -173,6 +177,7 @@ def test_plan_round_trips_in_multi_line_and_single_line_form() -> None:
     assert Plan.parse("; ".join(str(plan).splitlines())) == plan
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("text", "why"),
     [

@@ -14,6 +14,7 @@ from copycat_trials.faults import FAULTS
 from copycat_trials.nemesis import Nemesis
 
 
+@pytest.mark.long
 def test_simulation_trace_is_determined_by_the_seed() -> None:
     async def scenario(cluster: SimulatedCluster) -> str:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
@@ -43,6 +44,7 @@ def test_acknowledged_writes_survive_a_crash_of_all_members(seed: int, power: bo
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.long
 def test_log_with_many_segments_survives_a_power_loss() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, str])
@@ -72,6 +74,7 @@ def test_cluster_level_waits_for_a_restarted_member_to_catch_up() -> None:
     simulate(scenario, seed=2)
 
 
+@pytest.mark.long
 def test_paused_leader_is_replaced_and_follows_after_resuming() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
@@ -86,6 +89,7 @@ def test_paused_leader_is_replaced_and_follows_after_resuming() -> None:
     simulate(scenario, seed=3)
 
 
+@pytest.mark.long
 def test_deposed_leader_behind_a_partition_serves_no_stale_read() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = await cluster.elected()
@@ -116,6 +120,7 @@ def test_connection_refusing_partition_cannot_be_one_way() -> None:
         simulate(scenario)
 
 
+@pytest.mark.long
 def test_lock_holder_sees_its_lock_as_lost_after_host_suspend() -> None:
     """The loop's time stands still while a machine sleeps; the session's must not (protocol §5.6)."""
 

@@ -37,5 +37,6 @@ def test_seed_produces_the_same_trace_in_every_process() -> None:
     assert shown[0] == shown[1]
 
 
+@pytest.mark.long
 def test_directed_schedule_produces_the_same_trace_for_the_same_seed() -> None:
     assert run_schedule("delays", 3).trace == run_schedule("delays", 3).trace

@@ -42,6 +42,7 @@ async def upgrade(cluster: SimulatedCluster, name: str, to: Release) -> None:
     await cluster.level()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_feature_level_rises_after_the_last_member_is_upgraded(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -66,6 +67,7 @@ def test_feature_level_rises_after_the_last_member_is_upgraded(seed: int) -> Non
     upgraded(scenario, releases=dict.fromkeys(ALL, FIRST), seed=seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_new_cluster_sets_its_feature_level_before_the_first_session(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -106,6 +108,7 @@ class OldAccount(Resource, machine=OldBank):
     """And those of the old one."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_state_machine_upgrade_keeps_data_and_serves_old_and_new_clients(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -181,7 +184,6 @@ upgrade 0.5
 """
 
 
-@pytest.mark.long
 def test_feature_level_rises_after_a_rolling_upgrade_under_faults() -> None:
     held = run_script(UPGRADE)
     freed = run_script(f"{UPGRADE}8 upgrade member=b kind=free\n9 kill members=a until 10\n")

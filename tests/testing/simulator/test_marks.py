@@ -25,7 +25,6 @@ def test_fault_free_cluster_reaches_no_failure_related_coverage_marks() -> None:
     assert simulate(scenario, seed=1) <= {"a session ended in order", "a client was suspended"}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "marks"),
     [
@@ -69,6 +68,7 @@ def test_gracefully_stopped_member_rejoins_the_cluster() -> None:
     simulate(scenario, seed=3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("word", "problem"),
     [

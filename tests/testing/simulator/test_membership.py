@@ -50,6 +50,7 @@ def test_late_joiner_catches_up_from_the_leader_snapshot() -> None:
     simulate(scenario, seed=1, storage=SNAPSHOTS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("itself", [True, False], ids=["by itself", "from outside"])
 def test_removed_member_exits_and_cannot_be_restarted(itself: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -68,6 +69,7 @@ def test_removed_member_exits_and_cannot_be_restarted(itself: bool) -> None:
     simulate(scenario, seed=3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_restarted", [False, True], ids=["goes on", "starts again"])
 def test_partitioned_member_learns_of_its_removal_on_reconnect(is_restarted: bool) -> None:
     """It was cut off while it was removed, and until nobody called it any more; its own calls still stood."""
@@ -115,7 +117,6 @@ def test_uncommitted_removal_does_not_stop_the_member() -> None:
     simulate(scenario, 5, seed=5)
 
 
-@pytest.mark.long
 def test_member_with_only_corrupt_snapshots_recovers_from_the_leader_snapshot() -> None:
     async def scenario(cluster: SimulatedCluster) -> set[str]:
         leader = await cluster.elected()

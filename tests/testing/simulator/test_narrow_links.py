@@ -50,6 +50,7 @@ def test_large_transfer_neither_loses_a_lock_nor_starves_another_client(seed: in
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 def test_small_calls_stay_fast_during_large_reads_on_the_same_connection() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

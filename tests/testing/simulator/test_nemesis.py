@@ -31,6 +31,7 @@ def run(begin: Callable[[SimulatedCluster, Nemesis], None]) -> tuple[str, list[A
     return simulate(scenario, seed=5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "kind", [pytest.param(each, marks=[pytest.mark.long] * (each not in QUICK)) for each in FAULTS]
 )
@@ -58,6 +59,7 @@ def test_nemesis_injects_only_the_listed_faults() -> None:
     assert run(lambda _, it: it.replay([]))[2] == ["a", "b", "c"]
 
 
+@pytest.mark.long
 def test_stopped_nemesis_neither_starts_nor_ends_faults() -> None:
     def begin(cluster: SimulatedCluster, nemesis: Nemesis) -> None:
         nemesis.replay(

@@ -13,6 +13,7 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 LONG, SHORT = RaftConfig(election_timeout_ms=4000, lease_ms=2000), RaftConfig()
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 def test_lease_reads_stay_fresh_when_followers_restart_with_shorter_timeouts() -> None:
     async def scenario(cluster: SimulatedCluster) -> list[int]:

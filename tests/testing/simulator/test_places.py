@@ -8,6 +8,7 @@ from copycat.collections import DistributedMap
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(3))
 def test_member_that_moves_to_a_new_address_is_found_and_counts_toward_quorum(seed: int) -> None:

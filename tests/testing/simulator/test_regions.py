@@ -13,6 +13,7 @@ AWAY = {frozenset("ab"): 0.08, frozenset("ac"): 0.15, frozenset("bc"): 0.15}
 """Seconds from one region to another, and back."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("region", "seconds"), [("a", 0.08), ("b", 0.16), ("c", 0.23)])
 def test_write_latency_is_the_round_trip_to_the_leader_plus_the_nearest_quorum(region: str, seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> float:

@@ -21,6 +21,7 @@ def disk_with_a_log(*, flushes: int, together: int = 1) -> FaultyDisk:
     return disk
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("kind", ["bit", "sector", "misdirected"])
 def test_injected_corruption_is_detected_as_a_hole_and_never_as_a_torn_tail(kind: str, place: float) -> None:

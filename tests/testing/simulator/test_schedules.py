@@ -12,6 +12,7 @@ from tests.seeds import seeds
 pytestmark = [pytest.mark.simulation, pytest.mark.slow]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_cluster_survives_each_directed_schedule(name: str, seed: int) -> None:

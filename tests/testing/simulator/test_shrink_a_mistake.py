@@ -40,6 +40,7 @@ def test_missing_metadata_sync_bug_shrinks_to_a_power_loss(monkeypatch: pytest.M
     assert not parse(str(small)).run().problems
 
 
+@pytest.mark.long
 def test_saved_script_still_reproduces_the_missing_metadata_sync_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MetadataStore, "_write", write_without_sync)
 

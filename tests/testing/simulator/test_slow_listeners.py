@@ -119,6 +119,7 @@ def test_listener_that_rereads_after_a_gap_converges_to_the_current_state(
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (3, 4, 5))])

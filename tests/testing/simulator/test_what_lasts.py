@@ -40,6 +40,7 @@ def test_losing_a_directory_before_the_cluster_forms_is_harmless() -> None:
     assert report.marks["a directory was lost before there was a cluster"] == 1
 
 
+@pytest.mark.long
 def test_renew_fault_is_skipped_once_the_cluster_has_formed() -> None:
     report = run_script(f"{START}seconds 3\n\n2 renew member=b until 2.5")
 
@@ -47,7 +48,6 @@ def test_renew_fault_is_skipped_once_the_cluster_has_formed() -> None:
     assert report.faults["directory renewed"] == 0
 
 
-@pytest.mark.long
 def test_membership_change_without_a_live_quorum_is_refused_harmlessly() -> None:
     report = run_script(
         f"{START}seconds 10\n\n2 dead-for-good members=c\n3 unwise-change members=c member=b kind=remove until 9"
