@@ -44,7 +44,7 @@ class GaugeAdapter(ResourceAdapter):
     def snapshot_entries(self, section, part):
         return [(SINGLE_ENTRY_KEY, part, 0)] if section == "level" else None
 
-    def write(self, handle, item):
+    def import_entry(self, handle, item):
         return handle.command(1, decode_value(item.value))
 
     def query_existing_entry(self, handle, item):

@@ -343,7 +343,7 @@ class ResourceAdapter:
         """Convert an encoded key to its JSON form in an export."""
         return key_to_json(key)
 
-    def read(self, *json_fields: Any) -> tuple[bytes | None, bytes | None]:
+    def entry_from_json(self, *json_fields: Any) -> tuple[bytes | None, bytes | None]:
         """Convert the JSON fields of an export line to an encoded key and value.
 
         Raises:
@@ -351,7 +351,7 @@ class ResourceAdapter:
         """
         return None, encode_imported_value(json_fields[0])
 
-    def write(self, handle: Any, item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: Any, item: ImportEntry) -> Future[Any]:
         """Start writing an imported entry to the resource, and return the command's future."""
         raise NotImplementedError
 

@@ -42,11 +42,11 @@ class CacheAdapter(ResourceAdapter):
     def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
         return {"key": key_to_json(key), "value": value_to_json(value)}
 
-    def read(self, *json_fields: Any) -> tuple[bytes, bytes]:
+    def entry_from_json(self, *json_fields: Any) -> tuple[bytes, bytes]:
         key, value = json_fields
         return key_from_json(key), encode_imported_value(value)
 
-    def write(self, handle: DistributedCache[Any, Any], item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: DistributedCache[Any, Any], item: ImportEntry) -> Future[Any]:
         return handle.command(cache_machine.PUT, item.key, item.value, item.ttl_ms, what="import")
 
     def query_existing_entry(self, handle: DistributedCache[Any, Any], item: ImportEntry) -> Future[Any]:

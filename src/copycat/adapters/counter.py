@@ -35,13 +35,13 @@ class CounterAdapter(ResourceAdapter):
             return None
         return [(SINGLE_ENTRY_KEY, encode_value(part[0]), 0)] if part[0] else []
 
-    def read(self, *json_fields: Any) -> tuple[None, bytes]:
+    def entry_from_json(self, *json_fields: Any) -> tuple[None, bytes]:
         (number,) = json_fields
         if type(number) is not int or not NUMBER_MIN <= number <= NUMBER_MAX:
             raise DecodeError(f"a counter has an int of 64 bits as its value, not {number!r}")
         return None, encode_value(number)
 
-    def write(self, handle: DistributedCounter, item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[Any]:
         return handle.set(decode_value(item.value or b""), ttl=item.ttl_ms / 1000 or None)
 
     def query_existing_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[Any]:

@@ -56,13 +56,13 @@ class EtcdAdapter(ResourceAdapter):
     def key_to_json(self, key: bytes) -> Any:
         return bytes_to_json(key)
 
-    def read(self, *json_fields: Any) -> tuple[bytes, bytes]:
+    def entry_from_json(self, *json_fields: Any) -> tuple[bytes, bytes]:
         key, value = map(bytes_from_json, json_fields)
         if not key:
             raise DecodeError("an etcd key must not be empty")
         return key, value
 
-    def write(self, handle: EtcdStore, item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: EtcdStore, item: ImportEntry) -> Future[Any]:
         return handle.put(PutRequest(item.key or b"", item.value or b""))
 
     def query_existing_entry(self, handle: EtcdStore, item: ImportEntry) -> Future[Any]:

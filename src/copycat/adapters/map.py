@@ -44,11 +44,11 @@ class MapAdapter(ResourceAdapter):
     def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
         return {"key": key_to_json(key), "value": value_to_json(value)}
 
-    def read(self, *json_fields: Any) -> tuple[bytes, bytes]:
+    def entry_from_json(self, *json_fields: Any) -> tuple[bytes, bytes]:
         key, value = json_fields
         return key_from_json(key), encode_imported_value(value)
 
-    def write(self, handle: DistributedMap[Any, Any], item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: DistributedMap[Any, Any], item: ImportEntry) -> Future[Any]:
         return handle.command(map_machine.PUT, item.key, item.value, item.ttl_ms, 0, what="import")
 
     def query_existing_entry(self, handle: DistributedMap[Any, Any], item: ImportEntry) -> Future[Any]:

@@ -56,7 +56,7 @@ class QueueAdapter(ResourceAdapter):
     def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
         return {"item": value_to_json(value)}
 
-    def write(self, handle: DistributedQueue[Any], item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: DistributedQueue[Any], item: ImportEntry) -> Future[Any]:
         notes = item.extras
         if not notes:
             return handle.command(queue_machine.PUT, item.value, item.ttl_ms, 0, what="import")

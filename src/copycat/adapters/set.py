@@ -41,10 +41,10 @@ class SetAdapter(ResourceAdapter):
     def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
         return {"member": key_to_json(key)}
 
-    def read(self, *json_fields: Any) -> tuple[bytes, None]:
+    def entry_from_json(self, *json_fields: Any) -> tuple[bytes, None]:
         return key_from_json(json_fields[0]), None
 
-    def write(self, handle: DistributedSet[Any], item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: DistributedSet[Any], item: ImportEntry) -> Future[Any]:
         return handle.command(set_machine.ADD, item.key, item.ttl_ms, 0, what="import")
 
     def query_existing_entry(self, handle: DistributedSet[Any], item: ImportEntry) -> Future[Any]:

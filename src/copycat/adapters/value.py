@@ -36,7 +36,7 @@ class ValueAdapter(ResourceAdapter):
             return None
         return [] if part[0] is None else [(SINGLE_ENTRY_KEY, part[0], 0)]
 
-    def write(self, handle: DistributedAtomicValue[Any], item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: DistributedAtomicValue[Any], item: ImportEntry) -> Future[Any]:
         return handle.command(value_machine.SET, item.value, item.ttl_ms, 0, what="import")
 
     def query_existing_entry(self, handle: DistributedAtomicValue[Any], item: ImportEntry) -> Future[Any]:
