@@ -330,7 +330,10 @@ class Acknowledgement(NamedTuple):
     voted: bool
 
 
-RECORD_PENDING: Final[list[Any]] = []
+SnapshotRecord = list[Any]
+"""One record of a snapshot: `[kind, *fields]`. `raft.machine.snapshot.SnapshotRecordKind` lists the kinds."""
+
+RECORD_PENDING: Final[SnapshotRecord] = []
 """A sentinel yielded in place of a snapshot record that is not ready yet, so that the consumer can do other work."""
 
 

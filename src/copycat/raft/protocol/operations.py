@@ -24,6 +24,33 @@ from copycat.raft.protocol.rights import Right
 
 R = TypeVar("R")
 
+WireOperation = list[Any]
+"""An operation as it is sent and logged: `[target, instance, operation id, *arguments]`.
+
+The target identifies the resource, and the instance identifies the handle within its session.
+"""
+
+WireEvent = list[Any]
+"""An event as it is sent: `[target, instance, event id, *arguments]`."""
+
+WireArguments = Sequence[Any]
+"""The arguments of a `WireOperation` or a `WireEvent`, which are values of MessagePack's types."""
+
+BatchResults = list[Any]
+"""The results of a batch, one per operation and in order. Each is a MessagePack value or an `OperationFailure`.
+
+Until the batch is encoded, a result may also be an `EncodedResult` or an `Oversized`.
+"""
+
+CallArguments = tuple[Any, ...]
+"""The positional arguments for a user's operation or timer method, as Python objects."""
+
+OperationHandler = Callable[..., Any]
+"""A state machine's callback `handler(commit, *arguments)`, which returns the result of an operation or of a check."""
+
+ResultConverter = Callable[[Any], R]
+"""A function that converts an operation's result, as it arrives from the server, to the value for the caller."""
+
 
 class ConsistencyLevel(enum.IntEnum):
     """The consistency guarantee of a query, which bounds how stale its result may be.

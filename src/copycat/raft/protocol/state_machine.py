@@ -77,6 +77,9 @@ class Commit:
         self.instance = instance
 
 
+SnapshotParts = Iterable[Any]
+"""A state machine's state as serializable values, which `snapshot` returns and `restore` receives in the same order."""
+
 Many = Callable[[Commit, list[list[Any]], list[Any]], None]
 """A callback `many(commit, operations, results)` that executes a batch of operations with the same id and handle.
 

@@ -6,6 +6,7 @@ Source: protocol §5.10, §8.10, §10.8.
 """
 
 import enum
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -13,6 +14,18 @@ import msgspec
 from copycat.errors import ProtocolError
 from copycat.io.msgpack import DECODE_ERRORS
 from copycat.raft.protocol.rights import AdminCommand
+
+StatusDocument = dict[str, Any]
+"""A member's status as plain values, with the fields of `raft.server.status.Status` and any requested `details`.
+
+Fields may be missing, because the member runs another release or withholds them from the caller.
+"""
+
+StatusView = Mapping[str, Any]
+"""A `StatusDocument` that is only read."""
+
+QuotaUsageRow = list[Any]
+"""The limits and current usage of one quota, as sent in the details of a status. See `Quotas.usage`."""
 
 
 class StatusDetailsRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
