@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar, overload
 
 from copycat.coordination.claims import Grant, LockRequester, LockRequestFuture
 from copycat.coordination.scope import AsyncScope, HeldScope, body_exit_error
+from copycat.coordination.wait_queue import AcquireResult
 from copycat.errors import ConfigurationError, LockTimeoutError, LostError, NoAnswerError, UsageError
 from copycat.util.usage_hints import formerly
 from copycat.util.waiting import check_timeout
@@ -26,6 +27,10 @@ D = TypeVar("D", bound=Grant)
 E = TypeVar("E", bound=Grant)
 
 
+EnteredScopes = list[HeldScope[Any]]
+"""The scopes that have been entered so far, in order. Their grants may have different types."""
+
+
 @formerly(stand_in="_proxy_for_body", leave="_release_all")
 class HeldTogether(AsyncScope, Generic[R]):
     """An `async with` scope that combines several scopes around a single body.
@@ -35,9 +40,9 @@ class HeldTogether(AsyncScope, Generic[R]):
             Its result is the value of the `as` clause.
     """
 
-    def __init__(self, enter: Callable[[list[HeldScope[Any]]], Awaitable[R]]) -> None:
-        self._enter_scopes: Callable[[list[HeldScope[Any]]], Awaitable[R]] | None = enter
-        self._scopes: list[HeldScope[Any]] = []
+    def __init__(self, enter: Callable[[EnteredScopes], Awaitable[R]]) -> None:
+        self._enter_scopes: Callable[[EnteredScopes], Awaitable[R]] | None = enter
+        self._scopes: EnteredScopes = []
 
     @property
     def _usage_example(self) -> str:
@@ -69,7 +74,7 @@ class HeldTogether(AsyncScope, Generic[R]):
             LostError: If any grant was lost, unless the body raised an unrelated error.
         """
         losses: list[LostError] = []
-        ended: list[tuple[HeldScope[Any], Future[bool] | None, BaseException | None]] = []
+        ended: list[tuple[HeldScope[Grant], Future[bool] | None, BaseException | None]] = []
         why = error
         for scope in reversed(self._scopes):
             try:
@@ -139,8 +144,8 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldToget
     if len(set(places)) < len(places):
         raise ConfigurationError("hold_all was given the same lock twice: it would wait for itself")
 
-    async def enter(entered: list[HeldScope[Any]]) -> tuple[Any, ...]:
-        held: dict[HeldScope[Any], Any] = {}
+    async def enter(entered: EnteredScopes) -> tuple[Grant, ...]:
+        held: dict[HeldScope[Grant], Grant] = {}
         requests: list[tuple[LockRequester, LockRequestFuture]] = []
         allowed = scopes[0]._requester._response_timeout if seconds == 0 else seconds
         time_limit = asyncio.timeout(None if allowed == inf else allowed)
@@ -165,7 +170,7 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldToget
 
 
 def _acquire_and_record(
-    scope: HeldScope[Any],
+    scope: HeldScope[A],
     acquire: Callable[[], LockRequestFuture],
     requests: list[tuple[LockRequester, LockRequestFuture]],
 ) -> LockRequestFuture:
@@ -179,7 +184,7 @@ def _acquire_nowait(acquire: Callable[[], LockRequestFuture]) -> LockRequestFutu
     """Send a lock request, and withdraw it unless the cluster grants it immediately."""
     claim = acquire()
 
-    def on_response(answered: Future[Any]) -> None:
+    def on_response(answered: Future[AcquireResult]) -> None:
         if claim.done():
             return
         if claim.command_future is not answered:  # the session was lost, and the request was resent
@@ -192,7 +197,7 @@ def _acquire_nowait(acquire: Callable[[], LockRequestFuture]) -> LockRequestFutu
     return claim
 
 
-def acquisition_order(scope: HeldScope[Any]) -> tuple[bytes, int, bytes]:
+def acquisition_order(scope: HeldScope[A]) -> tuple[bytes, int, bytes]:
     """Return the sort key that defines the global acquisition order: cluster id, resource id and lock key."""
     claimant = scope._requester
     return claimant.session.cluster_id, claimant._target, scope._lock_key

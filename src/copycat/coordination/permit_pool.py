@@ -9,7 +9,7 @@ Source: protocol §4.3, §6.
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from copycat.coordination.wait_queue import (
     ACQUIRE,
@@ -21,7 +21,10 @@ from copycat.coordination.wait_queue import (
     WAITING,
     WITHDRAW,
     AcquireRequest,
+    AcquireResult,
+    GrantField,
     RequestKey,
+    Terms,
     WaitQueueMachine,
 )
 from copycat.resource import (
@@ -36,6 +39,7 @@ from copycat.resource import (
     rows,
     section,
 )
+from copycat.resource.state import FlatRows, Row, Section
 
 TOKENS_PER_INDEX: Final = 1 << 16
 """The number of fencing tokens that are reserved for each log index.
@@ -55,9 +59,11 @@ class PoolRequest(AcquireRequest):
 
     __slots__ = ("terms", "token")
 
-    def __init__(self, session: Session, instance: int, request: int, terms: Iterable[Any], token: int = 0) -> None:
+    def __init__(
+        self, session: Session, instance: int, request: int, terms: Iterable[int | bytes], token: int = 0
+    ) -> None:
         super().__init__(session, instance, request)
-        self.terms: tuple[Any, ...] = tuple(terms)
+        self.terms: Terms = tuple(terms)
         self.token = token
 
 
@@ -105,7 +111,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         """Return whether a new request can be granted without waiting."""
         return not self._wait_queue and self._can_satisfy(claim)
 
-    def _take_from_pool(self, claim: PoolRequest) -> list[Any]:
+    def _take_from_pool(self, claim: PoolRequest) -> list[GrantField]:
         """Take a granted request's share out of the pool, and return the values to send along with its token."""
         raise NotImplementedError
 
@@ -132,7 +138,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         for claim in list(self._grants_by_token.values()):
             self._end_grant(claim)
 
-    def _acquire(self, commit: Commit, request: int, wait_ms: int, *terms: int) -> int | list[Any]:
+    def _acquire(self, commit: Commit, request: int, wait_ms: int, *terms: int) -> AcquireResult:
         if type(request) is not int or type(wait_ms) is not int:
             raise TypeError("a claim has a number, and waits for a number of milliseconds")
         self._validate_terms(*terms)
@@ -188,7 +194,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         self._remove_waiter(claim.key)
         self._executor.publish(claim.session, claim.instance, GRANTED, claim.request_id, *self._grant(claim))
 
-    def _grant(self, claim: PoolRequest) -> list[Any]:
+    def _grant(self, claim: PoolRequest) -> list[GrantField]:
         """Grant a request and issue its fencing token. Return the token, followed by any values for the holder."""
         self._fencing_token = claim.token = max(self._executor.index * TOKENS_PER_INDEX, self._fencing_token + 1)
         self._record_grant(claim)
@@ -210,7 +216,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> Iterator[Any]:
+    def snapshot(self) -> Iterator[Section]:
         """Return the newest fencing token, the holders, the wait queue, and the ages of the requests."""
         return chain(
             section("token", [[self._fencing_token]]),
@@ -219,7 +225,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
             self._snapshot_ages(),
         )
 
-    def restore(self, parts: Iterable[Any]) -> None:
+    def restore(self, parts: Iterable[Section]) -> None:
         ages = []
         for name, part in parts:
             if name == "token":
@@ -232,11 +238,11 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
                 self.restore_section(name, part)
         self._restore_ages(ages)
 
-    def restore_section(self, name: str, part: list[Any]) -> None:
+    def restore_section(self, name: str, part: FlatRows) -> None:
         """Load a snapshot part that a subclass added. Raise ValueError for an unknown section."""
         raise ValueError(f"there are no {name!r} here")
 
-    def _restore_requests(self, part: list[Any]) -> None:
+    def _restore_requests(self, part: FlatRows) -> None:
         for session_id, instance, request, timer_id, token, terms in rows(part, 6):
             claim = PoolRequest(self._restored_session(session_id), instance, request, terms, token)
             claim.timer = self._executor.timer(timer_id)
@@ -246,5 +252,5 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
                 self._add_waiter(claim)
 
 
-def _snapshot_row(claim: PoolRequest) -> tuple[Any, ...]:
+def _snapshot_row(claim: PoolRequest) -> Row:
     return (*claim.key, 0 if claim.timer is None else claim.timer.id, claim.token, claim.terms)

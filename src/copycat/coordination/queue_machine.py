@@ -21,7 +21,8 @@ from msgspec.structs import replace
 
 from copycat.coordination.permit_pool import PoolMachine, PoolRequest
 from copycat.coordination.queue_index import DeadIds, ExpiringItems, ReadyItems, iter_heap_sorted
-from copycat.coordination.wait_queue import DELETED, UNKNOWN_AGE
+from copycat.coordination.wait_queue import DELETED, UNKNOWN_AGE, GrantField
+from copycat.raft.protocol.operations import BatchResults, WireOperation
 from copycat.resource import (
     NO_RIGHT,
     Audience,
@@ -35,6 +36,7 @@ from copycat.resource import (
     rows,
     section,
 )
+from copycat.resource.state import FlatRows, Section
 
 PUT: Final = 5  # value, delay in ms, limit on waiting items or 0 -> whether it was put
 DONE: Final = 6  # token -> whether it was held
@@ -181,11 +183,11 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         super().delete()
         self._item_metadata.clear(self._executor)
 
-    def snapshot(self) -> Iterator[Any]:
+    def snapshot(self) -> Iterator[Section]:
         """Return the pool's snapshot parts, followed by the items and their metadata."""
         copy, ages = self._executor.copy, array("q")  # an array is freed in one step, however large it is
 
-        def rows_collecting_ages(entries: Iterator[tuple[int, QueueItem]]) -> Iterator[tuple[Any, ...]]:
+        def rows_collecting_ages(entries: Iterator[tuple[int, QueueItem]]) -> Iterator[tuple[int, bytes, int, int]]:
             for id_, item in entries:
                 if item.state_changed_at != UNKNOWN_AGE:
                     ages.extend((id_, item.state_changed_at))
@@ -213,7 +215,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _count_ended_entries(self) -> int:
         return self._executor.overdue(self._expire)
 
-    def restore(self, parts: Iterable[Any]) -> None:
+    def restore(self, parts: Iterable[Section]) -> None:
         super().restore(parts)
         self._rebuild_indexes()
         self._dead_ids += sorted(self._dead_items)
@@ -226,7 +228,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             for id_ in ready:
                 self._make_ready(id_, self._item_metadata.expires_at(id_))
 
-    def restore_section(self, name: str, part: list[Any]) -> None:
+    def restore_section(self, name: str, part: FlatRows) -> None:
         if name in ("items", "dead"):
             items = self._items if name == "items" else self._dead_items
             items.update(zip(part[::4], map(QueueItem, part[1::4], part[2::4], part[3::4]), strict=True))
@@ -259,7 +261,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._serve_waiters()
         return True
 
-    def _put_many(self, commit: Commit, operations: list[list[Any]], results: list[Any]) -> None:
+    def _put_many(self, commit: Commit, operations: list[WireOperation], results: BatchResults) -> None:
         """Apply a batch of plain puts on a fast path, if no worker is waiting."""
         if self._wait_queue:
             return
@@ -371,7 +373,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._end_grant(claim)
         return True
 
-    def _write(self, commit: Commit, token: int, items: list[Any]) -> int | None:
+    def _write(self, commit: Commit, token: int, items: FlatRows) -> int | None:
         refusal = self._check_write(commit, token, items)
         if refusal is None:
             self._complete_item(commit, token)
@@ -380,26 +382,26 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             self._serve_waiters()
         return refusal
 
-    def _check_write(self, commit: Commit, token: int, items: list[Any]) -> int | None:
+    def _check_write(self, commit: Commit, token: int, items: FlatRows) -> int | None:
         for item in rows(items, 2):
             _check_item(*item)
         return self._check_done(commit, token) if token else None
 
-    def _done_and_put(self, commit: Commit, token: int, items: list[Any]) -> int | None:
+    def _done_and_put(self, commit: Commit, token: int, items: FlatRows) -> int | None:
         refusal = self._check_done_and_put(commit, token, items)
         if refusal is None:
             self._complete_item(commit, token)
             self._add_all(items)
         return refusal
 
-    def _add_all(self, items: list[Any]) -> None:
+    def _add_all(self, items: FlatRows) -> None:
         for item in rows(items, ITEM_WIDTH):
             self._free_key_if_expired(item[3])
             if not self._is_duplicate(item[3]):
                 self._add_with_options(*item)
         self._serve_waiters()
 
-    def _check_done_and_put(self, commit: Commit, token: int, items: list[Any]) -> int | None:
+    def _check_done_and_put(self, commit: Commit, token: int, items: FlatRows) -> int | None:
         for item in rows(items, ITEM_WIDTH):
             _check_item_with_options(*item)
         return self._check_write(commit, token, [])
@@ -412,7 +414,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             raise TypeError("what is done is a list of tokens, each of them once")
         return next((place for place, token in enumerate(tokens) if self._check_done(commit, token) is not None), None)
 
-    def _done_all_and_put(self, commit: Commit, tokens: list[int], items: list[Any]) -> int | None:
+    def _done_all_and_put(self, commit: Commit, tokens: list[int], items: FlatRows) -> int | None:
         refusal = self._check_done_all_and_put(commit, tokens, items)
         if refusal is None:
             for token in tokens:
@@ -420,11 +422,11 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             self._add_all(items)
         return refusal
 
-    def _check_done_all_and_put(self, commit: Commit, tokens: list[int], items: list[Any]) -> int | None:
+    def _check_done_all_and_put(self, commit: Commit, tokens: list[int], items: FlatRows) -> int | None:
         self._check_done_and_put(commit, 0, items)
         return self._check_done_all(commit, tokens)
 
-    def _put_back_for_later(self, commit: Commit, token: int, delay_ms: int, counts: Any, why: Any) -> bool:
+    def _put_back_for_later(self, commit: Commit, token: int, delay_ms: int, counts: bool, why: str) -> bool:
         if type(delay_ms) is not int or type(counts) is not bool or type(why) is not str:
             raise TypeError("an item is put back with a delay, whether that was an attempt, and why")
         if delay_ms < 0 or len(why) > REASON_CHARS_MAX:
@@ -544,7 +546,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _count_unfinished(self, commit: Commit) -> int:
         return self._size(commit) + len(self._grants_by_token)
 
-    def _list_waiting(self, _commit: Commit, limit: int) -> list[Any]:
+    def _list_waiting(self, _commit: Commit, limit: int) -> list[int | bytes]:
         """Return a page of the waiting items: the ready items in delivery order, and then the delayed items by id."""
         items = self._items
         now = self._executor.time
@@ -553,16 +555,16 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         waiting = (id_ for id_ in places if id_ in items and not self._item_metadata.is_expired(self._executor, id_))
         return self._build_page(((id_, max(0, items[id_].ready_at - now)) for id_ in waiting), limit)
 
-    def _list_taken(self, _commit: Commit, limit: int) -> list[Any]:
+    def _list_taken(self, _commit: Commit, limit: int) -> list[int | bytes]:
         return self._build_page(((claim.terms[2], claim.session.id) for claim in self._grants_by_token.values()), limit)
 
-    def _build_page(self, found: Iterable[tuple[int, int]], limit: int) -> list[Any]:
+    def _build_page(self, found: Iterable[tuple[int, int]], limit: int) -> list[int | bytes]:
         """Build a page of [id, value, attempts, age in ms, extra field] rows.
 
         Args:
             found: The id of each item, and the extra field that ends its row.
         """
-        page: list[Any] = []
+        page: list[int | bytes] = []
         size = 0
         now = self._executor.time
         for id_, last in islice(found, min(limit, PAGE_ITEMS_MAX)):
@@ -579,10 +581,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
                 break
         return page
 
-    def _list_dead(self, _commit: Commit, id_: int) -> list[Any]:
+    def _list_dead(self, _commit: Commit, id_: int) -> list[int | bytes]:
         return [field for each, item in self._iter_dead_page(id_) for field in (each, item.value, item.attempts)]
 
-    def _list_dead_with_reasons(self, _commit: Commit, id_: int) -> list[Any]:
+    def _list_dead_with_reasons(self, _commit: Commit, id_: int) -> list[int | bytes | str]:
         why = self._failure_reasons
         return [
             field
@@ -626,7 +628,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             heappop(ready)
         return bool(ready) or self._expiring_ids.peek(self._executor.time) is not None
 
-    def _take_from_pool(self, claim: PoolRequest) -> list[Any]:
+    def _take_from_pool(self, claim: PoolRequest) -> list[GrantField]:
         lease_ms, _ = claim.terms
         ready = self._ready_ids
         expiring = self._expiring_ids.peek(self._executor.time)
@@ -679,7 +681,7 @@ def _checked_event(event: object) -> int:
     return event
 
 
-def _check_item_with_options(value: object, delay_ms: int, ttl_ms: Any, key: object, keep_ms: Any) -> None:
+def _check_item_with_options(value: object, delay_ms: int, ttl_ms: int, key: object, keep_ms: int) -> None:
     """Validate the fields of an item that may have a time to live and a deduplication key."""
     _check_item(value, delay_ms)
     if type(ttl_ms) is not int or type(keep_ms) is not int or not (key is None or key.__class__ is bytes):
@@ -830,22 +832,22 @@ class ItemMetadataTable:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def snapshot_items(self, executor: Executor) -> Iterator[list[Any]]:
+    def snapshot_items(self, executor: Executor) -> Iterator[FlatRows]:
         """Return the snapshot parts that contain each item's deduplication key and expiry."""
         return iter_parts((place, *mark) for place, mark in executor.copy(self._by_item_id))
 
-    def snapshot_reserved_keys(self, executor: Executor) -> Iterator[list[Any]]:
+    def snapshot_reserved_keys(self, executor: Executor) -> Iterator[FlatRows]:
         """Return the snapshot parts that contain the reserved keys of completed items."""
         return iter_parts(executor.copy(self._reserved_keys))
 
-    def restore_items(self, part: list[Any]) -> None:
+    def restore_items(self, part: FlatRows) -> None:
         """Load one of the parts that `snapshot_items` returned."""
         for place, *mark in rows(part, 5):
             self._by_item_id[place] = ItemMetadata(*mark)
             if mark[0] is not None:
                 self._item_ids_by_key[mark[0]] = place
 
-    def restore_reserved_keys(self, part: list[Any]) -> None:
+    def restore_reserved_keys(self, part: FlatRows) -> None:
         """Load one of the parts that `snapshot_reserved_keys` returned."""
         self._reserved_keys.update(rows(part, 2))
 

@@ -32,6 +32,7 @@ from copycat.resource import (
     Timeout,
     found_sessions,
 )
+from copycat.resource.state import FlatRows
 from copycat.util.listeners import Listener
 
 M = TypeVar("M")
@@ -76,10 +77,10 @@ class TopicMachine(StateMachine, name="copycat.topic", version=2, upgrades=1):
     def delete(self) -> None:
         self._audience.end(self._executor, DELETED)
 
-    def snapshot(self) -> Iterator[Any]:
+    def snapshot(self) -> Iterator[FlatRows]:
         return self._audience.snapshot()
 
-    def restore(self, parts: Iterable[Any]) -> None:
+    def restore(self, parts: Iterable[FlatRows]) -> None:
         for part in parts:
             self._audience.restore(self._executor, part)
 
@@ -142,7 +143,7 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_USAG
 
     def __init__(self, context: ResourceContext) -> None:
         super().__init__(context)
-        self._message_type: Any = context.type_arguments[0] if context.type_arguments else Any
+        self._message_type = context.type_arguments[0] if context.type_arguments else Any
         self._encode = context.serializer.stored_encoder(self._message_type, f"{type(self).__name__} {self.path!r}")
         self._decode = context.serializer.value_decoder(self._message_type)
         self._all_messages_subscription = self.subscription(

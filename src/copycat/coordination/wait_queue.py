@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
+from copycat.raft.protocol.state_machine import SnapshotParts
 from copycat.resource import (
     NO_RIGHT,
     Commit,
@@ -28,6 +29,7 @@ from copycat.resource import (
     rows,
     section,
 )
+from copycat.resource.state import FlatRows, Section
 
 ACQUIRE: Final = 1  # request id, ms to wait (0: no wait, -1: no limit) -> the token, WAITING or REFUSED
 WITHDRAW: Final = 2  # request id -> None; also releases the request if it was granted
@@ -49,6 +51,19 @@ LISTED_REQUESTS_MAX: Final = 100  # the limit on holders, and on waiters, in one
 UNKNOWN_AGE: Final = -1
 
 RequestKey = tuple[int, int, int]  # session id, instance, request id
+
+
+Terms = tuple[Any, ...]
+"""The parameters of an acquire request, which depend on the resource: a lock's key, or a number of permits."""
+
+GrantField = int | bytes
+"""A field of a grant: its fencing token, or a detail of the granted queue item."""
+
+AcquireResult = int | list[Any]
+"""The result of ACQUIRE: WAITING, REFUSED, a lock's fencing token, or `[token, *details]` for a grant from a pool."""
+
+RequestListing = list[Any]
+"""The result of LIST_REQUESTS: `[number of holders, number of waiters, rows of holders, rows of waiters]`."""
 
 
 class AcquireRequest:
@@ -102,12 +117,12 @@ class WaitQueueMachine(StateMachine, Generic[C]):
             # A member that was restored from a snapshot lacks some of the times, so all members discard them.
             self._request_times.clear()
 
-    def _snapshot_ages(self) -> Iterator[tuple[str, list[Any]]]:
+    def _snapshot_ages(self) -> Iterator[Section]:
         """Return the snapshot parts that record when each request started to wait, or was granted."""
         known = self._request_times if self._executor.version >= self._ages_version else {}
         return section("ages", iter_parts((*key, since) for key, since in self._executor.copy(known)))
 
-    def _restore_ages(self, parts: list[list[Any]]) -> None:
+    def _restore_ages(self, parts: list[FlatRows]) -> None:
         """Load the times from `_snapshot_ages`, replacing the times that were recorded while restoring requests."""
         self._request_times = _RequestTimes((row[:3], row[3]) for part in parts for row in rows(part, 4))
 
@@ -115,7 +130,7 @@ class WaitQueueMachine(StateMachine, Generic[C]):
         """Return the granted requests by fencing token, in token order."""
         raise NotImplementedError
 
-    def _list_requests(self, _commit: Commit, limit: int) -> list[Any]:
+    def _list_requests(self, _commit: Commit, limit: int) -> RequestListing:
         """Return the number of holders, the number of waiters, and up to `limit` rows for each group.
 
         A row is [session id, instance, age in ms, token], and a waiter's token is 0. The age of a request from before
@@ -223,7 +238,7 @@ class ExclusiveLockMachine(WaitQueueMachine[AcquireRequest]):
         line = [[*key, 0 if claim.timer is None else claim.timer.id] for key, claim in self._wait_queue.items()]
         return chain([self._fencing_token, None if holder is None else holder.key], line, self._snapshot_ages())
 
-    def restore(self, parts: Iterable[Any]) -> None:
+    def restore(self, parts: SnapshotParts) -> None:
         self._fencing_token, holder, *rest = parts
         self._holder = None if holder is None else AcquireRequest(self._restored_session(holder[0]), *holder[1:])
         for session_id, instance, request, timer_id in (part for part in rest if part[0] != "ages"):

@@ -3,13 +3,13 @@
 A snapshot stores a large state as a sequence of parts. Each part is a flat list that concatenates several rows, because
 a flat list is the fastest form to encode and decode.
 
-    def snapshot(self) -> Iterable[Any]:
+    def snapshot(self) -> Iterable[Section]:
         return chain(
             section("entries", iter_parts(self._executor.copy(self._entries))),  # values are never mutated
             section("lifetimes", self._lifetimes.snapshot(self._executor)),
         )
 
-    def restore(self, parts: Iterable[Any]) -> None:
+    def restore(self, parts: Iterable[Section]) -> None:
         for name, part in parts:
             if name == "entries":
                 self._entries.update(rows(part, 2))
@@ -35,6 +35,15 @@ from copycat.raft.protocol.state_machine import GAP, Commit, Derived, Executor, 
 
 T = TypeVar("T")
 
+Row = tuple[Any, ...]
+"""The fields of one record, such as a key, a value and a version. The record's owner defines their order and types."""
+
+FlatRows = list[Any]
+"""Rows of equal width, concatenated into one list, as in a snapshot part or a page of results. `rows` splits it."""
+
+Section = tuple[str, FlatRows]
+"""A snapshot part, tagged with the name of the section that it belongs to."""
+
 PART_BYTES: Final = 16 << 10
 """The target size of a snapshot part.
 
@@ -44,12 +53,12 @@ A part is small enough to encode between two event-loop iterations, but large en
 ROW_OVERHEAD_BYTES: Final = 16  # the estimated overhead of each row
 
 
-def iter_parts(entries: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
+def iter_parts(entries: Iterable[Row]) -> Iterator[FlatRows]:
     """Lazily group `entries` into snapshot parts, each a flat list of consecutive rows.
 
     The collection behind `entries` must not change during the iteration.
     """
-    part: list[Any] = []
+    part: FlatRows = []
     size = 0
     for entry in entries:
         part += entry
@@ -65,7 +74,7 @@ def iter_parts(entries: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
         yield part
 
 
-def rows(part: list[Any], width: int) -> Iterator[tuple[Any, ...]]:
+def rows(part: FlatRows, width: int) -> Iterator[Row]:
     """Split a flat snapshot part into tuples of `width` items.
 
     Raises:
@@ -142,6 +151,13 @@ Change = tuple[int, bytes, bytes | None, bytes | None]
 """A change as (log index, key, old value, new value). None means that the key had, or has, no value."""
 
 
+ChangePage = list[Any]
+"""A page of changes as it is sent: `[last index covered, whether more changes follow, *fields of each Change]`."""
+
+ChangesResult = ChangePage | int | None
+"""The result of a query for changes: a page, the latest log index for LATEST_INDEX, or None if changes were lost."""
+
+
 class ChangeHistory:
     """The recent changes of a state machine, retained on the servers so that watchers miss none.
 
@@ -207,7 +223,7 @@ class ChangeHistory:
             return islice(self._changes, len(self._changes) - count, None)
         return reversed(list(islice(reversed(self._changes), count)))
 
-    def page(self, now: int, prefix: bytes, after: int) -> list[Any] | None:
+    def page(self, now: int, prefix: bytes, after: int) -> ChangePage | None:
         """Return one page of the changes after the index `after` whose keys start with `prefix`.
 
         Args:
@@ -220,7 +236,7 @@ class ChangeHistory:
         # An index beyond `now` comes from another cluster.
         if not self.start <= after <= now:
             return None
-        page: list[Any] = [now, False]
+        page: ChangePage = [now, False]
         size = 0
         for change in self._changes_after(after):
             index, key, old, new = change
@@ -233,13 +249,13 @@ class ChangeHistory:
                 size += _change_size(key, old, new)
         return page
 
-    def snapshot(self) -> Iterator[tuple[str, list[Any]]]:
+    def snapshot(self) -> Iterator[Section]:
         """Return snapshot parts: "history" has the constructor's arguments, and "changes" parts go to `restore`."""
         return chain(
             section("history", [[self.start, self.is_requested]]), section("changes", iter_parts(self._changes.copy()))
         )
 
-    def restore(self, part: list[Any]) -> None:
+    def restore(self, part: FlatRows) -> None:
         """Load one "changes" part of a snapshot. Parts must be loaded in order."""
         for change in rows(part, 4):
             self.add(*change)
@@ -337,12 +353,12 @@ class Audience(StatePart):
         self.by_topic.clear()
         self._topics_by_session.clear()
 
-    def snapshot(self) -> Iterator[list[Any]]:
+    def snapshot(self) -> Iterator[FlatRows]:
         """Return the current registrations as snapshot parts. The topics must be serializable."""
         handles = [(topic, *handle) for topic, handles in self.by_topic.items() for handle in handles]
         return iter_parts(handles)
 
-    def restore(self, executor: Executor, part: list[Any]) -> None:
+    def restore(self, executor: Executor, part: FlatRows) -> None:
         """Load one of the parts that `snapshot` returned. Parts must be loaded in order."""
         for topic, session_id, instance in rows(part, 3):
             session = executor.session(session_id)
