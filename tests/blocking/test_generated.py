@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from tools.generate import blocking as generator
-from tools.generate import blocking_docstrings as words
+from tools.generate import blocking_docstrings as docstrings
 
 import copycat
 from copycat import atomic, blocking, collections, coordination
@@ -40,16 +40,20 @@ def public(kind: type) -> set[str]:
 
 @pytest.mark.parametrize("name", generator.MODULES)
 def test_generated_module_is_up_to_date(name: str) -> None:
-    assert (BLOCKING / f"{name}.py").read_text("utf-8") == generator.module(name), f"blocking/{name}.py: make fix"
+    assert (BLOCKING / f"{name}.py").read_text("utf-8") == generator.generate_module(name), (
+        f"blocking/{name}.py: make fix"
+    )
 
 
 def test_generated_package_init_is_up_to_date() -> None:
-    assert (BLOCKING / "__init__.py").read_text("utf-8") == generator.package(), "blocking/__init__.py: make fix"
+    assert (BLOCKING / "__init__.py").read_text("utf-8") == generator.generate_package_init(), (
+        "blocking/__init__.py: make fix"
+    )
 
 
 @pytest.mark.parametrize(("awaited", "waiting"), PAIRS, ids=lambda kind: kind.__name__)
 def test_blocking_class_has_same_public_methods_and_parameters_as_async_class(awaited: type, waiting: type) -> None:
-    authors = {name.partition(".")[2] for name in generator.AUTHORS} | {"machine"}
+    authors = {name.partition(".")[2] for name in generator.AUTHOR_METHODS} | {"machine"}
     of_claims = {
         *("by_token", "claim", "forfeit", "let_go", "release", "let_others_go_first"),
         *("thing", "why_refused", "item_type", "grant_type", "lost_error_type"),
@@ -81,4 +85,9 @@ def test_every_phrase_in_generator_replacement_table_occurs_in_sources() -> None
     sources = {path for paths in generator.MODULES.values() for path in paths.values()}
     text = "\n".join((generator.SOURCE / path).read_text("utf-8") for path in sorted(sources))
 
-    assert [phrase for phrase in words.WORDS if not re.search(words.pattern(phrase), text)] == []
+    unused = [phrase for phrase in docstrings.REPLACEMENTS if not re.search(docstrings.phrase_pattern(phrase), text)]
+    assert unused == []
+
+
+def test_rewrapping_a_docstring_keeps_its_list_items() -> None:
+    assert docstrings.rewrap("- one two three\n  four\n- five", 10) == "- one two\n  three\n  four\n- five"

@@ -1,8 +1,10 @@
-"""Writes the classes of copycat.blocking from those that are awaited: `make fix`. A test fails while they are stale.
+"""Generates the classes of `copycat.blocking` from the async classes.
 
-A method keeps its name, its parameters and what it says; `Future[X]` becomes X, and how it waits follows from that.
-Those that call a function of the caller's, `update` and `run`, keep their bodies instead, without `await`, and so call
-it on the caller's thread.
+`make fix` runs this generator, and a test fails while its output is stale.
+
+A blocking method has the name, parameters and docstring of the async method. `Future[X]` becomes X, and the return type
+determines which method of `copycat.blocking.wrapper` runs the call. Methods that call a user's function, such as
+`update` and `run`, are instead copied without `await`, so that the function runs on the caller's thread.
 """
 
 import ast
@@ -14,7 +16,7 @@ from inspect import cleandoc
 from pathlib import Path
 from textwrap import dedent, indent
 
-from tools.generate.blocking_docstrings import CLASSES, without_await
+from tools.generate.blocking_docstrings import CLASS_DOCSTRINGS, to_blocking_docstring
 
 ROOT = Path(__file__).parents[2]
 SOURCE = ROOT / "src" / "copycat"
@@ -42,23 +44,25 @@ MODULES = {
     "access": {"Access": "access.py"},
     "handle": {"Copycat": "handle.py", "open": "opening.py"},
 }
-"""What each module of copycat.blocking has, and where that is written."""
+"""For each generated module, its classes and functions, and the source files of their async versions."""
 
-FORMER = {"coordination": "claims"}
-"""Where else programs may look for the classes of a module, since earlier releases had them there."""
+MOVED_CLASSES = {"coordination": "claims"}
+"""Maps a module to another module whose classes it also exports, because earlier releases defined them there."""
 
-FACES = {"Access": "Wrapper", "Copycat": "BlockingCopycatBase", "Resource": "ResourceWrapper"}
-"""What is written by hand of these. The others are Resources."""
+BASE_CLASSES = {"Access": "Wrapper", "Copycat": "BlockingCopycatBase", "Resource": "ResourceWrapper"}
+"""The handwritten base classes of generated classes. All other generated classes derive from `Resource`."""
 
-BY_HAND = {"Copycat.open", "Copycat.close", "Copycat.access", "Copycat.transaction", "DistributedGroup.close"}
-AUTHORS = {
+INHERITED_METHODS = {"Copycat.open", "Copycat.close", "Copycat.access", "Copycat.transaction", "DistributedGroup.close"}
+"""Methods that are not generated, because the blocking class inherits them."""
+
+AUTHOR_METHODS = {
     *("Resource.machine_class", "Resource.command", "Resource.query", "Resource.on_event", "Resource.subscription"),
     *("Resource.session", "Resource.default_timeout", "Resource.is_closed", "Resource.check_open"),
     *("Resource.submit", "Resource.decode", "Resource.decode_key"),
 }
-"""For those who write resources: what they write is awaited, and `waits` goes in front of it."""
+"""Methods for authors of resources. These have no blocking form: authors write an async class and use `waits`."""
 
-STARTS = {
+CLASSES_WITH_START = {
     "DistributedCache",
     "DistributedMap",
     "DistributedSet",
@@ -67,9 +71,12 @@ STARTS = {
     "DistributedQueue",
     "DistributedTopic",
 }
-"""Have `start`. Many at a time are what their operations are for; a claim that no thread waits for is given up."""
+"""The classes that have a `start` property, for running many operations at a time.
 
-WAYS = {
+Locks and elections have none, because a lock request is withdrawn if no thread waits for it.
+"""
+
+WRAPPERS_BY_RESULT_TYPE = {
     "AsyncIterator": ("Iterator[{}]", "iterate"),
     "HeldScope": ("BlockingScope[{}]", "hold"),
     "HeldTogether": ("BlockingMultiScope[{}]", "hold_several"),
@@ -84,18 +91,24 @@ WAYS = {
     "Team": ("Team[{}]", "join"),
     "ValueMirror": ("ValueMirror[{}]", "mirror"),
 }
-"""By what a method brings: what that is without await, and the method of a wrapper that brings it. Others wait."""
+"""For each async result type, the blocking result type and the wrapper method that produces it.
 
-OWN_WAYS = {
+All other types stay the same, and use `_wait`. Wrapper methods are listed without their leading underscore.
+"""
+
+WRAPPERS_BY_METHOD = {
     **dict.fromkeys(("Copycat.create", "Copycat.get"), "wrap_handle"),
     **dict.fromkeys(("Copycat.exists", "Copycat.delete", "Copycat.paths", "Resource.delete"), "call"),
     "DistributedLeaderElection.on_election": "listen_and_wait",
     "DistributedQueue.run": "run_on_threads",
-    **dict.fromkeys(("DistributedLock.guard", "DistributedLocks.guard", "DistributedLeaderElection.guard"), "at once"),
+    **dict.fromkeys(
+        ("DistributedLock.guard", "DistributedLocks.guard", "DistributedLeaderElection.guard"), "unwrapped"
+    ),
     **dict.fromkeys(("DistributedCounter.wait_for", "DistributedAtomicValue.wait_for"), "wait"),
 }
+"""Methods whose wrapper method does not follow from the result type. "unwrapped" calls the async object directly."""
 
-PLACES = {
+IMPORT_OVERRIDES = {
     "call_user_function": "copycat.blocking.callbacks",
     "check_function": "copycat.blocking.callbacks",
     "CallbackGuard": "copycat.blocking.callbacks",
@@ -117,93 +130,102 @@ PLACES = {
     **dict.fromkeys(("Wrapper", "ResourceWrapper", "NonWaitingCalls"), "copycat.blocking.wrapper"),
     **dict.fromkeys(("BlockingCopycatBase", "R", "to_async_class"), "copycat.blocking.copycat"),
 }
-"""Where names are from that are not what they are in the sources."""
+"""The modules from which generated code imports these names. This overrides the imports of the async sources."""
 
-WIDTH = 112  # of the docstring of a method
+METHOD_DOCSTRING_WIDTH = 112
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
-def module(name: str) -> str:
-    """The text of a module of copycat.blocking."""
-    places: dict[str, str] = {}
-    for_checkers: dict[str, str] = {}
-    written: list[str] = []
+def generate_module(name: str) -> str:
+    """Return the source code of the module `copycat.blocking.<name>`."""
+    modules: dict[str, str] = {}
+    type_only_imports: dict[str, str] = {}
+    definitions: list[str] = []
     packages = {path: path.removesuffix(".py").partition("/")[0] for path in MODULES[name].values()}
-    for thing, path in MODULES[name].items():
+    for definition, path in MODULES[name].items():
         text = (SOURCE / path).read_text(encoding="utf-8")
         source = ast.parse(text)
-        places |= names_at(source.body, f"copycat.{path.removesuffix('.py').replace('/', '.')}")
-        guarded = names_at([each for node in source.body if isinstance(node, ast.If) for each in node.body], "")
-        if thing == "open":  # its module postpones these imports, which this one has no reason to do
-            places |= guarded
+        source_module = f"copycat.{path.removesuffix('.py').replace('/', '.')}"
+        modules |= modules_by_name(source.body, source_module)
+        guarded = modules_by_name(
+            [each for node in source.body if isinstance(node, ast.If) for each in node.body], source_module
+        )
+        if definition == "open":  # copycat.opening defers these imports, but the blocking module need not
+            modules |= guarded
         else:
-            for_checkers |= guarded
-        found = next(each for each in source.body if getattr(each, "name", "") == thing)
+            type_only_imports |= guarded
+        found = next(each for each in source.body if getattr(each, "name", "") == definition)
         if isinstance(found, ast.ClassDef):
-            written += class_pair(found, text, packages[path])
+            definitions += generate_class(found, text, packages[path])
         elif isinstance(found, Function):
-            written.append(opening(found) if thing == "open" else carried_over(found, text))
-    places |= {**PLACES, **dict.fromkeys(packages.values(), "copycat")}
-    imports = [f"from {place} import {each}" for each, place in places.items() if each not in MODULES[name]]
-    named = [f"    from {place} import {each}" for each, place in for_checkers.items() if each in "".join(written)]
-    if named:
-        imports += ["from typing import TYPE_CHECKING", "if TYPE_CHECKING:", *named]
-    if name in FORMER:
-        moved = dict.fromkeys(MODULES[FORMER[name]], f"copycat.blocking.{FORMER[name]}")
+            definitions.append(generate_open(found) if definition == "open" else copy_without_await(found, text))
+    modules |= {**IMPORT_OVERRIDES, **dict.fromkeys(packages.values(), "copycat")}
+    imports = [f"from {origin} import {each}" for each, origin in modules.items() if each not in MODULES[name]]
+    type_only_lines = [
+        f"    from {origin} import {each}" for each, origin in type_only_imports.items() if each in "".join(definitions)
+    ]
+    if type_only_lines:
+        imports += ["from typing import TYPE_CHECKING", "if TYPE_CHECKING:", *type_only_lines]
+    if name in MOVED_CLASSES:
+        moved = dict.fromkeys(MODULES[MOVED_CLASSES[name]], f"copycat.blocking.{MOVED_CLASSES[name]}")
         imports += ["from typing import TYPE_CHECKING", "from copycat.util.lazy_import import lazy_module_getattr"]
-        written.append(
-            f"if not TYPE_CHECKING:  # they have moved\n    __getattr__ = lazy_module_getattr(__name__, {moved})"
+        definitions.append(
+            "if not TYPE_CHECKING:  # these classes have moved to another module\n"
+            f"    __getattr__ = lazy_module_getattr(__name__, {moved})"
         )
     package = next(iter(packages.values()))
-    head = f'"""copycat.{package} without await. `make fix` writes this: see tools/generate/blocking.py."""'
-    return tidy("\n".join([head, *imports, *written]))
+    head = f'"""The blocking API of copycat.{package}. `make fix` writes this: see tools/generate/blocking.py."""'
+    return format_source("\n".join([head, *imports, *definitions]))
 
 
-def package() -> str:
-    """The text of copycat.blocking itself: the resources are those of MODULES, and the rest stays."""
+def generate_package_init() -> str:
+    """Return the source code of `blocking/__init__.py`, with the resources of `MODULES` and its other exports."""
     source = ast.parse((SOURCE / "blocking" / "__init__.py").read_text(encoding="utf-8"))
-    for_checkers = next(node for node in source.body if isinstance(node, ast.If)).body
+    type_only_imports = next(node for node in source.body if isinstance(node, ast.If)).body
     imports = {
-        node.module: [each.name for each in node.names] for node in for_checkers if isinstance(node, ast.ImportFrom)
+        node.module: [each.name for each in node.names]
+        for node in type_only_imports
+        if isinstance(node, ast.ImportFrom)
     }
-    for name, things in MODULES.items():
-        if resources := [each for each in things if each.startswith("Distributed")]:
+    for name, definitions in MODULES.items():
+        if resources := [each for each in definitions if each.startswith("Distributed")]:
             imports[f"copycat.blocking.{name}"] = resources
-    lines = [f"    from {place} import {', '.join(names)}" for place, names in imports.items()]
-    places = dict(sorted((each, place) for place, names in imports.items() for each in names))
+    lines = [f"    from {origin} import {', '.join(names)}" for origin, names in imports.items()]
+    modules = dict(sorted((each, origin) for origin, names in imports.items() for each in names))
     parts = [
         f'"""{ast.get_docstring(source, clean=False)}"""',
         "from typing import TYPE_CHECKING",
         "from copycat.util.lazy_import import lazy_module_getattr",
         "if TYPE_CHECKING:",
         *lines,
-        "else:  # a program loads what it uses",
-        f"    __getattr__ = lazy_module_getattr(__name__, {places})",
-        "    # A child that is forked while a thread loads this would wait forever, and no hook guards that yet.",
+        "else:  # import each name on first use",
+        f"    __getattr__ = lazy_module_getattr(__name__, {modules})",
+        "    # Import `open` now, because no fork hook is installed yet. A child that was forked while another thread",
+        "    # was importing it would deadlock.",
         '    __getattr__("open")',
-        f"__all__ = {list(places)}",
+        f"__all__ = {list(modules)}",
         "def __dir__() -> list[str]:\n    return __all__",
     ]
-    return tidy("\n".join(parts))
+    return format_source("\n".join(parts))
 
 
-def names_at(body: list[ast.stmt], path: str) -> dict[str, str]:
-    """Where the names at the top of a source are from."""
-    places: dict[str, str] = {}
+def modules_by_name(body: list[ast.stmt], path: str) -> dict[str, str]:
+    """Map each name that `body` imports or defines to its module. `path` is the module that contains `body`."""
+    modules: dict[str, str] = {}
     for node in body:
         match node:
-            case ast.ImportFrom(module=str(place), names=names):
-                places |= {each.name: place for each in names}
+            case ast.ImportFrom(module=str(origin), names=names):
+                modules |= {each.name: origin for each in names}
             case ast.ClassDef(name=name) | ast.FunctionDef(name=name):
-                places[name] = path
+                modules[name] = path
             case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
-                places[name] = path
-    return places
+                modules[name] = path
+    return modules
 
 
-def tidy(text: str) -> str:
-    """As `make lint` wants it, and without the imports that nothing uses."""
+def format_source(text: str) -> str:
+    """Remove unused imports from source code, and format it as `make lint` requires."""
     check = ["check", "--quiet", "--fix-only"]
     for command in ([*check, "--select=F401"], [*check, "--select=I"], ["format", "--quiet"]):
         ruff = [sys.executable, "-m", "ruff", *command, "--stdin-filename=src/copycat/blocking/new.py", "-"]
@@ -214,97 +236,115 @@ def tidy(text: str) -> str:
 # -- classes -----------------------------------------------------------------------------------------------------------
 
 
-def class_pair(source: ast.ClassDef, text: str, module: str) -> Iterator[str]:
-    """A class that waits; before it the one that its `start` is, if it has that.
+def generate_class(source: ast.ClassDef, text: str, module: str) -> Iterator[str]:
+    """Yield the source code of a blocking class, preceded by the class of its `start` property if it has one.
 
     Args:
-        text: of the file.
+        source: The async class.
+        text: The source code of the file that defines the async class.
+        module: The module of `copycat` that exports the async class.
     """
     name = source.name
     types = "".join(
         ast.unparse(each).removeprefix("Generic") for each in source.bases if "Generic" in ast.unparse(each)
     )
     generic = f", Generic{types}" if types else ""
-    behind = f"_awaited: {module}.{name}{types}"
+    wrapped_attribute = f"_awaited: {module}.{name}{types}"
     methods = [
         each
         for each in source.body
-        if isinstance(each, Function) and each.name[0] != "_" and f"{name}.{each.name}" not in BY_HAND | AUTHORS
+        if isinstance(each, Function)
+        and each.name[0] != "_"
+        and f"{name}.{each.name}" not in INHERITED_METHODS | AUTHOR_METHODS
     ]
-    body = [quoted(CLASSES.get(name) or ast.get_docstring(source), WIDTH + 4), behind]
-    body += [waiting(each, text, OWN_WAYS.get(f"{name}.{each.name}") or simple_way(each, source)) for each in methods]
-    if name in STARTS:
-        head = f'"""Operations of a {name} that are started, and not waited for."""\n{behind}'
-        started = [starting(each) for each in methods if is_started(each)]
+    body = [
+        docstring_literal(CLASS_DOCSTRINGS.get(name) or ast.get_docstring(source), METHOD_DOCSTRING_WIDTH + 4),
+        wrapped_attribute,
+    ]
+    body += [
+        generate_blocking_method(
+            each, text, WRAPPERS_BY_METHOD.get(f"{name}.{each.name}") or direct_mode_wrapper(each, source)
+        )
+        for each in methods
+    ]
+    if name in CLASSES_WITH_START:
+        head = f'"""Starts operations of a {name} without waiting for their results."""\n{wrapped_attribute}'
+        started = [generate_start_method(each) for each in methods if starts_when_called(each)]
         yield f"class Start{name}(NonWaitingCalls{generic}):\n{indented(head, *started)}"
-        doc = "The operations, not waited for: each gives a Pending. The order of calls is that of effect."
+        doc = "Non-waiting versions of the operations. Each returns a Pending, and they take effect in call order."
         start = f"return Start{name}(self._awaited, self._bridge)"
-        body.append(f"@property\ndef start(self) -> Start{name}{types}:\n{indented(quoted(doc), start)}")
-    base = FACES.get(name, f"Resource{generic}, of={module}.{name}")
+        body.append(f"@property\ndef start(self) -> Start{name}{types}:\n{indented(docstring_literal(doc), start)}")
+    base = BASE_CLASSES.get(name, f"Resource{generic}, of={module}.{name}")
     yield f"class {name}({base}):\n{indented(*body)}"
 
 
-def waiting(method: Function, text: str, own_way: str | None) -> str:
-    """A method that waits for what the other brings."""
-    if own_way is None and isinstance(method, ast.AsyncFunctionDef) and "Callable" in ast.unparse(method.args):
-        return carried_over(method, text)
-    kind, _, inner = brought(method).partition("[")
-    result, way = WAYS.get(kind, (brought(method), "wait"))
+def generate_blocking_method(method: Function, text: str, wrapper_override: str | None) -> str:
+    """Return the source code of the blocking version of an async method.
+
+    Args:
+        text: The source code of the file that defines `method`.
+        wrapper_override: The wrapper method to use. With None, the result type determines it.
+    """
+    if wrapper_override is None and isinstance(method, ast.AsyncFunctionDef) and "Callable" in ast.unparse(method.args):
+        return copy_without_await(method, text)
+    kind, _, inner = result_type(method).partition("[")
+    result, wrapper = WRAPPERS_BY_RESULT_TYPE.get(kind, (result_type(method), "wait"))
     head = signature(method, result.format(inner[:-1]))
     if "overload" in decorators(method):
         return f"{head} ..."
-    call = [f"self._awaited.{method.name}", *passed_on(method)]
-    if own_way == "wrap_handle":
+    call = [f"self._awaited.{method.name}", *forwarded_arguments(method)]
+    if wrapper_override == "wrap_handle":
         call.insert(0, "resource")
-    elif way == "mirror":
+    elif wrapper == "mirror":
         call.insert(0, kind)
-    body = f"self._{own_way or way}({', '.join(call)})"
-    if own_way == "at once":
+    body = f"self._{wrapper_override or wrapper}({', '.join(call)})"
+    if wrapper_override == "unwrapped":
         body = f"{call[0]}({', '.join(call[1:])})"
     elif "property" in decorators(method):
         body = call[0]
-    return f"{head}\n{indented(quoted(ast.get_docstring(method)), f'return {body}')}"
+    return f"{head}\n{indented(docstring_literal(ast.get_docstring(method)), f'return {body}')}"
 
 
-def simple_way(method: Function, owner: ast.ClassDef) -> str | None:
-    """The way of a method that any thread may run; None for others.
+def direct_mode_wrapper(method: Function, owner: ast.ClassDef) -> str | None:
+    """Return "call" if `method` can run on the caller's thread in direct mode, or else None.
 
-    Such a one returns a command or a query, and changes nothing in its handle. Commands of claims change what is held.
+    Such a method returns one command or query, and does not modify its handle. The commands of locks and elections do
+    not qualify, because they change the handle's record of its grants.
     """
     nodes = list(ast.walk(method))
-    if not is_started(method) or any(
+    if not starts_when_called(method) or any(
         isinstance(getattr(each, "ctx", None), ast.Store | ast.Del)
         and not isinstance(each, ast.Name | ast.Tuple | ast.Starred)
         for each in nodes
     ):
         return None
-    allowed = {"self.query", "self.command"} if owner.name in STARTS else {"self.query"}
+    allowed = {"self.query", "self.command"} if owner.name in CLASSES_WITH_START else {"self.query"}
     others = {f"self.{each.name}": each for each in owner.body if isinstance(each, Function) and each is not method}
     inner = {node for each in nodes[1:] if isinstance(each, Function) for node in ast.walk(each)}
     returned = [each.value for each in nodes if isinstance(each, ast.Return) and each not in inner]
     called = {ast.unparse(each.func) if isinstance(each, ast.Call) else "" for each in returned} - allowed
-    return "call" if all(each in others and simple_way(others[each], owner) for each in called) else None
+    return "call" if all(each in others and direct_mode_wrapper(others[each], owner) for each in called) else None
 
 
-def starting(method: Function) -> str:
-    """A method that starts the operation."""
-    head = signature(method, f"Pending[{brought(method)}]")
+def generate_start_method(method: Function) -> str:
+    """Return the source code of a method that starts the operation and returns a Pending."""
+    head = signature(method, f"Pending[{result_type(method)}]")
     if "overload" in decorators(method):
         return f"{head} ..."
     doc = (ast.get_docstring(method) or "").partition("\n\n")[0]
-    call = ", ".join([f"self._awaited.{method.name}", *passed_on(method)])
-    return f"{head}\n{indented(quoted(doc), f'return self._start({call})')}"
+    call = ", ".join([f"self._awaited.{method.name}", *forwarded_arguments(method)])
+    return f"{head}\n{indented(docstring_literal(doc), f'return self._start({call})')}"
 
 
-def is_started(method: Function) -> bool:
-    """Whether a method starts an operation when it is called."""
+def starts_when_called(method: Function) -> bool:
+    """Return whether `method` starts its operation when it is called, rather than when it is awaited."""
     return isinstance(method, ast.FunctionDef) and ast.unparse(method.returns or ast.Name("")).startswith("Future[")
 
 
-def opening(function: Function) -> str:
-    """`open`."""
-    call = ", ".join(["opening.open", *passed_on(function)])
-    doc = quoted(ast.get_docstring(function))
+def generate_open(function: Function) -> str:
+    """Return the source code of the blocking `open`."""
+    call = ", ".join(["opening.open", *forwarded_arguments(function)])
+    doc = docstring_literal(ast.get_docstring(function))
     return f"{signature(function, 'Copycat')}\n{indented(doc, f'return Copycat._open({call})')}"
 
 
@@ -315,40 +355,40 @@ def decorators(method: Function) -> list[str]:
     return [ast.unparse(each) for each in method.decorator_list]
 
 
-def brought(method: Function) -> str:
-    """What the caller has when it was awaited."""
+def result_type(method: Function) -> str:
+    """Return the annotation of the method's result, without an enclosing `Future`."""
     match method.returns:
         case ast.Subscript(value=ast.Name(id="Future" | "HandoverFuture"), slice=inner):
             return ast.unparse(inner)
         case None:
-            raise ValueError(f"{method.name} does not say what it returns")
+            raise ValueError(f"{method.name} has no return annotation")
         case result:
             return ast.unparse(result)
 
 
 def signature(method: Function, result: str) -> str:
-    """All up to the colon, decorators included."""
+    """Return the decorators and the `def` line of the blocking method, with the return type `result`."""
     returns = ast.parse(result, mode="eval").body
     head = ast.FunctionDef(method.name, method.args, [ast.Pass()], method.decorator_list, returns, lineno=0)
     return without_awaitables(ast.unparse(head).removesuffix("\n    pass"))
 
 
 def without_awaitables(text: str) -> str:
-    """What functions of the caller's return, where nothing is awaited."""
+    """Replace `Awaitable[X]` with X, because the blocking API takes plain functions."""
     return re.sub(r"Awaitable\[((?:[^][]|\[[^][]*\])*)\]", r"\1", text)
 
 
-def passed_on(method: Function) -> Iterator[str]:
-    """The arguments, as the other takes them. A resource is the class behind the one of copycat.blocking."""
+def forwarded_arguments(method: Function) -> Iterator[str]:
+    """Yield the arguments for the call of the async method. A blocking resource class becomes its async class."""
     for each in (*method.args.posonlyargs, *method.args.args):
         if each.arg != "self":
             yield "to_async_class(resource)" if each.arg == "resource" else each.arg
     yield from (f"{each.arg}={each.arg}" for each in method.args.kwonlyargs)
 
 
-def quoted(doc: str | None, width: int = WIDTH) -> str:
-    """A docstring that does not speak of what must be awaited."""
-    text = without_await(cleandoc(doc or ""), width)
+def docstring_literal(doc: str | None, width: int = METHOD_DOCSTRING_WIDTH) -> str:
+    """Return the blocking version of an async docstring, as a string literal."""
+    text = to_blocking_docstring(cleandoc(doc or ""), width)
     return f'"""{text}\n"""' if "\n" in text else f'"""{text}"""'
 
 
@@ -356,22 +396,22 @@ def indented(*lines: str) -> str:
     return indent("\n".join(lines), "    ")
 
 
-def carried_over(function: Function, text: str) -> str:
-    """The function itself, without `await`.
+def copy_without_await(function: Function, text: str) -> str:
+    """Return the source code of `function` without `async` and `await`.
 
     Args:
-        text: of its file.
+        text: The source code of the file that defines `function`.
     """
-    own = dedent(ast.get_source_segment(text, function, padded=True) or "")
-    doc = ast.get_docstring(ast.parse(own).body[0], clean=False)  # type: ignore[arg-type]  # a function
-    own = own.replace(f'"""{doc}"""', indented(quoted(doc)).lstrip())
-    return re.sub(r"\b(async|await) ", "", without_awaitables(own))
+    code = dedent(ast.get_source_segment(text, function, padded=True) or "")
+    doc = ast.get_docstring(ast.parse(code).body[0], clean=False)  # type: ignore[arg-type]  # it is a function
+    code = code.replace(f'"""{doc}"""', indented(docstring_literal(doc)).lstrip())
+    return re.sub(r"\b(async|await) ", "", without_awaitables(code))
 
 
 def main() -> None:
-    (SOURCE / "blocking" / "__init__.py").write_text(package(), encoding="utf-8")
+    (SOURCE / "blocking" / "__init__.py").write_text(generate_package_init(), encoding="utf-8")
     for name in MODULES:
-        (SOURCE / "blocking" / f"{name}.py").write_text(module(name), encoding="utf-8")
+        (SOURCE / "blocking" / f"{name}.py").write_text(generate_module(name), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -1,80 +1,102 @@
-"""What docstrings say otherwise where nothing is awaited."""
+"""Rewrites the docstrings of the async API so that they are true for the blocking API."""
 
 import re
 from textwrap import fill
 
-CLASSES = {
+CLASS_DOCSTRINGS = {
     "Copycat": """\
-Creates, finds and deletes resources. `open` makes one. Any thread may use it, and what comes from it.
+Creates, finds and deletes resources. Get one from `open`. Any thread may use it and its handles.
 
-Every method waits for its result. Besides what it documents it raises ClosedError after `close`, ForkedError in a child
-process, UsageError on the thread of an event loop, and the errors of its session (see `copycat.errors`).""",
+Every method waits for its result. In addition to its documented errors, it may raise ClosedError after `close`, \
+ForkedError in a forked child, UsageError on a thread that runs an event loop, and the errors of its session (see \
+`copycat.errors`).""",
     "Resource": """\
-A handle on a replicated resource, for any thread. To make your own, wrap another Resource:
+A handle on a replicated resource. Any thread may use it.
+
+Get a handle from `Copycat.create` or `Copycat.get`. Every call accepts `timeout=` in seconds, where None means no \
+limit. Every query accepts `consistency=`.
+
+Besides its documented errors, any call can raise UnknownResourceError if the resource was deleted, and the session \
+errors in `copycat.errors`.
+
+To define a blocking class for your own resource, wrap its Resource class:
 
     class Account(blocking.Resource, of=BankAccount):
-        deposit = blocking.waits(BankAccount.deposit)
-
-Get one from `Copycat.create` or `Copycat.get`. Every call takes `timeout=` in seconds (None: no limit); every query
-takes `consistency=`. What any call may raise, besides what it documents: UnknownResourceError after the resource was
-deleted, and the errors of its session (see `copycat.errors`).""",
+        deposit = blocking.waits(BankAccount.deposit)""",
 }
-"""Classes of which part is written by hand."""
+"""Complete docstrings for the blocking classes that are partly handwritten."""
 
-WORDS = {
-    "A Copycat, to be opened with `async with` or `await`.": "A Copycat, opened. `close()` or its `with` ends it.",
-    ", on the loop that opened this.": ".",
-    "the handle has these methods.": "the handle takes these.",
-    "Futures raise what": "They also raise what",
-    "the future raises LockLostError when": "LockLostError, too, when",
-    "at least once, and must be plain.": "at least once, on this thread.",
+REPLACEMENTS = {
+    "Return a Copycat, to be opened with `async with` or `await`.": "Open a Copycat, and return it. Close it with "
+    "`close()`, or use it in a `with` statement.",
+    "Some mistakes, such as a negative timeout, may be reported only when the Copycat is opened.": "",
+    ", on the event loop that opened this Copycat.": ".",
+    "the handle has these methods.": "the handle is called with one of these methods and its arguments.",
+    "`function` must not be a coroutine function.": "`function` is called on the calling thread.",
+    "runs on the event loop. It is called": "runs on the Copycat's background thread. It is called",
     " Nothing happens before the await.": "",
+    " Await the listing to get a list.": "",
+    "Cancelling this call closes the listener.": "",
     "several tasks share": "several threads share",
-    "the body is cancelled, and LockLostError is raised.": "`held` tells the body, and leaving raises LockLostError.",
-    "the body is cancelled, and LeadershipLostError is raised.": "`term` tells the body, and leaving raises "
+    "The lock is released even if you do not wait for this call. ": "",
+    "If the item is lost, the body is cancelled, and LockLostError is raised.": "If the item is lost, `job.lost` "
+    "becomes true, and leaving raises LockLostError.",
+    "the body is cancelled, and LockLostError is raised.": "`held.lost` becomes true, and leaving raises "
+    "LockLostError.",
+    "the body is cancelled, and LeadershipLostError is raised.": "`term.lost` becomes true, and leaving raises "
     "LeadershipLostError.",
-    "When the leadership is lost the function is cancelled, and": "It is called on this thread. When the leadership is "
-    "lost `term` tells it to return, and",
-    "Cancelling this resigns.": "Ctrl-C resigns.",
-    "Cancelling this returns what is being done.": "The function runs on a pool of threads, and `job` shows a loss. "
-    "Ctrl-C waits for the items that are being done.",
+    "the body is cancelled, and MembershipLostError is raised.": "reading `team` raises MembershipLostError, "
+    "and so does leaving the scope.",
+    "When the leadership is lost the function is cancelled, and": "The function runs on the calling thread. When the "
+    "leadership is lost, `term.lost` becomes true, and the function should return. Afterwards,",
+    "Cancelling this call resigns.": "Interrupting this call with Ctrl-C resigns.",
+    "Cancelling this call returns the items in progress to the queue.": "The function runs on a pool of threads. If "
+    "its item is lost, `job.lost` becomes true. After Ctrl-C, this call waits for the items in progress.",
     "`run` and `lead` stop what they started when the leadership ends.": "`run` and `lead` give a Term, which shows "
     "the loss.",
-    "is cancelled, unless it is the body that resigns;": "learns of it, unless it is the body that resigns;",
-    "the body is cancelled, and MembershipLostError is raised.": "reading `team` raises MembershipLostError, "
-    "and so does leaving.",
+    "is cancelled, unless it is the body that resigns;": "sees the loss on its Term, unless it is the body that "
+    "resigns;",
     "async def lead(term: Term) -> None: # cancelled when the leadership is lost while True: await report("
     "fence=term.epoch) await asyncio.sleep(60)": "def lead(term: Term) -> None:\n"
     "        while not term.wait(60):  # True once the leadership is lost\n"
     "            report(fence=term.epoch)",
-    " `await` makes a list of them.": "",
     "async ": "",
     "await ": "",
 }
-"""A phrase, and what stands in its place. Lines may break within it."""
+"""Phrases of async docstrings and their blocking replacements, applied in order. A phrase may span line breaks."""
 
 
-def without_await(doc: str, width: int) -> str:
-    """The text for those who wait. Paragraphs that have become too wide are filled anew."""
-    for phrase, other in WORDS.items():
-        doc = re.sub(pattern(phrase), lambda _, other=other: other, doc)  # type: ignore[misc]  # a lambda with a default
-    return "\n\n".join(filled(each, width) for each in doc.split("\n\n"))
+def to_blocking_docstring(doc: str, width: int) -> str:
+    """Apply `REPLACEMENTS` to a docstring, drop the emptied paragraphs, and rewrap those wider than `width`."""
+    for phrase, replacement in REPLACEMENTS.items():
+        doc = replacement.join(re.split(phrase_pattern(phrase), doc))
+    return "\n\n".join(rewrap(paragraph, width) for paragraph in doc.split("\n\n") if paragraph)
 
 
-def filled(paragraph: str, width: int) -> str:
-    """Rewrap a paragraph, or the items of a section such as `Args:`, if a line is wider than `width`."""
+def rewrap(paragraph: str, width: int) -> str:
+    """Rewrap a paragraph, a list, or a section such as `Args:`, if one of its lines is wider than `width`."""
     if max(map(len, paragraph.split("\n"))) <= width:
         return paragraph
+    if paragraph.startswith("- "):
+        return "\n".join(fill_item(item, width, 0, 2) for item in re.split(r"\n(?=- )", paragraph))
     if not re.match(r"\w+:\n", paragraph):
         return fill(paragraph, width, break_on_hyphens=False)
     title, *items = re.split(r"\n {4}(?=\S)", paragraph)
-    continuation = " " * (4 if title in ("Returns:", "Yields:") else 8)
-    rewrapped = (
-        fill(" ".join(item.split()), width, initial_indent=" " * 4, subsequent_indent=continuation) for item in items
+    continuation_indent = 4 if title in ("Returns:", "Yields:") else 8
+    return "\n".join([title, *(fill_item(item, width, 4, continuation_indent) for item in items)])
+
+
+def fill_item(item: str, width: int, first_indent: int, continuation_indent: int) -> str:
+    """Wrap one item of a list or section. The indents are numbers of spaces."""
+    return fill(
+        " ".join(item.split()),
+        width,
+        initial_indent=" " * first_indent,
+        subsequent_indent=" " * continuation_indent,
+        break_on_hyphens=False,
     )
-    return "\n".join([title, *rewrapped])
 
 
-def pattern(phrase: str) -> str:
-    """What finds a phrase, wherever its lines break."""
+def phrase_pattern(phrase: str) -> str:
+    """Return a regular expression that matches `phrase`, wherever its lines break."""
     return r"\s+".join(map(re.escape, phrase.split(" ")))

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from copycat.blocking.wrapper import waits
     from copycat.collections import CacheFigures, MapChange, SetChange
     from copycat.coordination import DeadItem, HeldItem, HeldLock, HeldPermits, Retry, Term
-else:  # a program loads what it uses
+else:  # import each name on first use
     __getattr__ = lazy_module_getattr(
         __name__,
         {
@@ -81,7 +81,8 @@ else:  # a program loads what it uses
             "waits": "copycat.blocking.wrapper",
         },
     )
-    # A child that is forked while a thread loads this would wait forever, and no hook guards that yet.
+    # Import `open` now, because no fork hook is installed yet. A child that was forked while another thread
+    # was importing it would deadlock.
     __getattr__("open")
 __all__ = [
     "BlockingScope",

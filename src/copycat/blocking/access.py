@@ -1,4 +1,4 @@
-"""copycat.access without await. `make fix` writes this: see tools/generate/blocking.py."""
+"""The blocking API of copycat.access. `make fix` writes this: see tools/generate/blocking.py."""
 
 from copycat import access
 from copycat.access import AccessLog, Grants, Usage
