@@ -7,12 +7,13 @@ import pytest
 from tools.host_simulator.disk import DIRECTORY
 from tools.host_simulator.machine import SharedMachine, simulate_machine
 
+from copycat.io.storage.disk import OsDisk
 from copycat.raft.machine.snapshot import restore
 from copycat.raft.server import directory as beginning
 from copycat.raft.server.memory import MemoryMonitor
 from copycat.raft.server.server import RaftServer
 from copycat.resource import StateMachine, command
-from copycat.shared.holder import NEXT_FILE, SUCCESSOR_GRACE_SECONDS
+from copycat.shared.holder import CLASSES_MAX, NEXT_FILE, SUCCESSOR_GRACE_SECONDS, ServingPriority, Succession
 from tests.shared.test_standing import hold
 from tests.shared.test_takeovers import got, lock, put, took
 
@@ -58,6 +59,20 @@ def test_new_release_uses_its_new_resource_class_while_the_old_release_runs() ->
         assert not machine.disk.exists(f"{DIRECTORY}/{NEXT_FILE}")
 
     simulate_machine(scenario)
+
+
+@pytest.mark.parametrize("count", [CLASSES_MAX, CLASSES_MAX + 1, 2 * CLASSES_MAX])
+def test_worker_takes_over_only_with_more_classes_even_if_lock_file_cannot_list_all(count: int) -> None:
+    def succession(class_count: int, priority: ServingPriority = ServingPriority.WORKER) -> Succession:
+        names = [f"tests.class{number}" for number in range(class_count)]
+        return Succession(OsDisk(), "data", names, lambda: 0.0, priority=priority)
+
+    assert not succession(count).should_take_over(succession(count).notes)
+    assert not succession(count).should_take_over(succession(count, ServingPriority.SERVER).notes)
+    assert succession(count, ServingPriority.SERVER).should_take_over(succession(count).notes)
+    for added in range(1, 10):  # some of the added digests sort after the listed ones
+        assert succession(count + added).should_take_over(succession(count + added - 1).notes)
+        assert not succession(count + added - 1).should_take_over(succession(count + added).notes)
 
 
 def test_new_process_preloads_the_state_before_taking_over(monkeypatch: pytest.MonkeyPatch) -> None:
