@@ -10,7 +10,7 @@ from asyncio import Future
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from importlib import import_module
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -21,6 +21,10 @@ from copycat.resource.guard import Guard
 from copycat.resource.operations import CATALOG, SESSIONS_BY_ID
 from copycat.resource.resource import Resource
 from copycat.resource.state import rows
+from copycat.util.typedefs import JsonObject, JsonValue
+
+H = TypeVar("H", bound=Resource)
+T = TypeVar("T")
 
 # -- the command line: arguments, and output as text or JSON -----------------------------------------------------------
 
@@ -44,15 +48,15 @@ class OutputLine(NamedTuple):
     """One line of a CLI command's output, both as text and as fields for JSON output."""
 
     text: str
-    fields: dict[str, Any]
+    fields: dict[str, JsonValue]
 
 
-def output_line(text: str, **fields: Any) -> OutputLine:
+def output_line(text: str, **fields: JsonValue) -> OutputLine:
     """Create a line of CLI output from its text and its JSON fields."""
     return OutputLine(text, fields)
 
 
-def format_inline(value: Any) -> str:
+def format_inline(value: JsonValue) -> str:
     """Format a value for use within a line of output: printable text unchanged, and anything else as JSON.
 
     The result can always be encoded for stdout. A user's text therefore cannot start a new line, or send control codes
@@ -69,7 +73,7 @@ def format_inline(value: Any) -> str:
     return shown
 
 
-def format_standalone(value: object) -> str:
+def format_standalone(value: JsonValue) -> str:
     """Format a value that is a command's entire output.
 
     Text is returned unchanged, so that a file or pipe receives every character. Control characters are escaped only if
@@ -82,7 +86,7 @@ def format_standalone(value: object) -> str:
     return "".join(each if each.isprintable() or each in "\n\t" else json.dumps(each)[1:-1] for each in value)
 
 
-def format_change(before: Any, now: Any) -> str:
+def format_change(before: JsonValue, now: JsonValue) -> str:
     """Format a new value for CLI output, followed by the previous value if there was one."""
     return format_inline(now) if before is None else f"{format_inline(now)}, before {format_inline(before)}"
 
@@ -95,13 +99,13 @@ def parse_json_or_text(given: str) -> Any:
         return given
 
 
-async def infer_key(text: str, keys: AsyncIterator[Any]) -> Any:
+async def infer_key(text: str, keys: AsyncIterator[JsonValue]) -> JsonValue:
     """Convert a key from the command line to the type that the user most likely intended.
 
     A quoted JSON string is unquoted. Other JSON, such as a number, is parsed only if the first of the resource's
     existing `keys` is not a string. Otherwise the key is the text as typed.
     """
-    other = parse_json_or_text(text)
+    other: JsonValue = parse_json_or_text(text)
     if isinstance(other, str):
         return other
     first = await anext(keys, None)
@@ -111,7 +115,17 @@ async def infer_key(text: str, keys: AsyncIterator[Any]) -> Any:
 # -- `copycat inspect`: the parts of a snapshot as tables -------------------------------------------------------------
 
 
-FieldConverter = Callable[[Any], Any]
+DecodedSnapshot = list[Any]
+"""The decoded parts of one resource's snapshot. For most types, each part is a section name and a `FlatRows`."""
+
+FlatRows = list[Any]
+"""The contents of one part of a snapshot section: the fields of all its rows, concatenated."""
+
+SnapshotTables = dict[str, list[JsonObject]]
+"""The rows of each section of a snapshot, by section name. Each row maps field names to JSON values."""
+
+FieldConverter = Callable[[Any], JsonValue]
+"""A function that converts one field of a snapshot row, such as an encoded key, to a JSON value."""
 
 LISTENER_SECTION: Final = {"audience": ("topic", "session", "instance")}
 """The field names of the snapshot section that lists a resource's event listeners."""
@@ -126,10 +140,10 @@ DEFAULT_FIELD_CONVERTERS: Final[Mapping[str, FieldConverter]] = {
 
 
 def snapshot_tables(
-    parts: list[Any],
+    parts: Sequence[tuple[str, FlatRows]],
     sections: Mapping[str, tuple[str, ...]],
     converters: Mapping[str, FieldConverter] = DEFAULT_FIELD_CONVERTERS,
-) -> dict[str, list[dict[str, Any]]]:
+) -> SnapshotTables:
     """Convert the parts of a resource's snapshot to a list of dicts for each section.
 
     Args:
@@ -160,11 +174,16 @@ PREVIEW_VALUE_BYTES_MAX: Final = 64 << 10
 PREVIEW_TEXT_LENGTH_MAX: Final = 2000
 """The maximum number of characters of a value that the console shows."""
 
-QueryRunner = Callable[[Sequence[tuple[Any, ...]]], Awaitable[list[Any]]]
-"""A function that runs a batch of queries, and returns each query's result or exception.
+QueryArgument = int | str | bytes | list[int]
 
-Each query is a tuple of a resource id, an operation and its arguments.
-"""
+QuerySpec = tuple[int, int, *tuple[QueryArgument, ...]]
+"""A state machine query: the resource's id, the query's operation id, and then its arguments."""
+
+QueryResults = list[Any]
+"""The decoded result of each query in a batch, or its exception if the query failed."""
+
+QueryRunner = Callable[[Sequence[QuerySpec]], Awaitable[QueryResults]]
+"""A function that runs a batch of queries."""
 
 
 class PageReader:
@@ -179,12 +198,12 @@ class PageReader:
     def __init__(self, run_queries: QueryRunner) -> None:
         self.run_queries = run_queries
 
-    async def run_query(self, *query: Any) -> Any:
+    async def run_query(self, *query: *QuerySpec) -> Any:
         """Run a single query and return its result, or raise its error."""
         (found,) = await self.run_queries([query])
         return unwrap_result(found)
 
-    async def query_key_page(self, *query: Any) -> Any:
+    async def query_key_page(self, *query: *QuerySpec) -> list[Any]:
         """Query one page of keys, retrying while the server is still sorting a large collection and returns none."""
         page: list[Any] = [b""]
         while page[0] is not None and len(page) == 1:
@@ -203,14 +222,14 @@ class PageReader:
         return {} if is_error(rows) else {id_: name for id_, _, name in rows}
 
 
-def unwrap_result(result: Any) -> Any:
+def unwrap_result(result: T | Exception) -> T:
     """Return a query's result, or raise it if it is an exception."""
     if isinstance(result, Exception):
         raise result
     return result
 
 
-def is_error(result: Any) -> bool:
+def is_error(result: object) -> bool:
     return isinstance(result, Exception)
 
 
@@ -241,7 +260,7 @@ def format_key(data: bytes) -> str:
     return shown if isinstance(shown, str) else json.dumps(shown, ensure_ascii=False)
 
 
-def value_preview(data: bytes) -> dict[str, Any]:
+def value_preview(data: bytes) -> dict[str, JsonValue]:
     """Return a preview of an encoded value for the console, with its JSON `text` and its `size` in bytes.
 
     Long text is truncated. For a very large value, `text` is None.
@@ -249,7 +268,7 @@ def value_preview(data: bytes) -> dict[str, Any]:
     return truncated_preview(data, lambda encoded: json.dumps(value_to_json(encoded), ensure_ascii=False))
 
 
-def truncated_preview(data: bytes, show: Callable[[bytes], str]) -> dict[str, Any]:
+def truncated_preview(data: bytes, show: Callable[[bytes], str]) -> dict[str, JsonValue]:
     """Return a preview of `data` for the console, with the possibly truncated `text` from `show` and the `size`."""
     text = show(data) if len(data) <= PREVIEW_VALUE_BYTES_MAX else None
     if text is not None and len(text) > PREVIEW_TEXT_LENGTH_MAX:
@@ -263,8 +282,11 @@ def truncated_preview(data: bytes, show: Callable[[bytes], str]) -> dict[str, An
 SINGLE_ENTRY_KEY: Final = b""
 """The placeholder key for the single entry of a resource that has no keys, such as a counter."""
 
-SnapshotEntry = tuple[bytes, Any, int]
+SnapshotEntry = tuple[bytes, bytes | None, int]
 """An entry in a snapshot: its key, its value, and the log time at which it becomes available (0 if it has no delay)."""
+
+ExistingEntry = bytes | bool | None
+"""The result of looking up an entry: its encoded value (None if it is absent), or for a set, whether it exists."""
 
 
 class ImportEntry(NamedTuple):
@@ -279,11 +301,14 @@ class ImportEntry(NamedTuple):
     key: bytes | None
     value: bytes | None
     ttl_ms: int
-    extras: Mapping[str, Any]
+    extras: Mapping[str, int | bytes]
 
 
-class ResourceAdapter:
+class ResourceAdapter(Generic[H]):
     """The base class that adapts a built-in resource type to export and import, the CLI and the web console.
+
+    The type parameter is the class of the handles that the methods receive. The CLI's handles use export notation, so
+    their keys and values are JSON values.
 
     Attributes:
         name: The type's name in messages, such as "map".
@@ -319,7 +344,7 @@ class ResourceAdapter:
     has_expiry_timers: ClassVar[bool] = True
     """Whether entries expire through the state machine's timers."""
 
-    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry | None] | None:
+    def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry | None] | None:
         """Return the entries in one part of a snapshot, or None if `section` does not contain entries.
 
         An ephemeral entry, which is not exported, is represented by None.
@@ -327,23 +352,23 @@ class ResourceAdapter:
         raise NotImplementedError
 
     def snapshot_optional_fields(
-        self, section: str, part: list[Any], now: int
-    ) -> Iterable[tuple[bytes, dict[str, Any]]] | None:
+        self, section: str, part: FlatRows, now: int
+    ) -> Iterable[tuple[bytes, dict[str, JsonValue]]] | None:
         """Return the key and the optional export fields of each entry in one part of a snapshot.
 
         Remaining times are relative to the log time `now`. Return None if `section` does not contain such fields.
         """
         return None
 
-    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+    def entry_to_json(self, key: bytes, value: bytes) -> dict[str, JsonValue]:
         """Convert an entry to the JSON fields of its line in an export."""
         return {"value": value_to_json(value)}
 
-    def key_to_json(self, key: bytes) -> Any:
+    def key_to_json(self, key: bytes) -> JsonValue:
         """Convert an encoded key to its JSON form in an export."""
         return key_to_json(key)
 
-    def entry_from_json(self, *json_fields: Any) -> tuple[bytes | None, bytes | None]:
+    def entry_from_json(self, *json_fields: JsonValue) -> tuple[bytes | None, bytes | None]:
         """Convert the JSON fields of an export line to an encoded key and value.
 
         Raises:
@@ -351,17 +376,19 @@ class ResourceAdapter:
         """
         return None, encode_imported_value(json_fields[0])
 
-    def import_entry(self, handle: Any, item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: H, item: ImportEntry) -> Future[Any]:
         """Start writing an imported entry to the resource, and return the command's future."""
         raise NotImplementedError
 
-    def query_existing_entry(self, handle: Any, item: ImportEntry) -> Future[Any] | None:
+    def query_existing_entry(self, handle: H, item: ImportEntry) -> Future[ExistingEntry] | None:
         """Start a query for the resource's existing entry with the key of `item`.
 
         Returns:
             A future for the encoded value, or for whether the entry exists. None if this type cannot look up entries.
         """
         raise NotImplementedError
+
+    # The default `size` and `clear` are for handle classes that have methods of the same names.
 
     async def size(self, handle: Any) -> int:
         """Return the number of entries in the resource."""
@@ -374,16 +401,16 @@ class ResourceAdapter:
 
     # -- `copycat inspect` -------------------------------------------------------------------------------------------
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         """Convert the resource's parts of a snapshot to JSON values for `copycat inspect`."""
         raise NotImplementedError
 
     # -- the console -------------------------------------------------------------------------------------------------
 
-    summary_query: ClassVar[tuple[Any, ...] | None] = None
+    summary_query: ClassVar[tuple[int, *tuple[QueryArgument, ...]] | None] = None
     """The query and arguments whose result summarizes a resource in the console's list, such as its size."""
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         """Query one page of the resource's contents for the console.
 
         Args:
@@ -405,19 +432,19 @@ class ResourceAdapter:
     other_tool_hint: ClassVar[str | None] = None
     """For a type that the CLI cannot read or write, a message that says which tool to use instead."""
 
-    def get(self, handle: Any, arguments: CliArguments) -> AsyncIterator[OutputLine]:
+    def get(self, handle: H, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         """Read the resource for `copycat get`, and yield the output lines."""
         raise ResourceTypeError(f"{arguments.path!r} is a {self.name}, which holds no values; see copycat locks")
 
-    async def put(self, handle: Any, arguments: CliArguments) -> OutputLine:
+    async def put(self, handle: H, arguments: CliArguments) -> OutputLine:
         """Write a value for `copycat put`, and return the output line."""
         raise ResourceTypeError(f"{arguments.path!r} is a {self.name}, which holds no values; see copycat lock --help")
 
-    async def delete(self, handle: Any, arguments: CliArguments) -> OutputLine:
+    async def delete(self, handle: H, arguments: CliArguments) -> OutputLine:
         """Remove a value for `copycat remove`, and return the output line."""
         raise ResourceTypeError(f"{arguments.path!r} is a {self.name}, from which this command cannot remove anything")
 
-    def watch(self, handle: Any, arguments: CliArguments) -> AsyncIterator[OutputLine]:
+    def watch(self, handle: H, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         """Yield an output line for each change to the resource, for `copycat watch`."""
         raise ResourceTypeError(f"{arguments.path!r} is a {self.name}; a map or a topic can be watched")
 
@@ -434,7 +461,7 @@ class ResourceAdapter:
         return arguments.key
 
 
-def encode_imported_value(json_value: Any) -> bytes:
+def encode_imported_value(json_value: JsonValue) -> bytes:
     """Encode the JSON value of an imported entry.
 
     Raises:
@@ -466,10 +493,10 @@ ADAPTER_CLASS_PATHS: Final[dict[str, tuple[str, str]]] = {
 """The module and class name of each adapter, by type name, in the order in which the types were added to Copycat."""
 
 
-class AdapterTable(Mapping[str, ResourceAdapter]):
+class AdapterTable(Mapping[str, ResourceAdapter[Resource]]):
     """Maps resource type names to adapters. Each adapter is imported on first use, as most commands need only one."""
 
-    def __getitem__(self, type_name: str) -> ResourceAdapter:
+    def __getitem__(self, type_name: str) -> ResourceAdapter[Resource]:
         return _load_adapter(*ADAPTER_CLASS_PATHS[type_name])
 
     def __contains__(self, type_name: object) -> bool:
@@ -489,12 +516,12 @@ ADAPTERS: Final = AdapterTable()
 
 
 @cache
-def _load_adapter(module: str, name: str) -> ResourceAdapter:
-    adapter: ResourceAdapter = getattr(import_module(module), name)()
+def _load_adapter(module: str, name: str) -> ResourceAdapter[Resource]:
+    adapter: ResourceAdapter[Resource] = getattr(import_module(module), name)()
     return adapter
 
 
-def exportable_adapter(type_name: str) -> ResourceAdapter | None:
+def exportable_adapter(type_name: str) -> ResourceAdapter[Resource] | None:
     """Return the adapter for a built-in resource type, or None if the type is unknown or has only session state."""
     adapter = ADAPTERS.get(type_name)
     return None if adapter is None or adapter.has_only_session_state else adapter

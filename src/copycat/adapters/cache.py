@@ -2,11 +2,13 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
-from typing import Any
 
 from copycat.adapters.base import (
     LIFETIME_AND_LISTENER_SECTIONS,
     CliArguments,
+    DecodedSnapshot,
+    ExistingEntry,
+    FlatRows,
     ImportEntry,
     OutputLine,
     PageReader,
@@ -23,9 +25,12 @@ from copycat.collections import DistributedCache
 from copycat.collections import cache as cache_machine
 from copycat.errors import CopycatError, ResourceTypeError
 from copycat.resource.state import rows
+from copycat.util.typedefs import JsonValue
+
+JsonCache = DistributedCache[JsonValue, JsonValue]
 
 
-class CacheAdapter(ResourceAdapter):
+class CacheAdapter(ResourceAdapter[JsonCache]):
     """The adapter for `DistributedCache`. An export contains the cache's entries, but not its size limit."""
 
     name = "cache"
@@ -34,35 +39,35 @@ class CacheAdapter(ResourceAdapter):
     summary_query = (cache_machine.SIZE,)
     required_fields = ("key", "value")
 
-    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry] | None:
+    def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
         if section == "limit":
             return []
         return ((key, held, 0) for key, held in rows(part, 2)) if section == "entries" else None
 
-    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+    def entry_to_json(self, key: bytes, value: bytes) -> dict[str, JsonValue]:
         return {"key": key_to_json(key), "value": value_to_json(value)}
 
-    def entry_from_json(self, *json_fields: Any) -> tuple[bytes, bytes]:
+    def entry_from_json(self, *json_fields: JsonValue) -> tuple[bytes, bytes]:
         key, value = json_fields
         return key_from_json(key), encode_imported_value(value)
 
-    def import_entry(self, handle: DistributedCache[Any, Any], item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: JsonCache, item: ImportEntry) -> Future[bool]:
         return handle.command(cache_machine.PUT, item.key, item.value, item.ttl_ms, what="import")
 
-    def query_existing_entry(self, handle: DistributedCache[Any, Any], item: ImportEntry) -> Future[Any]:
+    def query_existing_entry(self, handle: JsonCache, item: ImportEntry) -> Future[ExistingEntry]:
         return handle.query(cache_machine.GET, item.key, what="import")
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         shown = snapshot_tables(
             parts, {"limit": ("limit", "dropped"), "entries": ("key", "value"), **LIFETIME_AND_LISTENER_SECTIONS}
         )
         return {**shown, **shown["limit"][0]}
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         size, used, limit, dropped = await reader.run_query(target, cache_machine.FIGURES)
         return {"size": size, "used_bytes": used, "limit_bytes": limit, "dropped": dropped}
 
-    async def get(self, handle: DistributedCache[Any, Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+    async def get(self, handle: JsonCache, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         if arguments.key is None:
             raise ResourceTypeError(f"{arguments.path!r} is a cache: name the key, copycat get {arguments.path} KEY")
         value = await handle.get(arguments.key)
@@ -70,7 +75,7 @@ class CacheAdapter(ResourceAdapter):
             raise CopycatError(f"{arguments.path!r} has no key {format_inline(arguments.key)}")
         yield output_line(format_standalone(value), key=arguments.key, value=value)
 
-    async def put(self, handle: DistributedCache[Any, Any], arguments: CliArguments) -> OutputLine:
+    async def put(self, handle: JsonCache, arguments: CliArguments) -> OutputLine:
         if arguments.key is None:
             raise ResourceTypeError(
                 f"{arguments.path!r} is a cache: name the key, copycat put {arguments.path} KEY VALUE"
@@ -83,7 +88,7 @@ class CacheAdapter(ResourceAdapter):
             value=arguments.value,
         )
 
-    async def delete(self, handle: DistributedCache[Any, Any], arguments: CliArguments) -> OutputLine:
+    async def delete(self, handle: JsonCache, arguments: CliArguments) -> OutputLine:
         key = self.key_to_delete(arguments)
         if not await handle.remove(key, guard=arguments.guard):
             raise CopycatError(f"{arguments.path!r} has no key {format_inline(key)}")

@@ -2,12 +2,14 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
-from typing import Any
 
 from copycat.adapters.base import (
     LIFETIME_AND_LISTENER_SECTIONS,
     SINGLE_ENTRY_KEY,
     CliArguments,
+    DecodedSnapshot,
+    ExistingEntry,
+    FlatRows,
     ImportEntry,
     OutputLine,
     PageReader,
@@ -21,30 +23,31 @@ from copycat.atomic import counter as counter_machine
 from copycat.atomic.counter import NUMBER_MAX, NUMBER_MIN
 from copycat.errors import DecodeError
 from copycat.io.serializer import decode_value, encode_value
+from copycat.util.typedefs import JsonValue
 
 
-class CounterAdapter(ResourceAdapter):
+class CounterAdapter(ResourceAdapter[DistributedCounter]):
     """The adapter for `DistributedCounter`. A counter at its initial value of 0 counts as empty."""
 
     name = "counter"
     handle = DistributedCounter
     summary_query = (counter_machine.GET,)
 
-    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry] | None:
+    def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
         if section != "number":
             return None
         return [(SINGLE_ENTRY_KEY, encode_value(part[0]), 0)] if part[0] else []
 
-    def entry_from_json(self, *json_fields: Any) -> tuple[None, bytes]:
+    def entry_from_json(self, *json_fields: JsonValue) -> tuple[None, bytes]:
         (number,) = json_fields
         if type(number) is not int or not NUMBER_MIN <= number <= NUMBER_MAX:
             raise DecodeError(f"a counter has an int of 64 bits as its value, not {number!r}")
         return None, encode_value(number)
 
-    def import_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[None]:
         return handle.set(decode_value(item.value or b""), ttl=item.ttl_ms / 1000 or None)
 
-    def query_existing_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[Any]:
+    def query_existing_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[ExistingEntry]:
         return handle.query(counter_machine.GET, decode=encode_value, what="import")
 
     async def size(self, handle: DistributedCounter) -> int:
@@ -54,13 +57,13 @@ class CounterAdapter(ResourceAdapter):
         await handle.set(0)
         return True
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         shown = snapshot_tables(parts, {"number": ("number",), **LIFETIME_AND_LISTENER_SECTIONS})
         for lifetime in shown["lifetimes"]:
             del lifetime["key"]  # a counter has no keys
         return {**shown, "number": shown["number"][0]["number"]}
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         return {"number": await reader.run_query(target, counter_machine.GET)}
 
     async def get(self, handle: DistributedCounter, arguments: CliArguments) -> AsyncIterator[OutputLine]:

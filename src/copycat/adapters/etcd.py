@@ -3,10 +3,13 @@
 from asyncio import Future
 from collections.abc import Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from copycat.adapters.base import (
     LISTENER_SECTION,
+    DecodedSnapshot,
+    ExistingEntry,
+    FlatRows,
     ImportEntry,
     PageReader,
     ResourceAdapter,
@@ -24,6 +27,7 @@ from copycat.etcd.messages import (
     DeleteRangeRequest,
     KeyValue,
     PutRequest,
+    PutResponse,
     RangeRequest,
     RangeResponse,
     encode_message,
@@ -31,11 +35,12 @@ from copycat.etcd.messages import (
 )
 from copycat.etcd.store import EtcdStore
 from copycat.resource.state import rows
+from copycat.util.typedefs import JsonValue
 
 _decode_range: Final = message_decoder(RangeResponse)
 
 
-class EtcdAdapter(ResourceAdapter):
+class EtcdAdapter(ResourceAdapter[EtcdStore]):
     """The adapter for `EtcdStore`. Keys and values are bytes, usually text. Keys with a lease are not exported."""
 
     name = "etcd"
@@ -45,27 +50,27 @@ class EtcdAdapter(ResourceAdapter):
     has_expiry_timers = False
     other_tool_hint = "a store of etcd: read and write it with etcd's HTTP calls, see copycat server --etcd"
 
-    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry | None] | None:
+    def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry | None] | None:
         if section != "records":
             return None
         return (None if lease else (key, held, 0) for key, held, *_, lease in rows(part, 6))
 
-    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+    def entry_to_json(self, key: bytes, value: bytes) -> dict[str, JsonValue]:
         return {"key": bytes_to_json(key), "value": bytes_to_json(value)}
 
-    def key_to_json(self, key: bytes) -> Any:
+    def key_to_json(self, key: bytes) -> JsonValue:
         return bytes_to_json(key)
 
-    def entry_from_json(self, *json_fields: Any) -> tuple[bytes, bytes]:
+    def entry_from_json(self, *json_fields: JsonValue) -> tuple[bytes, bytes]:
         key, value = map(bytes_from_json, json_fields)
         if not key:
             raise DecodeError("an etcd key must not be empty")
         return key, value
 
-    def import_entry(self, handle: EtcdStore, item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: EtcdStore, item: ImportEntry) -> Future[PutResponse]:
         return handle.put(PutRequest(item.key or b"", item.value or b""))
 
-    def query_existing_entry(self, handle: EtcdStore, item: ImportEntry) -> Future[Any]:
+    def query_existing_entry(self, handle: EtcdStore, item: ImportEntry) -> Future[ExistingEntry]:
         def decode_stored_value(answer: bytes) -> bytes | None:
             return next((each.value for each in _decode_range(answer).kvs), None)
 
@@ -80,7 +85,7 @@ class EtcdAdapter(ResourceAdapter):
         await handle.delete_range(DeleteRangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END))
         return True
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         """Return the store's current state as JSON values, without its revision history."""
         sections = {
             "revision": ("revision",),
@@ -96,7 +101,7 @@ class EtcdAdapter(ResourceAdapter):
         kept = shown.pop("kept")
         return {**shown, "revision": shown["revision"][0]["revision"], **(kept[0] if kept else {})}
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         begin = prefix.encode()
         behind = decode_page_cursor(after)
         end = begin[:-1] + bytes([begin[-1] + 1]) if begin else UNBOUNDED_RANGE_END  # UTF-8 never ends with 0xFF

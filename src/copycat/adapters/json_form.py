@@ -17,11 +17,11 @@ A user's dict that looks like one of these tagged objects is written as a "$dict
 """
 
 from base64 import b64decode, b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from math import isfinite
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
 import msgspec
@@ -45,13 +45,19 @@ from copycat.io.msgpack import (
     unwrap_freezegun_class,
 )
 from copycat.io.serializer import decode_key, encode_key
+from copycat.util.typedefs import JsonValue
+
+_Encodable: TypeAlias = (
+    JsonValue | bytes | msgspec.msgpack.Ext | msgspec.Raw | Sequence["_Encodable"] | Mapping[str, "_Encodable"]
+)
+"""An object that msgspec encodes as MessagePack without a hook."""
 
 TAG_PREFIX: Final = "$"
 
 _JSON_SCALAR_TYPES: Final = frozenset({str, int, bool, type(None)})
 _STR_TYPE_SET: Final = frozenset({str})
 _SEQUENCE_TAG_BY_CODE: Final = {TUPLE: "$tuple", SET: "$set", FROZENSET: "$frozenset"}
-_TEXT_TYPES_BY_TAG: Final[dict[str, tuple[Any, Callable[[str], Any]]]] = {
+_TEXT_TYPES_BY_TAG: Final[dict[str, tuple[type, Callable[[str], Decimal | UUID | date | time]]]] = {
     "$decimal": (Decimal, Decimal),
     "$uuid": (UUID, UUID),
     "$datetime": (unwrap_freezegun_class(datetime), datetime.fromisoformat),
@@ -78,7 +84,7 @@ _decode: Final = msgspec.msgpack.Decoder(ext_hook=lambda code, data: _Extension(
 # -- values ------------------------------------------------------------------------------------------------------------
 
 
-def value_to_json(data: bytes) -> Any:
+def value_to_json(data: bytes) -> JsonValue:
     """Convert an encoded value to its JSON form, or to `{"$raw": ...}` if that would not preserve the exact bytes."""
     try:
         value = _decode(data)
@@ -90,7 +96,7 @@ def value_to_json(data: bytes) -> Any:
     return {"$raw": _base64(data)}
 
 
-def state_part_to_json(data: bytes) -> Any:
+def state_part_to_json(data: bytes) -> JsonValue:
     """Convert one part of a state machine's snapshot to JSON, also decoding a separately encoded attribute in it."""
     shown = value_to_json(data)
     match shown:
@@ -101,7 +107,7 @@ def state_part_to_json(data: bytes) -> Any:
     return shown
 
 
-def value_from_json(json_value: Any) -> bytes:
+def value_from_json(json_value: JsonValue) -> bytes:
     """Convert the JSON form of a value back to its encoded bytes.
 
     Raises:
@@ -129,7 +135,7 @@ def _needs_no_conversion(value: Any) -> bool:
     return _JSON_SCALAR_TYPES.issuperset(map(type, value)) if cls is list else cls in _JSON_SCALAR_TYPES
 
 
-def _to_json(value: Any) -> Any:
+def _to_json(value: Any) -> JsonValue:
     cls = value.__class__
     if cls in _JSON_SCALAR_TYPES:
         return value
@@ -148,7 +154,7 @@ def _to_json(value: Any) -> Any:
     return {"$dict": [[_to_json(key), _to_json(each)] for key, each in value.items()]}
 
 
-def _extension_to_json(value: _Extension) -> Any:
+def _extension_to_json(value: _Extension) -> JsonValue:
     code, data = value
     if code in _SEQUENCE_TAG_BY_CODE:
         return {_SEQUENCE_TAG_BY_CODE[code]: [_to_json(each) for each in _decode(data)]}
@@ -165,7 +171,7 @@ def _extension_to_json(value: _Extension) -> Any:
     return {"$timedelta": [duration.days, duration.seconds, duration.microseconds]}
 
 
-def _json_to_encodable(json_value: Any) -> Any:
+def _json_to_encodable(json_value: Any) -> _Encodable:
     """Convert the JSON form of a value to an object that msgspec encodes to the value's canonical bytes."""
     cls = json_value.__class__
     if cls is dict:
@@ -181,7 +187,7 @@ def _json_to_encodable(json_value: Any) -> Any:
     return json_value
 
 
-def _pack_tagged(tag: str, body: Any) -> Any:
+def _pack_tagged(tag: str, body: JsonValue) -> _Encodable:
     """Convert a tagged JSON object, such as `{"$set": [...]}`, to an object that msgspec can encode.
 
     Raises:
@@ -201,13 +207,13 @@ def _pack_tagged(tag: str, body: Any) -> Any:
         raise DecodeError(f"{tag!r} has an invalid value: {error}") from None
 
 
-def _require_str(body: Any) -> str:
+def _require_str(body: JsonValue) -> str:
     if body.__class__ is not str:
         raise TypeError(f"expected a string, not {body!r}")
     return str(body)
 
 
-def _pack_int(body: Any) -> Any:
+def _pack_int(body: JsonValue) -> _Encodable:
     return _json_to_encodable(int(_require_str(body)))
 
 
@@ -217,16 +223,16 @@ def _pack_float(body: Any) -> float:
     return float(body)
 
 
-def _pack_tuple(body: Any) -> Any:
+def _pack_tuple(body: JsonValue) -> Ext:
     return Ext(TUPLE, _encode([_json_to_encodable(each) for each in _require_list(body)]))
 
 
-def _pack_set(code: int, body: Any) -> Any:
+def _pack_set(code: int, body: JsonValue) -> Ext:
     members = sorted({_encode(_json_to_encodable(_require_hashable(each))) for each in _require_list(body)})
     return Ext(code, array_header(len(members)) + b"".join(members))
 
 
-def _pack_dict(body: Any) -> Any:
+def _pack_dict(body: JsonValue) -> msgspec.Raw:
     pairs = [
         (_encode(_json_to_encodable(_require_hashable(key))), _encode(_json_to_encodable(each)))
         for key, each in _require_list(body)
@@ -236,13 +242,13 @@ def _pack_dict(body: Any) -> Any:
     return msgspec.Raw(map_header(len(pairs)) + b"".join(part for pair in pairs for part in pair))
 
 
-def _pack_timedelta(body: Any) -> Any:
+def _pack_timedelta(body: JsonValue) -> Ext:
     code, write = EXTENSION_ENCODERS[timedelta]
     days, seconds, microseconds = _require_list(body)
     return Ext(code, write(timedelta(days, seconds, microseconds)))
 
 
-def _pack_registered(body: Any) -> Any:
+def _pack_registered(body: JsonValue) -> Ext:
     wire_id, fields = _require_list(body)
     if wire_id.__class__ not in (int, str):
         raise TypeError(f"a registered type has a number or a name, not {wire_id!r}")
@@ -255,7 +261,7 @@ def _require_list(body: Any) -> list[Any]:
     return list(body)
 
 
-def _require_hashable(json_value: Any) -> Any:
+def _require_hashable(json_value: Any) -> JsonValue:
     if json_value.__class__ is list or (
         json_value.__class__ is dict and not (len(json_value) == 1 and next(iter(json_value))[:1] == TAG_PREFIX)
     ):
@@ -263,7 +269,7 @@ def _require_hashable(json_value: Any) -> Any:
     return json_value
 
 
-_PACKER_BY_TAG: Final[dict[str, Callable[[Any], Any]]] = {
+_PACKER_BY_TAG: Final[dict[str, Callable[[JsonValue], _Encodable]]] = {
     "$bytes": lambda body: b64decode(_require_str(body), validate=True),
     "$int": _pack_int,
     "$float": _pack_float,
@@ -281,7 +287,7 @@ _PACKER_BY_TAG: Final[dict[str, Callable[[Any], Any]]] = {
 # -- raw bytes ---------------------------------------------------------------------------------------------------------
 
 
-def bytes_to_json(data: bytes) -> Any:
+def bytes_to_json(data: bytes) -> JsonValue:
     """Convert raw bytes to a JSON string if they are valid UTF-8, and otherwise to `{"$bytes": base64}`."""
     try:
         return data.decode()
@@ -308,7 +314,7 @@ def bytes_from_json(json_value: Any) -> bytes:
 # -- human-readable output ---------------------------------------------------------------------------------------------
 
 
-def to_readable_json(to_json: Callable[[bytes], Any], data: bytes) -> Any:
+def to_readable_json(to_json: Callable[[bytes], JsonValue], data: bytes) -> Any:
     """Convert `data` to JSON with `to_json`, and remove the type tags to make it easier to read.
 
     For example, a tuple becomes a list and a UUID becomes a string. Bytes, and values that only the user's program can
@@ -320,7 +326,7 @@ def to_readable_json(to_json: Callable[[bytes], Any], data: bytes) -> Any:
         return {"bytes": data.hex()}
 
 
-def _remove_tags(json_value: Any) -> Any:
+def _remove_tags(json_value: Any) -> JsonValue:
     """Replace the tagged objects in a JSON value with their untagged, human-readable forms.
 
     Raises:
@@ -337,7 +343,7 @@ def _remove_tags(json_value: Any) -> Any:
     return {key: _remove_tags(each) for key, each in json_value.items()}
 
 
-_READABLE_FORM_BY_TAG: Final[dict[str, Callable[[Any], Any]]] = {
+_READABLE_FORM_BY_TAG: Final[dict[str, Callable[[Any], JsonValue]]] = {
     **dict.fromkeys(("$decimal", "$uuid", "$date", "$time", "$float"), str),
     **dict.fromkeys(_SEQUENCE_TAG_BY_CODE.values(), _remove_tags),
     "$bytes": lambda body: {"bytes": b64decode(body).hex()},
@@ -351,7 +357,7 @@ _READABLE_FORM_BY_TAG: Final[dict[str, Callable[[Any], Any]]] = {
 # -- keys --------------------------------------------------------------------------------------------------------------
 
 
-def key_to_json(data: bytes) -> Any:
+def key_to_json(data: bytes) -> JsonValue:
     """Convert an encoded map key or set member to its JSON form."""
     try:
         shown = _key_to_json(data)
@@ -362,7 +368,7 @@ def key_to_json(data: bytes) -> Any:
     return {"$raw": _base64(data)}
 
 
-def key_from_json(json_value: Any) -> bytes:
+def key_from_json(json_value: JsonValue) -> bytes:
     """Convert the JSON form of a key back to its canonical bytes.
 
     Raises:
@@ -378,7 +384,7 @@ def key_from_json(json_value: Any) -> bytes:
     return data
 
 
-def _key_to_json(data: bytes) -> Any:
+def _key_to_json(data: bytes) -> JsonValue:
     tag = data[:1]
     body = data[1:]
     if tag == b"s":
@@ -419,21 +425,21 @@ def _key_from_json(json_value: Any) -> bytes:
         raise DecodeError(f"{json_value!r} is not a valid key: {error}") from None
 
 
-def _invalid_key_error(json_value: Any) -> DecodeError:
+def _invalid_key_error(json_value: JsonValue) -> DecodeError:
     return DecodeError(f"{json_value!r} is not a valid key: use a string, an integer, true, false, or a tagged value")
 
 
-def _tuple_key_from_json(members: Any) -> bytes:
+def _tuple_key_from_json(members: JsonValue) -> bytes:
     parts = [_key_from_json(member) for member in _require_list(members)]
     return b"(" + b"".join(len(part).to_bytes(_LENGTH_BYTES, "big") + part for part in parts)
 
 
-def _enum_key_from_json(body: Any) -> bytes:
+def _enum_key_from_json(body: JsonValue) -> bytes:
     wire_id, name = _require_list(body)
     return b"e" + int(wire_id).to_bytes(_LENGTH_BYTES, "big") + _require_str(name).encode()
 
 
-_KEY_ENCODER_BY_TAG: Final[dict[str, Callable[[Any], bytes]]] = {
+_KEY_ENCODER_BY_TAG: Final[dict[str, Callable[[JsonValue], bytes]]] = {
     "$bytes": lambda body: encode_key(b64decode(_require_str(body), validate=True)),
     "$int": lambda body: encode_key(int(_require_str(body))),
     "$uuid": lambda body: encode_key(UUID(_require_str(body))),

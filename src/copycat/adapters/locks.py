@@ -1,9 +1,17 @@
 """The adapters for resources that sessions acquire and wait for: locks, elections and semaphores."""
 
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
-from copycat.adapters.base import DEFAULT_FIELD_CONVERTERS, FieldConverter, PageReader, ResourceAdapter, snapshot_tables
+from copycat.adapters.base import (
+    DEFAULT_FIELD_CONVERTERS,
+    DecodedSnapshot,
+    FieldConverter,
+    FlatRows,
+    PageReader,
+    ResourceAdapter,
+    snapshot_tables,
+)
 from copycat.coordination import (
     DistributedLeaderElection,
     DistributedLock,
@@ -12,16 +20,18 @@ from copycat.coordination import (
     DistributedSemaphore,
 )
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
+from copycat.resource.resource import Resource
+from copycat.util.typedefs import JsonValue
 
 _AGES_SECTION: Final = {"ages": ("session", "instance", "request", "since")}
 
 
 def lock_snapshot_tables(
-    parts: list[Any],
+    parts: Sequence[tuple[str, FlatRows]],
     terms: tuple[str, ...],
     sections: Mapping[str, tuple[str, ...]],
     converters: Mapping[str, FieldConverter] = DEFAULT_FIELD_CONVERTERS,
-) -> dict[str, Any]:
+) -> dict[str, JsonValue]:
     """Convert the snapshot of a lock-like resource to tables of holders, waiters and any additional `sections`.
 
     Args:
@@ -39,12 +49,12 @@ def lock_snapshot_tables(
     return {**shown, "token": shown["token"][0]["token"]}
 
 
-async def holders_and_waiters_page(reader: PageReader, target: int) -> dict[str, Any]:
+async def holders_and_waiters_page(reader: PageReader, target: int) -> dict[str, JsonValue]:
     """Query a lock-like resource's holders and waiters, with their session names, for the console."""
     holding, waiting, holders, line = await reader.run_query(target, LIST_REQUESTS, LISTED_REQUESTS_MAX)
     names = await reader.session_names(session for session, *_ in (*holders, *line))
 
-    def describe_request(claim: list[int]) -> dict[str, Any]:
+    def describe_request(claim: list[int]) -> dict[str, JsonValue]:
         session, _instance, age_ms, token = claim
         return {
             "session": session,
@@ -61,20 +71,20 @@ async def holders_and_waiters_page(reader: PageReader, target: int) -> dict[str,
     }
 
 
-class _LockLikeAdapter(ResourceAdapter):
+class _LockLikeAdapter(ResourceAdapter[Resource]):
     """The base adapter for resources that sessions acquire while other sessions wait."""
 
     summary_query = (LIST_REQUESTS, 0)
     has_only_session_state = has_wait_queue = True
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         return await holders_and_waiters_page(reader, target)
 
 
 class _ExclusiveLockAdapter(_LockLikeAdapter):
     """The base adapter for resources that only one session can hold at a time."""
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         token, holder, *rest = parts
         line = [part for part in rest if part[0] != "ages"]
         ages = snapshot_tables([part for part in rest if part[0] == "ages"], _AGES_SECTION)
@@ -86,7 +96,7 @@ class _ExclusiveLockAdapter(_LockLikeAdapter):
 class _SharedLockAdapter(_LockLikeAdapter):
     """The base adapter for resources that several sessions can hold at the same time."""
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         return lock_snapshot_tables(parts, ("permits", "limit"), {})
 
 
@@ -103,7 +113,7 @@ class LocksAdapter(_LockLikeAdapter):
     name = "lock table"
     handle = DistributedLocks
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         return lock_snapshot_tables(
             parts, ("key",), {}, {"terms": lambda terms: [*map(DEFAULT_FIELD_CONVERTERS["key"], terms)]}
         )

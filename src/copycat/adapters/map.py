@@ -2,11 +2,13 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
-from typing import Any
 
 from copycat.adapters.base import (
     LIFETIME_AND_LISTENER_SECTIONS,
     CliArguments,
+    DecodedSnapshot,
+    ExistingEntry,
+    FlatRows,
     ImportEntry,
     OutputLine,
     PageReader,
@@ -27,9 +29,12 @@ from copycat.adapters.json_form import key_from_json, key_to_json, value_to_json
 from copycat.collections import DistributedMap, map_machine
 from copycat.errors import CopycatError, ResourceTypeError
 from copycat.resource.state import rows
+from copycat.util.typedefs import JsonValue
+
+JsonMap = DistributedMap[JsonValue, JsonValue]
 
 
-class MapAdapter(ResourceAdapter):
+class MapAdapter(ResourceAdapter[JsonMap]):
     """The adapter for `DistributedMap`."""
 
     name = "map"
@@ -38,29 +43,29 @@ class MapAdapter(ResourceAdapter):
     summary_query = (map_machine.SIZE,)
     required_fields = ("key", "value")
 
-    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry] | None:
+    def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
         return ((key, held, 0) for key, held, _ in rows(part, 3)) if section == "entries" else None
 
-    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+    def entry_to_json(self, key: bytes, value: bytes) -> dict[str, JsonValue]:
         return {"key": key_to_json(key), "value": value_to_json(value)}
 
-    def entry_from_json(self, *json_fields: Any) -> tuple[bytes, bytes]:
+    def entry_from_json(self, *json_fields: JsonValue) -> tuple[bytes, bytes]:
         key, value = json_fields
         return key_from_json(key), encode_imported_value(value)
 
-    def import_entry(self, handle: DistributedMap[Any, Any], item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: JsonMap, item: ImportEntry) -> Future[bytes | None]:
         return handle.command(map_machine.PUT, item.key, item.value, item.ttl_ms, 0, what="import")
 
-    def query_existing_entry(self, handle: DistributedMap[Any, Any], item: ImportEntry) -> Future[Any]:
+    def query_existing_entry(self, handle: JsonMap, item: ImportEntry) -> Future[ExistingEntry]:
         return handle.query(map_machine.GET, item.key, what="import")
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         changes = {"changes": ("version", "key", "old", "new")} if any(name == "changes" for name, _ in parts) else {}
         return snapshot_tables(
             parts, {"entries": ("key", "value", "version"), **LIFETIME_AND_LISTENER_SECTIONS, **changes}
         )
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         size = await reader.run_query(target, map_machine.SIZE)
         last, *items = await reader.query_key_page(
             target, map_machine.PAGE, *page_key_range(prefix, after), map_machine.ITEMS
@@ -73,7 +78,7 @@ class MapAdapter(ResourceAdapter):
         ]
         return {"size": size, "entries": entries, "after": reader.next_page_cursor(last, keys)}
 
-    async def get(self, handle: DistributedMap[Any, Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+    async def get(self, handle: JsonMap, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         if arguments.key is None:
             async for key, value in handle.items(arguments.prefix):
                 yield output_line(f"{format_inline(key)}\t{format_inline(value)}", key=key, value=value)
@@ -84,7 +89,7 @@ class MapAdapter(ResourceAdapter):
             raise CopycatError(f"{arguments.path!r} has no key {format_inline(key)}")
         yield output_line(format_standalone(entry.value), key=key, value=entry.value, version=entry.version)
 
-    async def put(self, handle: DistributedMap[Any, Any], arguments: CliArguments) -> OutputLine:
+    async def put(self, handle: JsonMap, arguments: CliArguments) -> OutputLine:
         if arguments.key is None:
             raise ResourceTypeError(
                 f"{arguments.path!r} is a map: name the key, copycat put {arguments.path} KEY VALUE"
@@ -96,7 +101,7 @@ class MapAdapter(ResourceAdapter):
             f"{format_inline(key)}: {format_change(previous, value)}", key=key, value=value, previous=previous
         )
 
-    async def delete(self, handle: DistributedMap[Any, Any], arguments: CliArguments) -> OutputLine:
+    async def delete(self, handle: JsonMap, arguments: CliArguments) -> OutputLine:
         key = await infer_key(self.key_to_delete(arguments), handle.keys())
         previous = await handle.remove(key, guard=arguments.guard)
         if previous is None:
@@ -105,7 +110,7 @@ class MapAdapter(ResourceAdapter):
             f"{format_inline(key)}: removed, it was {format_inline(previous)}", key=key, previous=previous
         )
 
-    async def watch(self, handle: DistributedMap[Any, Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+    async def watch(self, handle: JsonMap, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         key = None if arguments.key is None else await infer_key(arguments.key, handle.keys())
         async for changes in handle.watch(key if isinstance(key, str) else arguments.prefix):
             for each in changes:

@@ -2,10 +2,11 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
-from typing import Any
 
 from copycat.adapters.base import (
     CliArguments,
+    DecodedSnapshot,
+    FlatRows,
     ImportEntry,
     OutputLine,
     PageReader,
@@ -23,9 +24,12 @@ from copycat.coordination import DistributedQueue, queue_machine
 from copycat.coordination.wait_queue import UNKNOWN_AGE
 from copycat.errors import ResourceTypeError
 from copycat.resource.state import rows
+from copycat.util.typedefs import JsonValue
+
+JsonQueue = DistributedQueue[JsonValue]
 
 
-class QueueAdapter(ResourceAdapter):
+class QueueAdapter(ResourceAdapter[JsonQueue]):
     """The adapter for `DistributedQueue`. A queue may hold equal items, and each item stores its own due time."""
 
     name = "queue"
@@ -38,14 +42,14 @@ class QueueAdapter(ResourceAdapter):
     optional_fields = ("ttl_ms", "id", "keep_id_ms")
     has_unique_keys = has_expiry_timers = False
 
-    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry] | None:
+    def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
         if section not in ("items", "dead"):
             return None
         return ((id_.to_bytes(8, "big"), held, due) for id_, held, _, due in rows(part, 4))
 
     def snapshot_optional_fields(
-        self, section: str, part: list[Any], now: int
-    ) -> Iterable[tuple[bytes, dict[str, Any]]] | None:
+        self, section: str, part: FlatRows, now: int
+    ) -> Iterable[tuple[bytes, dict[str, JsonValue]]] | None:
         if section != "marks":
             return None
         return (
@@ -53,23 +57,23 @@ class QueueAdapter(ResourceAdapter):
             for place, id_, keep_ms, until, _ in rows(part, 5)
         )
 
-    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+    def entry_to_json(self, key: bytes, value: bytes) -> dict[str, JsonValue]:
         return {"item": value_to_json(value)}
 
-    def import_entry(self, handle: DistributedQueue[Any], item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: JsonQueue, item: ImportEntry) -> Future[bool | int]:
         notes = item.extras
         if not notes:
             return handle.command(queue_machine.PUT, item.value, item.ttl_ms, 0, what="import")
         marks = notes.get("ttl_ms", 0), notes.get("id"), notes.get("keep_id_ms", 0)
         return handle.command(queue_machine.PUT_WITH_OPTIONS, 0, item.value, item.ttl_ms, *marks, what="import")
 
-    def query_existing_entry(self, handle: DistributedQueue[Any], item: ImportEntry) -> None:
+    def query_existing_entry(self, handle: JsonQueue, item: ImportEntry) -> None:
         return None
 
-    async def clear(self, handle: DistributedQueue[Any]) -> bool:
+    async def clear(self, handle: JsonQueue) -> bool:
         return False
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         item = ("id", "value", "attempts", "due")
         sections = {
             "items": item,
@@ -81,7 +85,7 @@ class QueueAdapter(ResourceAdapter):
         }
         return lock_snapshot_tables(parts, ("lease_ms", "attempts", "item"), sections)
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         queries = (queue_machine.SIZE,), (queue_machine.LIST_DEAD, 0), (queue_machine.LIST_DEAD_WITH_REASONS, 0)
         size, dead, explained = await reader.run_queries([(target, *each) for each in queries])
         # Members that run an earlier release do not report why an item was dead-lettered.
@@ -98,11 +102,11 @@ class QueueAdapter(ResourceAdapter):
             **listed,
         }
 
-    async def get(self, handle: DistributedQueue[Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+    async def get(self, handle: JsonQueue, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         waiting = await handle.size()
         yield output_line(str(waiting), waiting=waiting)
 
-    async def put(self, handle: DistributedQueue[Any], arguments: CliArguments) -> OutputLine:
+    async def put(self, handle: JsonQueue, arguments: CliArguments) -> OutputLine:
         if arguments.guard is not None:
             raise ResourceTypeError(
                 f"{arguments.path!r} is a queue, which does not support guards for put: leave --guard out"
@@ -111,7 +115,7 @@ class QueueAdapter(ResourceAdapter):
         return output_line(f"{format_inline(arguments.value)}: put", item=arguments.value)
 
 
-async def _list_waiting_and_taken(reader: PageReader, target: int) -> dict[str, Any]:
+async def _list_waiting_and_taken(reader: PageReader, target: int) -> dict[str, JsonValue]:
     """Query a queue's first waiting items and the items that workers have taken, for the console.
 
     Both lists are empty if the members run an earlier release.
@@ -122,7 +126,7 @@ async def _list_waiting_and_taken(reader: PageReader, target: int) -> dict[str, 
     waiting, taken = ([] if is_error(page) else [*rows(page, 5)] for page in pages)
     names = await reader.session_names(session for *_, session in taken) if taken else {}
 
-    def describe_item(id_: int, data: bytes, attempts: int, age_ms: int) -> dict[str, Any]:
+    def describe_item(id_: int, data: bytes, attempts: int, age_ms: int) -> dict[str, JsonValue]:
         return {
             "id": id_,
             "attempts": attempts,
@@ -138,7 +142,7 @@ async def _list_waiting_and_taken(reader: PageReader, target: int) -> dict[str, 
     }
 
 
-def _optional_export_fields(id_: bytes | None, keep_ms: int, remaining_ttl_ms: int) -> dict[str, Any]:
+def _optional_export_fields(id_: bytes | None, keep_ms: int, remaining_ttl_ms: int) -> dict[str, JsonValue]:
     """Return the optional export fields of a queue item. `ttl_ms` is omitted unless the remaining time is positive."""
     named = {} if id_ is None else {"id": key_to_json(id_)}
     return {

@@ -2,11 +2,13 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
-from typing import Any
 
 from copycat.adapters.base import (
     LIFETIME_AND_LISTENER_SECTIONS,
     CliArguments,
+    DecodedSnapshot,
+    ExistingEntry,
+    FlatRows,
     ImportEntry,
     OutputLine,
     PageReader,
@@ -24,9 +26,12 @@ from copycat.adapters.json_form import key_from_json, key_to_json
 from copycat.collections import DistributedSet
 from copycat.collections import set as set_machine
 from copycat.errors import CopycatError
+from copycat.util.typedefs import JsonValue
+
+JsonSet = DistributedSet[JsonValue]
 
 
-class SetAdapter(ResourceAdapter):
+class SetAdapter(ResourceAdapter[JsonSet]):
     """The adapter for `DistributedSet`."""
 
     name = "set"
@@ -35,26 +40,26 @@ class SetAdapter(ResourceAdapter):
     summary_query = (set_machine.SIZE,)
     required_fields = ("member",)
 
-    def snapshot_entries(self, section: str, part: list[Any]) -> Iterable[SnapshotEntry] | None:
+    def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
         return ((member, None, 0) for member in part) if section == "members" else None
 
-    def entry_to_json(self, key: bytes, value: Any) -> dict[str, Any]:
+    def entry_to_json(self, key: bytes, value: bytes | None) -> dict[str, JsonValue]:
         return {"member": key_to_json(key)}
 
-    def entry_from_json(self, *json_fields: Any) -> tuple[bytes, None]:
+    def entry_from_json(self, *json_fields: JsonValue) -> tuple[bytes, None]:
         return key_from_json(json_fields[0]), None
 
-    def import_entry(self, handle: DistributedSet[Any], item: ImportEntry) -> Future[Any]:
+    def import_entry(self, handle: JsonSet, item: ImportEntry) -> Future[bool]:
         return handle.command(set_machine.ADD, item.key, item.ttl_ms, 0, what="import")
 
-    def query_existing_entry(self, handle: DistributedSet[Any], item: ImportEntry) -> Future[Any]:
+    def query_existing_entry(self, handle: JsonSet, item: ImportEntry) -> Future[ExistingEntry]:
         return handle.query(set_machine.CONTAINS, item.key, what="import")
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         shown = snapshot_tables(parts, {"members": ("key",), **LIFETIME_AND_LISTENER_SECTIONS})
         return {**shown, "members": [row["key"] for row in shown["members"]]}
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         size = await reader.run_query(target, set_machine.SIZE)
         last, *keys = await reader.query_key_page(target, set_machine.PAGE, *page_key_range(prefix, after))
         return {
@@ -63,7 +68,7 @@ class SetAdapter(ResourceAdapter):
             "after": reader.next_page_cursor(last, keys),
         }
 
-    async def get(self, handle: DistributedSet[Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+    async def get(self, handle: JsonSet, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         if arguments.key is None:
             async for member in handle.members(arguments.prefix):
                 yield output_line(format_inline(member), member=member)
@@ -73,7 +78,7 @@ class SetAdapter(ResourceAdapter):
             raise CopycatError(f"{arguments.path!r} has no member {format_inline(member)}")
         yield output_line(format_standalone(member), member=member)
 
-    async def put(self, handle: DistributedSet[Any], arguments: CliArguments) -> OutputLine:
+    async def put(self, handle: JsonSet, arguments: CliArguments) -> OutputLine:
         is_text = isinstance(arguments.value, str)
         member = arguments.value if is_text else await infer_key(arguments.text, handle.members())
         is_new = await handle.add(member, guard=arguments.guard)
@@ -81,7 +86,7 @@ class SetAdapter(ResourceAdapter):
             f"{format_inline(member)}: {'added' if is_new else 'a member already'}", member=member, is_new=is_new
         )
 
-    async def delete(self, handle: DistributedSet[Any], arguments: CliArguments) -> OutputLine:
+    async def delete(self, handle: JsonSet, arguments: CliArguments) -> OutputLine:
         member = await infer_key(self.key_to_delete(arguments), handle.members())
         if not await handle.remove(member, guard=arguments.guard):
             raise CopycatError(f"{arguments.path!r} has no member {format_inline(member)}")

@@ -1,11 +1,11 @@
 """The `ResourceAdapter` for topics."""
 
 from collections.abc import AsyncIterator
-from typing import Any
 
 from copycat.adapters.base import (
     LISTENER_SECTION,
     CliArguments,
+    DecodedSnapshot,
     OutputLine,
     PageReader,
     ResourceAdapter,
@@ -15,9 +15,12 @@ from copycat.adapters.base import (
 )
 from copycat.coordination import DistributedTopic
 from copycat.coordination import topic as topic_machine
+from copycat.util.typedefs import JsonValue
+
+JsonTopic = DistributedTopic[JsonValue]
 
 
-class TopicAdapter(ResourceAdapter):
+class TopicAdapter(ResourceAdapter[JsonTopic]):
     """The adapter for `DistributedTopic`."""
 
     name = "topic"
@@ -25,17 +28,17 @@ class TopicAdapter(ResourceAdapter):
     summary_query = (topic_machine.COUNT_LISTENERS,)
     has_only_session_state = True
 
-    def inspect_state(self, parts: list[Any]) -> Any:
+    def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         return snapshot_tables([("audience", part) for part in parts], LISTENER_SECTION)
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
+    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         return {"listeners": await reader.run_query(target, topic_machine.COUNT_LISTENERS)}
 
-    async def put(self, handle: DistributedTopic[Any], arguments: CliArguments) -> OutputLine:
+    async def put(self, handle: JsonTopic, arguments: CliArguments) -> OutputLine:
         listener_count = await handle.publish(arguments.value, guard=arguments.guard)
         text = f"{format_inline(arguments.value)}: published, to listeners: {listener_count}"
         return output_line(text, message=arguments.value, listeners=listener_count)
 
-    async def watch(self, handle: DistributedTopic[Any], arguments: CliArguments) -> AsyncIterator[OutputLine]:
+    async def watch(self, handle: JsonTopic, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         async for message in handle.messages():
             yield output_line(format_inline(message), message=message)

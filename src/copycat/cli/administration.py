@@ -43,6 +43,7 @@ from copycat.raft.protocol.rights import (
 from copycat.raft.protocol.status import AccessRequest
 from copycat.util.address import Address
 from copycat.util.options import BYTES_PER_UNIT, parse_quantity
+from copycat.util.typedefs import JsonValue
 
 T = TypeVar("T")
 
@@ -231,7 +232,7 @@ def _grant_rows(grants: Grants) -> list[tuple[str, str, int]]:
     return [(user, path, rights) for user, at in sorted(grants.users.items()) for path, rights in sorted(at.items())]
 
 
-def _grants_as_json(grants: Grants) -> dict[str, Any]:
+def _grants_as_json(grants: Grants) -> dict[str, JsonValue]:
     granted = [
         {"user": user, "path": path, "rights": format_rights(each).split(",")}
         for user, path, each in _grant_rows(grants)
@@ -246,7 +247,7 @@ def _grants_as_json(grants: Grants) -> dict[str, Any]:
     }
 
 
-def _log_as_json(log: AccessLog) -> dict[str, Any]:
+def _log_as_json(log: AccessLog) -> dict[str, JsonValue]:
     refusals = [{**asdict(each), "rights": format_rights(each.rights).split(",")} for each in log.refusals]
     entries = {"acts": [*map(asdict, log.acts)], "refusals": refusals}
     return {name: [each | {"time": each["time"].isoformat()} for each in some] for name, some in entries.items()}
@@ -442,7 +443,7 @@ def _quota_owner(usage: Usage) -> str:
     return quota_key(PATH_QUOTA, usage.path) if usage.path is not None else quota_key(USER_QUOTA, usage.user or "")
 
 
-def _quota_as_json(usage: Usage) -> dict[str, Any]:
+def _quota_as_json(usage: Usage) -> dict[str, JsonValue]:
     return {
         "user": usage.user,
         "path": usage.path,

@@ -8,7 +8,6 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from copycat.cli.bench_client import BENCH_MAP_PATH, BenchJob, spawn_client
 from copycat.cli.command import (
@@ -20,7 +19,7 @@ from copycat.cli.command import (
     positive_duration,
     positive_integer,
 )
-from copycat.cli.measuring import describe_machine, measure, medians
+from copycat.cli.measuring import Measurements, describe_machine, measure, medians
 from copycat.cli.text import format_number, markdown_table
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, NoLeaderError
@@ -131,19 +130,19 @@ class Bench:
         self._progress = progress
         self._tls = tls
 
-    async def run(self, cases: Sequence[BenchCase], rounds: int) -> list[dict[str, Any]]:
+    async def run(self, cases: Sequence[BenchCase], rounds: int) -> list[Measurements]:
         """Run every case `rounds` times, and return the median results of each case.
 
         Each round runs all cases, so that a temporary slowdown of the host affects them all.
         """
-        results: dict[str, list[dict[str, Any]]] = {case.name: [] for case in cases}
+        results: dict[str, list[Measurements]] = {case.name: [] for case in cases}
         for number in range(1, rounds + 1):
             for case in cases:
                 self._progress(f"round {number} of {rounds}: {case.name}")
                 results[case.name].append(await self._measure(case))
         return [{"case": name, **medians(measured)} for name, measured in results.items()]
 
-    async def _measure(self, case: BenchCase) -> dict[str, Any]:
+    async def _measure(self, case: BenchCase) -> Measurements:
         leader = await self._find_leader()
         clients = [await spawn_client(replace(case.job, client=number)) for number in range(case.clients)]
         figures = await measure(clients, self._server_pids, leader)
@@ -163,7 +162,7 @@ class Bench:
 
 async def _bench_cluster(
     addresses: str, servers: Mapping[str, int], options: Namespace, progress: Callable[[str], None]
-) -> list[dict[str, Any]]:
+) -> list[Measurements]:
     results = await Bench(addresses, servers, progress, options.tls).run(
         build_cases(options, addresses), options.rounds
     )
@@ -172,7 +171,7 @@ async def _bench_cluster(
     return results
 
 
-async def _bench_local_cluster(options: Namespace, progress: Callable[[str], None]) -> list[dict[str, Any]]:
+async def _bench_local_cluster(options: Namespace, progress: Callable[[str], None]) -> list[Measurements]:
     with tempfile.TemporaryDirectory(prefix="copycat-bench-") as directory:
         cluster = LocalCluster(Path(directory))
         try:
@@ -220,7 +219,7 @@ def bench(options: Namespace) -> int:
     return 0
 
 
-def format_results(results: Sequence[Mapping[str, Any]]) -> str:
+def format_results(results: Sequence[Measurements]) -> str:
     """Format the benchmark results as a Markdown table."""
     head = ["", "per second", "median ms", "p99 ms", "leader µs", "follower µs", "client µs"]
     rows = [

@@ -8,7 +8,6 @@ from asyncio import Future
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
-from typing import Any
 
 from copycat.cli.command import Argument, Subcommand
 from copycat.cli.measuring import LoadGenerator, OperationStarter, run_measured_load, spawn
@@ -17,6 +16,7 @@ from copycat.collections.map import DistributedMap
 from copycat.io.transport.tcp import TcpTransport
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.util.loop_thread import new_event_loop
+from copycat.util.typedefs import JsonValue
 
 BENCH_MAP_PATH = "copycat-bench"
 SETUP_BATCH_SIZE = 1_000  # concurrent requests while setting up, before the measurement
@@ -54,7 +54,7 @@ class BenchJob:
     fill: bool = False
     tls: str | None = None
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, JsonValue]:
         return asdict(self)
 
 
@@ -114,13 +114,13 @@ def make_operation_starter(
     level = ConsistencyLevel[job.consistency]
     only = maps[0]
 
-    def put() -> "Future[Any]":
+    def put() -> "Future[bytes | None]":
         return only.put(keys[int(rng.random() * count)], value)
 
-    def put_in_random_map() -> "Future[Any]":
+    def put_in_random_map() -> "Future[bytes | None]":
         return rng.choice(maps).put(keys[int(rng.random() * count)], value)
 
-    def get() -> "Future[Any]":
+    def get() -> "Future[bytes | None]":
         return only.get(keys[int(rng.random() * count)], consistency=level)
 
     if job.kind == "get":

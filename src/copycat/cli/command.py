@@ -91,7 +91,7 @@ class Setting(Struct, frozen=True, kw_only=True):
         """Return the name of this setting's environment variable."""
         return prefix + self.attribute_name.upper()
 
-    def parse_value(self, given: Any, source: str) -> Any:
+    def parse_value(self, given: object, source: str) -> Any:
         """Parse a raw value from a flag, an environment variable or the configuration file.
 
         Raises:
@@ -459,9 +459,7 @@ class JsonFormatter(logging.Formatter):
         self._settings = settings
 
     def format(self, record: logging.LogRecord) -> str:
-        extra: dict[str, Any] = {
-            name: value for name, value in vars(record).items() if name not in STANDARD_RECORD_ATTRIBUTES
-        }
+        extra = {name: value for name, value in vars(record).items() if name not in STANDARD_RECORD_ATTRIBUTES}
         if extra.get("member") == self._member:
             del extra["member"]
         extra["logger"] = record.name

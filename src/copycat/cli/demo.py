@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Self
 
 from copycat.cli.command import Argument, Setting, SettingError, Subcommand, positive_duration
 from copycat.cli.text import format_number, format_table
@@ -20,9 +20,14 @@ from copycat.cli.writers import AckTracker, ClientJob, ResultRow, Writer, WriteR
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError
 from copycat.raft.inquiry import fetch_member_status, summary
+from copycat.raft.protocol.status import StatusDocument
 from copycat.testing.processes import LOOPBACK, WAIT_TIMEOUT_S, LocalCluster
 from copycat.util.loop_thread import new_event_loop
 from copycat.util.place import parse_directory
+from copycat.util.typedefs import JsonObject, JsonValue
+
+if TYPE_CHECKING:
+    from rich.text import Text
 
 SETTINGS = (
     Setting(
@@ -165,7 +170,7 @@ class RichView(View):
         style = "bold green" if is_good else "bold red"
         self._console.print(self._styled_text(f" {first}.", style), self._styled_text(f" {rest}"), sep="")
 
-    def _styled_text(self, text: str, style: str = "") -> Any:
+    def _styled_text(self, text: str, style: str = "") -> "Text":
         from rich.text import Text
 
         return Text(text, style=style)
@@ -214,7 +219,7 @@ class DemoReport:
         """Whether writes were acknowledged, and none of them was lost or applied twice."""
         return self.total.acknowledged > 0 and self.total.lost == 0 and self.total.duplicated == 0
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, JsonValue]:
         """Return the report as a JSON object, with the totals at the top level."""
         return {"ok": self.is_good, **asdict(self.total), **asdict(self)}
 
@@ -232,7 +237,7 @@ class Demo:
         self._writers: list[Writer] = []
         self._jobs: list[ClientJob] = []
         self._report = DemoReport()
-        self._cluster_status: dict[str, Any] = {"leader": None, "term": 0}
+        self._cluster_status: JsonObject = {"leader": None, "term": 0}
         # The start time and duration of the full-speed phase, while that phase lasts.
         self._full_speed_phase: tuple[float, float] | None = None
 
@@ -312,7 +317,7 @@ class Demo:
         self._report.catch_up_seconds = passed = loop.time() - started
         self._view.show_note(f"{leader} is back, and caught up {passed:.2f} s after its start")
 
-    async def _status_if_caught_up(self, member: str, leader: str) -> dict[str, Any] | None:
+    async def _status_if_caught_up(self, member: str, leader: str) -> StatusDocument | None:
         """Return the status of `member` if it has reached the leader's applied index, and None otherwise."""
         ahead = await fetch_member_status(self._cluster.members[leader], 1.0)
         behind = await fetch_member_status(self._cluster.members[member], 1.0)
@@ -334,7 +339,7 @@ class Demo:
         """Wait until writes are acknowledged again, and then for another `SETTLE_SECONDS`."""
         before = self._ack_tracker.acknowledged
 
-        async def has_new_acks() -> dict[str, Any] | None:
+        async def has_new_acks() -> JsonObject | None:
             return {} if self._ack_tracker.acknowledged > before else None
 
         await self._cluster.wait_until(has_new_acks, "writes to be acknowledged again")

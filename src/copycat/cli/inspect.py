@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from struct import error as StructError  # noqa: N812  # it is a class
-from typing import Any
+from typing import NotRequired, TypedDict
 
 import msgspec
 
@@ -49,6 +49,7 @@ from copycat.raft.protocol.state_machine import StateMachine
 from copycat.raft.server.machines import MakeMachines
 from copycat.resource.operations import CATALOG
 from copycat.resource.state import rows
+from copycat.util.typedefs import JsonObject, JsonValue
 
 MACHINE_SETTINGS = (
     Setting(
@@ -173,9 +174,26 @@ def inspect_path(disk: ReadOnlyDisk, where: str) -> Inspection:
 # -- a directory or a file ---------------------------------------------------------------------------------------------
 
 
+class InspectionJson(TypedDict):
+    """The JSON output of `copycat inspect` for a data directory or a file."""
+
+    path: str
+    in_use_by: str | None
+    metadata: JsonObject | None
+    configuration: JsonObject | None
+    first_index: int
+    last_index: int
+    faulty_from: int | None
+    segments: list[JsonObject]
+    snapshots: list[JsonObject]
+    leftovers: Mapping[str, str]
+    notes: list[str]
+    damages: list[JsonObject]
+
+
 def inspection_as_dict(
     found: Inspection, configuration: Configuration | None, configuration_index: int
-) -> dict[str, Any]:
+) -> InspectionJson:
     """Return the result of an inspection as a JSON object."""
     metadata = found.metadata
     return {
@@ -223,7 +241,7 @@ def inspection_as_dict(
     }
 
 
-def format_inspection(seen: Mapping[str, Any]) -> str:
+def format_inspection(seen: InspectionJson) -> str:
     """Format the result of `inspection_as_dict` as text."""
     parts = [seen["path"]]
     metadata = seen["metadata"]
@@ -276,7 +294,7 @@ def format_inspection(seen: Mapping[str, Any]) -> str:
     return "\n".join(parts)
 
 
-def _format_log_range(seen: Mapping[str, Any]) -> str:
+def _format_log_range(seen: InspectionJson) -> str:
     if seen["last_index"] < seen["first_index"]:
         return f"log: empty after index {seen['last_index']}"
     return f"log: {seen['first_index']} to {seen['last_index']}"
@@ -287,6 +305,20 @@ def _basename(path: str) -> str:
 
 
 # -- --records ---------------------------------------------------------------------------------------------------------
+
+
+class BlockJson(TypedDict):
+    """The JSON output of --records for one block of the log. `calls` is present only with --resources."""
+
+    first_index: int
+    last_index: int
+    term: int
+    time: int
+    wall_time: str
+    kind: str
+    size: int
+    items: list[str]
+    calls: NotRequired[list[str]]
 
 
 def _print_records(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
@@ -327,7 +359,7 @@ def _parse_index_range(wanted: str, found: Inspection) -> tuple[int, int | None]
     return begin, end
 
 
-def block_as_dict(block: Block) -> dict[str, Any]:
+def block_as_dict(block: Block) -> BlockJson:
     """Return one block of the log as a JSON object."""
     return {
         "first_index": block.first_index,
@@ -387,7 +419,7 @@ def _describe_item(item: Item) -> str:
     return f"an item of kind {kind}, which this release does not know"
 
 
-def describe_block(seen: Mapping[str, Any]) -> str:
+def describe_block(seen: BlockJson) -> str:
     """Format the result of `block_as_dict` as text: a header line, and one line for each item."""
     first = seen["first_index"]
     last = seen["last_index"]
@@ -401,11 +433,21 @@ def describe_block(seen: Mapping[str, Any]) -> str:
 # -- --at --------------------------------------------------------------------------------------------------------------
 
 
+class StateJson(TypedDict):
+    """The JSON output of --at. It has `state` with --resource, and otherwise `resources` and `sessions`."""
+
+    index: int
+    log_time_ms: int
+    resources: NotRequired[list[JsonObject]]
+    sessions: NotRequired[list[dict[str, JsonValue]]]
+    state: NotRequired[JsonValue]
+
+
 def _print_state(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
     index = None if options.at == "end" else _parse_index(options.at)
     executor = replay(disk, found, create_machine_factory(options), Serializer(), index)
     views = StateInspector(executor)
-    seen: dict[str, Any] = {"index": executor.applied_index, "log_time_ms": executor.context.time}
+    seen: StateJson = {"index": executor.applied_index, "log_time_ms": executor.context.time}
     if options.resource is None:
         seen |= {"resources": views.resources(), "sessions": views.sessions()}
     else:
@@ -425,7 +467,7 @@ def _parse_index(given: str) -> int:
     return int(given)
 
 
-def describe_state(seen: Mapping[str, Any]) -> str:
+def describe_state(seen: StateJson) -> str:
     """Format the list of resources at a log index, or the state of one resource, as text."""
     head = f"at index {seen['index']}, log time {seen['log_time_ms']} ms"
     if "state" in seen:
@@ -444,7 +486,7 @@ class StateInspector:
     def __init__(self, executor: LogExecutor) -> None:
         self._executor = executor
 
-    def resources(self) -> list[dict[str, Any]]:
+    def resources(self) -> list[JsonObject]:
         """Return each resource's `path`, `type`, `version` and `id`, and the `size_bytes` of its encoded state."""
         return [
             {"path": path, "type": host.machine.type_name, "version": host.machine.type_version, "id": host.target}
@@ -452,7 +494,7 @@ class StateInspector:
             for path, host in self._hosts_by_path().items()
         ]
 
-    def sessions(self) -> list[dict[str, Any]]:
+    def sessions(self) -> list[dict[str, JsonValue]]:
         """Return a JSON object for each open session."""
         return [
             {
@@ -466,7 +508,7 @@ class StateInspector:
             for each in self._executor.sessions
         ]
 
-    def state(self, path: str) -> Any:
+    def state(self, path: str) -> JsonValue:
         """Return the state of the resource at `path`. For a server with a single state machine, the path is "".
 
         Raises:

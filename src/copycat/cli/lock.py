@@ -160,7 +160,7 @@ class _LockedProgramRunner:
 
     def __init__(self, options: Namespace) -> None:
         self._options = options
-        self._task: asyncio.Task[Any] | None = None
+        self._task: asyncio.Task[object] | None = None
         self._program_and_grant: tuple[ChildProgram, Grant] | None = None
         self._stop_signal: Signals | None = None
 

@@ -33,10 +33,12 @@ from copycat.cli.shell import (
 )
 from copycat.cli.text import format_table
 from copycat.coordination import DistributedQueue
+from copycat.coordination.items import ListedItem
 from copycat.coordination.queue_machine import LENGTHS
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
 from copycat.errors import ConfigurationError, PermissionDeniedError, ResourceTypeError, UnknownResourceError
 from copycat.util.options import Range
+from copycat.util.typedefs import JsonValue
 
 EPILOG = f"""\
 example: copycat locks --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
@@ -135,7 +137,7 @@ def _format_duration(seconds: float | None) -> str:
     return f"{int(seconds)} s" if seconds < 120 else f"{int(seconds) // 60} min"
 
 
-def _request_as_dict(request: list[int], names: Mapping[int, str]) -> dict[str, Any]:
+def _request_as_dict(request: list[int], names: Mapping[int, str]) -> dict[str, JsonValue]:
     session, _, age_ms, token = request
     return {
         "session": session,
@@ -164,7 +166,7 @@ async def _list_locks(shell: ShellClient, options: Namespace) -> tuple[list[Lock
 
 async def _query_lock_state(shell: ShellClient, listed: ListedResource) -> Any:
     """Return the counts and lists of a lock's holders and waiters, or None if the lock was deleted in the meantime."""
-    hidden: tuple[Any, ...] = None, None, [], []
+    hidden: tuple[None, None, list[list[int]], list[list[int]]] = None, None, [], []
     if not listed.is_readable:
         return hidden
     try:
@@ -320,7 +322,9 @@ ITEM_STATE_FORMATS: Final = {
 }
 
 
-async def _fetch_queue_items(shell: ShellClient, options: Namespace) -> dict[str, tuple[int, Sequence[Any]]]:
+async def _fetch_queue_items(
+    shell: ShellClient, options: Namespace
+) -> dict[str, tuple[int, Sequence[ListedItem[JsonValue]]]]:
     """Return the total count and the first `options.limit` items for each state: taken, waiting and dead."""
     kind, handle = await open_existing_resource(shell, options.path)
     if not isinstance(handle, DistributedQueue):

@@ -252,7 +252,7 @@ def server_cpu_costs(used: CpuSecondsByMember, leader: str | None, count: int) -
 # -- numbers -----------------------------------------------------------------------------------------------------------
 
 
-def medians(measured: Sequence[Mapping[str, Any]]) -> Measurements:
+def medians(measured: Sequence[Measurements]) -> Measurements:
     """Return the median of each measurement across rounds, or None for a measurement that some round lacks."""
     figures = {}
     for name in measured[0]:

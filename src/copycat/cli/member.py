@@ -3,7 +3,6 @@
 import asyncio
 from argparse import Namespace
 from collections.abc import Mapping
-from typing import Any
 
 from copycat.cli.command import (
     JSON_FLAG,
@@ -20,6 +19,8 @@ from copycat.errors import NOT_ALLOWED, AuthenticationError, NoLeaderError
 from copycat.io.transport.tcp import TcpTransport
 from copycat.raft.inquiry import change_members, fetch_cluster_status, is_status, summary
 from copycat.raft.protocol.members import Change, ChangeOutcome, ChangeRequest, decode_configuration
+from copycat.raft.protocol.status import StatusView
+from copycat.util.typedefs import JsonObject
 from copycat.util.waiting import Backoff
 
 SETTINGS = (
@@ -110,7 +111,7 @@ async def transfer_leadership(options: Namespace) -> tuple[ChangeOutcome, str]:
         await backoff.pause()
 
 
-def _raise_if_unauthenticated(members: Mapping[str, Mapping[str, Any]]) -> None:
+def _raise_if_unauthenticated(members: Mapping[str, StatusView]) -> None:
     """Raise AuthenticationError if no member responded and at least one refused for lack of a certificate."""
     reasons = ["" if is_status(answer) else answer["unreachable"] for answer in members.values()]
     refusals = [NOT_ALLOWED + reason.partition(NOT_ALLOWED)[2] for reason in reasons if NOT_ALLOWED in reason]
@@ -118,7 +119,7 @@ def _raise_if_unauthenticated(members: Mapping[str, Mapping[str, Any]]) -> None:
         raise AuthenticationError(refusals[0])
 
 
-def _explain_failed_transfer(cluster: Mapping[str, Any], transferee: str) -> str:
+def _explain_failed_transfer(cluster: JsonObject, transferee: str) -> str:
     """Return the reason why leadership was not transferred, based on the cluster's status."""
     if cluster["leader"] is None:
         return f"there is no leader: {cluster['why_no_leader']}"

@@ -2,7 +2,6 @@
 
 from argparse import Namespace
 from pathlib import Path
-from typing import Any
 
 from copycat.cli.command import FORCE_SETTING, JSON_FLAG, Argument, Setting, Subcommand, print_result, switch_setting
 from copycat.cli.files import message_stream, output_path
@@ -14,6 +13,7 @@ from copycat.io.storage.inspection import Inspection
 from copycat.io.storage.snapshots import BackupFile
 from copycat.io.storage.storage import LOCK_FILE, ReadOnlyDisk, require_not_in_use
 from copycat.raft.offline.repair import plan_repair, write_backup
+from copycat.util.typedefs import JsonValue
 
 SETTINGS = (
     Setting(name="to", metavar="FILE", help="the backup to write, which must not exist; - is stdout", is_required=True),
@@ -53,7 +53,7 @@ def repair(options: Namespace) -> int:
     return print_result(options, text, result, message_stream(options.to))
 
 
-def _repair(options: Namespace, path: str) -> tuple[str, dict[str, Any]]:
+def _repair(options: Namespace, path: str) -> tuple[str, dict[str, JsonValue]]:
     """Write the backup to `path`, and return its summary as text and as a JSON object."""
     disk = ReadOnlyDisk()
     target = BackupFile(OsDisk(), path, force=options.force)
@@ -65,7 +65,7 @@ def _repair(options: Namespace, path: str) -> tuple[str, dict[str, Any]]:
             "If there is no better backup, and no other directory of these members, give --accept-loss"
         )
     file = write_backup(disk, salvage, create_machine_factory(options), Serializer(), target)
-    result = {
+    result: dict[str, JsonValue] = {
         "path": options.to,
         "index": file.header.index,
         "size": file.size,

@@ -107,7 +107,7 @@ METAVARS: Final = {"MiB": "MIB", "ms": "MS", "seconds": "SECONDS", "": "N"}
 
 
 def setting_from_option(
-    cls: Any, name: str, *, flag: str = "", default_text: str = "", **setting_fields: Any
+    cls: type, name: str, *, flag: str = "", default_text: str = "", **setting_fields: Any
 ) -> Setting:
     """Create the setting for the constructor parameter `name` of `cls`.
 
@@ -546,7 +546,7 @@ def create_transport(options: Namespace) -> TcpTransport:
     return TcpTransport(tls=options.tls, tls_optional=options.tls_optional, insecure=options.insecure)
 
 
-def create_server(options: Namespace, storage: Storage | None = None, **more: Any) -> RaftServer:
+def create_server(options: Namespace, storage: Storage | None = None, **server_options: Any) -> RaftServer:
     """Create the Raft server from the command's settings, without opening it.
 
     Raises:
@@ -572,7 +572,7 @@ def create_server(options: Namespace, storage: Storage | None = None, **more: An
             heartbeat_ms=round(options.heartbeat or 0),
         ),
         observer=BusyPoller(options.awake, SystemClock()) if options.awake else None,
-        **more,
+        **server_options,
     )
 
 

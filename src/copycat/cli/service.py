@@ -9,7 +9,6 @@ import asyncio
 import os
 import socket
 import sys
-from typing import Any
 
 from copycat.cli.pid1_signals import STOP_SIGNALS, install_pid1_signal_handlers
 
@@ -23,7 +22,7 @@ class Service:
 
     def __init__(self, *, until_eof: bool) -> None:
         self._until_eof = until_eof
-        self._task: asyncio.Task[Any] | None = None
+        self._task: asyncio.Task[object] | None = None
         self._is_stopping = False
         self._failure: BaseException | None = None
 

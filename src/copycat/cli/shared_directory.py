@@ -3,9 +3,9 @@
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
 
 from copycat.cli.command import SettingError, import_resource_classes, suppress_logging
+from copycat.cli.servers import ConnectionInfo
 from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import find_lock_holder
@@ -57,7 +57,7 @@ class SharedDirectoryTransport:
 @asynccontextmanager
 async def open_shared_directory(
     directory: str, network: Transport, resources: Sequence[str]
-) -> AsyncIterator[tuple[tuple[Member, ...], dict[str, Any]]]:
+) -> AsyncIterator[ConnectionInfo]:
     """Open a shared directory, and yield the members and client arguments for connecting to its serving process.
 
     The command opens the directory like any program that shares it, so it can serve the directory itself if no other
@@ -98,7 +98,7 @@ def _require_data_directory(directory: str) -> None:
         raise SettingError(f"{directory} is not a Copycat data directory: name the directory that your programs open")
 
 
-def find_serving_process(directory: str, network: Transport) -> tuple[tuple[Member, ...], dict[str, Any]]:
+def find_serving_process(directory: str, network: Transport) -> ConnectionInfo:
     """Return the members and client arguments for connecting to the process that serves a shared directory.
 
     Raises:
@@ -117,7 +117,7 @@ def find_serving_process(directory: str, network: Transport) -> tuple[tuple[Memb
     return _connection_info(directory, network)
 
 
-def _connection_info(directory: str, network: Transport) -> tuple[tuple[Member, ...], dict[str, Any]]:
+def _connection_info(directory: str, network: Transport) -> ConnectionInfo:
     return (Member("shared", SHARED_SERVER_ADDRESS.host, SHARED_SERVER_ADDRESS.port),), {
         "transport": SharedDirectoryTransport(directory, network)
     }

@@ -16,7 +16,6 @@ from math import ceil
 from multiprocessing import active_children, get_context
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 from copycat import __version__
 from copycat.cli.command import (
@@ -32,6 +31,7 @@ from copycat.cli.command import (
 from copycat.cli.files import input_path, message_stream, output_path
 from copycat.cli.text import format_number, format_table
 from copycat.testing.simulator.marks import MARKS
+from copycat.util.typedefs import JsonObject
 from copycat_trials.faults import FAULTS
 from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, REPORT_COUNTERS, Report, run_seed
 from copycat_trials.seeds.schedules import SCHEDULES, run_schedule
@@ -200,7 +200,7 @@ def format_failure(report: Report, seconds: float, schedule: str | None = None) 
     )
 
 
-def _format_summary(totals: dict[str, Any]) -> str:
+def _format_summary(totals: JsonObject) -> str:
     rows = [
         [name.replace("_", " "), format_number(value)]
         for name, value in totals.items()
@@ -215,7 +215,7 @@ def _format_summary(totals: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def summarize_reports(reports: Sequence[Report], seconds: float, real_seconds: float) -> dict[str, Any]:
+def summarize_reports(reports: Sequence[Report], seconds: float, real_seconds: float) -> JsonObject:
     """Aggregate the reports of all seeds into one JSON object."""
     counters = {name: sum((getattr(report, name) for report in reports), Counter[str]()) for name in REPORT_COUNTERS}
     simulated = sum(report.seconds for report in reports)

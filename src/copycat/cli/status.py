@@ -5,7 +5,6 @@ import sys
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any
 
 from copycat.cli.command import (
     ADDRESSES_ARGUMENT,
@@ -26,6 +25,8 @@ from copycat.cli.text import format_table
 from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_status, summary, why_certificate_refused
 from copycat.raft.protocol.health import merge_problem_texts
 from copycat.raft.protocol.rights import escape_unprintable
+from copycat.raft.protocol.status import StatusView
+from copycat.util.typedefs import JsonObject
 from copycat.util.waiting import Backoff
 
 SETTINGS = (
@@ -77,7 +78,7 @@ WRITE_REFUSAL_TEXTS = {
 }
 
 
-def format_cluster_status(cluster: Mapping[str, Any]) -> str:
+def format_cluster_status(cluster: JsonObject) -> str:
     """Format a cluster's status as a table of members, followed by lines on the leader and on any problems."""
     rows = []
     for name, answer in cluster["members"].items():
@@ -99,14 +100,14 @@ def format_cluster_status(cluster: Mapping[str, Any]) -> str:
     return "\n".join([format_table(list(COLUMNS), rows), *map(escape_unprintable, [line, *lines])])
 
 
-def _explain_unreachable(answer: Mapping[str, Any]) -> str:
+def _explain_unreachable(answer: StatusView) -> str:
     if reached_by := answer.get("reached_by"):
         who = f"{' and '.join(reached_by)} {'reach' if len(reached_by) > 1 else 'reaches'} it"
         return f"{who}, and this host does not: {answer['unreachable']}"
     return f"unreachable: {answer['unreachable']}"
 
 
-def problem_lines(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def problem_lines(members: Mapping[str, StatusView]) -> list[str]:
     """Return one line for each reported problem, with the members that report it and the suggested action."""
     # Maps (problem, suggested action) to each reporting member's text.
     reported: dict[tuple[str, str], dict[str, str]] = {}
@@ -125,7 +126,7 @@ def problem_lines(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
     return [f"{', '.join(texts)}: {merge_problem_texts(texts.values())}{todo}" for (_, todo), texts in reported.items()]
 
 
-def certificate_lines(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def certificate_lines(members: Mapping[str, StatusView]) -> list[str]:
     """Return lines that show when the members' certificates expire, and how many connections still lack TLS."""
     days = {name: answer["certificate_until"] for name, answer in members.items() if answer.get("certificate_until")}
     plaintext_counts = {name: answer["connections_unnamed"] for name, answer in members.items() if name in days}
@@ -145,7 +146,7 @@ def certificate_lines(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
     return lines
 
 
-def feature_level_lines(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def feature_level_lines(members: Mapping[str, StatusView]) -> list[str]:
     """Return a line for each feature level that is below the highest level that some member supports.
 
     The line gives the active level and the members that hold it back. Members whose release does not report feature
@@ -177,7 +178,7 @@ def feature_level_lines(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
 READY_ROLES = ("leader", "follower", "passive")
 
 
-def explain_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | None:
+def explain_not_ready(cluster: JsonObject, commit_index: int) -> str | None:
     """Return the reason why some member is not ready to serve, or None if all members are ready.
 
     Args:
@@ -213,7 +214,7 @@ def explain_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | No
 
 async def wait_until_ready(
     query_statuses: Callable[[], Awaitable[StatusByMember]], seconds: float
-) -> tuple[dict[str, Any], str | None]:
+) -> tuple[JsonObject, str | None]:
     """Poll the members until all are ready, or until `seconds` have passed.
 
     Returns:

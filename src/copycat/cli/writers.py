@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 from copycat.atomic import DistributedAtomicValue
 from copycat.client import CopycatClient
@@ -127,7 +127,7 @@ class Writer:
         """Return the 100-character value for the key with this number. Every key has a different value."""
         return f"{self.name}/{number}".ljust(100, ".")
 
-    def _record_unique_put(self, number: int, result: Any) -> bool:
+    def _record_unique_put(self, number: int, result: str | BaseException | None) -> bool:
         """Record the outcome of a put to a unique key, and return whether it was acknowledged."""
         if isinstance(result, BaseException):
             _raise_unless_expected(result)
@@ -137,7 +137,7 @@ class Writer:
             self.keys_duplicated += 1
         return True
 
-    def _record_chain_put(self, link: int, previous: Any) -> bool:
+    def _record_chain_put(self, link: int, previous: str | BaseException | None) -> bool:
         if isinstance(previous, BaseException):
             _raise_unless_expected(previous)
             if isinstance(previous, CopycatError) and previous.outcome is Outcome.NOT_APPLIED:

@@ -4,8 +4,8 @@ The --http port serves health checks, metrics, runbooks and, at all other paths,
 meant for other hosts: it serves metrics to authorized callers, and runbooks.
 """
 
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from collections.abc import Callable
+from typing import Final, TypeVar
 
 from copycat.errors import NOT_ALLOWED, AuthenticationError, ClosedError
 from copycat.handle import HEALTH_TIMEOUT_SECONDS
@@ -25,6 +25,7 @@ from copycat.raft.server.incoming import caller_of
 from copycat.raft.server.server import RaftServer
 from copycat.shared.copycat import SharedCopycat
 from copycat.util.loop_thread import run_on_loop
+from copycat.util.typedefs import CoroutineOf
 from copycat.web import runbooks
 from copycat.web.metrics import (
     READ_TIMEOUT_SECONDS,
@@ -238,7 +239,7 @@ class ServerMonitor:
 
         return await self._run_on_server_loop(call)
 
-    async def _run_on_server_loop(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _run_on_server_loop(self, function: Callable[[], CoroutineOf[T]]) -> T:
         """Run a coroutine function on the server's event loop and return its result.
 
         Raises:

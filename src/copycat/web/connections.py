@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from math import inf
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from copycat.io.http import (
     HEADER_BYTES_MAX,
@@ -28,6 +28,7 @@ from copycat.io.http import (
     REQUEST_TIMEOUT_SECONDS,
     SEND_TIMEOUT_SECONDS,
     TEXT_CONTENT_TYPE,
+    Application,
     Message,
     Receive,
     Scope,
@@ -39,6 +40,13 @@ from copycat.io.transport.tcp import enable_keep_alive
 from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal, principal_from_certificate
 from copycat.util.open_files import is_short_of_descriptors
 from copycat.util.tasks import TaskOwner
+
+if TYPE_CHECKING:
+    import uvicorn
+    from uvicorn.protocols.http import h11_impl, httptools_impl
+
+    RequestCycle = h11_impl.RequestResponseCycle | httptools_impl.RequestResponseCycle
+    """uvicorn's state for one request and its response."""
 
 _log = logging.getLogger(__name__)
 
@@ -105,7 +113,7 @@ class HttpListener:
     def __init__(
         self,
         sockets: Sequence[socket.socket],
-        server: Any,
+        server: "uvicorn.Server",
         *,
         tls: ssl.SSLContext | None,
         http2: Http2ProtocolFactory | None,
@@ -232,7 +240,7 @@ class HttpConnection(asyncio.Protocol):
         self._requests_received = 0  # counts only complete requests
         self._responses_completed = 0
         # uvicorn's state for each request whose response is not complete yet.
-        self._request_cycles: deque[Any] = deque()
+        self._request_cycles: deque[RequestCycle] = deque()
         self._last_progress = (0, 0, 0)  # at the last timeout check
         self._stalled_since = inf
 
@@ -425,7 +433,7 @@ class HttpConnection(asyncio.Protocol):
         self._header_bytes = 0
         self._is_in_body = True
 
-    def on_cycle(self, cycle: Any) -> None:
+    def on_cycle(self, cycle: "RequestCycle") -> None:
         """Track uvicorn's `RequestResponseCycle` for the request whose headers were just parsed."""
         self._request_cycles.append(cycle)
 
@@ -465,10 +473,10 @@ def _instrument_protocol(protocol: Any) -> Any:
     import h11  # uvicorn requires it
 
     class InstrumentedProtocol(protocol):  # type: ignore[misc]  # the base class is chosen at run time
-        app: Any
+        app: Application
         flow: Any
 
-        def __init__(self, connection: HttpConnection, server: Any, principal: Principal | None) -> None:
+        def __init__(self, connection: HttpConnection, server: "uvicorn.Server", principal: Principal | None) -> None:
             self._connection = connection
             super().__init__(config=server.config, server_state=server.server_state, app_state={})
             app = self.app
@@ -496,11 +504,11 @@ def _instrument_protocol(protocol: Any) -> Any:
                 del self.conn.next_event  # breaks a reference cycle
 
         @property
-        def cycle(self) -> Any:
+        def cycle(self) -> "RequestCycle | None":
             return self._cycle
 
         @cycle.setter
-        def cycle(self, cycle: Any) -> None:
+        def cycle(self, cycle: "RequestCycle | None") -> None:
             self._cycle = cycle
             if cycle is not None:
                 self._connection.on_cycle(cycle)

@@ -44,6 +44,7 @@ from copycat.io.http import (
 )
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry
+from copycat.util.typedefs import JsonValue
 from copycat.web.overview import ConsoleBackend, build_overview, create_backend
 
 _log = logging.getLogger(__name__)
@@ -220,7 +221,7 @@ QueryParameters = dict[str, str]
 """The query parameters of a request. If a name is repeated, the last value wins."""
 
 
-async def list_resources(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, Any]:
+async def list_resources(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, JsonValue]:
     """Return one page of the resources whose paths start with `prefix` and sort after `after`.
 
     Each resource has a `path`, a `type`, and a `brief` with summary numbers or None. `hidden` is true if the page is
@@ -255,7 +256,7 @@ async def list_resources(source: ConsoleBackend, parameters: QueryParameters) ->
     }
 
 
-async def read_resource(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, Any]:
+async def read_resource(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, JsonValue]:
     """Return the contents of the resource at `path`.
 
     For a map or a set, return one page of the entries whose keys start with `prefix` and sort after `after`.
@@ -275,7 +276,7 @@ async def read_resource(source: ConsoleBackend, parameters: QueryParameters) -> 
     return {"path": path, "type": kind.name, "version": version} | page
 
 
-async def list_sessions(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, Any]:
+async def list_sessions(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, JsonValue]:
     """Return one page of the sessions after the id `after`, oldest first, whose names contain `name`."""
     after = parameters.get("after", "0")
     if not (after.isascii() and after.isdigit()):
@@ -327,7 +328,7 @@ LOCK_TYPE_NAMES: Final = {
 }
 
 
-async def list_long_waits(source: ConsoleBackend) -> dict[str, Any]:
+async def list_long_waits(source: ConsoleBackend) -> dict[str, JsonValue]:
     """Return the locks that one session has held for a long time while another session waits.
 
     Such a lock blocks a program even though the cluster is healthy. Elections and queues are excluded, because waiting
@@ -362,7 +363,7 @@ def _first_request_age_ms(requests: list[list[int]]) -> float:
     return float("inf") if age_ms == UNKNOWN_AGE else age_ms
 
 
-def _wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dict[str, Any]:
+def _wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dict[str, JsonValue]:
     holding, waiting, ((session, _, age_ms, _), *_), _ = line
     return {
         "path": path,
@@ -374,7 +375,7 @@ def _wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dict[str
     }
 
 
-JSON_ENDPOINTS: Final[dict[str, Callable[[ConsoleBackend, QueryParameters], Awaitable[Any]]]] = {
+JSON_ENDPOINTS: Final[dict[str, Callable[[ConsoleBackend, QueryParameters], Awaitable[dict[str, JsonValue]]]]] = {
     "cluster.json": lambda source, _: build_overview(source),
     "waits.json": lambda source, _: list_long_waits(source),
     "resources.json": list_resources,

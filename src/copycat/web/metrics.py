@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from copycat import __version__
 from copycat.coordination.queue_machine import QueueMachine
@@ -22,6 +22,9 @@ from copycat.raft.server.driver import Driver
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import KINDS, RESOLVED_SUFFIX, Status
 from copycat.util.statistics import Histogram
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric as MetricFamily
 
 METRIC_PREFIX = "copycat_"
 GAUGE = "gauge"
@@ -331,15 +334,15 @@ class Collector:
         copycat = getattr(cc, "_awaited", cc)  # unwrap a blocking Copycat
         if not isinstance(copycat, Copycat) or not hasattr(copycat, "server"):
             raise ConfigurationError(f"{cc!r} has no replica, so it has no metrics: scrape the servers, with --http")
-        self._prometheus_core: Any = families
+        self._prometheus_core = families
         self._copycat: Any = copycat
         self._metrics_reader: Meter | None = None
 
-    def describe(self) -> list[Any]:
+    def describe(self) -> list["MetricFamily"]:
         """Return an empty list, so that the registry does not call `collect` on registration, before `cc` is open."""
         return []
 
-    def collect(self) -> Iterator[Any]:
+    def collect(self) -> Iterator["MetricFamily"]:
         """Yield the current metrics, or nothing if the replica is not open or runs in another process."""
         for each in self._read_metrics():
             yield (
@@ -365,7 +368,7 @@ class Collector:
         except (ClosedError, TimeoutError):
             return []
 
-    def _to_metric_family(self, metric: Metric) -> Any:
+    def _to_metric_family(self, metric: Metric) -> "MetricFamily":
         kind = (
             self._prometheus_core.CounterMetricFamily
             if metric.kind == COUNTER
@@ -376,7 +379,7 @@ class Collector:
             family.add_metric(labels, value)
         return family
 
-    def _to_histogram_family(self, durations: DurationHistogram) -> Any:
+    def _to_histogram_family(self, durations: DurationHistogram) -> "MetricFamily":
         buckets = [*zip(BUCKET_LABELS, durations.buckets, strict=True), ("+Inf", durations.count)]
         return self._prometheus_core.HistogramMetricFamily(
             METRIC_PREFIX + durations.name, durations.help_text, buckets=buckets, sum_value=durations.total_seconds

@@ -14,6 +14,7 @@ from asyncio import Future
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from copycat.adapters.base import QueryResults, QuerySpec
 from copycat.client import CopycatClient
 from copycat.errors import (
     ClosedError,
@@ -39,7 +40,7 @@ from copycat.raft.protocol.health import merge_problem_texts
 from copycat.raft.protocol.members import Change, ChangeRequest
 from copycat.raft.protocol.operations import ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.rights import MEMBER_PREFIX, QUOTA_UNITS, AdminCommand, Caller, describe_quota_key
-from copycat.raft.protocol.status import AccessRequest, StatusDetailsRequest
+from copycat.raft.protocol.status import AccessRequest, QuotaUsageRow, StatusDetailsRequest, StatusView
 from copycat.raft.protocol.wire import decode_results, encode_operations
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import RESOLVED_SUFFIX, SAMPLE_INTERVAL_SECONDS
@@ -47,6 +48,7 @@ from copycat.replica import CopycatReplica
 from copycat.shared.copycat import SharedCopycat
 from copycat.util.address import Address
 from copycat.util.loop_thread import run_on_loop
+from copycat.util.typedefs import JsonObject, JsonValue
 
 QUERY_TIMEOUT_SECONDS: Final = 2.0
 STATUS_TIMEOUT_SECONDS: Final = 1.0
@@ -56,9 +58,6 @@ SNAPSHOT_TIMEOUT_SECONDS: Final = 60.0
 QUERIES_PER_ITERATION: Final = 50
 """The number of console queries that a member runs before yielding to the event loop. They take about 2 ms."""
 
-QuerySpec = tuple[Any, ...]
-"""A state machine query: the resource's id, the query's operation id, and then its arguments."""
-
 
 class ConsoleBackend(Protocol):
     """The interface through which the console reads and administers a cluster.
@@ -66,7 +65,7 @@ class ConsoleBackend(Protocol):
     Its methods raise CopycatError on failure, and TimeoutError if there is no response in time.
     """
 
-    async def run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
+    async def run_queries(self, queries: Sequence[QuerySpec]) -> QueryResults:
         """Run the queries and return their results. The result of a failed query is its exception."""
 
     async def fetch_statuses(self, details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
@@ -76,7 +75,7 @@ class ConsoleBackend(Protocol):
             The id of the local member ("" for a client), and the statuses by member id.
         """
 
-    async def fetch_own_quotas(self) -> list[Any]:
+    async def fetch_own_quotas(self) -> list[QuotaUsageRow]:
         """Return the quotas that apply to a user who may not see all quotas, as rows of `Quotas.usage`.
 
         The list is empty if the quotas cannot be queried at the moment.
@@ -103,12 +102,12 @@ class MemberBackend:
         self._server = server
         self._client = client
 
-    async def run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
+    async def run_queries(self, queries: Sequence[QuerySpec]) -> QueryResults:
         """Run the queries against the local member's state."""
         loop = _require_loop(self._server)
         return await run_on_loop(loop, self._run_queries(queries), seconds=QUERY_TIMEOUT_SECONDS)
 
-    async def _run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
+    async def _run_queries(self, queries: Sequence[QuerySpec]) -> QueryResults:
         driver = self._server.driver
         if driver is None:
             raise NoLeaderError("this member has no state yet: its cluster has not formed")
@@ -139,7 +138,7 @@ class MemberBackend:
         names = [each.id for each in others]
         return own["id"], dict(sorted({own["id"]: own, **dict(zip(names, answers, strict=True))}.items()))
 
-    async def fetch_own_quotas(self) -> list[Any]:
+    async def fetch_own_quotas(self) -> list[QuotaUsageRow]:
         """Return an empty list, because a member's status already includes all quotas."""
         return []
 
@@ -184,12 +183,12 @@ class ClientBackend:
         self._client = client
         self._can_query_quotas = True
 
-    async def run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
+    async def run_queries(self, queries: Sequence[QuerySpec]) -> QueryResults:
         """Run the queries through the client's session, or against one member's stale state if it is disconnected."""
         loop = _require_loop(self._client)
         return await run_on_loop(loop, self._run_queries(queries), seconds=QUERY_TIMEOUT_SECONDS)
 
-    async def _run_queries(self, queries: Sequence[QuerySpec]) -> list[Any]:
+    async def _run_queries(self, queries: Sequence[QuerySpec]) -> QueryResults:
         if self._client.is_connected:
             return await _query_serializable(self._client, queries)
         async with StaleClient(self._client.members, transport=self._client.transport) as stale_client:
@@ -201,13 +200,13 @@ class ClientBackend:
             loop, self._client.statuses(STATUS_TIMEOUT_SECONDS, details), seconds=QUERY_TIMEOUT_SECONDS
         )
 
-    async def fetch_own_quotas(self) -> list[Any]:
+    async def fetch_own_quotas(self) -> list[QuotaUsageRow]:
         if not self._can_query_quotas:
             return []
         loop = _require_loop(self._client)
         try:
             work = self._client.administer(AdminCommand.QUOTAS, timeout=QUERY_TIMEOUT_SECONDS)
-            rows: list[Any] = (await run_on_loop(loop, work, seconds=QUERY_TIMEOUT_SECONDS + 1))["usage"]
+            rows: list[QuotaUsageRow] = (await run_on_loop(loop, work, seconds=QUERY_TIMEOUT_SECONDS + 1))["usage"]
         # An earlier release refuses this request and logs every attempt, so stop sending it.
         except PermissionDeniedError:
             self._can_query_quotas = False
@@ -232,7 +231,7 @@ class ClientBackend:
         raise ConfigurationError("only a member's console can take a snapshot, and this is a client's console")
 
 
-async def _query_serializable(client: RaftClient, queries: Sequence[QuerySpec]) -> list[Any]:
+async def _query_serializable(client: RaftClient, queries: Sequence[QuerySpec]) -> QueryResults:
     level = ConsistencyLevel.SERIALIZABLE
     futures: list[Future[Any]] = [
         client.query(target, 0, operation_id, arguments, consistency=level, timeout=QUERY_TIMEOUT_SECONDS)
@@ -274,6 +273,7 @@ def create_backend(cc: Any) -> ConsoleBackend:
 
 
 Report = Mapping[str, Any]
+"""One member's report of a problem or an incident, with some of `ProblemFields` or `IncidentFields`."""
 
 PROBLEM_TITLES: Final = {
     "no_leader": "{member} found no leader",
@@ -336,7 +336,7 @@ partitioned member reports the change late.
 """
 
 
-async def build_overview(source: ConsoleBackend) -> dict[str, Any]:
+async def build_overview(source: ConsoleBackend) -> dict[str, JsonValue]:
     """Return the JSON object for the console's overview: problems, incidents, history, quotas and members.
 
     Its `hidden` field is true if the user may not see the members' state.
@@ -349,7 +349,7 @@ async def build_overview(source: ConsoleBackend) -> dict[str, Any]:
     addresses: Mapping[str, str] = own.get("members", {})
     is_hidden = bool(present) and not any("members" in answer for answer in present.values())
     quota_lists = (answer.get("details", {}).get("quotas") for answer in present.values())
-    quotas: list[Any] = next(filter(None, quota_lists), [])
+    quotas: list[QuotaUsageRow] = next(filter(None, quota_lists), [])
     if is_hidden and cluster["leader"] is not None:
         quotas = await source.fetch_own_quotas()
     return {
@@ -367,12 +367,12 @@ async def build_overview(source: ConsoleBackend) -> dict[str, Any]:
     }
 
 
-def collect_problems(cluster: Report) -> list[dict[str, Any]]:
+def collect_problems(cluster: JsonObject) -> list[dict[str, JsonValue]]:
     """Return the cluster's problems, most severe first, merging the reports of different members.
 
     Each problem has a `name`, `title`, `text`, `todo`, `runbook`, `since_ms` and `stops_writes`.
     """
-    answers: Mapping[str, Report] = cluster["members"]
+    answers: Mapping[str, StatusView] = cluster["members"]
     found = [problem for answer in answers.values() for problem in answer.get("problems", ())]
     names = {problem["name"] for problem in found}
     refused_for = "no_leader" if cluster["leader"] is None else cluster["refuses_for"]
@@ -403,7 +403,7 @@ def collect_problems(cluster: Report) -> list[dict[str, Any]]:
     return shown
 
 
-def _merge_problem_reports(reports: list[Report], leader: str | None, refused_for: str | None) -> dict[str, Any]:
+def _merge_problem_reports(reports: list[Report], leader: str | None, refused_for: str | None) -> dict[str, JsonValue]:
     """Merge several members' reports of the same problem into one JSON object."""
     name = reports[0]["name"]
     stops_writes = name == refused_for and (leader is None or leader in [each["member"] for each in reports])
@@ -439,7 +439,7 @@ def _problem_description(name: str, reports: list[Report]) -> str:
     return description if name in UNCAPITALIZED_PROBLEMS else description[:1].upper() + description[1:]
 
 
-def collect_incidents(answers: Iterable[Report]) -> list[dict[str, Any]]:
+def collect_incidents(answers: Iterable[StatusView]) -> list[dict[str, JsonValue]]:
     """Return recent incidents, newest first, merging matching reports of different members.
 
     Each incident has a `title`, and a `text` that may be empty.
@@ -459,7 +459,7 @@ def collect_incidents(answers: Iterable[Report]) -> list[dict[str, Any]]:
     return [_merge_incident_reports(reports) for reports in found[: -INCIDENTS_MAX - 1 : -1]]
 
 
-def _merge_incident_reports(reports: list[Report]) -> dict[str, Any]:
+def _merge_incident_reports(reports: list[Report]) -> dict[str, JsonValue]:
     """Merge several members' reports of the same incident into one JSON object."""
     name = reports[0]["name"]
     text = reports[0]["text"]
@@ -474,7 +474,7 @@ def _merge_incident_reports(reports: list[Report]) -> dict[str, Any]:
     return {"time_ms": reports[0]["time_ms"], "title": title, "text": text, "is_bad": name in PROBLEM_TITLES}
 
 
-def merge_write_history(answers: Iterable[Report]) -> list[list[float | None]]:
+def merge_write_history(answers: Iterable[StatusView]) -> list[list[float | None]]:
     """Return the last hour's ten-second samples as [time in ms, writes per second, commit latency in ms].
 
     Every member records the write rate, but only the leader measures the commit latency. The samples of all members are
@@ -490,7 +490,7 @@ def merge_write_history(answers: Iterable[Report]) -> list[list[float | None]]:
     return [found[at] for at in sorted(found)]
 
 
-def quotas_as_json(rows: Iterable[Any]) -> list[dict[str, Any]]:
+def quotas_as_json(rows: Iterable[QuotaUsageRow]) -> list[dict[str, JsonValue]]:
     """Return a JSON object for each quota, with its owner, the usage of each limit, and the number of refusals."""
     return [
         {
@@ -504,7 +504,7 @@ def quotas_as_json(rows: Iterable[Any]) -> list[dict[str, Any]]:
     ]
 
 
-def _member_as_json(name: str, answer: Report, address: str, last_index: int) -> dict[str, Any]:
+def _member_as_json(name: str, answer: StatusView, address: str, last_index: int) -> dict[str, JsonValue]:
     if not is_status(answer):
         return {"id": name, "address": address, "role": "unreachable", "why": answer["unreachable"]}
     return {
