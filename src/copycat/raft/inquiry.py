@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from math import inf
-from typing import Any, Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 
@@ -40,9 +40,17 @@ from copycat.raft.protocol.members import (
     encode_hello,
 )
 from copycat.raft.protocol.rights import AdminCommand
-from copycat.raft.protocol.status import AccessOutcome, AccessRequest, StatusDetailsRequest, decode_access_outcome
+from copycat.raft.protocol.status import (
+    AccessOutcome,
+    AccessRequest,
+    StatusDetailsRequest,
+    StatusDocument,
+    StatusView,
+    decode_access_outcome,
+)
 from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_CHANGE, HEADER_STATUS, Tag, encode_msgpack
 from copycat.util.address import Address
+from copycat.util.typedefs import JsonObject
 
 REQUEST_ID = 1
 CLIENT_HELLO = encode_hello(Hello(role="client"))
@@ -70,7 +78,7 @@ def format_seconds(seconds: float) -> str:
 
 async def request_status(
     transport: Transport, address: Address, timeout: float, details: StatusDetailsRequest | None = None
-) -> dict[str, Any]:
+) -> StatusDocument:
     """Request the status of the server at `address`, waiting up to `timeout` seconds.
 
     Args:
@@ -86,7 +94,7 @@ async def request_status(
     question = HEADER_STATUS.pack(Tag.STATUS, REQUEST_ID) + (b"" if details is None else encode_msgpack(details))
     answer = await _send_request(transport, address, question, Tag.STATUS_ANSWER, timeout)
     try:
-        status: dict[str, Any] = msgspec.msgpack.decode(answer, type=dict[str, Any])
+        status = msgspec.msgpack.decode(answer, type=StatusDocument)
     except DECODE_ERRORS as error:
         raise ProtocolError(f"{address}: its status cannot be read: {error}") from None
     return status
@@ -363,7 +371,7 @@ async def _retry_until_decided(
     raise NoLeaderError(f"{what}: not done within {within} s: {why}")
 
 
-StatusByMember = dict[str, dict[str, Any]]
+StatusByMember = dict[str, StatusDocument]
 """The status of each member by id, or {"unreachable": reason} for a member that did not respond.
 
 The reason includes the address, unless the address is the member's name. An unreachable member may also have
@@ -439,7 +447,7 @@ async def fetch_cluster_status(
     return dict(sorted(found.items()))
 
 
-def _is_in_contact_with(answer: Mapping[str, Any], name: str) -> bool:
+def _is_in_contact_with(answer: StatusView, name: str) -> bool:
     """Return whether the member with the status `answer` is in contact with the member `name`.
 
     Only contact between the leader and a follower counts. Followers exchange no regular messages, so they may take a
@@ -470,7 +478,7 @@ async def fetch_member_status(
     tls: TlsSource | None = None,
     transport: Transport | None = None,
     details: StatusDetailsRequest | None = None,
-) -> dict[str, Any]:
+) -> StatusDocument:
     """Return the status of one member, or {"unreachable": "host:port: reason"} if it does not respond.
 
     Raises:
@@ -487,7 +495,7 @@ async def fetch_member_status(
         return {"unreachable": f"{member.address}: {connection_error_reason(error, member.address)}"}
 
 
-def is_status(answer: Mapping[str, Any]) -> bool:
+def is_status(answer: StatusView) -> bool:
     """Return whether `answer` is a real status, as opposed to the placeholder for an unreachable member.
 
     Both have an "unreachable" key. In a real status, it lists the peers that the member cannot reach.
@@ -499,7 +507,7 @@ WRITE_BLOCKING_PROBLEMS = {"low_space": "space_problem", "low_memory": "memory_p
 """The problems that make a leader refuse writes, each mapped to the status field that describes it."""
 
 
-def summary(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+def summary(answers: Mapping[str, StatusView]) -> JsonObject:
     """Combine the members' statuses into a summary of the cluster.
 
     The members may briefly disagree. The statuses with the highest term are then trusted.
@@ -525,7 +533,7 @@ def summary(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     }
 
 
-def why_certificate_refused(answers: Mapping[str, Mapping[str, Any]]) -> str | None:
+def why_certificate_refused(answers: Mapping[str, StatusView]) -> str | None:
     """Return the error if every member rejected the caller's certificate, or else None.
 
     An unreachable member does not count as a rejection.
@@ -534,7 +542,7 @@ def why_certificate_refused(answers: Mapping[str, Mapping[str, Any]]) -> str | N
     return "".join(reasons[0][1:]) if reasons and all(label for _, label, _ in reasons) else None
 
 
-def _explain_no_leader(answers: Mapping[str, Mapping[str, Any]], newest: Sequence[Mapping[str, Any]]) -> str:
+def _explain_no_leader(answers: Mapping[str, StatusView], newest: Sequence[StatusView]) -> str:
     if newest:
         return "; ".join(dict.fromkeys(str(answer.get("why_no_leader", HIDDEN_STATUS_NOTE)) for answer in newest))
     missing = "; ".join(f"{name}: {answer['unreachable']}" for name, answer in answers.items())

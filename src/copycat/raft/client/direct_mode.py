@@ -20,12 +20,13 @@ A signal handler may interrupt a thread at any line, for any length of time. Thr
 
 import threading
 from asyncio import Future
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from typing import Any, Final
 
 from copycat.io.transport.borrowed_socket import BorrowedSocket
 from copycat.io.transport.frame import UNFRAGMENTED_BYTES_MAX
 from copycat.raft.client.in_flight import HEADER_BYTES_MAX, DirectSessionState, ResultsReady, resolve_futures
+from copycat.raft.protocol.operations import BatchResults, ResultConverter
 from copycat.util.clock import monotonic, wall_seconds
 from copycat.util.fail_fast import FailFast
 from copycat.util.loop_thread import unpatched
@@ -52,7 +53,7 @@ class PreparedCall:
         self,
         operation: bytes,
         seconds: float | None,
-        decode: Callable[[Any], Any] | None,
+        decode: ResultConverter[Any] | None,
         what: str,
         consistency: int | None = None,
     ) -> None:
@@ -197,7 +198,7 @@ class DirectMode:
             self._is_io_in_progress = False
         return not tap.needs_event_loop
 
-    def _receive(self, call: PreparedCall) -> list[Any] | None:
+    def _receive(self, call: PreparedCall) -> BatchResults | None:
         session = self._session
         tap = self._socket
         seconds = (

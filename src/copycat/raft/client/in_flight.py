@@ -7,7 +7,7 @@ Source: protocol §3.7, §5.3, §6.
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from math import inf
 from struct import error as StructError  # noqa: N812  # a class
 from typing import Any
@@ -38,8 +38,10 @@ from copycat.raft.protocol.members import Hello, encode_hello
 from copycat.raft.protocol.operations import (
     RESULT_TOO_LARGE,
     RESULTS_TOO_LARGE,
+    BatchResults,
     ConsistencyLevel,
     OperationFailure,
+    WireArguments,
     error_for_caller,
 )
 from copycat.raft.protocol.wire import (
@@ -54,6 +56,7 @@ from copycat.raft.protocol.wire import (
     REQUEST_BITS,
     Reason,
     Tag,
+    WireEventBatch,
     decode_events,
     decode_events_part,
     decode_operations,
@@ -80,7 +83,7 @@ class ResultsReady(Struct):
     """
 
     tokens: list[Token]
-    results: list[Any]
+    results: BatchResults
     are_commands: bool
     index: int = 0
 
@@ -112,7 +115,7 @@ class EventsReceived(Struct):
         batches: One list for each log index, of the form `[index, [target, instance, event id, *arguments], ...]`.
     """
 
-    batches: list[list[Any]]
+    batches: list[WireEventBatch]
 
 
 class CommandsRefused(Struct):
@@ -290,7 +293,7 @@ _ARE_ALL_FLAT_TYPES = SCALAR_OR_NONE_TYPES.issuperset
 
 
 def encode_operation(
-    target: int, instance: int, operation_id: int, arguments: Sequence[Any], what: str, limit: int = ENTRY_BYTES_MAX
+    target: int, instance: int, operation_id: int, arguments: WireArguments, what: str, limit: int = ENTRY_BYTES_MAX
 ) -> bytes:
     """Encode one operation, in the same form that `encode_operations` uses for each item of a batch.
 
@@ -460,7 +463,7 @@ class EventInbox:
         self._unacknowledged_count = 0
         self._unacknowledged_bytes = 0
 
-    def receive(self, frame: bytes) -> list[list[Any]]:
+    def receive(self, frame: bytes) -> list[WireEventBatch]:
         """Handle an EVENTS or EVENTS_PART frame of this session, and return the event batches to deliver now.
 
         Raises:
@@ -478,7 +481,7 @@ class EventInbox:
             self.resend_request_at = inf
         return batches
 
-    def _next_batches(self, frame: bytes) -> list[list[Any]]:
+    def _next_batches(self, frame: bytes) -> list[WireEventBatch]:
         batches = [batch for batch in decode_events(frame) if batch[0] > self.index]
         if batches:
             del batches[0][1 : 1 + self._partial_event_count]
@@ -486,7 +489,7 @@ class EventInbox:
             self._partial_event_count = 0
         return batches
 
-    def _next_part(self, frame: bytes) -> list[list[Any]]:
+    def _next_part(self, frame: bytes) -> list[WireEventBatch]:
         index, before, is_last, events = decode_events_part(frame)
         if index <= self.index:
             return []
@@ -864,7 +867,7 @@ class DirectSessionState(Struct):
             header = HEADER_QUERY.pack(_QUERY, self.request + 1, self.id, self.sequence, self.floor, consistency, 1)
         return header + join_array([operation])
 
-    def accept_response(self, frame: bytes, consistency: int | None) -> list[Any] | None:
+    def accept_response(self, frame: bytes, consistency: int | None) -> BatchResults | None:
         """If `frame` is the response to the current call, advance the counters and return the result in a list.
 
         Return None, and change nothing, for any other frame or if the result cannot be released immediately.

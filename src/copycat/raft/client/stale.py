@@ -7,7 +7,7 @@ Source: protocol §3.11.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from math import inf
 from types import EllipsisType
 from typing import Any, NoReturn, Self, TypeVar
@@ -28,9 +28,9 @@ from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Transport, connection_error_reason
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.in_flight import ResultsReady, count_that_fits, encode_operation, resolve_futures
-from copycat.raft.client.submitter import CopycatFuture
+from copycat.raft.client.submitter import CopycatFuture, PendingCall
 from copycat.raft.inquiry import request_status
-from copycat.raft.protocol.operations import ConsistencyLevel
+from copycat.raft.protocol.operations import ConsistencyLevel, ResultConverter, WireArguments
 from copycat.raft.protocol.status import StaleAnswer, StatusDetailsRequest
 from copycat.raft.protocol.wire import decode_results
 from copycat.util.address import Address
@@ -95,7 +95,7 @@ class StaleClient(RaftClient):
         given = self._given_transport
         self._transport: Transport = TcpTransport(tls=self._tls) if given is None else given
         self._read_tasks = TaskOwner("stale-reads")
-        self._unsent_queries: list[tuple[bytes, CopycatFuture[Any]]] = []
+        self._unsent_queries: list[tuple[bytes, PendingCall]] = []
 
     async def open(self, timeout: float | None = 30.0) -> Self:
         """Choose the reachable member with the highest applied index.
@@ -158,11 +158,11 @@ class StaleClient(RaftClient):
         target: int,
         instance: int,
         operation_id: int,
-        arguments: Sequence[Any],
+        arguments: WireArguments,
         *,
         consistency: ConsistencyLevel = ConsistencyLevel.SERIALIZABLE,
         timeout: float | EllipsisType | None = ...,
-        decode: Callable[[Any], R] | None = None,
+        decode: ResultConverter[R] | None = None,
         what: str = "query",
     ) -> CopycatFuture[R]:
         """Start a query, like `RaftClient.query`. The result may be stale, regardless of `consistency`.
@@ -192,7 +192,7 @@ class StaleClient(RaftClient):
         else:
             self._read_tasks.start(self._run_queries(waiting))
 
-    async def _run_queries(self, calls: list[tuple[bytes, CopycatFuture[Any]]]) -> None:
+    async def _run_queries(self, calls: list[tuple[bytes, PendingCall]]) -> None:
         try:
             at = 0
             while at < len(calls):
@@ -203,7 +203,7 @@ class StaleClient(RaftClient):
         finally:
             _fail_futures([future for _, future in calls], ClosedError("the client was closed before the answer came"))
 
-    async def _run_batch(self, operations: list[bytes], futures: list[CopycatFuture[Any]]) -> None:
+    async def _run_batch(self, operations: list[bytes], futures: list[PendingCall]) -> None:
         """Run the queries in one request. If the results are too large for one response, run each half separately."""
         left = min(future.deadline for future in futures) - asyncio.get_running_loop().time()
         try:
@@ -224,7 +224,7 @@ class StaleClient(RaftClient):
             _fail_futures(futures, TooLargeError(f"{futures[0].what}: the result does not fit a frame"))
 
 
-def _fail_futures(futures: list[CopycatFuture[Any]], error: CopycatError) -> None:
+def _fail_futures(futures: list[PendingCall], error: CopycatError) -> None:
     for future in futures:
         if not future.done():
             future.set_exception(error)

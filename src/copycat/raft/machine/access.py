@@ -17,7 +17,7 @@ right.
 Source: protocol §5.10; docs/topics/security.md.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, Protocol
@@ -27,7 +27,7 @@ from msgspec import Struct
 from copycat.errors import PERMISSION_DENIED, ConfigurationError, Outcome, UnknownResourceError
 from copycat.raft.machine.sessions import ServerSession, Sessions
 from copycat.raft.protocol.levels import Level
-from copycat.raft.protocol.operations import OperationFailure
+from copycat.raft.protocol.operations import OperationFailure, WireOperation
 from copycat.raft.protocol.rights import (
     CLUSTER_WIDE_RIGHTS,
     ETCD_PATH,
@@ -52,7 +52,14 @@ from copycat.raft.protocol.rights import (
     quote_unprintable,
     validate_quota,
 )
-from copycat.raft.protocol.state_machine import Derived, StateMachine
+from copycat.raft.protocol.state_machine import Derived, SnapshotParts, StateMachine
+from copycat.util.typedefs import JsonObject
+
+AdminArguments = list[Any]
+"""The arguments of an admin command as decoded from the log. They should be strings and integers, but are unchecked."""
+
+AuditRecord = list[Any]
+"""An admin command in the audit log: `[index, time, user, serial number, command, arguments]`."""
 
 OperationKey = tuple[int, int, int]
 """The (target, handle, operation id) prefix of an operation, by which permission checks are cached."""
@@ -159,7 +166,7 @@ class UserRights(Struct, eq=False):
             self.allowed_keys.add(kind)
         return True
 
-    def refusal(self, operation: list[Any]) -> OperationFailure | None:
+    def refusal(self, operation: WireOperation) -> OperationFailure | None:
         """Return the failure with which `operation` is refused, or None if the user may run it.
 
         If the user has no right at all to the resource, the failure says that the resource does not exist.
@@ -324,8 +331,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         # Whether etcd clients need a right even though no user has one at the etcd path.
         self.etcd_stays_closed = False
         self.quotas: dict[str, Quota] = {}  # by `rights.quota_key`; replaced, never mutated
-        # The latest admin commands, each as [index, time, user, serial number, command, arguments].
-        self.admin_history: list[list[Any]] = []
+        self.admin_history: list[AuditRecord] = []  # the latest admin commands
         self.refusals = Refusals()
         self._rights_cache = UserRightsCache()
 
@@ -444,8 +450,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
     # -- admin commands ------------------------------------------------------------------------------------------------
 
     def run_admin_command(
-        self, index: int, act: str, caller: Caller, arguments: list[Any]
-    ) -> tuple[OperationFailure | None, Any]:
+        self, index: int, act: str, caller: Caller, arguments: AdminArguments
+    ) -> tuple[OperationFailure | None, JsonObject | None]:
         """Run an admin command if the caller is authorized.
 
         The outcome is the same on every member, even for malformed arguments.
@@ -468,7 +474,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
                 self.admin_history = [*self.admin_history[1 - ADMIN_HISTORY_MAX :], record]
         return None, found
 
-    def _refusal(self, act: str, caller: Caller, arguments: list[Any]) -> OperationFailure | None:
+    def _refusal(self, act: str, caller: Caller, arguments: AdminArguments) -> OperationFailure | None:
         rights = self.rights_of(caller)
         if self.is_administrator(caller) or (rights is None and act in UNRESTRICTED_WHILE_OFF):
             return None
@@ -585,19 +591,19 @@ class AccessMachine(StateMachine, name="copycat.access"):
             raise ConfigurationError(f"there are {QUOTAS_MAX} quotas already: remove one first")
         self.quotas = {**others, team: quota} if any(quota) else others
 
-    def _show_quotas(self) -> dict[str, Any]:
+    def _show_quotas(self) -> dict[str, dict[str, list[int]]]:
         return {"quotas": {team: list(quota) for team, quota in self.quotas.items()}}
 
-    def _show(self) -> dict[str, Any]:
+    def _show(self) -> JsonObject:
         found = {"mode": self.mode, "grants": self.grants, "revoked": self.revoked}
         if self.revoked_earlier:
             found["revoked_earlier"] = self.revoked_earlier
         return {**found, "etcd_stays_closed": True} if self.etcd_stays_closed else found
 
-    def _log(self) -> dict[str, Any]:
+    def _log(self) -> JsonObject:
         return {"mode": self.mode, "acts": self.admin_history}
 
-    def _audit_only(self, *_arguments: Any) -> None:
+    def _audit_only(self, *_arguments: str | int) -> None:
         """Do nothing: the command is logged only for auditing, and the server performs it once it is in the log."""
 
     def turn_permissions_off(self) -> None:
@@ -607,7 +613,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> Iterator[Any]:
+    def snapshot(self) -> SnapshotParts:
         """Return a header part followed by parts that list the owners of sessions.
 
         The header holds the mode, grants, revoked certificates and admin command history. The quotas, the etcd flag and
@@ -624,7 +630,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
             later.pop()
         return chain([[self.mode, self.grants, self.revoked, self.admin_history, *later]], parts)
 
-    def restore(self, parts: Iterable[Any]) -> None:
+    def restore(self, parts: SnapshotParts) -> None:
         """Load the state from the parts that `snapshot` returned. The sessions must already be restored."""
         rows = iter(parts)
         self.mode, self.grants, self.revoked, self.admin_history, *later = next(rows)
@@ -673,7 +679,7 @@ def _validate_serial(serial: str) -> str:
     return plain
 
 
-ADMIN_COMMAND_HANDLERS: dict[str, Callable[..., Any]] = {
+ADMIN_COMMAND_HANDLERS: dict[str, Callable[..., JsonObject | None]] = {
     AdminCommand.GRANT: AccessMachine._grant,
     AdminCommand.REVOKE: AccessMachine._revoke,
     AdminCommand.REVOKE_CERTIFICATE: AccessMachine._revoke_certificate,

@@ -10,7 +10,14 @@ from copycat.raft.machine.sessions import NO_SESSION, ServerSession
 from copycat.raft.machine.timers import Timer
 from copycat.raft.protocol import levels
 from copycat.raft.protocol.entries import Capability
-from copycat.raft.protocol.operations import EncodedResult, OperationFailure, Oversized, ValueCodec
+from copycat.raft.protocol.operations import (
+    BatchResults,
+    EncodedResult,
+    OperationFailure,
+    Oversized,
+    ValueCodec,
+    WireOperation,
+)
 from copycat.raft.protocol.state_machine import Commit, StateMachine, upgradable_versions
 
 TARGET = 0
@@ -34,12 +41,12 @@ class SingleMachine:
         self.codec = codec
 
     def execute(
-        self, session: ServerSession, first_index: int, operations: list[list[Any]], *, alike: bool
-    ) -> list[Any]:
+        self, session: ServerSession, first_index: int, operations: list[WireOperation], *, alike: bool
+    ) -> BatchResults:
         """Execute a batch of commands at consecutive indices, and return one result per command."""
         host = self._host
         context = self._context
-        results: list[Any] = []
+        results: BatchResults = []
         if alike and operations[0][0] == TARGET:
             context.index = first_index
             commit = Commit(first_index, context.wall_ms, session, operations[0][1])
@@ -91,11 +98,11 @@ class SingleMachine:
                 result = EncodedResult(result)
         return budget.add(result)
 
-    def query(self, session: ServerSession | None, operations: list[list[Any]], *, alike: bool) -> list[Any]:
+    def query(self, session: ServerSession | None, operations: list[WireOperation], *, alike: bool) -> BatchResults:
         """Evaluate a batch of queries, and return one result per query."""
         host = self._host
         context = self._context
-        results: list[Any] = []
+        results: BatchResults = []
         if alike and operations[0][0] == TARGET:
             commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operations[0][1])
             results = list(map(self._encode_immediately, host.execute_many(host.table.queries, commit, operations)))
@@ -124,7 +131,7 @@ class SingleMachine:
             raise_if_process_specific(error)
             self._context.report_error(host, "upgrade", error)
 
-    def paths_of(self, operations: list[list[Any]]) -> set[str]:
+    def paths_of(self, operations: list[WireOperation]) -> set[str]:
         """Return only the root path, because a single state machine has no resource paths."""
         return {""}
 

@@ -22,13 +22,13 @@ from itertools import chain
 from typing import Any
 
 from copycat.errors import CorruptionError, InvariantError, SnapshotError, check
-from copycat.raft.machine.access import ACCESS_TARGET_ID as ACCESS_TARGET
+from copycat.raft.machine.access import ACCESS_TARGET_ID
 from copycat.raft.machine.executor import LogExecutor
-from copycat.raft.machine.host import MachineHost, Part, is_process_specific
+from copycat.raft.machine.host import MachineHost, Part, RunningSnapshot, is_process_specific
 from copycat.raft.machine.sessions import EventBatch, Results, ServerSession
 from copycat.raft.machine.tables import Steps, run_to_completion
 from copycat.raft.machine.timers import IncrementalCopier, Timer
-from copycat.raft.protocol.entries import COMMAND_RECORDING_MARKER, RECORD_PENDING
+from copycat.raft.protocol.entries import COMMAND_RECORDING_MARKER, RECORD_PENDING, SnapshotRecord
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import ValueCodec
 
@@ -72,10 +72,10 @@ class Section(enum.IntEnum):
     SESSIONS = -2
     TIMERS = -3
     REMAINING_MACHINES = -4  # the remaining state machines, hashed together when there are too many
-    ACCESS = ACCESS_TARGET  # users and permissions, see `access`
+    ACCESS = ACCESS_TARGET_ID  # users and permissions, see `access`
 
 
-SectionView = tuple[int, Iterator[list[Any]]]
+SectionView = tuple[int, Iterator[SnapshotRecord]]
 """The id of a section of the state, paired with an iterator over its records."""
 
 
@@ -95,7 +95,7 @@ _RECORD_LENGTHS = {
 # -- capturing ---------------------------------------------------------------------------------------------------------
 
 
-def capture(executor: LogExecutor) -> Iterator[list[Any]]:
+def capture(executor: LogExecutor) -> Iterator[SnapshotRecord]:
     """Capture the current state, and return an iterator that lazily generates its snapshot records.
 
     Call this only between two blocks.
@@ -108,7 +108,7 @@ def capture(executor: LogExecutor) -> Iterator[list[Any]]:
     return (record for _, records in found for record in records if record is not RECORD_PENDING)
 
 
-def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[list[Any]]]:
+def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[SnapshotRecord]]:
     """Capture the state like `capture`, but incrementally. No entry may be applied until the generator finishes.
 
     The records include RECORD_PENDING markers, and a state machine's parts may be `FragmentedPart` objects.
@@ -146,7 +146,7 @@ def compares_without_defaults(executor: LogExecutor) -> bool:
 
 
 def _capture_sections(
-    executor: LogExecutor, view: Callable[[MachineHost], Steps[Iterator[list[Any]]]]
+    executor: LogExecutor, view: Callable[[MachineHost], Steps[Iterator[SnapshotRecord]]]
 ) -> Steps[Iterator[SectionView]]:
     context = executor.context
     machines = executor.machines
@@ -161,7 +161,7 @@ def _capture_sections(
     yield from copies.run_steps()
     targets = list(hosts)
     lazy_capture = LazyCapture(hosts, view)
-    for target in dict.fromkeys([targets[0], *context.user_defined_hosts, ACCESS_TARGET]):
+    for target in dict.fromkeys([targets[0], *context.user_defined_hosts, ACCESS_TARGET_ID]):
         host = hosts.get(target)
         if host is not None and (target == targets[0] or not host.is_small):
             lazy_capture.store_captured(host, (yield from view(host)))
@@ -188,7 +188,7 @@ def _capture_sections(
 
 
 def _iterate_sections(
-    first: list[SectionView], targets: list[int], lazy_capture: "LazyCapture", running_snapshots: list[Any]
+    first: list[SectionView], targets: list[int], lazy_capture: "LazyCapture", running_snapshots: list[RunningSnapshot]
 ) -> Iterator[SectionView]:
     """Yield all sections, with `lazy_capture` registered for change notifications until the generator is closed."""
     running_snapshots.append(lazy_capture)
@@ -214,22 +214,22 @@ class LazyCapture:
     """
 
     def __init__(
-        self, hosts: dict[int, MachineHost], view: Callable[[MachineHost], Steps[Iterator[list[Any]]]]
+        self, hosts: dict[int, MachineHost], view: Callable[[MachineHost], Steps[Iterator[SnapshotRecord]]]
     ) -> None:
         self.large_targets = set(hosts)
         self._uncaptured_hosts = hosts
         self._view = view
-        self._partial_captures: dict[int, Steps[Iterator[list[Any]]]] = {}
-        self._captured_records: dict[int, Iterator[list[Any]]] = {}
+        self._partial_captures: dict[int, Steps[Iterator[SnapshotRecord]]] = {}
+        self._captured_records: dict[int, Iterator[SnapshotRecord]] = {}
 
-    def store_captured(self, host: MachineHost, records: Iterator[list[Any]]) -> None:
+    def store_captured(self, host: MachineHost, records: Iterator[SnapshotRecord]) -> None:
         """Store the records of a state machine that has been captured."""
         del self._uncaptured_hosts[host.target]
         self.large_targets.discard(host.target)
         self._partial_captures.pop(host.target, None)
         self._captured_records[host.target] = records
 
-    def classify_by_size(self) -> Iterator[list[Any]]:
+    def classify_by_size(self) -> Iterator[SnapshotRecord]:
         """Remove the small state machines from `large_targets`, yielding RECORD_PENDING after each slice of work."""
         for number, target in enumerate(list(self.large_targets), 1):
             if (host := self._uncaptured_hosts.get(target)) is None or not host.is_large:
@@ -260,7 +260,7 @@ class LazyCapture:
             for _ in self.capture_steps(target):
                 pass
 
-    def records(self, target: int) -> Iterator[list[Any]]:
+    def records(self, target: int) -> Iterator[SnapshotRecord]:
         """Yield the records of `target`, capturing it first if necessary.
 
         While a large state machine is being captured, RECORD_PENDING is yielded after each step.
@@ -271,7 +271,7 @@ class LazyCapture:
         yield from self._captured_records.pop(target)
 
 
-_SessionView = tuple[list[Any], list[Results], list[EventBatch]]
+_SessionView = tuple[SnapshotRecord, list[Results], list[EventBatch]]
 
 
 def _session_view(session: ServerSession) -> _SessionView:
@@ -300,7 +300,7 @@ def _session_view(session: ServerSession) -> _SessionView:
     return [SnapshotRecordKind.SESSION, *fields], runs, batches
 
 
-def _session_records(view: _SessionView) -> Iterator[list[Any]]:
+def _session_records(view: _SessionView) -> Iterator[SnapshotRecord]:
     head, runs, batches = view
     yield head
     for run in runs:
@@ -311,7 +311,7 @@ def _session_records(view: _SessionView) -> Iterator[list[Any]]:
 
 def _timer_records(
     timers: Iterator[Timer], dues: dict[int, int], hosts: dict[int, MachineHost], codec: ValueCodec
-) -> Iterator[list[Any]]:
+) -> Iterator[SnapshotRecord]:
     for timer in timers:
         sequence = timer.sequence
         target = timer.target
@@ -339,7 +339,7 @@ def _encode_time(time: float, codec: ValueCodec) -> float | bytes:
     return codec.encode_state(time) if isinstance(time, int) and time >> 64 else time
 
 
-def _capture_machine(host: MachineHost, looking: Steps[Iterator[Part]]) -> Steps[Iterator[list[Any]]]:
+def _capture_machine(host: MachineHost, looking: Steps[Iterator[Part]]) -> Steps[Iterator[SnapshotRecord]]:
     try:
         parts = yield from looking
     except Exception as error:
@@ -348,7 +348,7 @@ def _capture_machine(host: MachineHost, looking: Steps[Iterator[Part]]) -> Steps
     return chain([head], _part_records(parts, host.where), [[SnapshotRecordKind.END]])
 
 
-def _capture_deferring_errors(host: MachineHost, *, to_compare: bool) -> Steps[Iterator[list[Any]]]:
+def _capture_deferring_errors(host: MachineHost, *, to_compare: bool) -> Steps[Iterator[SnapshotRecord]]:
     """Capture a state machine's records, deferring any SnapshotError until the first record is read."""
     try:
         return (yield from _capture_machine(host, host.encode_parts(to_compare=to_compare)))
@@ -356,12 +356,12 @@ def _capture_deferring_errors(host: MachineHost, *, to_compare: bool) -> Steps[I
         return _raise_when_iterated(error)
 
 
-def _raise_when_iterated(error: SnapshotError) -> Iterator[list[Any]]:
+def _raise_when_iterated(error: SnapshotError) -> Iterator[SnapshotRecord]:
     yield from ()
     raise error
 
 
-def _part_records(parts: Iterator[Part], where: str) -> Iterator[list[Any]]:
+def _part_records(parts: Iterator[Part], where: str) -> Iterator[SnapshotRecord]:
     try:
         for part in parts:
             yield RECORD_PENDING if part is None else [SnapshotRecordKind.PART, part]
@@ -381,7 +381,7 @@ def _capture_error(error: Exception, where: str) -> SnapshotError:
 # -- restoring ---------------------------------------------------------------------------------------------------------
 
 
-def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
+def restore(executor: LogExecutor, records: Iterable[SnapshotRecord]) -> None:
     """Restore the state of a new executor from the records of a snapshot.
 
     After any exception, the executor is unusable and the member must halt.
@@ -426,7 +426,7 @@ def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
         raise InvariantError("the snapshot continues after its end: a newer version wrote it")
 
 
-def _deduplicate_records(records: Iterator[list[Any]]) -> Iterator[list[Any]]:
+def _deduplicate_records(records: Iterator[SnapshotRecord]) -> Iterator[SnapshotRecord]:
     """Yield `records` with identical results and events deduplicated in memory, as in the original executor."""
     copies: dict[bytes, bytes] = {}
     for record in records:
@@ -437,7 +437,7 @@ def _deduplicate_records(records: Iterator[list[Any]]) -> Iterator[list[Any]]:
         yield record
 
 
-def _restored_session(left: Iterator[list[Any]]) -> ServerSession:
+def _restored_session(left: Iterator[SnapshotRecord]) -> ServerSession:
     record = _next_record(left)
     size = _RECORD_LENGTHS[SnapshotRecordKind.SESSION]
     *record, name = record if record[-1:] and record[-1].__class__ is str else (*record, "")
@@ -461,7 +461,7 @@ def _restored_session(left: Iterator[list[Any]]) -> ServerSession:
     return session
 
 
-def _restore_machine(executor: LogExecutor, left: Iterator[list[Any]]) -> None:
+def _restore_machine(executor: LogExecutor, left: Iterator[SnapshotRecord]) -> None:
     target, name, version = _read_fields(left, SnapshotRecordKind.MACHINE)
     host = executor.find_host(target)
     if host is None:
@@ -477,7 +477,7 @@ def _restore_machine(executor: LogExecutor, left: Iterator[list[Any]]) -> None:
         raise _restore_error(error, host.where) from error
 
 
-def _read_parts(left: Iterator[list[Any]]) -> Iterator[bytes]:
+def _read_parts(left: Iterator[SnapshotRecord]) -> Iterator[bytes]:
     while True:
         record = _next_record(left)
         if record == [SnapshotRecordKind.END]:
@@ -486,18 +486,18 @@ def _read_parts(left: Iterator[list[Any]]) -> Iterator[bytes]:
         yield part
 
 
-def _read_fields(left: Iterator[list[Any]], kind: SnapshotRecordKind) -> list[Any]:
+def _read_fields(left: Iterator[SnapshotRecord], kind: SnapshotRecordKind) -> list[Any]:
     return _checked_fields(_next_record(left), kind)
 
 
-def _next_record(left: Iterator[list[Any]]) -> list[Any]:
+def _next_record(left: Iterator[SnapshotRecord]) -> SnapshotRecord:
     record = next(left, None)
     if record is None:
         raise InvariantError("the snapshot ends before its end")
     return record
 
 
-def _checked_fields(record: list[Any], kind: SnapshotRecordKind) -> list[Any]:
+def _checked_fields(record: SnapshotRecord, kind: SnapshotRecordKind) -> list[Any]:
     """Return the fields of `record` after checking that it has the expected type and length."""
     if record[:1] != [kind] or len(record) != _RECORD_LENGTHS[kind]:
         raise InvariantError(

@@ -8,9 +8,14 @@ from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, heapreplace, merge
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from copycat.errors import broken
+from copycat.raft.protocol.operations import CallArguments
+from copycat.raft.protocol.state_machine import FreeableContainer
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 _HeapKey = tuple[int, int, int]
 """A timer's key in the replica-wide heap: (due time, sequence number, target)."""
@@ -26,7 +31,7 @@ class Timer:
         calls: "_MethodTimers | None",
         target: int,
         method: str,
-        arguments: tuple[Any, ...],
+        arguments: CallArguments,
         due: int,
         interval_ms: int,
         sequence: int,
@@ -166,7 +171,7 @@ class Timers:
     def __len__(self) -> int:
         return self._count
 
-    def add(self, target: int, method: str, arguments: tuple[Any, ...], due: int, interval_ms: int) -> Timer:
+    def add(self, target: int, method: str, arguments: CallArguments, due: int, interval_ms: int) -> Timer:
         """Create a timer that fires at log time `due`, and then every `interval_ms` unless that is zero."""
         self.sequence += 1
         return self.put(self.sequence, target, method, arguments, due, interval_ms)
@@ -322,7 +327,7 @@ class Timers:
         return merge(*timers, key=attrgetter("sequence")), dues
 
     def put(
-        self, sequence: int, target: int, method: str, arguments: tuple[Any, ...], due: int, interval_ms: int
+        self, sequence: int, target: int, method: str, arguments: CallArguments, due: int, interval_ms: int
     ) -> Timer:
         """Insert a new or restored timer with the given sequence number. Calls must be in order of sequence number."""
         schedule = self._schedules.get(target)
@@ -358,9 +363,9 @@ class DeferredFree:
     """
 
     def __init__(self) -> None:
-        self._containers: list[Any] = []
+        self._containers: list[FreeableContainer] = []
 
-    def add(self, container: dict[Any, Any] | list[Any]) -> None:
+    def add(self, container: FreeableContainer) -> None:
         """Take ownership of a dict or list that the caller is about to drop, if it is too large to free in one step."""
         if len(container) > OBJECTS_FREED_PER_STEP:
             self._containers.append(container)
@@ -384,7 +389,7 @@ ENTRIES_COPIED_PER_STEP: Final = 10_000
 """The number of dict entries copied in one step, which takes less than 1 ms."""
 
 
-def copy_at_once(entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+def copy_at_once(entries: dict[K, V]) -> Iterator[tuple[K, V]]:
     """Copy a dict's items in one step, and return an iterator over the copy in insertion order."""
     return zip(tuple(dict.keys(entries)), tuple(dict.values(entries)), strict=True)
 
@@ -398,14 +403,14 @@ class IncrementalCopier:
     def __init__(self) -> None:
         self._pending_copies: list[Iterator[None]] = []
 
-    def schedule_copy(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    def schedule_copy(self, entries: dict[K, V]) -> Iterator[tuple[K, V]]:
         """Schedule a copy of a dict, and return an iterator over the copied items.
 
         Reading the iterator before `run_steps` has finished completes the copy in one step.
         """
         if len(entries) <= ENTRIES_COPIED_PER_STEP:
             return copy_at_once(entries)
-        parts = deque[Iterator[tuple[Any, Any]]]()
+        parts = deque[Iterator[tuple[K, V]]]()
 
         def make() -> Iterator[None]:
             # Use the methods of `dict`, because those of an OrderedDict are ten times slower.
@@ -415,7 +420,7 @@ class IncrementalCopier:
                 parts.append(zip(some, tuple(islice(values, ENTRIES_COPIED_PER_STEP)), strict=True))
                 yield None
 
-        def read() -> Iterator[Iterator[tuple[Any, Any]]]:
+        def read() -> Iterator[Iterator[tuple[K, V]]]:
             deque(making, maxlen=0)
             while parts:
                 yield parts.popleft()

@@ -17,7 +17,13 @@ from copycat.io.storage.record import Block
 from copycat.raft.machine.executor import BatchRefused, LogExecutor, Results
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.protocol.entries import BlockKind, ItemKind, iterate_items
-from copycat.raft.protocol.operations import OperationFailure, ValueCodec, operation_methods
+from copycat.raft.protocol.operations import (
+    BatchResults,
+    OperationFailure,
+    ValueCodec,
+    WireOperation,
+    operation_methods,
+)
 from copycat.raft.protocol.state_machine import StateMachine, is_builtin_type
 from copycat.raft.protocol.wire import decode_operations, decode_results, encode_msgpack
 
@@ -63,7 +69,7 @@ def _commands_in_block(
     for kind, _, sequence, _, count, blob in iterate_items(block.body):
         if kind == ItemKind.COMMANDS:
             outcome = next(left)
-            results = list[Any]()
+            results: BatchResults = []
             while isinstance(outcome, Results):
                 results += decode_results(outcome.data)
                 if outcome.first + outcome.count == sequence + count:
@@ -80,7 +86,7 @@ def _commands_in_block(
 
 
 def _describe_command(
-    codec: ValueCodec, index: int, host: MachineHost, operation: list[Any], result: Any
+    codec: ValueCodec, index: int, host: MachineHost, operation: WireOperation, result: Any
 ) -> ReplayedCommand:
     call = describe_call(codec, host, operation)
     if isinstance(result, OperationFailure):
@@ -91,7 +97,7 @@ def _describe_command(
     )
 
 
-def describe_call(codec: ValueCodec, host: MachineHost, operation: list[Any]) -> str:
+def describe_call(codec: ValueCodec, host: MachineHost, operation: WireOperation) -> str:
     """Format an operation, given as [target, instance, id, *arguments], as a method call on its resource."""
     target = host.path or host.machine.type_name
     method = next((each for each in operation_methods(type(host.machine)) if each.operation_id == operation[2]), None)

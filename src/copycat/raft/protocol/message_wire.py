@@ -41,18 +41,22 @@ _MESSAGE_CLASSES: dict[int, type] = {
 _TAGS = {cls: bytes([tag]) for tag, cls in _MESSAGE_CLASSES.items()}
 
 
+MessageFields = tuple[Any, ...]
+"""The values of a Raft message's fields, in the order that its class declares them, without its blocks."""
+
+
 def _field_names(cls: type[msgspec.Struct]) -> list[str]:
     return [name for name in cls.__struct_fields__ if name != "blocks"]
 
 
-def _field_decoder(cls: type, count: int | None = None) -> Callable[[bytes], tuple[Any, ...]]:
+def _field_decoder(cls: type, count: int | None = None) -> Callable[[bytes], MessageFields]:
     """Return a function that decodes the first `count` fields of a message, or all fields if `count` is None."""
     hints = get_type_hints(cls)
     # The type is built at run time.
     return msgspec.msgpack.Decoder(tuple[tuple(hints[name] for name in _field_names(cls)[:count])]).decode  # type: ignore[misc]
 
 
-def _field_getter(names: list[str]) -> Callable[[Message], tuple[Any, ...]]:
+def _field_getter(names: list[str]) -> Callable[[Message], MessageFields]:
     get = attrgetter(*names)
     # `attrgetter` returns a bare value, not a tuple, for a single name.
     return get if len(names) > 1 else lambda message: (get(message),)
@@ -70,7 +74,7 @@ def encode_message(message: Message) -> bytes:
     return _TAGS[type(message)] + encode_msgpack(_FIELD_GETTERS[type(message)](message))
 
 
-def encode_append(fields_in_order: tuple[Any, ...], records: bytes) -> bytes:
+def encode_append(fields_in_order: MessageFields, records: bytes) -> bytes:
     """Encode an append from its fields, in the order that `Append` declares them, and the raw log records.
 
     Releases up to 0.8 cannot decode an append that includes `leader_durable_index`.

@@ -16,11 +16,28 @@ from itertools import combinations
 from math import inf
 from operator import contains
 from types import FunctionType, UnionType, new_class
-from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Final,
+    Generic,
+    Protocol,
+    Self,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 from zlib import crc32
 
 from copycat.errors import ApplicationError, ConfigurationError, CopycatError, DecodeError, Outcome, SerializationError
 from copycat.raft.protocol.rights import Right
+from copycat.util.typedefs import Decoder, Encoder, TypeHint
+
+if TYPE_CHECKING:
+    from copycat.raft.protocol.state_machine import StateMachine
 
 R = TypeVar("R")
 
@@ -92,7 +109,7 @@ class Operation(Generic[R]):
                 raise ConfigurationError(f"the id of operation {cls.__name__} must be 0 to 65535, not {id}")
             cls.operation_id = id
 
-    def arguments(self) -> tuple[Any, ...]:
+    def arguments(self) -> CallArguments:
         """Return the values of the operation's dataclass fields, in order."""
         return tuple(getattr(self, field.name) for field in fields(self))  # type: ignore[arg-type]  # a dataclass
 
@@ -211,14 +228,14 @@ class ResultDecoder:
 
     __slots__ = ("_decode", "_errors")
 
-    def __init__(self, decode: Callable[[Any], Any], errors: ErrorClasses) -> None:
+    def __init__(self, decode: ResultConverter[Any], errors: ErrorClasses) -> None:
         self._decode = decode
         self._errors = errors
 
     def __call__(self, result: Any) -> Any:
         return self._decode(result)
 
-    def with_decoder(self, decode: Callable[[Any], Any]) -> "ResultDecoder":
+    def with_decoder(self, decode: ResultConverter[Any]) -> "ResultDecoder":
         """Return a decoder that uses `decode` for results, and has the same exception classes as this decoder."""
         return ResultDecoder(decode, self._errors)
 
@@ -287,24 +304,24 @@ class ValueCodec(Protocol):
 
     def encode_value(self, value: Any) -> bytes: ...
 
-    def decode_value(self, data: bytes, kind: Any, /) -> Any: ...
+    def decode_value(self, data: bytes, kind: TypeHint, /) -> Any: ...
 
-    def value_encoder(self, kind: Any, /) -> Callable[[Any], bytes]:
+    def value_encoder(self, kind: TypeHint, /) -> Encoder:
         """Return a version of `encode_value` specialized for values of type `kind`."""
 
-    def value_decoder(self, kind: Any, /) -> Callable[[bytes], Any]:
+    def value_decoder(self, kind: TypeHint, /) -> Decoder:
         """Return a version of `decode_value` specialized for values of type `kind`."""
 
-    def encode_scalar_tuple(self, row: tuple[Any, ...], /) -> bytes:
+    def encode_scalar_tuple(self, row: tuple[bool | int | str | bytes | None, ...], /) -> bytes:
         """Encode a tuple that contains only None, bool, int, str and bytes values, as `encode_value` would."""
 
-    def scalar_tuple_decoder(self, kind: Any, otherwise: Callable[[bytes], Any], /) -> Callable[[bytes], Any]:
+    def scalar_tuple_decoder(self, kind: TypeHint, otherwise: Decoder, /) -> Decoder:
         """Return a function that decodes the output of `encode_scalar_tuple` as the tuple type `kind`.
 
         The function falls back to `otherwise` for data that does not match.
         """
 
-    def decode_key(self, data: bytes, kind: Any, /) -> Any: ...
+    def decode_key(self, data: bytes, kind: TypeHint, /) -> Any: ...
 
     def _encode_result(self, value: Any, /) -> bytes:
         """Encode a result like `encode_value`, but without building the encoding of a value that is far too large."""
@@ -317,7 +334,7 @@ class ValueCodec(Protocol):
                 versions to decode.
         """
 
-    def encode_with_enum_values(self, value: Any, kind: Any, /) -> bytes | None:
+    def encode_with_enum_values(self, value: Any, kind: TypeHint, /) -> bytes | None:
         """Encode a value with unregistered Enums, which `encode_value` refuses, if the annotation `kind` names them.
 
         Returns:
@@ -350,10 +367,10 @@ class ValueCodec(Protocol):
         The result is for comparing states, and is never decoded.
         """
 
-    def encode_without_defaults(self, value: Any, kind: Any, /) -> bytes:
+    def encode_without_defaults(self, value: Any, kind: TypeHint, /) -> bytes:
         """Encode a value for storage, to be decoded as type `kind`, omitting fields that have their default value."""
 
-    def decode_state(self, data: bytes, kind: Any = Any, /) -> Any:
+    def decode_state(self, data: bytes, kind: TypeHint = Any, /) -> Any:
         """Decode the output of `encode_state` as type `kind`.
 
         Raises:
@@ -424,12 +441,12 @@ class Method:
         self.since = since
         self.until = inf if until is None else until
         self.name = self._qualified_name = getattr(function, "__name__", repr(function))
-        self._owner: type[Any] = object  # the class that defines the method
+        self._owner: type = object  # the class that defines the method
         self._id = id
         self._options = options
         self._type_arguments: TypeArguments = {}
 
-    def __set_name__(self, owner: type[Any], name: str) -> None:
+    def __set_name__(self, owner: type, name: str) -> None:
         self.name = name
         self._qualified_name = f"{owner.__name__}.{name}"
         self._owner = owner
@@ -437,7 +454,7 @@ class Method:
     def __repr__(self) -> str:
         return self._qualified_name
 
-    def within(self, machine: type[Any]) -> Self:
+    def within(self, machine: type) -> Self:
         """Return a copy of this method with the type variables bound by `machine`, such as `Users(Store[User])`."""
         own = object.__new__(type(self))
         vars(own).update((name, each) for name, each in vars(self).items() if name not in ANNOTATION_CACHE_ATTRIBUTES)
@@ -488,12 +505,12 @@ class Method:
         return max((place for place, name in enumerate(self.parameters, 1) if name not in self.defaults), default=0)
 
     @cached_property
-    def kinds(self) -> tuple[Any, ...]:
+    def kinds(self) -> tuple[TypeHint, ...]:
         """The type annotations of the method's parameters, in order."""
         return tuple(map(self._hints.get, self.parameters))
 
     @cached_property
-    def _parameter_classes(self) -> tuple[frozenset[Any], ...]:
+    def _parameter_classes(self) -> tuple[frozenset[TypeHint], ...]:
         """For each parameter, the classes whose instances match its annotation regardless of their contents."""
         unions = (Union, UnionType)
         return tuple(frozenset(get_args(kind) if get_origin(kind) in unions else [kind]) for kind in self.kinds)
@@ -503,7 +520,7 @@ class Method:
         """Whether all parameters are annotated with simple scalar types, which are encoded without conversion."""
         return all(classes <= _SCALAR_TYPES for classes in self._parameter_classes)
 
-    def _classes_match_annotations(self, arguments: tuple[Any, ...]) -> bool:
+    def _classes_match_annotations(self, arguments: CallArguments) -> bool:
         """Return whether the arguments' classes alone show that they match the annotations.
 
         This is a fast check: False does not mean that the arguments are invalid.
@@ -532,7 +549,7 @@ class Method:
             return 0
         return len(arguments) if arguments.__class__ is tuple else 0
 
-    def reader(self, codec: ValueCodec) -> Callable[[bytes], Any]:
+    def reader(self, codec: ValueCodec) -> Callable[[bytes], CallArguments]:
         """Return `read` bound to `codec`, with a fast path if all parameters are simple scalars."""
         kinds: Any = self.kinds
         read = partial(self.read, codec)
@@ -561,7 +578,7 @@ class Method:
             name = self.parameters[int(place)] if place.isdigit() else "an argument"
             raise DecodeError(f"{self}: {name} is not as annotated: {error.__cause__ or error}") from error
 
-    def encode_result(self, codec: ValueCodec, result: Any, *, by_type: bool) -> Any:
+    def encode_result(self, codec: ValueCodec, result: Any, *, by_type: bool) -> bytes:
         """Encode the method's return value for sending to the client.
 
         Args:
@@ -575,7 +592,7 @@ class Method:
                 raise
             return data
 
-    def encode(self, codec: ValueCodec, encode: Callable[[Any], bytes], arguments: tuple[Any, ...]) -> bytes:
+    def encode(self, codec: ValueCodec, encode: Encoder, arguments: CallArguments) -> bytes:
         """Encode the arguments of a call with `encode`, falling back to encoding them by their annotations.
 
         Raises:
@@ -598,7 +615,7 @@ class Method:
                 raise SerializationError(str(error)) from error
         return data
 
-    def caller(self, machine: Any, function: Any = None) -> Callable[..., Any]:
+    def caller(self, machine: "StateMachine", function: Callable[..., Any] | None = None) -> Callable[..., Any]:
         """Return a callable that invokes the method on `machine` with the decoded arguments, all passed by position.
 
         Args:
@@ -654,17 +671,17 @@ class Method:
         return ""
 
 
-TypeArguments = Mapping[Any, Any]
+TypeArguments = Mapping[TypeVar, TypeHint]
 """A mapping from the type variables of a generic class to the types that they are bound to."""
 
 
-def type_arguments(machine: type[Any]) -> dict[type[Any], TypeArguments]:
+def type_arguments(machine: type) -> dict[type, TypeArguments]:
     """Return how `machine` binds the type variables of each generic ancestor.
 
     For a subclass of `Store[User]`, the result is `{Store: {T: User}}`.
     """
-    found: dict[type[Any], TypeArguments] = {}
-    left: list[tuple[type[Any], TypeArguments]] = [(machine, {})]
+    found: dict[type, TypeArguments] = {}
+    left: list[tuple[type, TypeArguments]] = [(machine, {})]
     while left:
         kind, own = left.pop()
         for base in vars(kind).get("__orig_bases__", kind.__bases__):
@@ -688,18 +705,18 @@ def substitute_type_variables(annotation: Any, arguments: TypeArguments) -> Any:
 class MethodCall(Operation[Any]):
     """A call to a state machine method that has not been submitted yet, such as `Bank.deposit("ann", 5)`."""
 
-    def __init__(self, method: Method, arguments: tuple[Any, ...]) -> None:
+    def __init__(self, method: Method, arguments: CallArguments) -> None:
         self.method = method
         self._arguments = arguments
 
-    def arguments(self) -> tuple[Any, ...]:
+    def arguments(self) -> CallArguments:
         return self._arguments
 
     def __repr__(self) -> str:
         return f"{self.method}({', '.join(map(repr, self._arguments))})"
 
 
-def _parameter_signature(function: Any) -> tuple[int, tuple[str, ...]]:
+def _parameter_signature(function: Callable[..., Any]) -> tuple[int, tuple[str, ...]]:
     """Return a function's number of positional parameters and all its parameter names.
 
     For an object that is not a function, return `(0, ())`.
@@ -710,7 +727,7 @@ def _parameter_signature(function: Any) -> tuple[int, tuple[str, ...]]:
     )
 
 
-def operation_methods(machine: type[Any]) -> list[Method]:
+def operation_methods(machine: type) -> list[Method]:
     """Return the command and query methods of a state machine class, including inherited ones.
 
     Raises:
@@ -763,9 +780,9 @@ class TypedOperations:
         self._codec = codec
         self._encode = codec.value_encoder(Any)
         self._target_description = where
-        self._decoders: dict[type, Callable[[Any], Any]] = {}
+        self._decoders: dict[type, ResultConverter[Any]] = {}
 
-    def encode(self, operation: Operation[Any]) -> bytes:
+    def encode(self, operation: Operation[R]) -> bytes:
         """Encode the arguments of `operation`.
 
         Raises:
@@ -780,14 +797,14 @@ class TypedOperations:
             return operation.method.encode(self._codec, self._encode, arguments)
         return self._encode(arguments)
 
-    def decoder(self, operation: Operation[Any]) -> Callable[[Any], Any]:
+    def decoder(self, operation: Operation[R]) -> ResultConverter[R]:
         """Return the function that decodes the result of `operation`, which must already have been encoded.
 
         The result has the type `R` of the operation's `Command[R]` or `Query[R]` base class.
         """
         return self._decoders[type(operation)]
 
-    def decode(self, data: bytes, kind: Any, what: str, outcome: Outcome = Outcome.NOT_APPLIED) -> Any:
+    def decode(self, data: bytes, kind: TypeHint, what: str, outcome: Outcome = Outcome.NOT_APPLIED) -> Any:
         """Decode `data` as type `kind`.
 
         Raises:
@@ -799,7 +816,7 @@ class TypedOperations:
         except DecodeError as error:
             raise self._type_mismatch_error(kind, what, outcome, error) from error
 
-    def decode_key(self, data: bytes, kind: Any, outcome: Outcome = Outcome.NOT_APPLIED) -> Any:
+    def decode_key(self, data: bytes, kind: TypeHint, outcome: Outcome = Outcome.NOT_APPLIED) -> Any:
         """Decode `data` as a key of type `kind`.
 
         Raises:
@@ -810,12 +827,12 @@ class TypedOperations:
         except DecodeError as error:
             raise self._type_mismatch_error(kind, "a key", outcome, error) from error
 
-    def _type_mismatch_error(self, kind: Any, what: str, outcome: Outcome, error: DecodeError) -> DecodeError:
+    def _type_mismatch_error(self, kind: TypeHint, what: str, outcome: Outcome, error: DecodeError) -> DecodeError:
         applied = "; the command was applied" if outcome is Outcome.APPLIED else ""
         problem = "cannot be read" if kind is Any else f"is no {getattr(kind, '__name__', str(kind))}"
         return DecodeError(f"{self._target_description}: {what} {problem}: {error}{applied}", outcome=outcome)
 
-    def _make_decoder(self, operation: Any) -> Callable[[Any], Any]:
+    def _make_decoder(self, operation: Operation[R]) -> ResultConverter[R]:
         kind = type(operation)
         if not isinstance(operation, Command | Query):
             raise ConfigurationError(f"only a Command or a Query can be submitted, not {operation!r}")
@@ -827,16 +844,14 @@ class TypedOperations:
         decode = partial(self._decode_result, read, result, f"the result of {kind.__name__}", outcome)
         return ResultDecoder(decode, self.errors) if self.errors else decode
 
-    def _decode_result(
-        self, read: Callable[[bytes], Any], kind: Any, what: str, outcome: Outcome, data: bytes | None
-    ) -> Any:
+    def _decode_result(self, read: Decoder, kind: TypeHint, what: str, outcome: Outcome, data: bytes | None) -> Any:
         try:
             return None if data is None else read(data)
         except DecodeError as error:
             raise self._type_mismatch_error(kind, what, outcome, error) from error
 
 
-def _result_type(kind: Any) -> Any:
+def _result_type(kind: type) -> TypeHint:
     """Return the `R` of an operation class derived from `Command[R]` or `Query[R]`, or Any if it is unspecified."""
     for ancestor in kind.__mro__:
         for base in ancestor.__dict__.get("__orig_bases__", ()):

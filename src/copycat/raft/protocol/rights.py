@@ -8,7 +8,7 @@ Source: protocol §5.10, §5.13.
 
 import enum
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.levels import Level
@@ -172,7 +172,7 @@ QUOTA_LIMIT_MAX: Final = 1 << 53
 """The largest quota limit. It exceeds any real usage, and every program can represent it exactly."""
 
 
-def validate_quota(kind: Any, name: Any, numbers: tuple[Any, ...]) -> Quota:
+def validate_quota(kind: str, name: str, numbers: tuple[int, ...]) -> Quota:
     """Validate the arguments of a quota admin command, and return them as a `Quota`.
 
     Raises:

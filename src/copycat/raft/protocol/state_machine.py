@@ -8,17 +8,23 @@ Source: protocol §4, §5.7; ARCHITECTURE.md "Time comes from the log".
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, Protocol, Self, TypeVar
 
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.operations import (
+    BatchResults,
     ConsistencyLevel,
     Operation,
+    OperationHandler,
+    WireOperation,
     check_methods,
     operation_methods,
     type_arguments,
 )
 from copycat.raft.protocol.rights import Right
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 GAP: Final = -1 << 63
 """The id of the event that notifies a handle that it has missed events.
@@ -80,7 +86,10 @@ class Commit:
 SnapshotParts = Iterable[Any]
 """A state machine's state as serializable values, which `snapshot` returns and `restore` receives in the same order."""
 
-Many = Callable[[Commit, list[list[Any]], list[Any]], None]
+FreeableContainer = dict[Any, Any] | list[Any]
+"""A container that `Executor.let_go` can free a few elements at a time."""
+
+Many = Callable[[Commit, list[WireOperation], BatchResults], None]
 """A callback `many(commit, operations, results)` that executes a batch of operations with the same id and handle.
 
 Each element of `operations` is `[resource, handle, id, *arguments]`. `commit` belongs to the first operation. Commands
@@ -178,10 +187,10 @@ class Executor(Protocol):
     def register_command(
         self,
         operation_id: int,
-        callback: Callable[..., Any],
+        callback: OperationHandler,
         *,
         many: Many | None = None,
-        check: Callable[..., Any] | None = None,
+        check: OperationHandler | None = None,
         since: int = 1,
         until: int | None = None,
         needs: Right = Right.WRITE,
@@ -209,7 +218,7 @@ class Executor(Protocol):
     def register_query(
         self,
         operation_id: int,
-        callback: Callable[..., Any],
+        callback: OperationHandler,
         *,
         many: Many | None = None,
         since: int = 1,
@@ -218,7 +227,7 @@ class Executor(Protocol):
     ) -> None:
         """Register a query handler, like `register_command`. Neither `callback` nor `many` may change the state."""
 
-    def register_check(self, operation_id: int, check: Callable[..., Any], *, needs: Right = Right.READ) -> None:
+    def register_check(self, operation_id: int, check: OperationHandler, *, needs: Right = Right.READ) -> None:
         """Register `check(commit, *arguments)` as a precondition for commands to other resources in a transaction.
 
         The check must change nothing. If it returns None, the commands are executed. Any other value is the reason why
@@ -257,13 +266,13 @@ class Executor(Protocol):
     def cancel_all(self, callback: Callable[..., None]) -> None:
         """Cancel all timers that call `callback`. This is fast even if there are very many."""
 
-    def let_go(self, container: dict[Any, Any] | list[Any]) -> None:
+    def let_go(self, container: FreeableContainer) -> None:
         """Free a large dict or list incrementally, so that deallocating it does not stall the member.
 
         The state machine must have replaced the container, and nothing else may refer to it.
         """
 
-    def copy(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    def copy(self, entries: dict[K, V]) -> Iterator[tuple[K, V]]:
         """Return a single-use iterator over a copy of a dict's items, in insertion order, for use in `snapshot`.
 
         A large dict is copied incrementally so that the member stays responsive, unless `snapshot` itself consumes the
@@ -359,7 +368,7 @@ class StatePart:
     descriptor that gives each state machine its own object.
     """
 
-    def snapshot(self) -> Iterable[Any]:
+    def snapshot(self) -> SnapshotParts:
         """Return the current state as serializable parts, which must be identical on every replica."""
         raise NotImplementedError
 
@@ -382,9 +391,9 @@ class StatePart:
 class AttributeSnapshotter(Protocol):
     """Takes and restores snapshots of a state machine's annotated attributes. See `StateMachine.snapshot`."""
 
-    def snapshot(self, machine: "StateMachine") -> list[Any]: ...
+    def snapshot(self, machine: "StateMachine") -> SnapshotParts: ...
 
-    def restore(self, machine: "StateMachine", parts: Iterable[Any]) -> None: ...
+    def restore(self, machine: "StateMachine", parts: SnapshotParts) -> None: ...
 
 
 def is_builtin_type(type_name: str) -> bool:
@@ -420,10 +429,10 @@ class _InjectedAttribute:
     def __init__(self, when: str) -> None:
         self._availability = when
 
-    def __set_name__(self, owner: type[Any], name: str) -> None:
+    def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, machine: object | None, owner: type[Any]) -> Any:
+    def __get__(self, machine: object | None, owner: type) -> NoReturn:
         raise AttributeError(f"{owner.__name__} has a self.{self._name} {self._availability}")
 
 
@@ -544,7 +553,7 @@ class StateMachine:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> Iterable[Any]:
+    def snapshot(self) -> SnapshotParts:
         """Return the state as serializable parts, which `restore` will later receive.
 
         Return quickly, because the member does nothing else in the meantime. A list is encoded immediately, which suits
@@ -574,7 +583,7 @@ class StateMachine:
         """Return the number of entries that clients can no longer see, but that a timer has not yet removed."""
         return 0
 
-    def restore(self, parts: Iterable[Any]) -> None:
+    def restore(self, parts: SnapshotParts) -> None:
         """Load the state from the parts that `snapshot` returned.
 
         This is called once, right after `configure`. Timers and sessions have already been restored, and

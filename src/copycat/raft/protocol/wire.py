@@ -19,22 +19,27 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, pairwise
 from struct import Struct
 from struct import error as StructError  # noqa: N812  # a class
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
 from copycat.errors import Outcome, ProtocolError
 from copycat.io.msgpack import DECODE_ERRORS, SCALAR_OR_NONE_TYPES, array_header, bytes_header
-from copycat.raft.protocol.entries import RECORD_PENDING, FragmentedPart
+from copycat.raft.protocol.entries import RECORD_PENDING, FragmentedPart, SnapshotRecord
 from copycat.raft.protocol.operations import (
     RESULT_TOO_LARGE,
     RESULTS_TOO_LARGE,
     SHARED_EVENT_BYTES_MIN,
+    BatchResults,
     EncodedResult,
     OperationFailure,
     SharedEvent,
+    WireEvent,
+    WireOperation,
 )
 from copycat.raft.protocol.rights import UNKNOWN_CALLER, Caller
+
+T = TypeVar("T")
 
 
 class Tag(enum.IntEnum):
@@ -310,13 +315,13 @@ def _decode_failure(code: int, data: memoryview) -> OperationFailure:
 
 _encode_results = msgspec.msgpack.Encoder(enc_hook=_encode_result_hook).encode
 _encode_results_with_outcomes = msgspec.msgpack.Encoder(enc_hook=_encode_result_hook_with_outcome).encode
-_result_decoder = msgspec.msgpack.Decoder(list[Any], ext_hook=_decode_failure)
+_result_decoder = msgspec.msgpack.Decoder(BatchResults, ext_hook=_decode_failure)
 encode_operations: Callable[[list[Any]], bytes] = msgspec.msgpack.Encoder().encode
-_decode_operations = msgspec.msgpack.Decoder(list[list[Any]]).decode
+_decode_operations = msgspec.msgpack.Decoder(list[WireOperation]).decode
 _decode_plain_operations = msgspec.msgpack.Decoder(list[list[bytes | int | float | bool | None]]).decode
 
 
-def decode_operations(blob: bytes) -> list[list[Any]]:
+def decode_operations(blob: bytes) -> list[WireOperation]:
     """Decode all operations of a batch in a single call.
 
     Raises:
@@ -350,7 +355,7 @@ def _exceeds_depth(values: list[Any], levels: int) -> bool:
     return True
 
 
-def encode_results(results: list[Any], with_outcomes: bool = False) -> bytes:
+def encode_results(results: BatchResults, with_outcomes: bool = False) -> bytes:
     """Encode all results of a batch in a single call, replacing any unencodable result with a failure.
 
     Args:
@@ -363,7 +368,7 @@ def encode_results(results: list[Any], with_outcomes: bool = False) -> bytes:
         return encode([_result_or_encoding_failure(result) for result in results])
 
 
-def _result_or_encoding_failure(result: Any) -> Any:
+def _result_or_encoding_failure(result: T) -> T | OperationFailure:
     try:
         _encode_results(result)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -371,7 +376,7 @@ def _result_or_encoding_failure(result: Any) -> Any:
     return result
 
 
-def decode_results(data: bytes) -> list[Any]:
+def decode_results(data: bytes) -> BatchResults:
     """Decode the results of a batch. A failed operation's result is an `OperationFailure`.
 
     Raises:
@@ -384,6 +389,10 @@ def decode_results(data: bytes) -> list[Any]:
 
 
 # -- events ------------------------------------------------------------------------------------------------------------
+
+
+WireEventBatch = list[Any]
+"""The events of one session at one log index, as they are sent: `[index, *events]`. Each event is a `WireEvent`."""
 
 
 class Events(Protocol):
@@ -406,7 +415,7 @@ def _join_events(items: list[bytes]) -> bytes:
         return join_array(list(map(bytes, items)))
 
 
-def decode_events(frame: bytes) -> list[list[Any]]:
+def decode_events(frame: bytes) -> list[WireEventBatch]:
     """Decode an EVENTS frame into batches of the form `[index, [target, instance, event id, *arguments], ...]`.
 
     Raises:
@@ -424,7 +433,7 @@ def encode_events_part(session: int, previous: int, index: int, before: int, eve
     return HEADER_EVENTS_PART.pack(Tag.EVENTS_PART, session, previous, index, before, last) + _join_events(events)
 
 
-def decode_events_part(frame: bytes) -> tuple[int, int, bool, list[Any]]:
+def decode_events_part(frame: bytes) -> tuple[int, int, bool, list[WireEvent]]:
     """Decode an EVENTS_PART frame.
 
     Returns:
@@ -508,11 +517,11 @@ A chunk is therefore at most slightly larger than CHUNK_BYTES plus this size.
 
 FRAGMENT_KIND: Final = 0  # the record type that marks a fragment of a larger record
 
-_decode_chunk = msgspec.msgpack.Decoder(list[list[Any]]).decode
-_decode_record = msgspec.msgpack.Decoder(list[Any]).decode
+_decode_chunk = msgspec.msgpack.Decoder(list[SnapshotRecord]).decode
+_decode_record = msgspec.msgpack.Decoder(SnapshotRecord).decode
 
 
-def encode_chunks(records: Iterable[list[Any]], chunk_bytes: int = CHUNK_BYTES) -> Iterator[bytes]:
+def encode_chunks(records: Iterable[SnapshotRecord], chunk_bytes: int = CHUNK_BYTES) -> Iterator[bytes]:
     """Lazily encode the records of a snapshot as chunks, each of which is a self-contained MessagePack array.
 
     A record that is too large is split into fragments of the form `[FRAGMENT_KIND, bytes, whether more follow]`.
@@ -538,7 +547,7 @@ def encode_chunks(records: Iterable[list[Any]], chunk_bytes: int = CHUNK_BYTES) 
         yield join_array(waiting)
 
 
-def decode_chunks(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
+def decode_chunks(chunks: Iterable[bytes]) -> Iterator[SnapshotRecord]:
     """Lazily decode the chunks of a snapshot into records, reassembling fragmented records.
 
     Raises:
@@ -611,7 +620,7 @@ class _RecordAssembler:
         first = self._arguments.setdefault(own, own)
         return event if first is own else SharedEvent(head[0], first)
 
-    def decode(self) -> list[Any]:
+    def decode(self) -> SnapshotRecord:
         """Decode and return the complete record.
 
         Raises:
@@ -624,7 +633,7 @@ class _RecordAssembler:
         return record
 
 
-def _encode_record(record: list[Any]) -> Iterator[bytes]:
+def _encode_record(record: SnapshotRecord) -> Iterator[bytes]:
     """Yield the encoding of one snapshot record, split into fragment records if it is too large."""
     parts = iter(encode_in_parts(record))
     first: list[bytes] = []
@@ -641,7 +650,7 @@ def _encode_record(record: list[Any]) -> Iterator[bytes]:
         yield encode_msgpack([FRAGMENT_KIND, piece, following is not None])
 
 
-def encode_in_parts(record: list[Any]) -> Iterable[bytes]:
+def encode_in_parts(record: SnapshotRecord) -> Iterable[bytes]:
     """Encode a snapshot record as byte strings whose concatenation is its MessagePack encoding.
 
     If the record ends with a list, such as the events of one index, the list's elements are encoded lazily. Their total
@@ -679,9 +688,9 @@ def _split_into_fragments(parts: Iterable[bytes]) -> Iterator[bytes]:
         yield bytes(waiting)
 
 
-def _read_chunk(decode: Any, data: bytes | bytearray) -> list[Any]:
+def _read_chunk(decode: Callable[[bytes | bytearray], T], data: bytes | bytearray) -> T:
     try:
-        read: list[Any] = decode(data)
+        read = decode(data)
     except DECODE_ERRORS as error:
         raise ProtocolError(f"{len(data)} bytes of a snapshot cannot be read: {error}") from None
     return read

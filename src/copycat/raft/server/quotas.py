@@ -24,12 +24,13 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.protocol.rights import PATH_QUOTA, USER_QUOTA, Quota, quota_key
 from copycat.raft.protocol.rights import describe_quota_key as in_words
+from copycat.raft.protocol.status import QuotaUsageRow
 from copycat.raft.server.usage import Fit, PathUsage, Scanner, UsageMeter
 
 REFUSAL_REPORTED_MS: Final = 10_000
@@ -399,7 +400,7 @@ class Quotas:
             self._request_count(meter, ticket)
         return bool(outdated)
 
-    def usage(self, sessions: Mapping[str, int]) -> list[list[Any]]:
+    def usage(self, sessions: Mapping[str, int]) -> list[QuotaUsageRow]:
         """Return the latest usage of each quota, and request new counts for the next call.
 
         Args:
@@ -411,7 +412,7 @@ class Quotas:
         """
         self._request_outdated_counts(next(self._tickets))
         now = self._now_ms()
-        found = list[list[Any]]()
+        found = list[QuotaUsageRow]()
         for name, team in sorted(self._teams.items()):
             if any(meter.counted is None for meter in team.meters):
                 continue

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Container
 from dataclasses import replace
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Struct, field, to_builtins
 
@@ -17,6 +17,7 @@ from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.protocol.health import Problem
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.rights import escape_unprintable
+from copycat.raft.protocol.status import StatusDocument
 from copycat.raft.server.connections import Peers
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
@@ -146,9 +147,9 @@ class Status(DataStruct, frozen=True, kw_only=True):
     problems: list[Problem] = field(default_factory=list)
     incidents: list[Incident] = field(default_factory=list)
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> StatusDocument:
         """Return the status as a dict of plain, JSON-compatible values."""
-        found: dict[str, Any] = to_builtins(self)
+        found: StatusDocument = to_builtins(self)
         return found
 
 
