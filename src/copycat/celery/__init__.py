@@ -7,7 +7,7 @@ Importing this module registers the `copycat://` scheme with Celery. The `celery
 point, even for users of other brokers, so the classes are loaded on first use.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import celery
 from celery.app import utils
@@ -44,14 +44,15 @@ TRANSPORT_ALIASES["copycat"] = "copycat.celery:CopycatTransport"
 BACKEND_ALIASES["copycat"] = "copycat.celery:Backend"
 
 
-def _sanitize_url(url: Any, *arguments: Any, **options: Any) -> Any:
+def _sanitize_url(url: str | None, *arguments: str, **options: str) -> str | None:
     """Mask the password in a URL for `celery report` and `inspect conf`, but return Copycat URLs unchanged.
 
     Copycat URLs contain no password, and kombu cannot parse a URL with several servers.
     """
     if isinstance(url, str) and url.startswith("copycat://"):
         return url
-    return maybe_sanitize_url(url, *arguments, **options)
+    masked: str | None = maybe_sanitize_url(url, *arguments, **options)
+    return masked
 
 
 if not hasattr(utils, "sanitize_url"):  # before Celery 5.7

@@ -10,9 +10,10 @@ import re
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from enum import Enum
 from functools import cache
 from queue import Empty
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self, TextIO
 
 from billiard.exceptions import WorkerLostError
 from kombu.exceptions import DecodeError, EncodeError
@@ -22,7 +23,14 @@ from kombu.transport.virtual.base import queue_declare_ok_t
 from kombu.utils.scheduling import cycle_by_name
 
 from copycat import __version__, collections
-from copycat.celery.consumer import CLOSE_TIMEOUT_SECONDS, FALLBACK_PREFETCH_LIMIT, Consumer, MessageOutcome, WorkerPool
+from copycat.celery.consumer import (
+    CLOSE_TIMEOUT_SECONDS,
+    FALLBACK_PREFETCH_LIMIT,
+    Consumer,
+    MessageCallback,
+    MessageOutcome,
+    WorkerPool,
+)
 from copycat.celery.messages import Message as Payload
 from copycat.celery.messages import ReceivedMessage, delay_of, to_stored
 from copycat.celery.queues import PartMap, Queue, QueueDeclaration, StoredQueues, parts_path
@@ -42,6 +50,11 @@ from copycat.errors import (
 from copycat.plugins import PATIENCE_SECONDS, TROUBLE, Location, key_text
 from copycat.util.clock import monotonic
 from copycat.util.loop_thread import Mailbox
+
+if TYPE_CHECKING:
+    from kombu import Connection
+    from kombu.asynchronous import Hub
+    from kombu.transport.virtual.exchange import ExchangeType
 
 __all__ = [
     "SCHEME",
@@ -78,7 +91,10 @@ LOCAL_QUEUE_NAME_PATTERN: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9
 Such queues carry replies, events, broadcasts and remote-control commands.
 """
 
-IncomingMessage = tuple[Any, str, Payload, LocalQueue | None]
+QueueArguments = dict[str, Any]
+"""The AMQP arguments of a queue or a binding, such as "x-max-priority"."""
+
+IncomingMessage = tuple["CopycatChannel", str, Payload, LocalQueue | None]
 """A received message as a tuple of channel, queue name, payload, and the `LocalQueue` it came from, if any."""
 
 
@@ -100,7 +116,7 @@ def translate_too_large(description: str) -> Iterator[None]:
         ) from None
 
 
-def _plain_name(name: Any) -> str:
+def _plain_name(name: str | bytes | Enum | None) -> str:
     """Convert a queue name, exchange name or routing key to a plain `str`. None becomes the empty string."""
     return "" if name is None else key_text(name)
 
@@ -117,7 +133,7 @@ class OutgoingDeliveryTag(str):
 class QoS(virtual.QoS):
     """The prefetch limit and acknowledgements of a channel. The channel's `Consumer` tracks unacknowledged messages."""
 
-    def append(self, message: Any, delivery_tag: str) -> None:
+    def append(self, message: ReceivedMessage, delivery_tag: str) -> None:
         """Do nothing, because the distributed queue already tracks unacknowledged messages."""
 
     def ack(self, delivery_tag: str) -> None:
@@ -132,7 +148,7 @@ class QoS(virtual.QoS):
         """Requeue every message that was delivered and is not acknowledged."""
         self.channel.requeue_all()
 
-    def restore_unacked_once(self, stderr: Any = None) -> None:
+    def restore_unacked_once(self, stderr: TextIO | None = None) -> None:
         """Only cancel kombu's finalizer, because the cluster requeues a process's messages when the process exits."""
         self._on_collect.cancel()
 
@@ -170,12 +186,12 @@ class CopycatChannel(virtual.Channel):
 
     # -- queues --------------------------------------------------------------------------------------------------------
 
-    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
+    def prepare_queue_arguments(self, arguments: QueueArguments, **options: float | None) -> QueueArguments:
         """Convert queue options to RabbitMQ's `x-` arguments."""
-        prepared: dict[str, Any] = to_rabbitmq_queue_arguments(arguments, **options)
+        prepared: QueueArguments = to_rabbitmq_queue_arguments(arguments, **options)
         return prepared
 
-    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> queue_declare_ok_t:
         """Declare a queue.
 
         Args:
@@ -233,7 +249,7 @@ class CopycatChannel(virtual.Channel):
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
-    def basic_publish(self, message: Payload, exchange: str, routing_key: str, **options: Any) -> Any:
+    def basic_publish(self, message: Payload, exchange: str, routing_key: str, **options: Any) -> None:
         """Publish a message to an exchange."""
         # If kombu had to retry declaring the queue, it has closed this channel, but still publishes on it. The error
         # makes kombu retry on its new channel.
@@ -242,9 +258,8 @@ class CopycatChannel(virtual.Channel):
         properties = message["properties"]
         if exchange and self.confirm_publish and properties.get("delivery_mode") != TRANSIENT_DELIVERY_MODE:
             self._exchanges.refresh(with_type=exchange not in self.state.exchanges)
-        result = super().basic_publish(message, _plain_name(exchange), _plain_name(routing_key), **options)
+        super().basic_publish(message, _plain_name(exchange), _plain_name(routing_key), **options)
         properties["delivery_tag"] = str(properties["delivery_tag"])  # publishing it again is not a retry
-        return result
 
     def _inplace_augment_message(self, message: Payload, exchange: str, routing_key: str) -> None:
         """Assign a delivery tag to a message. A retry keeps the same tag, so that queues can detect the duplicate."""
@@ -310,14 +325,19 @@ class CopycatChannel(virtual.Channel):
         super().exchange_delete(exchange, *arguments, **options)
         self._exchanges.set_type(exchange, None)
 
-    def typeof(self, exchange: str, default: str = "direct") -> Any:
+    def typeof(self, exchange: str, default: str = "direct") -> "ExchangeType":
         """Return the type of an exchange, even if it was declared by another process."""
         exchange = _plain_name(exchange)
         is_known = exchange in self.state.exchanges
         return super().typeof(exchange, default if is_known else self._exchanges.type_of(exchange) or default)
 
     def queue_bind(
-        self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **options: Any
+        self,
+        queue: str,
+        exchange: str | None = None,
+        routing_key: str = "",
+        arguments: QueueArguments | None = None,
+        **options: Any,
     ) -> None:
         """Bind a queue to an exchange."""
         binding = _plain_name(queue), _plain_name(exchange or "amq.direct"), _plain_name(routing_key)
@@ -331,7 +351,12 @@ class CopycatChannel(virtual.Channel):
         self._exchanges.bind(exchange, queue, routing_key)
 
     def queue_unbind(
-        self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **options: Any
+        self,
+        queue: str,
+        exchange: str | None = None,
+        routing_key: str = "",
+        arguments: QueueArguments | None = None,
+        **options: Any,
     ) -> None:
         """Remove the binding between a queue and an exchange."""
         binding = _plain_name(queue), _plain_name(exchange or "amq.direct"), _plain_name(routing_key)
@@ -368,7 +393,7 @@ class CopycatChannel(virtual.Channel):
 
     async def _claim_dead_letter_report(self, path: str, id: int) -> bool:
         """Record that a dead-lettered message is being reported. Return False if another worker already reported it."""
-        reported: Any = await self._loop.copycat.create(
+        reported = await self._loop.copycat.create(
             REPORTED_DEAD_LETTERS_PATH, collections.DistributedMap[tuple[str, int], bool]
         )
         return await reported.put_if_absent((path, id), True, ttl=REPORTED_DEAD_LETTER_TTL_SECONDS) is None
@@ -387,12 +412,12 @@ class CopycatChannel(virtual.Channel):
         self._prefetch_limit = limit
 
     def basic_consume(
-        self, queue: str, no_ack: bool, callback: Callable[[Any], Any], consumer_tag: str, **options: Any
+        self, queue: str, no_ack: bool, callback: MessageCallback, consumer_tag: str, **options: Any
     ) -> None:
         """Start consuming a queue, and call `callback` with each message."""
         queue = _plain_name(queue)
 
-        def deliver(raw: Payload) -> Any:
+        def deliver(raw: Payload) -> object:
             message = self.Message(raw, channel=self)
             if no_ack:
                 self.basic_ack(message.delivery_tag)
@@ -464,13 +489,13 @@ class CopycatChannel(virtual.Channel):
             path, lambda queue: self._loop.wait(lambda: self._get_consumer().get(queue))
         )
 
-    def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
+    def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> ReceivedMessage | None:
         """Return the next message of a queue, or None if the queue is empty.
 
         Args:
             no_ack: Whether to acknowledge the message immediately.
         """
-        message = super().basic_get(_plain_name(queue), no_ack, **options)
+        message: ReceivedMessage | None = super().basic_get(_plain_name(queue), no_ack, **options)
         if message is not None and no_ack:
             self.basic_ack(message.delivery_tag)
         return message
@@ -579,7 +604,7 @@ class CopycatTransport(virtual.Transport):
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
 
-    def __init__(self, client: Any, **options: Any) -> None:
+    def __init__(self, client: "Connection", **options: Any) -> None:
         super().__init__(client, **options)
         _protect_failover_urls(client)
         open_options = client.transport_options.get("open")
@@ -587,9 +612,8 @@ class CopycatTransport(virtual.Transport):
             _warn_about_key_prefix(prefix)
         patience = client.transport_options.get("socket_timeout", PATIENCE_SECONDS)
         self.fail_fast_location = Location(client.hostname, open_options, setting=SETTING, patience=patience)
-        self.worker_location = Location(
-            client.hostname, open_options, setting=SETTING
-        )  # its calls wait through a restart
+        # Calls to this location wait through a restart of the cluster.
+        self.worker_location = Location(client.hostname, open_options, setting=SETTING)
         self.declared_queues: dict[str, QueueDeclaration] = {}  # by queue
         self.transient_queues: set[str] = set()  # queues that are deleted when their last consumer leaves
         self._incoming: Mailbox[IncomingMessage | CopycatError] = Mailbox()
@@ -600,7 +624,7 @@ class CopycatTransport(virtual.Transport):
         """The location that this process should use. Its calls fail fast unless the process is a worker or a beat."""
         return self.worker_location if is_worker_or_beat() else self.fail_fast_location
 
-    def establish_connection(self) -> Any:
+    def establish_connection(self) -> virtual.Transport:
         """Connect to the broker. With a list of failover URLs, all but the last fail fast, so that each is tried."""
         if self.client.hostname.removeprefix(SCHEME) in self.client.alt[:-1]:
             _ = self.fail_fast_location.loop
@@ -634,7 +658,7 @@ class CopycatTransport(virtual.Transport):
 
     # -- delivering, on the worker's thread ----------------------------------------------------------------------------
 
-    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+    def drain_events(self, connection: Self, timeout: float | None = None) -> None:
         """Wait for a message, and deliver it."""
         deadline = None if timeout is None else monotonic() + timeout
         while True:
@@ -654,10 +678,10 @@ class CopycatTransport(virtual.Transport):
     def _deliver_or_raise(self, arrived: IncomingMessage | CopycatError) -> bool:
         if isinstance(arrived, CopycatError):
             raise ConnectError(f"no more messages: {arrived}") from arrived
-        channel, *rest = arrived
-        return bool(channel.deliver(*rest))
+        channel, queue, message, local_queue = arrived
+        return channel.deliver(queue, message, local_queue)
 
-    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+    def register_with_event_loop(self, connection: Self, loop: "Hub") -> None:
         """Register with kombu's event loop, which delivers received messages from now on."""
         if self._wakeup_pipe is None:
             self._wakeup_pipe = os.pipe()
@@ -683,7 +707,7 @@ class CopycatTransport(virtual.Transport):
             if not self._incoming.empty():
                 self.wake_event_loop()
 
-    def close_connection(self, connection: Any) -> None:
+    def close_connection(self, connection: Self) -> None:
         """Close all channels."""
         super().close_connection(connection)
         pipe, self._wakeup_pipe = self._wakeup_pipe, None
@@ -705,7 +729,7 @@ def _warn_about_key_prefix(prefix: str) -> None:
     )
 
 
-def _protect_failover_urls(client: Any) -> None:
+def _protect_failover_urls(client: "Connection") -> None:
     """Stop kombu from parsing failover URLs, by removing the scheme from the list and restoring it on the current URL.
 
     When kombu fails over, it parses the next URL, which fails if the URL names several servers. It leaves a name

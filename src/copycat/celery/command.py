@@ -13,7 +13,7 @@ from celery.bin.base import CeleryCommand, handle_preload_options
 @click.command("copycat", cls=CeleryCommand)
 @click.pass_context
 @handle_preload_options
-def copycat(context: Any, **options: Any) -> None:
+def copycat(context: click.Context, **options: Any) -> None:
     """Show how many tasks wait in each queue."""
     app = context.obj.app
     with app.connection_for_read() as connection:

@@ -17,14 +17,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from celery.app.task import Context
 
-from copycat.celery.messages import Message
+from copycat.celery.messages import Message, ReceivedMessage
 from copycat.celery.queues import Item, Queue
 from copycat.celery.role import has_queues_option
-from copycat.coordination import HeldItem
+from copycat.coordination import HeldItem, HeldScope
 from copycat.errors import (
     ClosedError,
     CopycatError,
@@ -37,9 +37,14 @@ from copycat.plugins import TROUBLE, Parts, next_scope
 from copycat.util.tasks import TaskOwner
 from copycat.util.waiting import Backoff
 
+if TYPE_CHECKING:
+    from kombu.utils.scheduling import round_robin_cycle
+
 _log = logging.getLogger(__name__)
 
 CleanupCallback = Callable[[], Awaitable[None]]
+MessageCallback = Callable[[ReceivedMessage], object]
+"""The callback that a kombu consumer passes to `basic_consume`."""
 
 FALLBACK_PREFETCH_LIMIT: Final = 64
 """The number of messages that a worker reserves at once if it has no prefetch limit."""
@@ -101,19 +106,17 @@ class Consumer:
         self._get_capacity = get_capacity
         self._prefetch_limit = 0
         self._wants_messages = False  # whether to take messages; without a limit: whether to take one more
-        self._queues: dict[str, Sequence[Queue]] = {}  # the priority levels of each, by name
-        self._queue_order: Any = None  # a cycle of `kombu.utils.scheduling`, of the names
-        self._waiting_tasks: set[Task[Any] | None] = set()  # tasks that wait for a message
-        self._held_by_tag: dict[
-            str, tuple[Future[MessageOutcome], Task[Any]]
-        ] = {}  # by delivery tag, with the task that holds it
+        self._queues: dict[str, Sequence[Queue]] = {}  # the priority levels of each queue, by queue name
+        self._queue_order: Any = None  # a kombu cycle of the queue names, which `consume` sets
+        self._waiting_tasks: set[Task[None] | None] = set()  # tasks that wait for a message
+        # For each delivery tag, the future outcome of the message and the task that holds the message.
+        self._held_by_tag: dict[str, tuple[Future[MessageOutcome], Task[None]]] = {}
         self._undelivered: dict[str, str] = {}  # queue name by tag, for messages that the application has not seen
-        self._requeuing_tasks: set[Task[Any]] = set()
+        self._requeuing_tasks: set[Task[None]] = set()
         # The queue name and message of each task whose message is held but not yet dispatched.
-        self._prefetched_messages: dict[Task[Any] | None, tuple[str, Message]] = {}
-        self._dispatched_tasks: set[Task[Any] | None] = (
-            set()
-        )  # tasks whose message is dispatched, until its outcome is stored
+        self._prefetched_messages: dict[Task[None] | None, tuple[str, Message]] = {}
+        # The tasks whose message has been dispatched, and whose outcome is not stored yet.
+        self._dispatched_tasks: set[Task[None] | None] = set()
         self._backoff = Backoff(1.0)  # used after the servers refuse a request
         self._claim_report = claim_report
         self._get_parts = get_parts
@@ -129,7 +132,7 @@ class Consumer:
         self._start_waiting_tasks()
         self._dispatch_prefetched()  # the pool's capacity changes with the limit
 
-    def consume(self, name: str, queues: Sequence[Queue], order: Any) -> None:
+    def consume(self, name: str, queues: Sequence[Queue], order: "round_robin_cycle") -> None:
         """Add a queue to consume from. No messages are taken until the next `request_messages` call.
 
         Args:
@@ -314,7 +317,7 @@ class Consumer:
             self._dispatched_tasks.add(task)
             self._on_message(*self._prefetched_messages.pop(task))
 
-    def _take_scope(self, queue: Queue, timeout: float | None) -> Any:
+    def _take_scope(self, queue: Queue, timeout: float | None) -> HeldScope[HeldItem[Item]]:
         return queue.take(attempts=self._attempts_max, timeout=timeout)
 
     async def _hold_until_settled(
@@ -332,7 +335,7 @@ class Consumer:
         tag = f"{job.path}/{job.token}"
         session_id = queue.session.session_id
         held: Future[MessageOutcome] = get_running_loop().create_future()
-        self._held_by_tag[tag] = held, cast("Task[Any]", current_task())
+        self._held_by_tag[tag] = held, cast("Task[None]", current_task())
         if name is not None:
             self._undelivered[tag] = name
             if name not in self._queues:  # it was cancelled just now
@@ -392,11 +395,11 @@ class WorkerPool:
     program that is not a worker, the capacity is unlimited.
     """
 
-    def __init__(self, callback: Any) -> None:
+    def __init__(self, callback: MessageCallback | None) -> None:
         # This is kombu's Consumer. If a worker created it, the worker is its error handler.
         receiver = getattr(callback, "__self__", None)
         owner = getattr(getattr(receiver, "on_decode_error", None), "__self__", None)
-        self._worker: Any = owner if hasattr(owner, "initial_prefetch_count") else None
+        self._worker: Any = owner if hasattr(owner, "initial_prefetch_count") else None  # Celery's Consumer, or None
 
     @property
     def belongs_to_worker(self) -> bool:
@@ -413,7 +416,7 @@ class WorkerPool:
             is_ordered = worker.app.amqp.queues._consume_from is not None
         return "priority" if is_ordered else "round_robin"
 
-    def mark_task_failed(self, message: Any, error: Exception) -> None:
+    def mark_task_failed(self, message: ReceivedMessage, error: Exception) -> None:
         """Mark a message's task as failed in the result backend, so that callers who wait for it get `error`."""
         app = self._worker.app
         headers = message.headers

@@ -13,6 +13,7 @@ from copycat.plugins import plain_value, stored_ttl
 from copycat.util.clock import CENTURY_SECONDS
 
 Message = dict[str, Any]
+"""A kombu message as a dict with the keys "body", "headers", "properties", "content-type" and "content-encoding"."""
 
 JSON_FIELDS: Final = "json_fields"
 """The message key for headers and properties that only kombu's JSON can encode. Workers up to 0.9 ignore it."""
@@ -30,7 +31,7 @@ def to_stored(message: Message, serializer: Serializer) -> Message:
         TypeError: If neither the serializer nor kombu's JSON accepts a header. The Redis transport raises the same.
     """
     stored = dict(message)
-    as_json: dict[str, dict[Any, Any]] = {}
+    as_json: dict[str, dict[str, Any]] = {}
     for section in ("headers", "properties"):
         fields = message.get(section) or {}
         if _needs_no_conversion(fields):
@@ -66,7 +67,7 @@ def _needs_no_conversion(value: Any) -> bool:
 class ReceivedMessage(virtual.Message):
     """A kombu message that is rebuilt from the stored form that `to_stored` produces."""
 
-    def __init__(self, payload: Message, channel: Any = None, **options: Any) -> None:
+    def __init__(self, payload: Message, channel: "virtual.Channel | None" = None, **options: Any) -> None:
         if JSON_FIELDS in payload:
             payload = dict(payload)
             for section, fields in json.loads(payload.pop(JSON_FIELDS)).items():

@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, NotRequired, TypedDict, TypeVar, Unpack
 
 from copycat.celery.messages import Message, priority_of, ttl_of
 from copycat.collections import DistributedMap
-from copycat.coordination import DistributedQueue
+from copycat.coordination import DeadItem, DistributedQueue, TakenItem, WaitingItem
 from copycat.errors import NotYetSupportedError, TooLargeError, UnknownResourceError
 from copycat.plugins import Location, Loop, Parts, stored_key
 
@@ -44,6 +44,15 @@ class QueueDeclaration(NamedTuple):
     def levels(self) -> int:
         """The number of priority levels."""
         return min(self.max_priority + 1, PRIORITY_LEVELS_MAX)
+
+
+class _PutOptions(TypedDict):
+    """The keyword arguments of `DistributedQueue.put` for one message."""
+
+    delay: float
+    ttl: float | None
+    id: NotRequired[str]
+    keep_id: NotRequired[float]
 
 
 def parts_path(path: str) -> str:
@@ -122,17 +131,17 @@ class StoredQueues:
         declared = self._declared.get(queue) or QueueDeclaration()
         priority = min(priority_of(message), declared.max_priority)
         path = self._path(queue, priority * declared.levels // (declared.max_priority + 1))
-        options = {"delay": delay, "ttl": ttl_of(message, declared.message_ttl, delay)}
+        options: _PutOptions = {"delay": delay, "ttl": ttl_of(message, declared.message_ttl, delay)}
         if not confirm and len(message["body"] or "") <= UNCONFIRMED_BYTES_MAX:
             self._loop.start(self._put_unconfirmed, self._get_location().handle(path, Queue), message, options)
             return
-        deduplication = {"id": message["properties"]["delivery_tag"], "keep_id": DEDUPLICATION_SECONDS}
+        tag = message["properties"]["delivery_tag"]
         try:
-            self._store(path, message, **options, **deduplication)
+            self._store(path, message, delay=delay, ttl=options["ttl"], id=tag, keep_id=DEDUPLICATION_SECONDS)
         except NotYetSupportedError:
             self._store(path, message, **options)
 
-    def _put_unconfirmed(self, queue: Queue, message: Message, options: dict[str, Any]) -> Awaitable[None]:
+    def _put_unconfirmed(self, queue: Queue, message: Message, options: _PutOptions) -> Awaitable[None]:
         """Submit a message immediately, so that no later message overtakes it, and return an awaitable for the result.
 
         This runs on the event loop.
@@ -149,7 +158,7 @@ class StoredQueues:
 
         return confirm()
 
-    def _store(self, path: str, message: Message, **options: Any) -> None:
+    def _store(self, path: str, message: Message, **options: Unpack[_PutOptions]) -> None:
         """Put a message into the queue at `path`. If the body is too large, store it separately in parts."""
         with suppress(TooLargeError):
             self.call_with_handle(path, lambda queue: self._loop.call(queue.put, message, **options))
@@ -157,7 +166,7 @@ class StoredQueues:
         rest = {**message, "body": None}
 
         def put_in_parts(queue: Queue, entries: PartMap) -> None:
-            def refer(name: str) -> Any:
+            def refer(name: str) -> Awaitable[bool]:
                 item: Item = name, rest
                 return queue.put(item, **options)
 
@@ -187,7 +196,7 @@ class StoredQueues:
         counts = Counter([Parts.name_of(key) async for key in entries.keys(None)])
         names = {name for name, count in counts.items() if name and count == len(Parts.keys_of(name))}
         removed = await queue.clear()
-        remaining: list[Any] = []
+        remaining: list[WaitingItem[Item] | TakenItem[Item] | DeadItem[Item]] = []
         with suppress(NotYetSupportedError):
             # An item may move from one list to the other between two queries.
             for items in (queue.waiting, queue.taken, queue.waiting):

@@ -8,14 +8,16 @@ backend, would never reach its total if a worker of an earlier release ran one o
 
 from asyncio import Future, gather
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
+from datetime import timedelta
 from functools import partial
 from math import inf
 from threading import Event
 from time import sleep
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from uuid import UUID
 
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TimeoutError
@@ -51,6 +53,13 @@ from copycat.plugins import (
 )
 from copycat.util.clock import monotonic
 
+if TYPE_CHECKING:
+    from celery import Celery
+    from celery.app.task import Context
+    from celery.canvas import Signature
+
+    from copycat import Listener
+
 RESULTS_PATH: Final = "celery/results"
 SETTING: Final = "result_backend"
 
@@ -72,6 +81,15 @@ DEFAULT_POLL_INTERVAL_SECONDS: Final = 0.5
 ResultMap = collections.DistributedMap[str, Any]
 T = TypeVar("T")
 
+StoredResult = str | bytes | int | list[str]
+"""An entry of the result map: an encoded result, a counter of `incr`, or a list with the name of a result's parts."""
+TaskMeta = dict[str, Any]
+"""A task's decoded state, with Celery's keys, such as "status", "result" and "traceback"."""
+StateCallback = Callable[[TaskMeta], object]
+"""Celery's `on_message`, which is called with each state of an awaited task."""
+IntervalCallback = Callable[[], object]
+"""Celery's `on_interval`, which is called after each polling interval."""
+
 _wait_deadline: Final[ContextVar[float | None]] = ContextVar("deadline", default=None)
 """The deadline of the current wait for a result, or None if there is no wait in progress.
 
@@ -91,7 +109,7 @@ class Backend(KeyValueStoreBackend):
     is_async = True  # or Celery does not call the callbacks of `GroupResult.then`
 
     def __init__(
-        self, app: Any, url: str | None = None, transport_options: dict[str, Any] | None = None, **options: Any
+        self, app: "Celery", url: str | None = None, transport_options: dict[str, Any] | None = None, **options: Any
     ) -> None:
         super().__init__(app, url=url, **options)
         if transport_options is None:
@@ -101,9 +119,8 @@ class Backend(KeyValueStoreBackend):
         place = partial(Location, url or "", transport_options.get("open"), setting=SETTING)
         self._worker_location = place()
         self._client_location = place(patience=socket_timeout)
-        self._polling_location = place(
-            patience=min(PATIENCE_SECONDS, socket_timeout or inf)
-        )  # so that waits end on time
+        # Calls to this location always fail fast, so that a wait for a result ends on time.
+        self._polling_location = place(patience=min(PATIENCE_SECONDS, socket_timeout or inf))
         self._result_ttl = self._expires_to_ttl(self.expires)
         self._failure_ttl = self._expires_to_ttl(app.conf.get("result_failure_expires"))
         self._chord_ttl = self._expires_to_ttl(app.conf.get("result_chord_expires"))
@@ -122,7 +139,7 @@ class Backend(KeyValueStoreBackend):
         """Whether a retry may succeed after `exc`. Retrying is safe, because writing a result twice does no harm."""
         return isinstance(exc, RetryableError | IndeterminateError | SessionError)
 
-    def _expires_to_ttl(self, expires: Any) -> float | None:
+    def _expires_to_ttl(self, expires: float | timedelta | None) -> float | None:
         """Convert a Celery expiry setting to a TTL in seconds. None means `result_expires`, and 0 means no expiry."""
         seconds = self.expires if expires is None else expires
         return (stored_ttl(seconds) or None) if seconds else None
@@ -140,7 +157,7 @@ class Backend(KeyValueStoreBackend):
 
     # -- keys and values -----------------------------------------------------------------------------------------------
 
-    def _get_key_for(self, prefix: str, id: Any, key: Any = "") -> str:
+    def _get_key_for(self, prefix: str, id: str | bytes | UUID, key: str = "") -> str:
         # Celery would replace all invalid bytes by the same character, so that different ids would share a key.
         found: str = super()._get_key_for(prefix, key_text(id) if isinstance(id, bytes) else id, key)
         return found
@@ -156,7 +173,7 @@ class Backend(KeyValueStoreBackend):
         """Return the values stored for several keys."""
         place, wanted = self._location, [stored_key(key) for key in keys]
 
-        def read() -> list[Any]:
+        def read() -> list[str | bytes | int | None]:
             found = place.loop.call(get_all, place.handle(RESULTS_PATH, ResultMap), wanted)
             return [_resolve_large_result(place, key, found.get(key)) for key in wanted]
 
@@ -176,11 +193,11 @@ class Backend(KeyValueStoreBackend):
             raise SerializationError(f"{SETTING} cannot store a list under {key!r}: convert it to str or bytes")
         self._put(stored_key(key), plain_value(value), self._expires_to_ttl(expires))
 
-    def _put(self, key: str, value: Any, ttl: float | None) -> None:
+    def _put(self, key: str, value: StoredResult, ttl: float | None) -> None:
         results = self._worker_location.handle(RESULTS_PATH, ResultMap)
         loop = self._worker_location.loop
 
-        def put(value: Any) -> Awaitable[None]:
+        def put(value: StoredResult) -> Awaitable[None]:
             return _write_and_remove_old_parts(loop, partial(results.put, key, value, ttl=ttl))
 
         try:
@@ -199,7 +216,7 @@ class Backend(KeyValueStoreBackend):
         """Increment the number stored for a key, and return the new value. A missing key counts as 0."""
         return _result_map(self._location).add(stored_key(key))
 
-    def expire(self, key: str | bytes, value: Any) -> bool:
+    def expire(self, key: str | bytes, value: float | timedelta | None) -> bool:
         """Make a key expire after `value` seconds, and return whether it exists. A `value` of 0 changes nothing."""
         place = self._location
         stored = stored_key(key)
@@ -217,8 +234,14 @@ class Backend(KeyValueStoreBackend):
     # -- results -------------------------------------------------------------------------------------------------------
 
     def _store_result(
-        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
-    ) -> Any:
+        self,
+        task_id: str,
+        result: T,
+        state: str,
+        traceback: str | None = None,
+        request: "Context | None" = None,
+        **options: Any,
+    ) -> T:
         """Store a task's state, unless the task has already succeeded.
 
         This matches Celery's implementation, but needs only one command if the task has no stored state yet.
@@ -251,11 +274,13 @@ class Backend(KeyValueStoreBackend):
                 self._store_result(task_id, self.prepare_exception(error), state)
         return result
 
-    def _is_success(self, key: str, found: Any) -> bool:
+    def _is_success(self, key: str, found: StoredResult | None) -> bool:
         data = _resolve_large_result(self._worker_location, key, found)
         return data is not None and self.decode_result(data)["status"] == SUCCESS
 
-    def apply_chord(self, header_result_args: Any, body: Any, countdown: float = 1, **options: Any) -> None:
+    def apply_chord(
+        self, header_result_args: tuple[str, list[AsyncResult]], body: "Signature", countdown: float = 1, **options: Any
+    ) -> None:
         """Start Celery's `chord_unlock` task, which runs a chord's body once all header tasks have finished.
 
         That task polls every `result_chord_retry_interval`. Celery's default delays the first check by a second, which
@@ -264,7 +289,7 @@ class Backend(KeyValueStoreBackend):
         first = FIRST_CHORD_CHECK_SECONDS if countdown == 1 else countdown
         super().apply_chord(header_result_args, body, countdown=first, **options)
 
-    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
+    def on_chord_part_return(self, request: "Context", state: str, result: Any, **options: Any) -> None:
         """Store the result of a chord's header task even if it has `ignore_result`, because the chord polls for it."""
         if request.id and self.get_state(request.id) not in READY_STATES:
             self.store_result(request.id, result, state, request=request)
@@ -275,7 +300,13 @@ class Backend(KeyValueStoreBackend):
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
-    def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **options: Any) -> Any:
+    def wait_for_pending(
+        self,
+        result: AsyncResult,
+        callback: Callable[[str, Any], object] | None = None,
+        propagate: bool = True,
+        **options: Any,
+    ) -> Any:
         """Wait for a result on behalf of `AsyncResult.get`. The options are passed to `wait_for`."""
         result._maybe_set_cache(self.wait_for(result.id, **options))
         return result.maybe_throw(propagate=propagate, callback=callback)
@@ -286,9 +317,9 @@ class Backend(KeyValueStoreBackend):
         timeout: float | None = None,
         interval: float | None = DEFAULT_POLL_INTERVAL_SECONDS,
         no_ack: bool = True,
-        on_interval: Any = None,
-        on_message: Any = None,
-    ) -> Any:
+        on_interval: IntervalCallback | None = None,
+        on_message: StateCallback | None = None,
+    ) -> TaskMeta:
         """Wait until a task has finished, even through an outage, and return its stored metadata.
 
         Args:
@@ -310,16 +341,16 @@ class Backend(KeyValueStoreBackend):
 
     def iter_native(
         self,
-        result: Any,
+        result: ResultSet,
         timeout: float | None = None,
         interval: float | None = None,
         no_ack: bool = True,
-        on_message: Any = None,
-        on_interval: Any = None,
-    ) -> Iterator[tuple[str, Any]]:
+        on_message: StateCallback | None = None,
+        on_interval: IntervalCallback | None = None,
+    ) -> Iterator[tuple[str, TaskMeta | list[AsyncResult]]]:
         """Yield the id and result of each task in a group as it finishes, and cache the result in its `AsyncResult`."""
         self._ensure_not_eager()
-        waiting: dict[str, list[Any]] = {}
+        waiting: dict[str, list[AsyncResult]] = {}
         for member in result.results:
             if isinstance(member, ResultSet):
                 yield member.id, member.results
@@ -340,11 +371,11 @@ class Backend(KeyValueStoreBackend):
         timeout: float | None = None,
         interval: float | None = None,
         no_ack: bool = True,
-        on_message: Any = None,
-        on_interval: Any = None,
+        on_message: StateCallback | None = None,
+        on_interval: IntervalCallback | None = None,
         max_iterations: int | None = None,
-        READY_STATES: Any = READY_STATES,  # noqa: N803  # Celery's name
-    ) -> Iterator[tuple[str, Any]]:
+        READY_STATES: Container[str] = READY_STATES,  # noqa: N803  # Celery's name
+    ) -> Iterator[tuple[str, TaskMeta]]:
         """Yield the ids and results of several tasks as they arrive, and pass each result to `on_message`.
 
         Raises:
@@ -358,10 +389,10 @@ class Backend(KeyValueStoreBackend):
                 on_message(meta)
             yield bytes_to_str(task_id), meta
 
-    def _read_individually(self, task_ids: list[str]) -> dict[str, Any]:
+    def _read_individually(self, task_ids: list[str]) -> dict[str, TaskMeta]:
         return {task_id: self.get_task_meta(task_id) for task_id in task_ids}
 
-    def _read_many(self, final_states: Any, task_ids: list[str]) -> dict[str, Any]:
+    def _read_many(self, final_states: Container[str], task_ids: list[str]) -> dict[str, TaskMeta]:
         cached = {task_id: self._cache[task_id] for task_id in task_ids if task_id in self._cache}
         found = {task_id: meta for task_id, meta in cached.items() if meta["status"] in final_states}
         others = [task_id for task_id in task_ids if task_id not in found]
@@ -375,14 +406,14 @@ class Backend(KeyValueStoreBackend):
     def _watch_tasks(
         self,
         task_ids: Iterable[str],
-        read: Callable[[list[str]], dict[str, Any]],
+        read: Callable[[list[str]], dict[str, TaskMeta]],
         deadline: float,
         interval: float | None,
-        on_interval: Any,
-        on_message: Any,
+        on_interval: IntervalCallback | None,
+        on_message: StateCallback | None,
         max_iterations: int | None = None,
-        final_states: Any = READY_STATES,
-    ) -> Iterator[tuple[str, Any]]:
+        final_states: Container[str] = READY_STATES,
+    ) -> Iterator[tuple[str, TaskMeta]]:
         """Yield each task's id and metadata when it reaches one of `final_states`. `read` fetches task states."""
         missing = dict.fromkeys(task_ids)
         pause = min(DEFAULT_POLL_INTERVAL_SECONDS if interval is None else interval, POLL_INTERVAL_SECONDS_MAX)
@@ -412,13 +443,13 @@ class Backend(KeyValueStoreBackend):
 class TaskProgress:
     """Listens for state changes of awaited tasks, and passes the states to `on_message` on the caller's thread."""
 
-    def __init__(self, backend: Backend, on_message: Any) -> None:
+    def __init__(self, backend: Backend, on_message: StateCallback | None) -> None:
         self._backend = backend
         self._on_message = on_message
         self._task_ids: list[str] = []
         self._listeners = ExitStack()
         self._changed = Event()
-        self._events: deque[tuple[str, Any]] = deque()
+        self._events: deque[tuple[str, StoredResult | None]] = deque()
         self._last_reported_state: dict[str, str] = {}
 
     def listen(self, location: Location, missing: list[str]) -> bool:
@@ -439,7 +470,9 @@ class TaskProgress:
             results = location.handle(RESULTS_PATH, ResultMap)
             loop = location.loop
 
-            async def register(method: Any, task_id: str) -> None:
+            async def register(
+                method: "Callable[..., Awaitable[Listener[collections.MapChange[str, StoredResult]]]]", task_id: str
+            ) -> None:
                 hear = partial(self._on_state_stored, task_id)
                 listener = await in_time(results, method, hear, key=keys[task_id], on_gap=self._changed.set)
                 self._listeners.callback(loop.tell, listener.close)
@@ -455,7 +488,7 @@ class TaskProgress:
             loop.wait(register_all)
         return True
 
-    def _on_state_stored(self, task_id: str, change: collections.MapChange[str, Any]) -> None:
+    def _on_state_stored(self, task_id: str, change: collections.MapChange[str, StoredResult]) -> None:
         """Record a task's new state, and wake the waiting caller. This runs on the event loop."""
         if self._on_message is not None and not isinstance(change.new, list):  # the next read fetches a large state
             self._events.append((task_id, change.new))
@@ -466,7 +499,7 @@ class TaskProgress:
         self._changed.wait(seconds)
         self._changed.clear()
 
-    def report(self, current: dict[str, Any], final_states: Any) -> None:
+    def report(self, current: dict[str, TaskMeta], final_states: Container[str]) -> None:
         """Call `on_message` with every new task state since the last call, including the states in `current`."""
         if self._on_message is None:
             return
@@ -517,7 +550,7 @@ def _read_with_retries(read: Callable[[], T]) -> T:
         sleep(min(rest, RETRY_SECONDS))
 
 
-def _reraise_parent_error(result: Any) -> None:
+def _reraise_parent_error(result: AsyncResult) -> None:
     """Raise the error of an earlier task in a chain, as Celery does, but ignore an outage before the wait starts.
 
     `AsyncResult.get` calls this once before it passes its timeout to the backend, and then repeatedly during the wait.
@@ -534,7 +567,7 @@ def _reraise_parent_error(result: Any) -> None:
             raise
 
 
-def _result_map(location: Location) -> DistributedMap[str, Any]:
+def _result_map(location: Location) -> DistributedMap[str, StoredResult]:
     return location.handle(RESULTS_PATH, DistributedMap[str, Any])
 
 
@@ -542,7 +575,7 @@ def _result_parts(location: Location) -> Parts:
     return Parts(location.loop, location.handle(parts_path(RESULTS_PATH), PartMap))
 
 
-def _resolve_large_result(location: Location, key: str, found: Any) -> Any:
+def _resolve_large_result(location: Location, key: str, found: StoredResult | None) -> str | bytes | int | None:
     """Return the value of the entry `found`, which was read from `key`. A large value is reassembled from parts."""
     while isinstance(found, list):
         if (value := location.loop.wait(_result_parts(location).read, found[0])) is not None:
@@ -553,7 +586,7 @@ def _resolve_large_result(location: Location, key: str, found: Any) -> Any:
     return found
 
 
-async def _write_and_remove_old_parts(loop: Loop, command: Callable[[], Future[Any]]) -> None:
+async def _write_and_remove_old_parts(loop: Loop, command: Callable[[], Future[StoredResult | None]]) -> None:
     """Run a command that overwrites or removes an entry, and then remove the parts of the entry's previous value.
 
     The command returns the previous value. Each value is returned to exactly one command, so concurrent writers leave
@@ -567,7 +600,7 @@ async def _write_and_remove_old_parts(loop: Loop, command: Callable[[], Future[A
         raise
 
 
-async def _remove_parts_of(loop: Loop, previous: Awaitable[Any]) -> None:
+async def _remove_parts_of(loop: Loop, previous: Awaitable[StoredResult | None]) -> None:
     old = await previous
     if isinstance(old, list):
         await _remove_parts(loop, old[0])

@@ -1,15 +1,19 @@
 """Detects whether this process is a Celery worker or beat. Those wait through outages; other programs fail fast."""
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from celery import signals
 from celery.bootsteps import TERMINATE
 
+if TYPE_CHECKING:
+    from celery.worker import WorkController
+    from celery.worker.consumer import Consumer
+
 _permanent_roles: set[str] = set()
 """The Celery roles ("worker" or "beat") that this process keeps until it exits."""
 
-_workers: Final[WeakKeyDictionary[Any, bool | None]] = WeakKeyDictionary()
+_workers: Final["WeakKeyDictionary[WorkController, bool | None]"] = WeakKeyDictionary()
 """The workers of this process, and whether each was started with `--queues`."""
 
 
@@ -22,30 +26,30 @@ def is_worker_or_beat() -> bool:
     return bool(_permanent_roles) or any(_is_running(worker()) for worker in _workers.keyrefs())
 
 
-def has_queues_option(worker: Any) -> bool | None:
+def has_queues_option(worker: "WorkController") -> bool | None:
     """Return whether a worker was started with `--queues`, or None if Celery has not announced its options."""
     return _workers.get(worker)
 
 
-def _is_running(worker: Any) -> bool:
+def _is_running(worker: "WorkController | None") -> bool:
     # A program that embeds a worker, such as a test suite, continues without it. A cold shutdown sends no signal.
     blueprint = getattr(worker, "blueprint", None)
     return worker is not None and (blueprint is None or blueprint.state != TERMINATE)
 
 
 @signals.celeryd_init.connect
-def _command_started(instance: Any = None, options: Any = None, **others: object) -> None:
+def _command_started(instance: "WorkController | None" = None, options: Any = None, **others: object) -> None:
     if instance is not None:
         _workers[instance] = bool(options.get("queues"))
 
 
 @signals.worker_init.connect
-def _worker_started(sender: Any, **options: object) -> None:
+def _worker_started(sender: "WorkController", **options: object) -> None:
     _workers.setdefault(sender, None)
 
 
 @signals.worker_ready.connect  # with settings alone, Celery may import this module after the earlier signals
-def _consumer_started(sender: Any, **options: object) -> None:
+def _consumer_started(sender: "Consumer", **options: object) -> None:
     _workers.setdefault(sender.controller, None)
 
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
 from copycat import PersistenceMode, coordination
@@ -19,6 +19,9 @@ from copycat.celery.messages import Message
 from copycat.errors import CopycatError
 from copycat.plugins import Location, in_time, stored_key
 from copycat.util.clock import monotonic
+
+if TYPE_CHECKING:
+    from copycat.blocking import MapMirror
 
 BINDINGS_PATH: Final = "celery/bindings"
 EXCHANGE_TYPES_PATH: Final = "celery/exchanges"
@@ -77,7 +80,7 @@ class Exchanges:
         if with_type:
             self._wait_for_mirror(self._types_mirror)
 
-    def _wait_for_mirror(self, mirror: Any) -> None:
+    def _wait_for_mirror(self, mirror: "MapMirror[Binding, bool] | MapMirror[str, str]") -> None:
         # Pass a timeout, because the mirror's default comes from whichever connection happened to create it.
         location = self._location
         mirror.reached(

@@ -6,15 +6,20 @@ celery --app shop worker --beat --scheduler copycat
 import logging
 import os
 import re
+from collections.abc import Hashable
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from billiard.process import current_process
-from celery import beat
+from celery import Celery, beat
 
 from copycat.blocking import DistributedLock, DistributedMap
 from copycat.errors import ConfigurationError, CopycatError, LockTimeoutError, NoAnswerError
 from copycat.plugins import Location, key_text, stored_key
+
+if TYPE_CHECKING:
+    from copycat.blocking import HeldLock
 
 _log = logging.getLogger(__name__)
 
@@ -43,7 +48,7 @@ class Scheduler(beat.Scheduler):
     values of `beat_schedule_name` have separate schedules, and send independently.
     """
 
-    def __init__(self, app: Any, **options: Any) -> None:
+    def __init__(self, app: Celery, **options: Any) -> None:
         where = app.conf.get("beat_place")
         setting = "beat_place"
         if where is None:
@@ -53,14 +58,13 @@ class Scheduler(beat.Scheduler):
         self._path_suffix = _path_suffix_for(app.conf.get("beat_schedule_name"))
         # Use both values, because many applications have the same name or the same default queue.
         self._owner_id = f"{app.main}:{key_text(app.conf.task_default_queue)}"
-        self._lock_context: Any = None  # set while this beat holds the lock
-        self._lock_grant: Any = None
-        self._loaded_names: set[Any] | None = None  # the names whose times were loaded since the lock was acquired
+        self._lock_context: AbstractContextManager[HeldLock] | None = None  # set while this beat holds the lock
+        self._lock_grant: HeldLock | None = None
+        self._loaded_names: set[Hashable] | None = None  # the names whose times were loaded since the lock was acquired
         self._waiting_ticks = 0
-        self._unsent_entries: dict[
-            Any, datetime | None
-        ] = {}  # the entries that the last check found unsent, with their times
-        self._warned_entries: set[Any] = set()
+        # The entries that the last check found unsent, with their last-sent times.
+        self._unsent_entries: dict[Hashable, datetime | None] = {}
+        self._warned_entries: set[Hashable] = set()
         # This is set only if a worker started this process with `--beat`.
         self._parent_worker_pid = os.getppid() if current_process()._parent_pid else None
         super().__init__(app, **options)
@@ -172,7 +176,7 @@ class Scheduler(beat.Scheduler):
         self._unsent_entries = unsent
         self._warned_entries = stuck
 
-    def _is_due_after(self, name: Any, when: datetime) -> bool:
+    def _is_due_after(self, name: Hashable, when: datetime) -> bool:
         entry = self.schedule[name]
         entry.last_run_at = when.astimezone(self.app.timezone)
         try:
@@ -180,7 +184,7 @@ class Scheduler(beat.Scheduler):
         except Exception:  # the active beat reports a broken schedule; this beat must stay ready to take over
             return False
 
-    def reserve(self, entry: Any) -> Any:
+    def reserve(self, entry: beat.ScheduleEntry) -> beat.ScheduleEntry:
         """Record that an entry is about to be sent, so that no other beat sends it for the same due time.
 
         Raises:

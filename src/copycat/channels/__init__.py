@@ -15,7 +15,8 @@ import channels
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 
-from copycat.channels.router import QUEUE_PATH_PREFIX, Message, Router, owner_of, retry_until_available
+from copycat.channels.inboxes import Message
+from copycat.channels.router import QUEUE_PATH_PREFIX, Router, owner_of, retry_until_available
 from copycat.errors import OverloadedError, QueueFullError, TooLargeError
 from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, key_text
 from copycat.util.loop_thread import to_thread
@@ -171,7 +172,7 @@ class Layer(BaseChannelLayer):
                     _log.info("channel %s is full, and misses a message to group %s", channel, group)
 
 
-def _check_message(message: Any, expected_type: Any) -> None:
+def _check_message(message: Mapping[str, Any], expected_type: type) -> None:
     """Raise AssertionError for an invalid message, as other channel layers do."""
     if not isinstance(message, expected_type):
         raise AssertionError(f"a message must be a dict, not {type(message).__name__}")

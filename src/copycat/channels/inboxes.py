@@ -8,6 +8,9 @@ from math import inf
 from typing import Any, Final, NamedTuple
 from weakref import ref
 
+Message = dict[str, Any]
+"""A message of the application. Channels requires a dict, and dispatches on its key "type"."""
+
 RECEIVERS_PER_ITERATION: Final = 64
 """The maximum number of broadcast receivers that are woken in one iteration of the application's event loop."""
 DECODED_BYTES_PER_ITERATION: Final = 256 << 10
@@ -17,7 +20,7 @@ DECODED_BYTES_PER_ITERATION: Final = 256 << 10
 class Envelope(NamedTuple):
     """A message that waits in a local channel, together with its delivery metadata."""
 
-    content: bytes | dict[str, Any]
+    content: bytes | Message
     """The encoded message, from which each receiver decodes its own copy, or a dict if there is only one receiver."""
     arrived_at: float
     is_broadcast: bool

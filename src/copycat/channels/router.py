@@ -18,15 +18,17 @@ from contextlib import ExitStack, suppress
 from copy import deepcopy
 from enum import Enum
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, TypeVarTuple
 from uuid import uuid4
 from weakref import WeakSet, ref
 
+from copycat import Listener
 from copycat.channels.inboxes import (
     DECODED_BYTES_PER_ITERATION,
     RECEIVERS_PER_ITERATION,
     ChannelInbox,
     Envelope,
+    Message,
     ReceiverWaker,
 )
 from copycat.collections import DistributedMap, MapChange
@@ -50,8 +52,10 @@ _clock = SystemClock()
 _default_serializer = Serializer()
 
 T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
-Message = dict[str, Any]
+ChannelQueue = DistributedQueue[Any]
+"""The distributed queue that stores the messages of a named channel."""
 GroupChangeMap = DistributedMap[tuple[str, str, str], tuple[str, str]]
 
 TOPIC_PATH: Final = "channels/said"
@@ -97,7 +101,7 @@ class LocalGroup:
 
     def __init__(self) -> None:
         self.members: dict[str, ChannelInbox] = {}
-        self.listener_future: asyncio.Future[Any] | None = None
+        self.listener_future: asyncio.Future[Listener[Message]] | None = None
 
 
 class Router:
@@ -196,20 +200,20 @@ class Router:
 
     # -- queues, on the application's event loops ----------------------------------------------------------------------
 
-    async def get_queue(self, channel: str) -> DistributedQueue[Any]:
+    async def get_queue(self, channel: str) -> ChannelQueue:
         """Return the distributed queue of a named channel. The first call uses a thread, because creation blocks."""
-        find = partial(self._location.handle, f"{QUEUE_PATH_PREFIX}{channel}", DistributedQueue[Any])
-        queue: DistributedQueue[Any] = find() if channel in self._known_queues else await to_thread(find)
+        find = partial(self._location.handle, f"{QUEUE_PATH_PREFIX}{channel}", ChannelQueue)
+        queue: ChannelQueue = find() if channel in self._known_queues else await to_thread(find)
         self._known_queues.add(channel)
         return queue
 
-    async def use_queue(self, channel: str, call: Callable[[DistributedQueue[Any]], Awaitable[T]]) -> T:
+    async def use_queue(self, channel: str, call: Callable[[ChannelQueue], Awaitable[T]]) -> T:
         """Await `call` with the queue of a channel. If the queue was deleted, create it again and retry."""
         try:
             return await call(await self.get_queue(channel))
         except UnknownResourceError:
             self._known_queues.discard(channel)
-            self._location.forget(f"{QUEUE_PATH_PREFIX}{channel}", DistributedQueue[Any])
+            self._location.forget(f"{QUEUE_PATH_PREFIX}{channel}", ChannelQueue)
         return await call(await self.get_queue(channel))
 
     async def send_to_queue(self, channel: str, message: Message) -> None:
@@ -228,7 +232,7 @@ class Router:
         """Wait for the next message in the queue of a channel."""
         return await self.use_queue(channel, self._take_message)
 
-    async def _take_message(self, queue: DistributedQueue[Any]) -> Message:
+    async def _take_message(self, queue: ChannelQueue) -> Message:
         taken: Future[Message] = Future()
 
         async def take() -> None:
@@ -470,7 +474,7 @@ class Router:
 
     # -- events, on Copycat's event loop -------------------------------------------------------------------------------
 
-    def _enqueue(self, handler: Callable[..., Awaitable[object]], *arguments: Any) -> None:
+    def _enqueue(self, handler: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> None:
         self._is_idle = False
         self._backlog.put_nowait(partial(handler, *arguments))
 
@@ -628,11 +632,11 @@ async def retry_until_available(location: Location, call: Callable[[], Awaitable
         await backoff.pause()
 
 
-def _has_succeeded(future: "asyncio.Future[Any] | None") -> bool:
+def _has_succeeded(future: "asyncio.Future[Listener[Message]] | None") -> bool:
     return future is not None and future.done() and not future.cancelled() and future.exception() is None
 
 
-def _close_listener(listening: "asyncio.Future[Any]") -> None:
+def _close_listener(listening: "asyncio.Future[Listener[Message]]") -> None:
     if _has_succeeded(listening):
         listening.result().close()
 

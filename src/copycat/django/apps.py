@@ -1,11 +1,11 @@
 """The Django app: reading Copycat's location from the settings, system checks, and `LockedCommand`."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from django.apps import AppConfig
 from django.conf import settings
@@ -16,6 +16,9 @@ from copycat.blocking import DistributedLock
 from copycat.errors import ConfigurationError, LockTimeoutError, NoAnswerError
 from copycat.plugins import PATIENCE_SECONDS, Location
 from copycat.util.clock import monotonic
+
+if TYPE_CHECKING:
+    from copycat.blocking import HeldLock
 
 LOCATION_SETTING: Final = "COPYCAT"
 BACKEND: Final = "copycat.django.Cache"
@@ -75,9 +78,9 @@ def cache_location(alias: str, cache: dict[str, Any], *, is_for_requests: bool =
 # -- system checks, which run for `manage.py check` and at every start -------------------------------------------------
 
 
-def check_locations(app_configs: Any = None, **options: Any) -> list[Any]:
+def check_locations(app_configs: Sequence[AppConfig] | None = None, **options: Any) -> list[checks.CheckMessage]:
     """Return Django system-check errors and warnings for the data directories in the settings."""
-    found: dict[str, Any] = {}
+    found: dict[str, checks.CheckMessage] = {}
     for location, error in _configured_locations():
         for id_, message in [("E001", str(error))] if location is None else _find_directory_problems(location):
             message_class = checks.Error if id_.startswith("E") else checks.Warning
@@ -160,7 +163,7 @@ class LockedCommand(BaseCommand):
                 return None
             return super().execute(*args, **options)
 
-    def _acquire(self, lock: DistributedLock, stack: ExitStack) -> Any:
+    def _acquire(self, lock: DistributedLock, stack: ExitStack) -> "HeldLock | None":
         """Acquire the lock until `stack` closes, and return the held lock. Return None if another process holds it."""
         wait = self.lock_wait
         deadline = None

@@ -19,18 +19,19 @@ import pickle
 import re
 import time
 from asyncio import gather
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from numbers import Number
-from typing import Any, Final, TypeVar
+from os import PathLike
+from typing import Any, Final, SupportsFloat, TypeGuard, TypeVar, TypeVarTuple
 
 from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_func
 
 from copycat.django.apps import cache_location
-from copycat.django.live_copy import CacheEntries, LiveCopy, StoredValue
+from copycat.django.live_copy import CacheEntries, CacheHandle, LiveCopy, StoredValue
 from copycat.django.lock import CacheLock
 from copycat.django.patterns import RedisKeyPattern
 from copycat.django.stale import BATCH_SIZE, StaleKeys
@@ -55,13 +56,14 @@ from copycat.plugins import (
 )
 from copycat.util.loop_thread import to_thread
 
+K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
-Operation = Callable[..., Awaitable[Any]]
+CacheTimeout = SupportsFloat | str | timedelta | None
+"""The lifetime of an entry: a number or numeric text, a `timedelta`, None for no expiry, or `DEFAULT_TIMEOUT`."""
 
 DEFAULT_CACHE_PATH: Final = "django/cache"
-CACHE_MISS: Final[Any] = None
-"""None, typed as Any so that it can be the default result of a read of any type."""
 SINGLE_ENTRY_BYTES_MAX: Final = (1 << 20) - (8 << 10)
 """The largest value that is stored in a single entry. It leaves space for the key in the same command."""
 PARTS_REFERENCE_PREFIX: Final = pickle.dumps(None, 5) + b"!"
@@ -93,7 +95,7 @@ class Cache(BaseCache):
     """The errors after which a write invalidates the entry instead of raising."""
     _splits_large_values = True
 
-    def __init__(self, location: Any, params: dict[str, Any]) -> None:
+    def __init__(self, location: str | PathLike[str], params: dict[str, Any]) -> None:
         super().__init__(params)
         options = params.get("OPTIONS") or {}
         self._location = cache_location("…", {**params, "LOCATION": location})
@@ -102,11 +104,11 @@ class Cache(BaseCache):
         self._uses_live_copy = bool(options.get("LIVE_COPY"))
         self._stale_keys = StaleKeys.for_cache(self._location, self._path)
         reverse = params.get("REVERSE_KEY_FUNCTION")
-        self._reverse_key: Callable[[str], Any] | None = reverse and get_key_func(reverse)
+        self._reverse_key: Callable[[str], str] | None = reverse and get_key_func(reverse)
 
     # -- running operations --------------------------------------------------------------------------------------------
 
-    def _entries(self) -> Any:
+    def _entries(self) -> CacheHandle:
         """Return the asynchronous handle of the cache, or its `LiveCopy` wrapper. Calls must run on Copycat's loop."""
         if self._limit is not None:
             self._location.once(_apply_size_limit, self._path, self._limit)
@@ -118,7 +120,8 @@ class Cache(BaseCache):
         """Return the values of `keys` from the local live copy, or None if they must be read from the cluster."""
         if self._uses_live_copy:
             with suppress(*self._errors_treated_as_miss):
-                found: dict[str, StoredValue] | None = self._entries().read_local(keys)
+                live_copy: Any = self._entries()  # a LiveCopy, because the option is set
+                found: dict[str, StoredValue] | None = live_copy.read_local(keys)
                 return found
         return None
 
@@ -126,27 +129,29 @@ class Cache(BaseCache):
         if key in self._stale_keys:
             return None
         found = self._read_live_copy([key])
-        value = (
-            self._call_or_default(CACHE_MISS, self._get, key, allow_direct=True) if found is None else found.get(key)
-        )
+        value = self._call_or_default(None, self._get, key, allow_direct=True) if found is None else found.get(key)
         return (
-            self._call_or_default(CACHE_MISS, self._resolve_reference, key, value)
-            if _referenced_parts_name(value)
-            else value
+            self._call_or_default(None, self._resolve_reference, key, value) if _referenced_parts_name(value) else value
         )
 
     async def _aread_stored(self, key: str) -> StoredValue | None:
         if key in self._stale_keys:
             return None
         found = self._read_live_copy([key])
-        value = await self._acall_or_default(CACHE_MISS, self._get, key) if found is None else found.get(key)
+        value = await self._acall_or_default(None, self._get, key) if found is None else found.get(key)
         return (
-            await self._acall_or_default(CACHE_MISS, self._resolve_reference, key, value)
+            await self._acall_or_default(None, self._resolve_reference, key, value)
             if _referenced_parts_name(value)
             else value
         )
 
-    def _call(self, operation: Operation, *arguments: Any, keys: Sequence[str] = (), allow_direct: bool = False) -> Any:
+    def _call(
+        self,
+        operation: Callable[[CacheHandle, *Arguments], Awaitable[T]],
+        *arguments: *Arguments,
+        keys: Sequence[str] = (),
+        allow_direct: bool = False,
+    ) -> T:
         """Run a cache operation, block until it finishes, and return its result.
 
         Args:
@@ -161,7 +166,12 @@ class Cache(BaseCache):
             loop.wait(self._stale_keys.remove, entries, keys)
         return (loop.call if allow_direct and not self._uses_live_copy else loop.wait)(operation, entries, *arguments)
 
-    async def _acall(self, operation: Operation, *arguments: Any, keys: Sequence[str] = ()) -> Any:
+    async def _acall(
+        self,
+        operation: Callable[[CacheHandle, *Arguments], Awaitable[T]],
+        *arguments: *Arguments,
+        keys: Sequence[str] = (),
+    ) -> T:
         entries = self._entries() if self._location.is_open else await to_thread(self._entries)
         loop = self._location.loop
         if self._stale_keys.has_any(keys):
@@ -169,23 +179,38 @@ class Cache(BaseCache):
         return await loop.reach(operation, entries, *arguments)
 
     def _call_or_default(
-        self, default: T, operation: Operation, *arguments: Any, keys: Sequence[str] = (), allow_direct: bool = False
+        self,
+        default: T,
+        operation: Callable[[CacheHandle, *Arguments], Awaitable[T]],
+        *arguments: *Arguments,
+        keys: Sequence[str] = (),
+        allow_direct: bool = False,
     ) -> T:
         """Run an operation like `_call`, but return `default` instead of raising during an outage."""
         try:
-            result: T = self._call(operation, *arguments, keys=keys, allow_direct=allow_direct)
+            return self._call(operation, *arguments, keys=keys, allow_direct=allow_direct)
         except self._errors_treated_as_miss as error:
             return self._log_outage(default, error)
-        return result
 
-    async def _acall_or_default(self, default: T, operation: Operation, *arguments: Any, keys: Sequence[str] = ()) -> T:
+    async def _acall_or_default(
+        self,
+        default: T,
+        operation: Callable[[CacheHandle, *Arguments], Awaitable[T]],
+        *arguments: *Arguments,
+        keys: Sequence[str] = (),
+    ) -> T:
         try:
-            result: T = await self._acall(operation, *arguments, keys=keys)
+            return await self._acall(operation, *arguments, keys=keys)
         except self._errors_treated_as_miss as error:
             return self._log_outage(default, error)
-        return result
 
-    def _write(self, operation: Operation, key: str, *arguments: Any, allow_direct: bool = False) -> bool:
+    def _write(
+        self,
+        operation: Callable[[CacheHandle, str, *Arguments], Awaitable[T]],
+        key: str,
+        *arguments: *Arguments,
+        allow_direct: bool = False,
+    ) -> bool:
         """Run an operation that modifies the entry of `key`. If it fails, invalidate the entry and return False."""
         try:
             return bool(self._call(operation, key, *arguments, keys=(key,), allow_direct=allow_direct))
@@ -193,7 +218,9 @@ class Cache(BaseCache):
             self._invalidate(self._report_failed_write([key], error))
             return False
 
-    async def _awrite(self, operation: Operation, key: str, *arguments: Any) -> bool:
+    async def _awrite(
+        self, operation: Callable[[CacheHandle, str, *Arguments], Awaitable[T]], key: str, *arguments: *Arguments
+    ) -> bool:
         try:
             return bool(await self._acall(operation, key, *arguments, keys=(key,)))
         except self._ignored_write_errors as error:
@@ -216,40 +243,41 @@ class Cache(BaseCache):
         self._location.tell("the cache has no entries to serve, or cannot store new ones", error)
         return default
 
-    def _to_stored_key(self, key: Any, version: int | None) -> str:
+    def _to_stored_key(self, key: Hashable, version: int | None) -> str:
         return stored_key(self.make_and_validate_key(key, version=version))
 
-    def _timeout_to_ttl(self, timeout: Any) -> float | None:
+    def _timeout_to_ttl(self, timeout: CacheTimeout) -> float | None:
         """Convert a Django timeout to a TTL in seconds. None means no expiry, and 0 means not to store the value."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if seconds is None else stored_ttl(seconds)
 
     # -- operations ----------------------------------------------------------------------------------------------------
 
-    async def _add(self, entries: Any, key: str, value: StoredValue, lifetime: float | None) -> bool:
+    async def _add(self, entries: CacheHandle, key: str, value: StoredValue, lifetime: float | None) -> bool:
         if lifetime == 0:
             return await entries.get(key) is None
         try:
             if self._is_large(value):
                 return await self._write_in_parts(entries, entries.insert, key, value, lifetime)
-            added: bool = await entries.insert(key, value, ttl=lifetime)
+            added = await entries.insert(key, value, ttl=lifetime)
         except TooLargeError:
             if TooLargeError not in self._ignored_write_errors:
                 raise
             return False
         return added
 
-    def _set(self, entries: Any, key: str, value: StoredValue, lifetime: float | None) -> Awaitable[object]:
+    def _set(self, entries: CacheHandle, key: str, value: StoredValue, lifetime: float | None) -> Awaitable[object]:
         if lifetime == 0:
             return self._delete(entries, key)
         if self._is_large(value):
             return self._write_and_remove_old_parts(
                 entries, key, partial(self._write_in_parts, entries, entries.put, key, value, lifetime)
             )
-        writing: Awaitable[object] = entries.put(key, value, ttl=lifetime)
-        return writing
+        return entries.put(key, value, ttl=lifetime)
 
-    async def _set_if_present(self, entries: Any, key: str, value: StoredValue, lifetime: float | None) -> object:
+    async def _set_if_present(
+        self, entries: CacheHandle, key: str, value: StoredValue, lifetime: float | None
+    ) -> object:
         if lifetime == 0:
             return await self._delete(entries, key)
         try:
@@ -259,7 +287,9 @@ class Cache(BaseCache):
         except NotYetSupportedError:  # another process may delete the entry between these two calls
             return await entries.touch(key) and await self._set(entries, key, value, lifetime)
 
-    async def _set_many(self, entries: Any, values: dict[str, StoredValue], lifetime: float | None) -> list[str]:
+    async def _set_many(
+        self, entries: CacheHandle, values: dict[str, StoredValue], lifetime: float | None
+    ) -> list[str]:
         """Write the values in batches, and return the keys that could not be written."""
         failed: list[str] = []
         is_outage = False
@@ -286,7 +316,7 @@ class Cache(BaseCache):
         """
         return keys if isinstance(error, TooLargeError) else self._log_outage(keys, error)
 
-    async def _touch(self, entries: Any, key: str, lifetime: float | None) -> object:
+    async def _touch(self, entries: CacheHandle, key: str, lifetime: float | None) -> object:
         if lifetime == 0:
             return await self._delete(entries, key)
         value, touched = await gather(entries.get(key), entries.touch(key, ttl=lifetime or NO_EXPIRY_TTL_SECONDS))
@@ -294,73 +324,70 @@ class Cache(BaseCache):
             await self._parts(entries).keep(name, lifetime)
         return touched
 
-    async def _incr(self, entries: Any, key: str, delta: int, may_create: bool) -> int | None:
-        number: int | None
+    async def _incr(self, entries: CacheHandle, key: str, delta: int, may_create: bool) -> int | None:
         if may_create:
-            number = await entries.add(key, delta)
-            return number
+            return await entries.add(key, delta)
         try:
-            number = await entries.add_if_present(key, delta)
+            return await entries.add_if_present(key, delta)
         except NotYetSupportedError:  # the entry may be removed between these two calls
-            number = None if await entries.get(key) is None else await entries.add(key, delta)
-        return number
+            return None if await entries.get(key) is None else await entries.add(key, delta)
 
-    def _get(self, entries: Any, key: str) -> Awaitable[StoredValue | None]:
-        found: Awaitable[StoredValue | None] = entries.get(key)
-        return found
+    def _get(self, entries: CacheHandle, key: str) -> Awaitable[StoredValue | None]:
+        return entries.get(key)
 
-    def _delete(self, entries: Any, key: str) -> Awaitable[object]:
+    def _delete(self, entries: CacheHandle, key: str) -> Awaitable[object]:
         remove: Callable[[], Awaitable[object]] = partial(entries.remove, key)
         return self._write_and_remove_old_parts(entries, key, remove) if self._splits_large_values else remove()
 
-    async def _delete_many(self, entries: Any, keys: list[str]) -> None:
+    async def _delete_many(self, entries: CacheHandle, keys: list[str]) -> None:
         for first in range(0, len(keys), BATCH_SIZE):
             await gather(*(self._delete(entries, key) for key in keys[first : first + BATCH_SIZE]))
 
-    async def _list_keys(self, entries: Any, prefix: str, matches: Callable[[str], bool]) -> list[str]:
+    async def _list_keys(self, entries: CacheHandle, prefix: str, matches: Callable[[str], bool]) -> list[str]:
         return [key async for key in entries.keys(prefix) if matches(key) and not Parts.name_of(key)]
 
-    async def _delete_matching(self, entries: Any, pattern: RedisKeyPattern) -> int:
+    async def _delete_matching(self, entries: CacheHandle, pattern: RedisKeyPattern) -> int:
         keys = await self._list_keys(entries, pattern.prefix, pattern.may_match)
         await self._delete_many(entries, keys)
         return len(keys)
 
-    async def _ttl(self, entries: Any, key: str) -> float | None:
-        seconds: float | None = await entries.ttl(key)
+    async def _ttl(self, entries: CacheHandle, key: str) -> float | None:
+        seconds = await entries.ttl(key)
         # `touch` cannot remove an expiry, and sets NO_EXPIRY_TTL_SECONDS instead. This range recognises that TTL for
         # almost five years.
         return None if seconds is None or 0.9 * NO_EXPIRY_TTL_SECONDS < seconds <= NO_EXPIRY_TTL_SECONDS else seconds
 
-    async def _persist(self, entries: Any, key: str) -> object:
+    async def _persist(self, entries: CacheHandle, key: str) -> object:
         return await self._ttl(entries, key) and await self._touch(entries, key, None)
 
-    async def _clear(self, entries: Any) -> None:
+    async def _clear(self, entries: CacheHandle) -> None:
         await entries.clear()
 
     # -- large values --------------------------------------------------------------------------------------------------
 
-    def _is_large(self, value: StoredValue) -> bool:
+    def _is_large(self, value: StoredValue) -> TypeGuard[bytes]:
         return isinstance(value, bytes) and len(value) > SINGLE_ENTRY_BYTES_MAX and self._splits_large_values
 
-    def _parts(self, entries: Any) -> Parts:
+    def _parts(self, entries: CacheHandle) -> Parts:
         return Parts(self._location.loop, entries)
 
-    async def _write_in_parts(self, entries: Any, put: Any, key: str, value: Any, lifetime: float | None) -> bool:
+    async def _write_in_parts(
+        self, entries: CacheHandle, put: Callable[..., Awaitable[bool]], key: str, value: bytes, lifetime: float | None
+    ) -> bool:
         """Write a large value in parts, and then store a reference to the parts under `key` by calling `put`."""
         if len(value) > (await entries.figures()).limit_bytes * 0.99:  # parts cost a little more than their bytes
             raise TooLargeError("the value is too large for the size limit of the cache")
 
-        async def refer(name: str) -> Any:
+        async def refer(name: str) -> bool:
             try:
                 return await put(key, PARTS_REFERENCE_PREFIX + name.encode(), ttl=lifetime)
             except IndeterminateError:  # if the reference was not written, nothing else removes the parts
                 self._stale_keys.add(Parts.keys_of(name), self._entries)
                 raise
 
-        kept: bool = await self._parts(entries).write(value, refer, ttl=lifetime)
-        return kept
+        return await self._parts(entries).write(value, refer, ttl=lifetime)
 
-    async def _write_and_remove_old_parts(self, entries: Any, key: str, write: Callable[[], Awaitable[T]]) -> T:
+    async def _write_and_remove_old_parts(self, entries: CacheHandle, key: str, write: Callable[[], Awaitable[T]]) -> T:
         """Replace or remove an entry by calling `write`, and then remove the parts of its old value.
 
         Below feature level 5, the state machine does not remove the parts itself.
@@ -370,7 +397,7 @@ class Cache(BaseCache):
             await self._parts(entries).remove(name)
         return result
 
-    async def _resolve_reference(self, entries: Any, key: str, value: StoredValue | None) -> Any:
+    async def _resolve_reference(self, entries: CacheHandle, key: str, value: StoredValue | None) -> Any:
         """Return `value`, or the reassembled large value if it refers to parts. Return None if a part is missing."""
         for _ in range(READ_ATTEMPTS):
             if (name := _referenced_parts_name(value)) is None:
@@ -385,7 +412,7 @@ class Cache(BaseCache):
             value = latest
         return None
 
-    async def _resolve_references(self, entries: Any, found: dict[str, StoredValue]) -> dict[str, StoredValue]:
+    async def _resolve_references(self, entries: CacheHandle, found: dict[str, StoredValue]) -> dict[str, StoredValue]:
         joined = {key: await self._resolve_reference(entries, key, value) for key, value in found.items()}
         return {key: value for key, value in joined.items() if value is not None}
 
@@ -397,29 +424,33 @@ class Cache(BaseCache):
 
     # -- Django's cache API, synchronous and asynchronous --------------------------------------------------------------
 
-    def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    def add(
+        self, key: Hashable, value: Any, timeout: CacheTimeout = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
         name = self._to_stored_key(key, version)
         data = encode_value(value)
         lifetime = self._timeout_to_ttl(timeout)
         call = self._call if _is_session_key(key) else partial(self._call_or_default, False)
         return bool(call(self._add, name, data, lifetime, keys=(name,), allow_direct=not self._is_large(data)))
 
-    async def aadd(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    async def aadd(
+        self, key: Hashable, value: Any, timeout: CacheTimeout = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
         name = self._to_stored_key(key, version)
         call = self._acall if _is_session_key(key) else partial(self._acall_or_default, False)
         return bool(await call(self._add, name, encode_value(value), self._timeout_to_ttl(timeout), keys=(name,)))
 
-    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+    def get(self, key: Hashable, default: Any = None, version: int | None = None) -> Any:
         return _decode_value(self._read_stored(self._to_stored_key(key, version)), default)
 
-    async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+    async def aget(self, key: Hashable, default: Any = None, version: int | None = None) -> Any:
         return _decode_value(await self._aread_stored(self._to_stored_key(key, version)), default)
 
     def set(
         self,
-        key: Any,
+        key: Hashable,
         value: Any,
-        timeout: Any = DEFAULT_TIMEOUT,
+        timeout: CacheTimeout = DEFAULT_TIMEOUT,
         version: int | None = None,
         *,
         nx: bool = False,
@@ -443,12 +474,14 @@ class Cache(BaseCache):
         )
         return is_written if xx else None
 
-    async def aset(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
+    async def aset(
+        self, key: Hashable, value: Any, timeout: CacheTimeout = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
         await self._awrite(
             self._set, self._to_stored_key(key, version), encode_value(value), self._timeout_to_ttl(timeout)
         )
 
-    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    def touch(self, key: Hashable, timeout: CacheTimeout = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name = self._to_stored_key(key, version)
         lifetime = self._timeout_to_ttl(timeout)
         # No invalidation is needed if this fails: the entry merely expires earlier than requested.
@@ -456,14 +489,14 @@ class Cache(BaseCache):
             return bool(self._call_or_default(False, self._touch, name, None, keys=(name,)))
         return self._write(self._touch, name, lifetime)
 
-    async def atouch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    async def atouch(self, key: Hashable, timeout: CacheTimeout = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name = self._to_stored_key(key, version)
         lifetime = self._timeout_to_ttl(timeout)
         if lifetime is None:
             return bool(await self._acall_or_default(False, self._touch, name, None, keys=(name,)))
         return await self._awrite(self._touch, name, lifetime)
 
-    def incr(self, key: Any, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
+    def incr(self, key: Hashable, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
         """Add `delta` to a stored number. With `ignore_key_check`, a missing entry counts as 0, as in django-redis."""
         name = self._to_stored_key(key, version)
         if _is_int64(delta):
@@ -474,7 +507,7 @@ class Cache(BaseCache):
                 return _require_found(key, number)
         return self._incr_locally(key, name, delta)
 
-    async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+    async def aincr(self, key: Hashable, delta: int = 1, version: int | None = None) -> int:
         name = self._to_stored_key(key, version)
         if _is_int64(delta):
             with suppress(ApplicationError):
@@ -483,7 +516,7 @@ class Cache(BaseCache):
                 )
         return await to_thread(self._incr_locally, key, name, delta)
 
-    def _incr_locally(self, key: Any, name: str, delta: Any) -> int:
+    def _incr_locally(self, key: Hashable, name: str, delta: Any) -> int:
         """Increment by read-modify-write, for numbers that the cluster cannot add, such as floats.
 
         As in django-redis, this is not atomic.
@@ -499,7 +532,7 @@ class Cache(BaseCache):
         is_written = lifetime != 0 and self._write(self._set_if_present, name, encode_value(total), lifetime)
         return _require_found(key, total if is_written else None)
 
-    def delete(self, key: Any, version: int | None = None, prefix: str | None = None) -> bool:
+    def delete(self, key: Hashable, version: int | None = None, prefix: str | None = None) -> bool:
         """Delete an entry. As in django-redis, `prefix` overrides `KEY_PREFIX`.
 
         During an outage this method raises, but the entry is still removed later. The session engine `cached_db` needs
@@ -515,7 +548,7 @@ class Cache(BaseCache):
             self._stale_keys.add([name], self._entries)
             raise
 
-    async def adelete(self, key: Any, version: int | None = None) -> bool:
+    async def adelete(self, key: Hashable, version: int | None = None) -> bool:
         name = self._to_stored_key(key, version)
         try:
             return bool(await self._acall(self._delete, name, keys=(name,)))
@@ -523,15 +556,15 @@ class Cache(BaseCache):
             self._stale_keys.add([name], self._entries)
             raise
 
-    def has_key(self, key: Any, version: int | None = None) -> bool:
+    def has_key(self, key: Hashable, version: int | None = None) -> bool:
         return self._read_stored(self._to_stored_key(key, version)) is not None
 
-    async def ahas_key(self, key: Any, version: int | None = None) -> bool:
+    async def ahas_key(self, key: Hashable, version: int | None = None) -> bool:
         return await self._aread_stored(self._to_stored_key(key, version)) is not None
 
-    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+    def get_many(self, keys: Iterable[K], version: int | None = None) -> dict[K, Any]:
         names = {name: key for key in keys if (name := self._to_stored_key(key, version)) not in self._stale_keys}
-        found: Any = self._read_live_copy(list(names))
+        found = self._read_live_copy(list(names))
         if found is None:
             found = self._call_or_default({}, get_all, list(names), allow_direct=True)
         return _decode_by_original_key(
@@ -541,9 +574,9 @@ class Cache(BaseCache):
             else found,
         )
 
-    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+    async def aget_many(self, keys: Iterable[K], version: int | None = None) -> dict[K, Any]:
         names = {name: key for key in keys if (name := self._to_stored_key(key, version)) not in self._stale_keys}
-        found: Any = self._read_live_copy(list(names))
+        found = self._read_live_copy(list(names))
         if found is None:
             found = await self._acall_or_default({}, get_all, list(names))
         return _decode_by_original_key(
@@ -553,7 +586,9 @@ class Cache(BaseCache):
             else found,
         )
 
-    def set_many(self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
+    def set_many(
+        self, data: Mapping[K, Any], timeout: CacheTimeout = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[K]:
         names = {self._to_stored_key(key, version): key for key in data}
         values = {name: encode_value(data[key]) for name, key in names.items()}
         if failed := self._call_or_default(
@@ -563,8 +598,8 @@ class Cache(BaseCache):
         return [names[name] for name in failed]
 
     async def aset_many(
-        self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> list[Any]:
+        self, data: Mapping[K, Any], timeout: CacheTimeout = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[K]:
         names = {self._to_stored_key(key, version): key for key in data}
         values = {name: encode_value(data[key]) for name, key in names.items()}
         if failed := await self._acall_or_default(
@@ -573,11 +608,11 @@ class Cache(BaseCache):
             await self._ainvalidate(failed)
         return [names[name] for name in failed]
 
-    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+    def delete_many(self, keys: Iterable[Hashable], version: int | None = None) -> None:
         if names := [self._to_stored_key(key, version) for key in keys]:
             self._call(self._delete_many, names)
 
-    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+    async def adelete_many(self, keys: Iterable[Hashable], version: int | None = None) -> None:
         if names := [self._to_stored_key(key, version) for key in keys]:
             await self._acall(self._delete_many, names)
 
@@ -612,50 +647,50 @@ class Cache(BaseCache):
             prefix: Overrides `KEY_PREFIX`.
             itersize: Ignored, as in `iter_keys`.
         """
-        count: int = self._call(self._delete_matching, self._compile_pattern(pattern, version, prefix))
-        return count
+        return self._call(self._delete_matching, self._compile_pattern(pattern, version, prefix))
 
     def _compile_pattern(self, pattern: str, version: int | None, prefix: str | None) -> RedisKeyPattern:
         escaped = re.sub(r"[*?[\\]", r"\\\g<0>", self.key_prefix if prefix is None else prefix)
         return RedisKeyPattern(self.key_func(pattern, escaped, self.version if version is None else version))
 
-    def ttl(self, key: Any, version: int | None = None) -> int | None:
+    def ttl(self, key: Hashable, version: int | None = None) -> int | None:
         """Return the seconds until an entry expires, 0 if the key does not exist, or None if it never expires."""
         milliseconds = self.pttl(key, version)
         return None if milliseconds is None else (milliseconds + 500) // 1000
 
-    def pttl(self, key: Any, version: int | None = None) -> int | None:
+    def pttl(self, key: Hashable, version: int | None = None) -> int | None:
         """Like `ttl`, but return milliseconds."""
         name = self._to_stored_key(key, version)
-        seconds: float | None = self._call_or_default(0, self._ttl, name, keys=(name,), allow_direct=True)
+        seconds = self._call_or_default(0, self._ttl, name, keys=(name,), allow_direct=True)
         return None if seconds is None else round(seconds * 1000)
 
-    def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+    def expire(self, key: Hashable, timeout: CacheTimeout, version: int | None = None) -> bool:
         """Set a new timeout for an entry. This is django-redis's name for `touch`."""
         return self.touch(key, timeout, version)
 
-    def pexpire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+    def pexpire(self, key: Hashable, timeout: CacheTimeout, version: int | None = None) -> bool:
         """Like `expire`, but with the timeout in milliseconds."""
-        is_number = not (timeout is None or timeout is DEFAULT_TIMEOUT or isinstance(timeout, timedelta))
-        return self.touch(key, float(timeout) / 1000 if is_number else timeout, version)
+        if timeout is None or timeout is DEFAULT_TIMEOUT or isinstance(timeout, timedelta):
+            return self.touch(key, timeout, version)
+        return self.touch(key, float(timeout) / 1000, version)
 
-    def expire_at(self, key: Any, when: datetime | float, version: int | None = None) -> bool:
+    def expire_at(self, key: Hashable, when: datetime | float, version: int | None = None) -> bool:
         """Make an entry expire at a `datetime` or Unix time, according to this process's clock."""
         seconds = when.timestamp() if isinstance(when, datetime) else float(when)
         return self.touch(key, seconds - time.time(), version)
 
-    def pexpire_at(self, key: Any, when: datetime | float, version: int | None = None) -> bool:
+    def pexpire_at(self, key: Hashable, when: datetime | float, version: int | None = None) -> bool:
         """Like `expire_at`, but with the Unix time in milliseconds."""
         return self.expire_at(key, when if isinstance(when, datetime) else float(when) / 1000, version)
 
-    def persist(self, key: Any, version: int | None = None) -> bool:
+    def persist(self, key: Hashable, version: int | None = None) -> bool:
         """Remove the expiry of an entry. Return whether the entry had one."""
         name = self._to_stored_key(key, version)
         return bool(self._call_or_default(False, self._persist, name, keys=(name,)))
 
     def lock(
         self,
-        key: Any,
+        key: Hashable,
         version: int | None = None,
         timeout: float | None = None,
         sleep: float = 0.1,
@@ -752,7 +787,7 @@ def _key_for_listing(key: str) -> str:
     return original.text if original.is_complete else key
 
 
-def _require_found(key: Any, number: int | None) -> int:
+def _require_found(key: Hashable, number: int | None) -> int:
     if number is None:
         raise ValueError(f"Key {key!r} not found")
     return number
@@ -764,5 +799,5 @@ def _decode_value(found: StoredValue | None, default: Any = None) -> Any:
     return found if isinstance(found, int) else pickle.loads(found)
 
 
-def _decode_by_original_key(names: dict[str, Any], found: dict[str, StoredValue]) -> dict[Any, Any]:
+def _decode_by_original_key(names: dict[str, K], found: dict[str, StoredValue]) -> dict[K, Any]:
     return {names[key]: _decode_value(value) for key, value in found.items()}

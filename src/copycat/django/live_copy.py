@@ -3,9 +3,9 @@
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Collection, Iterable
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
-from copycat.collections import DistributedCache, MapMirror
+from copycat.collections import CacheFigures, DistributedCache, Listing, MapMirror
 from copycat.errors import ClosedError, CopycatError
 from copycat.plugins import Location
 from copycat.util.tasks import TaskOwner
@@ -38,7 +38,7 @@ class LiveCopy:
         self._location = location
         self._path = path
         self._tasks = TaskOwner("live copy")
-        self._mirror: MapMirror[str, Any] | None = None  # set once it is loaded, and never closed
+        self._mirror: MapMirror[str, StoredValue] | None = None  # set once it is loaded, and never closed
         self._unsynced_writes: Counter[str] = Counter()  # for each key, the number of writes that the copy may lack
         # The unsynced writes that have finished, and that `_catch_up` is not yet waiting for.
         self._finished_writes: Counter[str] = Counter()
@@ -47,7 +47,7 @@ class LiveCopy:
         location.loop.tell(lambda: self._tasks.start(self._start_mirror(entries)))
 
     @property
-    def _entries(self) -> Any:
+    def _entries(self) -> CacheEntries:
         """The current handle of the distributed cache."""
         return self._location.handle(self._path, CacheEntries)
 
@@ -68,7 +68,7 @@ class LiveCopy:
         self._mirror = copy
         self._on_write_finished(ALL_KEYS)
 
-    def read_local(self, keys: Collection[str]) -> dict[str, Any] | None:
+    def read_local(self, keys: Collection[str]) -> dict[str, StoredValue] | None:
         """Return the locally cached values of `keys`, omitting absent keys, or None if the cluster must be queried."""
         copy = self._mirror
         newer = self._unsynced_writes
@@ -83,42 +83,40 @@ class LiveCopy:
         except CopycatError:  # fall back to the servers, which report the cause
             return None
 
-    def get(self, key: str) -> Awaitable[Any]:
-        found: Awaitable[Any] = self._entries.get(key)
-        return found
+    def get(self, key: str) -> Awaitable[StoredValue | None]:
+        return self._entries.get(key)
 
-    def get_many(self, keys: Iterable[str]) -> Awaitable[Any]:
-        found: Awaitable[Any] = self._entries.get_many(keys)
-        return found
+    def get_many(self, keys: Iterable[str]) -> Awaitable[dict[str, StoredValue]]:
+        return self._entries.get_many(keys)
 
-    def keys(self, prefix: str) -> Any:
+    def keys(self, prefix: str) -> Listing[str]:
         return self._entries.keys(prefix)
 
-    def ttl(self, key: str) -> Any:
+    def ttl(self, key: str) -> Awaitable[float | None]:
         return self._entries.ttl(key)
 
-    def figures(self) -> Any:
+    def figures(self) -> Awaitable[CacheFigures]:
         return self._entries.figures()
 
-    async def put(self, key: str, *arguments: Any, **options: Any) -> Any:
-        return await self._track_write(key, self._entries.put(key, *arguments, **options))
+    async def put(self, key: str, value: StoredValue, *, ttl: float | None = None) -> bool:
+        return await self._track_write(key, self._entries.put(key, value, ttl=ttl))
 
-    async def insert(self, key: str, *arguments: Any, **options: Any) -> Any:
-        return await self._track_write(key, self._entries.insert(key, *arguments, **options))
+    async def insert(self, key: str, value: StoredValue, *, ttl: float | None = None) -> bool:
+        return await self._track_write(key, self._entries.insert(key, value, ttl=ttl))
 
-    async def replace(self, key: str, *arguments: Any, **options: Any) -> Any:
-        return await self._track_write(key, self._entries.replace(key, *arguments, **options))
+    async def replace(self, key: str, value: StoredValue, *, ttl: float | None = None) -> bool:
+        return await self._track_write(key, self._entries.replace(key, value, ttl=ttl))
 
-    async def add(self, key: str, *arguments: Any) -> Any:
-        return await self._track_write(key, self._entries.add(key, *arguments))
+    async def add(self, key: str, number: int) -> int:
+        return await self._track_write(key, self._entries.add(key, number))
 
-    async def add_if_present(self, key: str, *arguments: Any) -> Any:
-        return await self._track_write(key, self._entries.add_if_present(key, *arguments))
+    async def add_if_present(self, key: str, number: int) -> int | None:
+        return await self._track_write(key, self._entries.add_if_present(key, number))
 
-    async def touch(self, key: str, **options: Any) -> Any:
-        return await self._entries.touch(key, **options)
+    async def touch(self, key: str, *, ttl: float | None = None) -> bool:
+        return await self._entries.touch(key, ttl=ttl)
 
-    async def remove(self, key: str) -> Any:
+    async def remove(self, key: str) -> bool:
         return await self._track_write(key, self._entries.remove(key))
 
     async def clear(self) -> None:
@@ -134,9 +132,8 @@ class LiveCopy:
     def _on_write_finished(self, key: str) -> None:
         """Record that a write to `key` has finished, and start waiting for the local copy to include it."""
         self._finished_writes[key] += 1
-        if (
-            len(self._finished_writes) > UNSYNCED_KEYS_MAX
-        ):  # in an outage the copy does not catch up, and keys would pile up
+        # During an outage the copy does not catch up, so the keys would accumulate without this limit.
+        if len(self._finished_writes) > UNSYNCED_KEYS_MAX:
             self._unsynced_writes[ALL_KEYS] += 1
             self._unsynced_writes -= self._finished_writes
             self._finished_writes = Counter([ALL_KEYS])
@@ -158,3 +155,7 @@ class LiveCopy:
             _log.info("the live copy cannot catch up, so recently written keys are read from the servers: %s", error)
         finally:
             self._is_catching_up = False
+
+
+CacheHandle = CacheEntries | LiveCopy
+"""The object on which cache operations run: the asynchronous handle of the cache, or the live copy that wraps it."""

@@ -18,6 +18,8 @@ _log = logging.getLogger(__name__)
 SESSIONS_PATH: Final = "django/sessions"
 
 SessionMap = DistributedMap[str, StoredValue]
+SessionData = dict[str, Any]
+"""The values that the application stores in `request.session`."""
 
 
 class SessionStore(CachedSessionStore):
@@ -29,7 +31,7 @@ class SessionStore(CachedSessionStore):
         super().__init__(session_key)
         self._cache = SessionCache()
 
-    def load(self) -> dict[str, Any]:
+    def load(self) -> SessionData:
         """Load the session data, and raise if the cluster is unavailable.
 
         Django's own method would treat an outage as an expired session, and make the browser delete its cookie.
@@ -37,16 +39,16 @@ class SessionStore(CachedSessionStore):
         if self.session_key is not None:
             with _ignore_unreadable_session():
                 if (found := self._cache.get(self.cache_key)) is not None:
-                    return cast(dict[str, Any], found)
+                    return cast(SessionData, found)
         self._session_key = None
         return {}
 
-    async def aload(self) -> dict[str, Any]:
+    async def aload(self) -> SessionData:
         """Load the session data asynchronously. See `load`."""
         if self.session_key is not None:
             with _ignore_unreadable_session():
                 if (found := await self._cache.aget(self.cache_key)) is not None:
-                    return cast(dict[str, Any], found)
+                    return cast(SessionData, found)
         self._session_key = None
         return {}
 
@@ -82,4 +84,5 @@ class SessionCache(Cache):
         return key
 
     def _entries(self) -> Any:
+        # A map is not a `CacheHandle`, but it has all the methods that the session engine's operations call.
         return self._location.handle(SESSIONS_PATH, SessionMap)

@@ -15,8 +15,9 @@ import threading
 from asyncio import gather
 from collections.abc import Callable, Collection, Iterable
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
+from copycat.django.live_copy import CacheHandle
 from copycat.errors import ClosedError, CopycatError
 from copycat.plugins import TROUBLE, Location
 from copycat.util.waiting import Backoff
@@ -58,9 +59,8 @@ class StaleKeys:
         return _instances.get(key) or _instances.setdefault(key, StaleKeys(location, path))
 
     def __contains__(self, key: str) -> bool:
-        return (
-            key in self._marks_by_key or self._overflow_mark is not None
-        )  # `add` sets the mark before it drops the keys
+        # This needs no lock, because `add` sets the overflow mark before it drops the keys.
+        return key in self._marks_by_key or self._overflow_mark is not None
 
     def has_any(self, keys: Iterable[str]) -> bool:
         """Whether any of `keys` is stale."""
@@ -78,7 +78,7 @@ class StaleKeys:
     def _is_empty(self) -> bool:
         return not self._marks_by_key and self._overflow_mark is None
 
-    def add(self, keys: Iterable[str], entries: Callable[[], Any]) -> None:
+    def add(self, keys: Iterable[str], entries: Callable[[], CacheHandle]) -> None:
         """Mark keys as stale, and remove their entries in the background.
 
         Args:
@@ -106,7 +106,7 @@ class StaleKeys:
             except RuntimeError:  # the interpreter is shutting down, or has no more threads
                 self._is_retrying = False
 
-    async def remove(self, entries: Any, keys: Collection[str]) -> None:
+    async def remove(self, entries: CacheHandle, keys: Collection[str]) -> None:
         """Remove the stale entries among `keys`. If there were too many stale keys to track, clear the whole cache.
 
         Raises:
@@ -129,7 +129,7 @@ class StaleKeys:
                         del self._marks_by_key[key]
                         self._size_bytes -= _key_memory_bytes(key)
 
-    def _retry_removals(self, entries: Callable[[], Any]) -> None:
+    def _retry_removals(self, entries: Callable[[], CacheHandle]) -> None:
         """Remove stale entries until none is left. This runs on a thread, because the location may not be open yet."""
         is_exiting = threading.Event()
 
@@ -151,7 +151,7 @@ class StaleKeys:
             self._try_to_remove_all(entries)
         atexit.unregister(try_before_exit)
 
-    def _try_to_remove_all(self, entries: Callable[[], Any]) -> None:
+    def _try_to_remove_all(self, entries: Callable[[], CacheHandle]) -> None:
         count = 1  # one command finds out whether the cluster is back
         try:
             while not self._is_empty:
