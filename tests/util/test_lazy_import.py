@@ -41,10 +41,10 @@ copycat.open("data", shared=True)  # which only `await` opens
 GET = """
 import sys
 import copycat, copycat.cli.main as cli, copycat.cli.shared_directory
-from copycat.adapters.base import KINDS
+from copycat.adapters.base import ADAPTERS
 cli.make_parsers([cli.load("get")])
 copycat.open("data", shared=True, resources=[])
-KINDS["copycat.map"]
+ADAPTERS["copycat.map"]
 """
 LOADED = 'print(*(name.removeprefix("copycat.") for name in sys.modules if name.startswith("copycat.")))'
 SERVERS = (
