@@ -121,7 +121,7 @@ async def test_clients_of_same_cluster_can_share_handles_and_guards(cc: Copycat,
 async def test_transaction_rejects_completing_item_from_another_queue(cc: Copycat) -> None:
     mail, bills = await cc.create("mail", DistributedQueue[str]), await cc.create("bills", DistributedQueue[str])
     await mail.put("a letter")
-    with pytest.raises(ConfigurationError, match="is an item that `take` gave, not 7"):
+    with pytest.raises(ConfigurationError, match="expected an item that `take` returned, not 7"):
         await cc.transaction(lambda t: _done(t, bills, 7))
     async with mail.take() as job:
         with pytest.raises(ConfigurationError, match=r"HeldItem 'mail'.* of another queue than 'bills'"):

@@ -173,7 +173,7 @@ async def test_update_raises_conflict_error_if_conflicts_last_until_timeout(cc: 
         return 1
 
     for late in (at_once.update("ann", meet), users.update("ann", meet, timeout=1e-9)):
-        with pytest.raises(ConflictError, match="others wrote each time, and 1e-09 s are over"):
+        with pytest.raises(ConflictError, match="every attempt in 1e-09 s conflicted with another write"):
             await late
     assert await users.get("ann") == 0
 

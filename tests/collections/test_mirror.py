@@ -138,7 +138,7 @@ async def test_wait_for_evaluates_condition_at_every_version(
     await briefly
     with pytest.raises(ZeroDivisionError):
         await wrong
-    with pytest.raises(QueryTimeoutError, match=r"did not come to the condition within 0\.01 s"):
+    with pytest.raises(QueryTimeoutError, match=r"did not reach the condition within 0\.01 s"):
         await local.wait_for(len, timeout=0.01)
     assert local == {}
 

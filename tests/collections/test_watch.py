@@ -297,7 +297,7 @@ async def test_watch_logs_and_skips_undecodable_change(
     assert (change.key, change.new) == ("a", 1)
     (change,) = await anext(changes)
     assert (change.key, change.old, change.new) == ("b", None, 2)
-    assert "left out: DistributedMap 'the one': key 'b' is no int" in caplog.text
+    assert "cannot be decoded: DistributedMap 'the one': key 'b' is no int" in caplog.text
 
 
 async def test_watch_delivers_decodable_changes_of_partly_undecodable_transaction(

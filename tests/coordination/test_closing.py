@@ -200,7 +200,7 @@ def test_closing_client_withdraws_pending_lock_requests_and_refuses_new_ones() -
         waits, behind = locks["b"].lock(), locks["c"].lock()
         await asyncio.sleep(BLINK)
         closing = machine.run_on("b", machine.clients["b"].close())
-        with pytest.raises(ClosedError, match="left the line; the client is closing"):
+        with pytest.raises(ClosedError, match="stopped waiting; the client is closing"):
             await waits
         with pytest.raises(ClosedError):
             locks["b"].lock()

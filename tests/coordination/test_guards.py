@@ -84,7 +84,7 @@ async def test_write_with_stale_guard_is_refused_and_cancels_hold_block(
             assert held.lost
             await asyncio.get_running_loop().create_future()  # for ever, if nobody cancels this
 
-    with pytest.raises(LockLostError, match="the cluster refused a command that rested on it") as ended:
+    with pytest.raises(LockLostError, match="the cluster refused a command that it guarded") as ended:
         await work()
     assert [(error.outcome, error.token) for error in caught] == [(Outcome.NOT_APPLIED, ended.value.token)]
     assert await stock.get("apples") is None
@@ -307,5 +307,5 @@ async def test_new_guard_replaces_earlier_guard_for_same_lock(ours: Copycat, sto
 
 @pytest.mark.parametrize("guard", [(), [], ("lock",), None])
 async def test_with_guard_rejects_empty_or_invalid_guard(guard: Any, stock: Stock) -> None:
-    with pytest.raises(ConfigurationError, match="guard= takes what is held"):
+    with pytest.raises(ConfigurationError, match="guard= takes one or more guards"):
         stock.with_guard(guard)

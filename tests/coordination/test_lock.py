@@ -221,7 +221,7 @@ async def test_unlock_after_unnoticed_session_expiry_raises_lock_lost_error(
     replicas.end(client(locks[0]).session, expired=True)
     client(locks[0])._register()  # and nobody was told of the loss
 
-    with pytest.raises(LockLostError, match="held no longer when it was to be released"):
+    with pytest.raises(LockLostError, match="no longer held when it was released"):
         await locks[0].unlock()
 
 
@@ -313,7 +313,7 @@ async def test_lock_is_released_if_lock_call_is_never_awaited(
     await turns()
 
     assert_nothing_is_left(replicas, *locks)
-    assert "lock on 'the one' was granted, but it was not awaited, so it is given back" in caplog.text
+    assert "lock on 'the one' was granted, but it was not awaited, so it is released" in caplog.text
 
 
 async def test_unawaited_try_lock_does_not_release_lock_of_another_client(

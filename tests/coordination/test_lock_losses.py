@@ -82,7 +82,7 @@ async def test_closing_client_fails_pending_lock_call_with_closed_error(
     waits = locks[1].lock()
     await client(locks[1]).close()
 
-    with pytest.raises(ClosedError, match="left the line"):
+    with pytest.raises(ClosedError, match="stopped waiting"):
         await waits
     with pytest.raises(ClosedError):
         locks[1].lock()

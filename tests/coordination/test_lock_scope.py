@@ -244,7 +244,7 @@ async def test_hold_raises_on_exit_after_unnoticed_session_expiry(lock: Distribu
         replicas.end(client(lock).session, expired=True)
         client(lock)._register()  # and nobody was told
 
-    with pytest.raises(LockLostError, match="held no longer when it was to be given back"):
+    with pytest.raises(LockLostError, match="no longer held when it was released"):
         await within(lock, body)
 
 
@@ -416,7 +416,7 @@ async def test_hold_exits_after_timeout_if_release_gets_no_response(
     async with hurried.hold():
         monkeypatch.setattr(lock, "_submit_command", lambda *_, **__: asyncio.get_running_loop().create_future())
 
-    assert "not known to be given back yet" in caplog.text
+    assert "the release has not been confirmed yet" in caplog.text
 
 
 @pytest.mark.parametrize(

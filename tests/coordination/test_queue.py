@@ -247,7 +247,7 @@ async def test_server_redelivers_item_of_hung_worker_after_lease_expires(
             replicas.advance(61)
             assert await bob.get(timeout=5) == "letter"
 
-    with pytest.raises(LockLostError, match="it was held no longer"):
+    with pytest.raises(LockLostError, match="it was no longer held"):
         await work()
 
 
@@ -291,7 +291,7 @@ async def test_put_raises_overloaded_error_when_queue_is_at_limit(mail: list[Dis
     for number in range(2):
         await mail[0].put(number, limit=2)
 
-    with pytest.raises(OverloadedError, match="put on 'the one': 2 items wait already; put it again later"):
+    with pytest.raises(OverloadedError, match="put on 'the one': 2 items are already waiting; retry later"):
         await mail[0].put(2, limit=2)
     assert await mail[0].get() == 0
     await mail[0].put(2, limit=2)
@@ -317,19 +317,19 @@ async def test_items_are_checked_against_the_handles_type_argument(replicas: Rep
     [
         (lambda mail: mail.put(1, delay=-1), "a delay is from 0 to"),
         (lambda mail: mail.put(1, delay="1"), "a delay is from 0 to"),
-        (lambda mail: mail.put(1, limit=0), "a limit is an int from 1 on, or None; not 0"),
-        (lambda mail: mail.take(lease=0), "a lease is longer than 0 seconds"),
+        (lambda mail: mail.put(1, limit=0), "a limit must be a positive int or None, not 0"),
+        (lambda mail: mail.take(lease=0), "a lease must be longer than 0 seconds"),
         (lambda mail: mail.take(lease=True), "a lease is from 0 to"),
-        (lambda mail: mail.take(attempts=0), "attempts is an int from 1 on, not 0"),
+        (lambda mail: mail.take(attempts=0), "attempts must be a positive int, not 0"),
         (lambda mail: mail.take(retry=3), "retry is a Retry, not 3"),
         (lambda mail: mail.take(attempts=3, retry=Retry()), "give attempts= or retry="),
-        (lambda _: Retry(attempts=0), "attempts is an int from 1 on, not 0"),
+        (lambda _: Retry(attempts=0), "attempts must be a positive int, not 0"),
         (lambda _: Retry(pause=-1), "a pause is from 0 to"),
         (lambda _: Retry(pause=float("nan")), "a pause is from 0 to"),
         (lambda _: Retry(pause=61), "a pause of 61 s is longer than the longest, 60 s"),
         (lambda _: Retry(blameless=OSError), "blameless is a tuple of classes of errors"),
         (lambda _: Retry(blameless=(OSError())), "blameless is a tuple of classes of errors"),
-        (lambda mail: mail.put_back("job"), "what is done is an item that `take` gave, not 'job'"),
+        (lambda mail: mail.put_back("job"), "expected an item that `take` returned, not 'job'"),
         (lambda mail: mail.revive("1"), r"the id of a dead item comes from dead\(\)"),
         (lambda mail: mail.discard(0), r"the id of a dead item comes from dead\(\)"),
     ],
@@ -397,7 +397,7 @@ async def test_run_dead_letters_failing_item_without_blocking_other_items(
 
     assert [(dead.item, dead.attempts) async for dead in bob.dead()] == [("bad", 3)]
     assert (attempts, done) == ([1, 2, 3], ["good", "better"])
-    assert "attempt 2 at an item failed; it rests for 2 s" in caplog.text
+    assert "attempt 2 at an item failed; it is retried in 2 s" in caplog.text
     assert "attempt 3 at an item failed; it is set aside" in caplog.text
     await stopped(running)
 

@@ -182,7 +182,7 @@ async def test_put_rejects_invalid_id_and_ttl_options(
 
 async def test_queue_limit_also_applies_to_items_with_id(mail: DistributedQueue[str]) -> None:
     await mail.put("a", id=1, limit=1)
-    with pytest.raises(OverloadedError, match="1 items wait already"):
+    with pytest.raises(OverloadedError, match="1 items are already waiting"):
         await mail.put("b", id=2, limit=1)
 
     assert not await mail.put("a", id=1, limit=1)

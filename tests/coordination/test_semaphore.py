@@ -138,7 +138,7 @@ async def test_deleting_semaphore_raises_errors_for_holders_and_waiters(gpus: li
         ({"limit": LIMIT_MAX + 1}, "limit is an int from 1"),
         ({"limit": 4, "permits": 0}, "permits is an int from 1"),
         ({"limit": 4, "permits": True}, "permits is an int from 1"),
-        ({"limit": 4, "permits": 5}, "5 permits are never free within a limit of 4"),
+        ({"limit": 4, "permits": 5}, "5 permits can never be granted with a limit of 4"),
     ],
 )
 async def test_hold_rejects_invalid_limit_or_permits(

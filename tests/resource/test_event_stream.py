@@ -139,7 +139,7 @@ def test_event_stream_rejects_wrong_event_types_and_misuse() -> None:
         harness.machine.turned.watch()
     with pytest.raises(TypeError, match="not a resource handle"):
         Flags.turned.of("flags")
-    with pytest.raises(ConfigurationError, match="has events whose name Copycat uses itself"):
+    with pytest.raises(ConfigurationError, match="has an event stream whose name Copycat reserves"):
 
         class Named(StateMachine):
             session = EventStream[int]()

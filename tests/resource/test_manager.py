@@ -231,7 +231,7 @@ def test_manager_rejects_misconfigured_machine_at_startup() -> None:
 
     with pytest.raises(ConfigurationError, match="Twice registers operation 1 twice"):
         ResourceManager(ReplicaContext(), Serializer(), [Twice])
-    with pytest.raises(ConfigurationError, match="one name and version"):
+    with pytest.raises(ConfigurationError, match="the same name and version"):
         ResourceManager(ReplicaContext(), Serializer(), [Bank, Bank])
 
 

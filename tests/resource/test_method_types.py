@@ -66,11 +66,11 @@ async def test_valid_calls_have_return_types_of_the_methods(bank: Bank) -> None:
 async def test_invalid_calls_are_rejected_before_sending(bank: Bank) -> None:
     with pytest.raises(SerializationError, match="amount is not as annotated: Expected `int`, got `str`"):
         bank.deposit("ann", "5")  # type: ignore[arg-type]  # wrong on purpose
-    with pytest.raises(TypeError, match=r"name: str, amount: int = 1\) -> int was given 0 by place"):
+    with pytest.raises(TypeError, match=r"name: str, amount: int = 1\) -> int was given 0 positional arguments"):
         bank.deposit()  # type: ignore[call-arg]  # wrong on purpose
-    with pytest.raises(TypeError, match=r"was given 1 by place, and none by name"):
+    with pytest.raises(TypeError, match=r"was given 1 positional arguments, and these keyword arguments: none"):
         bank.end("ann")  # type: ignore[call-arg]  # wrong on purpose
-    with pytest.raises(TypeError, match=r"was given 1 by place, and sum by name"):
+    with pytest.raises(TypeError, match=r"was given 1 positional arguments, and these keyword arguments: sum"):
         bank.balance("ann", sum=1)  # type: ignore[call-arg]  # wrong on purpose
 
     text: str = await bank.deposit("ann")  # type: ignore[assignment]  # wrong on purpose

@@ -460,7 +460,7 @@ def unknown(self: Any, what: "Nowhere") -> None: ...  # type: ignore[name-define
         ({"pay": command(good), "__init__": sets(commit=1)}, r"Bank\.__init__ sets self\.commit, .* another name"),
         (
             {"pay": command(good), "__init__": sets(accounts={})},
-            "'Bank' could not be kept: attribute 'accounts' of Bank is not annotated in the body of the class",
+            "'Bank' cannot be snapshotted: attribute 'accounts' of Bank is not annotated in the body of the class",
         ),
     ],
 )

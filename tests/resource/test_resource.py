@@ -188,7 +188,11 @@ def test_subclass_inherits_machine_class_of_its_base() -> None:
         ("map", ResourceTypeError, "'map' is no Resource class"),
         (None, ResourceTypeError, "None is no Resource class"),
         (Bank, ResourceTypeError, r"it is a state machine; write class X\(Resource, machine=Bank\) and use that"),
-        (Resource, ConfigurationError, r"Resource names no state machine: class X\(Resource, machine=XMachine\)"),
+        (
+            Resource,
+            ConfigurationError,
+            r"Resource has no state machine: declare it as class X\(Resource, machine=XMachine\)",
+        ),
     ],
 )
 def test_resource_class_rejects_non_resource_with_clear_error(wrong: Any, error: type[Exception], message: str) -> None:

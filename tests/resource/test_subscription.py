@@ -403,7 +403,7 @@ async def test_pending_listener_gets_closed_error_when_subscription_ends(stage: 
     stage.subscription.end(ClosedError("the handle was closed"))
     stage.futures[0].set_result(None)
 
-    with pytest.raises(ClosedError, match="closed meanwhile"):
+    with pytest.raises(ClosedError, match="closed during the registration"):
         await adding
 
 

@@ -190,7 +190,7 @@ def _acquire_nowait(acquire: Callable[[], LockRequestFuture]) -> LockRequestFutu
         if claim.command_future is not answered:  # the session was lost, and the request was resent
             claim.command_future.add_done_callback(on_response)
             return
-        claim.set_exception(LockTimeoutError(f"{claim.what}: another has it"))
+        claim.set_exception(LockTimeoutError(f"{claim.what}: it is held by another client"))
         claim.on_abandoned()
 
     claim.command_future.add_done_callback(on_response)
