@@ -116,6 +116,9 @@ def hold_all(
 def hold_all(*scopes: HeldScope[Any], timeout: float | None = ...) -> HeldTogether[tuple[Any, ...]]: ...
 def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldTogether[tuple[Any, ...]]:
     """Return a scope that holds several locks at once, either all of them or none.
+
+    For example:
+
         async with hold_all(stock.hold(), orders.hold(7)) as held:
             ...
 
