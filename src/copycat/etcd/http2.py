@@ -12,7 +12,7 @@ Source: gRPC, "gRPC over HTTP2"; RFC 9113, "HTTP/2", §4.1, §5.2, §6.1 and §6
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Any, Final
@@ -47,6 +47,7 @@ from copycat.io.http import (
 )
 from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal
 from copycat.util.tasks import TaskOwner
+from copycat.util.typedefs import CoroutineOf
 
 _log = logging.getLogger(__name__)
 
@@ -266,7 +267,7 @@ def _message_prefix(size: int) -> bytes:
     return b"\0" + size.to_bytes(4, "big")
 
 
-GrpcHandler = Callable[[GrpcStream], Coroutine[Any, Any, None]]
+GrpcHandler = Callable[[GrpcStream], CoroutineOf[None]]
 
 
 class GrpcConnection(asyncio.Protocol):
@@ -620,7 +621,7 @@ class GrpcConnection(asyncio.Protocol):
             waiter.set_result(None)
 
 
-def _asgi_address(found: Any) -> tuple[str, int] | None:
+def _asgi_address(found: tuple[str, int] | tuple[str, int, int, int] | str | None) -> tuple[str, int] | None:
     """Convert a socket address to ASGI's (host, port) form, or return None for a Unix socket."""
     return (str(found[0]), int(found[1])) if isinstance(found, tuple) else None
 

@@ -7,12 +7,14 @@ encoded while it is being sent.
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from copycat.etcd.messages import KeyValue
+from copycat.etcd.messages import KeyValue, Message
+
+T = TypeVar("T")
 
 RESPONSE_CHUNK_BYTES: Final = 128 << 10
 """The approximate number of bytes of a response that are encoded at a time. A record is never split."""
@@ -30,7 +32,7 @@ ITEM_OVERHEAD_BYTES: Final = 100
 _get_key: Final = attrgetter("key")
 
 
-def fits_one_chunk(message: Mapping[str, Any]) -> bool:
+def fits_one_chunk(message: Message) -> bool:
     """Return whether a response needs no splitting: it is not a transaction, and no field has several items."""
     for value in message.values():
         if value.__class__ in (list, tuple) and len(value) > 1:
@@ -38,7 +40,7 @@ def fits_one_chunk(message: Mapping[str, Any]) -> bool:
     return "responses" not in message
 
 
-def split_repeated_field(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
+def split_repeated_field(items: Sequence[T]) -> Iterator[Sequence[T]]:
     """Split the items of a repeated field into slices of about RESPONSE_CHUNK_BYTES."""
     start = 0
     size = 0

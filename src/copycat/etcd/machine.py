@@ -45,6 +45,7 @@ from copycat.etcd.messages import (
     without_value,
 )
 from copycat.etcd.responses import ResponseBudget, encode_response
+from copycat.raft.protocol.state_machine import SnapshotParts
 from copycat.resource import (
     NO_RIGHT,
     Audience,
@@ -199,7 +200,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             section("audience", self._audience.snapshot()),
         )
 
-    def restore(self, parts: Iterable[Any]) -> None:
+    def restore(self, parts: SnapshotParts) -> None:
         for name, part in parts:
             if name == "leases":
                 for id_, ttl, due, timer_id in rows(part, 4):

@@ -264,7 +264,11 @@ class TxnResponse(EtcdMessage, frozen=True, tag=3):
 ResponseOp = RangeResponse | PutResponse | DeleteRangeResponse | TxnResponse
 
 
-def response_fields(response: ResponseOp) -> dict[str, Any]:
+Message = dict[str, Any]
+"""A response as a dict, keyed by etcd's field names. Fields that are zero or empty are not sent."""
+
+
+def response_fields(response: ResponseOp) -> Message:
     """Return all fields of a response except `revision`, keyed by etcd's field names."""
     return {name: getattr(response, name) for name in response.__struct_fields__ if name != "revision"}
 
@@ -390,7 +394,7 @@ class EtcdError(UsageError):
         self.compact_revision = compact_revision
 
 
-encode_message: Final[Callable[[Any], bytes]] = msgspec.msgpack.Encoder().encode
+encode_message: Final[Callable[[EtcdMessage], bytes]] = msgspec.msgpack.Encoder().encode
 
 
 def message_decoder(message_type: type[M]) -> Callable[[bytes], M]:

@@ -15,9 +15,9 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from copycat.errors import ConfigurationError
-from copycat.etcd.calls import CallError, EtcdRpcHandlers, Message, SendResponse
+from copycat.etcd.calls import CallError, EtcdRpcHandlers, SendResponse
 from copycat.etcd.machine import HISTORY_REVISIONS_MAX
-from copycat.etcd.messages import GrpcStatusCode
+from copycat.etcd.messages import GrpcStatusCode, Message
 from copycat.etcd.session import RecheckedSession, StoreSession, UndecidedError
 from copycat.handle import Copycat
 from copycat.io.http import Scope, get_header, is_loopback_client, request_host

@@ -48,7 +48,7 @@ RANGE_ATTEMPTS_MAX: Final = 20
 _REFUSALS_BY_NUMBER: Final = {each.number: each for each in EtcdRefusal if each.number}
 
 
-def _response_decoder(response_type: type[R]) -> Callable[[Any], R]:
+def _response_decoder(response_type: type[R]) -> Callable[[bytes | int], R]:
     """Return a function that decodes a state machine result into a response, or raises if the result is a refusal."""
     decode = message_decoder(response_type)
 
@@ -269,7 +269,6 @@ class EtcdStore(Resource, machine=EtcdMachine):
 
     def urls(self, *, timeout: Timeout = ...) -> Future[UrlsResponse]:
         """Return the client URLs of each member's etcd gateway."""
-
         return self.query(machine.URLS, timeout=timeout, decode=_decode_urls, what="urls")
 
     def size(self, *, timeout: Timeout = ...) -> Future[SizeResponse]:
@@ -278,14 +277,14 @@ class EtcdStore(Resource, machine=EtcdMachine):
 
     # -- sending requests ----------------------------------------------------------------------------------------------
 
-    def _write(self, request: RequestOp, decode: Callable[[Any], R], what: str, timeout: Timeout) -> Future[R]:
+    def _write(self, request: RequestOp, decode: Callable[[bytes | int], R], what: str, timeout: Timeout) -> Future[R]:
         check_request(request)
         return self.command(machine.WRITE, encode_message(request), timeout=timeout, decode=decode, what=what)
 
     def _read(
         self,
         request: RequestOp,
-        decode: Callable[[Any], R],
+        decode: Callable[[bytes | int], R],
         what: str,
         consistency: ConsistencyLevel | None,
         timeout: Timeout,
@@ -294,7 +293,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
         return self.query(machine.READ, data, consistency=consistency, timeout=timeout, decode=decode, what=what)
 
 
-def _to_key_event(change: tuple[Any, ...]) -> KeyEvent:
+def _to_key_event(change: tuple[int, bytes, bytes | None, bytes | None]) -> KeyEvent:
     revision, key, old, new = change
     kv = KeyValue(key, mod_revision=revision) if new is None else _decode_key_value(new)
     return KeyEvent(kv, None if old is None else _decode_key_value(old))

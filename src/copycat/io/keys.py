@@ -15,11 +15,15 @@ import enum
 import struct
 from collections.abc import Hashable
 from types import UnionType
-from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar, Union, get_args, get_origin
 from uuid import UUID
 
 from copycat.errors import DecodeError, SerializationError, TooLargeError
 from copycat.io.registry import TypeRegistry, enum_member_by_name, enum_member_name, type_name
+from copycat.util.typedefs import TypeHint
+
+Key: TypeAlias = str | bytes | int | UUID | enum.Enum | tuple["Key", ...]
+"""A value that can be a map key or a set member."""
 
 KEY_SIZE_BYTES_MAX: Final = 4096
 KEY_DEPTH_MAX: Final = 16
@@ -30,7 +34,7 @@ _SORT_SIZE_BIAS: Final = 1 << 31
 _KEY_TYPES_TEXT: Final = "str, bytes, int, bool, UUID, an Enum registered with an id, and tuples of these"
 
 
-def encode_key(key: Any, registry: TypeRegistry) -> bytes:
+def encode_key(key: Key, registry: TypeRegistry) -> bytes:
     """Return the canonical encoding of a key.
 
     Raises:
@@ -44,7 +48,7 @@ def encode_key(key: Any, registry: TypeRegistry) -> bytes:
     return data
 
 
-def decode_key(data: bytes, registry: TypeRegistry) -> Any:
+def decode_key(data: bytes, registry: TypeRegistry) -> Key:
     """Decode a key that was encoded by `encode_key`.
 
     Raises:
@@ -85,7 +89,7 @@ def _key_sort_order(data: bytes, depth: int) -> bytes:
     return b"".join(ranks)
 
 
-def matches_type(key: Any, annotation: Any) -> bool:
+def matches_type(key: Any, annotation: TypeHint) -> bool:
     """Return whether `key` matches a type annotation. The match is strict: for example, True does not match `int`."""
     if annotation is Any or key.__class__ is annotation:
         return True
@@ -145,7 +149,7 @@ def _encode(key: Any, depth: int, registry: TypeRegistry) -> bytes:
     raise SerializationError(f"{key!r} of type {type_name(cls)} cannot be a key; allowed are {_KEY_TYPES_TEXT}")
 
 
-def _encode_tuple(key: tuple[Any, ...], depth: int, registry: TypeRegistry) -> bytes:
+def _encode_tuple(key: tuple[Key, ...], depth: int, registry: TypeRegistry) -> bytes:
     if depth == 0:
         raise SerializationError(f"a key of tuples nested deeper than {KEY_DEPTH_MAX}")
     parts = [b"("]
@@ -167,7 +171,7 @@ def _encode_enum(key: enum.Enum, registry: TypeRegistry) -> bytes:
     return b"e" + _UINT16.pack(registration.wire_id) + enum_member_name(key).encode()
 
 
-def _decode(data: bytes, depth: int, registry: TypeRegistry) -> Any:
+def _decode(data: bytes, depth: int, registry: TypeRegistry) -> Key:
     tag = data[:1]
     body = data[1:]
     if tag == b"s":
@@ -193,7 +197,7 @@ def _decode(data: bytes, depth: int, registry: TypeRegistry) -> Any:
     raise DecodeError(f"not a key: {data[:16]!r}, {len(data)} bytes")
 
 
-def _decode_tuple(body: bytes, depth: int, registry: TypeRegistry) -> tuple[Any, ...]:
+def _decode_tuple(body: bytes, depth: int, registry: TypeRegistry) -> tuple[Key, ...]:
     if depth == 0:
         raise DecodeError(f"a key of tuples nested deeper than {KEY_DEPTH_MAX}")
     members = []
@@ -209,7 +213,7 @@ def _decode_tuple(body: bytes, depth: int, registry: TypeRegistry) -> tuple[Any,
     return tuple(members)
 
 
-def _decode_enum(body: bytes, registry: TypeRegistry) -> Any:
+def _decode_enum(body: bytes, registry: TypeRegistry) -> enum.Enum:
     wire_id = _UINT16.unpack_from(body)[0]
     registration = registry.find_by_id(wire_id)
     if registration is None:

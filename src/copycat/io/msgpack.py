@@ -30,6 +30,8 @@ from uuid import UUID
 
 import msgspec
 
+from copycat.util.typedefs import Decoder, Encoder
+
 TUPLE, SET, FROZENSET, DECIMAL, BIG_INT, UUID_BYTES, DATETIME, DATE, TIME, TIMEDELTA, REGISTERED_TYPE = range(1, 12)
 DECODE_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """The exceptions that decoding malformed MessagePack can raise, including those for invalid UTF-8 and deep nesting."""
@@ -75,13 +77,13 @@ def unwrap_freezegun_class(cls: Any) -> Any:
     return cls.__base__ if cls.__module__ == "freezegun.api" else cls
 
 
-def _make_iso_decoder(cls: Any) -> Callable[[bytes], Any]:
+def _make_iso_decoder(cls: type[date | time]) -> Callable[[bytes], date | time]:
     read = unwrap_freezegun_class(cls).fromisoformat
     return lambda data: read(data.decode())
 
 
 _TIMEDELTA_FORMAT: Final = struct.Struct(">iii")
-EXTENSION_ENCODERS: Final[dict[Any, tuple[int, Callable[[Any], bytes]]]] = {
+EXTENSION_ENCODERS: Final[dict[type, tuple[int, Encoder]]] = {
     Decimal: (DECIMAL, lambda value: str(value).encode()),
     UUID: (UUID_BYTES, lambda value: bytes(value.bytes)),
     unwrap_freezegun_class(datetime): (DATETIME, _encode_iso_with_offset),
@@ -89,7 +91,7 @@ EXTENSION_ENCODERS: Final[dict[Any, tuple[int, Callable[[Any], bytes]]]] = {
     time: (TIME, _encode_iso_with_offset),
     timedelta: (TIMEDELTA, lambda value: _TIMEDELTA_FORMAT.pack(value.days, value.seconds, value.microseconds)),
 }
-EXTENSION_DECODERS: Final[dict[int, Callable[[bytes], Any]]] = {
+EXTENSION_DECODERS: Final[dict[int, Decoder]] = {
     DECIMAL: lambda data: Decimal(data.decode()),
     BIG_INT: lambda data: int.from_bytes(data, "big", signed=True),
     UUID_BYTES: lambda data: UUID(bytes=data),
@@ -124,7 +126,7 @@ _LENGTH_FIELD_SIZES: Final = {
 }  # fmt: skip
 
 
-def are_all_scalars(members: Iterable[Any]) -> bool:
+def are_all_scalars(members: Iterable[object]) -> bool:
     """Return whether all `members` are scalars, other than NaN, that MessagePack can encode without conversion.
 
     The loops run in C, which makes this a fast path for most lists and dicts.

@@ -13,6 +13,7 @@ import msgspec
 from copycat.errors import DecodeError, RegistrationError, SerializationError
 from copycat.io.buffer import BufferReader, BufferWriter
 from copycat.io.msgpack import NATIVELY_ENCODED_TYPES
+from copycat.util.typedefs import TypeHint
 
 if TYPE_CHECKING:
     from copycat.io.serializer import Serializer
@@ -55,7 +56,7 @@ class Resolver(Protocol):
 class Registration(msgspec.Struct, frozen=True):
     """A class that is registered with a serializer, with its id and its optional custom serializer."""
 
-    cls: Any
+    cls: type
     wire_id: int | str  # the id, or "module:qualified name" when it was registered without one
     serializer: TypeSerializer | None
 
@@ -64,9 +65,9 @@ class TypeRegistry:
     """The classes that are registered with a serializer, indexed by class and by id."""
 
     def __init__(self) -> None:
-        self._by_type: dict[Any, Registration] = {}
+        self._by_type: dict[type, Registration] = {}
         self._by_id: dict[int | str, Registration] = {}
-        self._inherited_lookup_cache: dict[Any, Registration | None] = {}
+        self._inherited_lookup_cache: dict[type, Registration | None] = {}
 
     def add(self, cls: Any, serializer: TypeSerializer | None, wire_id: int | None) -> None:
         """Register a class. If `wire_id` is None, the class is identified by its module and qualified name.
@@ -91,11 +92,11 @@ class TypeRegistry:
         self._by_type[cls] = self._by_id[type_id] = Registration(cls, type_id, serializer)
         self._inherited_lookup_cache.clear()
 
-    def find_exact(self, cls: Any) -> Registration | None:
+    def find_exact(self, cls: type) -> Registration | None:
         """Return the registration of this exact class, ignoring its base classes, or None."""
         return self._by_type.get(cls)
 
-    def find_for_encoding(self, cls: Any) -> Registration | None:
+    def find_for_encoding(self, cls: type) -> Registration | None:
         """Return the registration of a class, or else of its nearest base class with a custom serializer."""
         found = self._by_type.get(cls)
         if found is not None or cls in self._inherited_lookup_cache:
@@ -119,22 +120,22 @@ class TypeRegistry:
         self._inherited_lookup_cache.clear()
 
 
-def is_record(cls: Any) -> bool:
+def is_record(cls: type) -> bool:
     """Return whether a class is a msgspec Struct or a dataclass."""
     return issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls)
 
 
-def is_serializable(cls: Any) -> bool:
+def is_serializable(cls: type) -> bool:
     """Return whether a class implements the `CopycatSerializable` protocol."""
     return hasattr(cls, "write_object") and hasattr(cls, "read_object")
 
 
-def type_name(cls: Any) -> str:
+def type_name(cls: TypeHint) -> str:
     """Return the name of a type for use in error messages."""
     return getattr(cls, "__qualname__", None) or str(cls)
 
 
-def enum_member_name(member: Any) -> str:
+def enum_member_name(member: enum.Enum) -> str:
     """Return the canonical name of an Enum member.
 
     Raises:
@@ -146,7 +147,7 @@ def enum_member_name(member: Any) -> str:
     return str(name)
 
 
-def enum_member_by_name(cls: Any, name: Any) -> Any:
+def enum_member_by_name(cls: type, name: str) -> enum.Enum:
     """Return the Enum member with the given canonical name.
 
     Raises:
@@ -158,7 +159,7 @@ def enum_member_by_name(cls: Any, name: Any) -> Any:
     return member
 
 
-def _check_serializable(cls: Any) -> None:
+def _check_serializable(cls: type) -> None:
     if is_serializable(cls) or issubclass(cls, enum.Enum):
         return
     if not is_record(cls):

@@ -21,21 +21,21 @@ ENTRY_POINT_GROUP = "copycat.serializable"
 class _ConvertingSerializer:
     """A `TypeSerializer` that converts objects to and from built-in values with a pair of functions."""
 
-    def __init__(self, to_builtin: Callable[[Any], Any], from_builtin: Callable[[Any], Any]) -> None:
+    def __init__(self, to_builtin: Callable[[Any], object], from_builtin: Callable[[Any], Any]) -> None:
         self._to_builtin = to_builtin
         self._from_builtin = from_builtin
 
     def write(self, obj: Any, writer: BufferWriter, serializer: "Serializer") -> None:
         serializer.write_object(self._to_builtin(obj), writer)
 
-    def read(self, type: Any, reader: BufferReader, serializer: "Serializer") -> Any:
+    def read(self, type: type, reader: BufferReader, serializer: "Serializer") -> Any:
         return self._from_builtin(serializer.read_object(reader))
 
 
 class PrimitiveTypeResolver:
     """Registers `bytearray`, `complex` and `array.array`, with ids starting at 128."""
 
-    types: "tuple[tuple[Any, int, TypeSerializer], ...]" = (
+    types: "tuple[tuple[type, int, TypeSerializer], ...]" = (
         (bytearray, 128, _ConvertingSerializer(bytes, bytearray)),
         (complex, 129, _ConvertingSerializer(lambda value: [value.real, value.imag], lambda parts: complex(*parts))),
         (

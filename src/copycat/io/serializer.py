@@ -10,7 +10,7 @@ Source: protocol §7.1; Serializer of Copycat (Aug 2015), with MessagePack for i
 """
 
 import sys
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Hashable, Iterator
 from copy import copy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -48,6 +48,7 @@ from copycat.io.registry import (
 from copycat.io.resolvers import PrimitiveTypeResolver, StdlibTypeResolver
 from copycat.io.sizes import PlainSizeCalculator, ValueSizeCalculator, encode_if_fits, may_exceed_size
 from copycat.io.values import EncodingWithoutDefaults, PreEncodedValue, StoredEncoding, ValueEncoding, encode_plain
+from copycat.util.typedefs import Decoder, Encoder, TypeHint
 
 __all__ = [
     "ENCODING_VERSION",
@@ -88,12 +89,15 @@ TYPE_CACHE_ENTRIES_MAX: Final = 1000  # bounds the cache in programs that create
 T = TypeVar("T")
 W = TypeVar("W", bound=BufferWriter)
 
+_Chunkable = dict[Any, Any] | list[Any]
+"""A container that can be encoded in chunks, or one such chunk."""
 
-def cached_per_type(method: Callable[["Serializer", Any], T]) -> Callable[["Serializer", Any], T]:
+
+def cached_per_type(method: Callable[["Serializer", TypeHint], T]) -> Callable[["Serializer", TypeHint], T]:
     """Decorate a `Serializer` method to cache its result for each type argument, so that handles share the result."""
 
     @wraps(method)
-    def cached_method(serializer: "Serializer", type: Any) -> T:
+    def cached_method(serializer: "Serializer", type: TypeHint) -> T:
         made = serializer._type_cache
         try:
             found: T | None = made.get((method, type))
@@ -131,7 +135,7 @@ class Serializer:
         self._enums_by_value_encoding = ValueEncoding(self, self._registry, enums_by_value=True)
         self._comparison_encoding = ValueEncoding(self, self._registry, with_defaults=False, enums_by_value=True)
         self._encoding_without_defaults = EncodingWithoutDefaults(self, self._registry)
-        self._type_cache: dict[Any, Any] = {}  # used by `cached_per_type`
+        self._type_cache: dict[tuple[Hashable, TypeHint], Any] = {}  # used by `cached_per_type`
         self.resolve(PrimitiveTypeResolver(), StdlibTypeResolver(), *resolvers)
 
     # --- registration -------------------------------------------------------------------------------------------------
@@ -157,7 +161,7 @@ class Serializer:
             raise RegistrationError(f"id {id} of {type_name(type)} is reserved: 128..1023 belong to Copycat")
         return self.register_built_in(type, serializer, id)
 
-    def register_built_in(self, type: Any, serializer: TypeSerializer | None, id: int | None) -> "Serializer":
+    def register_built_in(self, type: type, serializer: TypeSerializer | None, id: int | None) -> "Serializer":
         """Like `register`, but allow reserved ids. This is for Copycat's built-in types."""
         self._registry.add(type, serializer, id)
         return self
@@ -211,7 +215,7 @@ class Serializer:
             raise DecodeError(f"{key!r} is not {type_name(type)}")
         return key
 
-    def key_encoder(self, type: Any, where: str = "") -> Callable[[Any], bytes]:
+    def key_encoder(self, type: TypeHint, where: str = "") -> Encoder:
         """Return a function like `encode_key` that also checks that each key matches `type`.
 
         The function raises SerializationError for a key that `decode_key(data, type)` would refuse.
@@ -223,10 +227,10 @@ class Serializer:
         return self._make_key_encoder(type, where) if where else self._cached_key_encoder(type)
 
     @cached_per_type
-    def _cached_key_encoder(self, type: Any) -> Callable[[Any], bytes]:
+    def _cached_key_encoder(self, type: TypeHint) -> Encoder:
         return self._make_key_encoder(type, "")
 
-    def _make_key_encoder(self, type: Any, where: str) -> Callable[[Any], bytes]:
+    def _make_key_encoder(self, type: TypeHint, where: str) -> Encoder:
         if type is Any:
             return self.encode_key
         encode = keys.encode_key
@@ -296,7 +300,7 @@ class Serializer:
         if counted.size > self.max_size:
             raise self._too_large_error(counted.size)
 
-    def encode_scalar_tuple(self, row: tuple[Any, ...]) -> bytes:
+    def encode_scalar_tuple(self, row: tuple[int | str | bytes | None, ...]) -> bytes:
         """Encode a tuple of None, bools, ints, strings and bytes like `encode_value`, but without type checks."""
         try:
             body = encode_plain(row)
@@ -304,7 +308,7 @@ class Serializer:
             return self.encode_value(row)
         return self._enforce_max_size(encode_plain(msgspec.msgpack.Ext(TUPLE, body)))
 
-    def scalar_tuple_decoder(self, type: Any, otherwise: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    def scalar_tuple_decoder(self, type: TypeHint, otherwise: Decoder) -> Decoder:
         """Return a fast decoder for the tuples that `encode_scalar_tuple` encodes.
 
         Args:
@@ -324,7 +328,7 @@ class Serializer:
 
         return decode
 
-    def encode_with_enum_values(self, value: object, type: Any) -> bytes | None:
+    def encode_with_enum_values(self, value: object, type: TypeHint) -> bytes | None:
         """Encode a value that contains unregistered Enums, which the reader restores by decoding it as `type`.
 
         Returns:
@@ -345,7 +349,7 @@ class Serializer:
             return None
 
     @cached_per_type
-    def value_encoder(self, type: Any) -> Callable[[Any], bytes]:
+    def value_encoder(self, type: TypeHint) -> Encoder:
         """Return a function like `encode_value` that also checks that any process can decode each value as `type`.
 
         The function raises SerializationError for a value that `decode_value(data, type)` would refuse. It checks this
@@ -353,7 +357,7 @@ class Serializer:
         """
         return self._make_value_encoder(type, "")
 
-    def _make_value_encoder(self, type: Any, where: str) -> Callable[[Any], bytes]:
+    def _make_value_encoder(self, type: TypeHint, where: str) -> Encoder:
         encode = self.encode_value if self.max_depth <= READABLE_DEPTH_MAX else self._encode_with_depth_limit
         decode = self.decode_value
         if type is Any:
@@ -381,7 +385,7 @@ class Serializer:
 
         return encode_checked
 
-    def stored_encoder(self, type: Any, where: str = "") -> Callable[[Any], bytes]:
+    def stored_encoder(self, type: TypeHint, where: str = "") -> Encoder:
         """Return a `value_encoder` for application data, which also warns about lossy encodings.
 
         The function logs one warning for each class whose objects would be decoded as a base class or a dict.
@@ -394,13 +398,13 @@ class Serializer:
         return storing._make_value_encoder(type, where) if where else storing.value_encoder(type)
 
     @cached_per_type
-    def _serializer_for_storing(self, type: Any) -> "Serializer":
+    def _serializer_for_storing(self, type: TypeHint) -> "Serializer":
         clone = copy(self)
         clone._type_cache = {}
         clone._value_encoding = StoredEncoding(self, self._registry, type)
         return clone
 
-    def _with_unknown_fields(self, type: Any, stored: bytes | None, value: T) -> T:
+    def _with_unknown_fields(self, type: TypeHint, stored: bytes | None, value: T) -> T:
         """Prepare a modified value to be written back, preserving any stored fields that this program's classes lack.
 
         Args:
@@ -455,7 +459,7 @@ class Serializer:
         return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type)
 
     @cached_per_type
-    def value_decoder(self, type: Any) -> Callable[[bytes], Any]:
+    def value_decoder(self, type: TypeHint) -> Decoder:
         """Return a function that decodes values as `type`.
 
         The function is faster than `decode_value` if `type` is `str`, `bytes`, a numeric type, or a union of these.
@@ -562,7 +566,7 @@ class Serializer:
             yield
         return (each if isinstance(each, bytes) else each() for each in pieces)
 
-    def _encode_copied(self, copied: Any, skipped: int) -> bytes:
+    def _encode_copied(self, copied: _Chunkable, skipped: int) -> bytes:
         return self._enums_by_value_encoding.encode_copied(copied)[skipped:]
 
     def encode_comparable(self, value: object) -> bytes:
@@ -573,7 +577,7 @@ class Serializer:
         """
         return self._comparison_encoding.encode(value)
 
-    def encode_without_defaults(self, value: object, type: Any) -> bytes:
+    def encode_without_defaults(self, value: object, type: TypeHint) -> bytes:
         """Encode a value that will be decoded as `type`, omitting fields that have their default value.
 
         All members then store the same bytes, even if some of them run a version of the class with an additional field.
@@ -591,7 +595,7 @@ class Serializer:
             raise SerializationError(str(error)) from error
         return data
 
-    def decode_state(self, data: bytes, type: Any = Any) -> Any:
+    def decode_state(self, data: bytes, type: TypeHint = Any) -> Any:
         """Decode the output of `encode_state` as `type`, with the same conversions as `decode_value`.
 
         A large dict or list is decoded in chunks, so that other threads can run in between.
@@ -649,20 +653,20 @@ class Serializer:
         """
         if obj is None:
             return obj
-        cls: Any = obj.__class__
+        cls = obj.__class__
         return cast(T, self.decode_value(self.encode_value(obj), cls if is_record(cls) else Any))
 
 
-def _needs_chunking(value: object) -> TypeGuard[dict[Any, Any] | list[Any]]:
+def _needs_chunking(value: object) -> TypeGuard[_Chunkable]:
     cls = value.__class__
     return isinstance(value, dict | list) and (cls is dict or cls is list) and len(value) > CHUNK_ITEMS_INITIAL
 
 
-def _iter_items(value: dict[Any, Any] | list[Any]) -> Iterator[Any]:
+def _iter_items(value: _Chunkable) -> Iterator[Any]:
     return iter(value.items() if isinstance(value, dict) else value)
 
 
-def _scalar_classes_in(type: Any) -> tuple[Any, ...]:
+def _scalar_classes_in(type: TypeHint) -> tuple[TypeHint, ...]:
     """Return the classes in `type` if it is a scalar type or a union of scalar types, and otherwise an empty tuple.
 
     A union of `str` and `bytes` also gives an empty tuple, because msgspec cannot decode it.
@@ -672,7 +676,7 @@ def _scalar_classes_in(type: Any) -> tuple[Any, ...]:
     return classes if is_flat and not {str, bytes} <= {*classes} and type is not NoneType else ()
 
 
-def _undecodable_error(reason: str, type: Any, where: str) -> SerializationError:
+def _undecodable_error(reason: str, type: TypeHint, where: str) -> SerializationError:
     advice = f"write {type_name(type)}, or give the handle another type"
     if "unions may not contain more than one dataclass" in reason:  # msgspec's error message
         reason = f"{type_name(type)} has a union of dataclasses, and a stored value does not say which of them it is"

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from copy import copy
 from itertools import chain
 from operator import length_hint
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -22,6 +22,12 @@ BUFFER_GROWTH_FACTOR: Final = 4
 
 CACHED_SIZE_BYTES_MIN: Final = 256
 """The encoded size above which an object's size is cached, so that repeated references to it are measured only once."""
+
+_SizeCache: TypeAlias = dict[tuple[int, int], tuple[int, Any]]
+"""Maps an object's id and remaining depth to its encoded size and the object itself.
+
+Each entry keeps its object alive, so that no other object can get the same id.
+"""
 
 _encode_into: Final = msgspec.msgpack.Encoder().encode_into
 
@@ -80,8 +86,7 @@ class PlainSizeCalculator:
     """
 
     def __init__(self, value: Any, depth_max: int) -> None:
-        # Each entry keeps its object alive, so that no other object can get the same id.
-        self._size_cache: dict[tuple[int, int], tuple[int, Any]] = {}
+        self._size_cache: _SizeCache = {}
         self.is_too_deep = False
         self.size = self._measure(value, depth_max)
 
@@ -175,7 +180,7 @@ class ValueSizeCalculator:
 
     def __init__(self, encoding: ValueEncoding) -> None:
         self.size = 0
-        self._size_cache: dict[tuple[int, int], tuple[int, Any]] = {}  # as in PlainSizeCalculator
+        self._size_cache: _SizeCache = {}
         self._encoding = encoding
 
     def measure(self, value: Any) -> None:

@@ -13,7 +13,7 @@ import enum
 import logging
 import sys
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, lru_cache
 from itertools import chain, islice
 from operator import attrgetter
@@ -25,6 +25,8 @@ from typing import (
     Final,
     ForwardRef,
     Literal,
+    TypeAlias,
+    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -66,11 +68,14 @@ from copycat.io.registry import (
     is_serializable,
     type_name,
 )
+from copycat.util.typedefs import TypeHint
 
 if TYPE_CHECKING:
     from copycat.io.serializer import Serializer
 
 _log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _NAN: Final = float("nan")
 _CONVERT_PASSTHROUGH_TYPES: Final = (bytes, bytearray, *EXTENSION_ENCODERS)
@@ -84,6 +89,12 @@ BULK_ITEMS_MIN: Final = 16
 
 NON_FLOAT_SCALAR_TYPES: Final = SCALAR_OR_NONE_TYPES - {float}
 """The scalar types that never need conversion before encoding. `float` is excluded because NaN must be normalized."""
+
+Items: TypeAlias = Collection[Any]
+"""The items of a user's container: a list, a tuple, or the values of a dict."""
+
+_Encodable: TypeAlias = Items | msgspec.Raw
+"""A container after conversion, which msgspec can encode directly."""
 
 encode_plain: Final = msgspec.msgpack.Encoder().encode
 
@@ -140,12 +151,10 @@ class ValueEncoding:
         self._enums_by_value = enums_by_value
         self._serializer = serializer
         self._registry = registry
-        self._layout_by_class: dict[Any, _RecordLayout] = {}
+        self._layout_by_class: dict[type, _RecordLayout] = {}
         self._nesting = _RecursionDepth()
         self._decode_raw_list = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-        self._decode_any: Callable[[bytes | memoryview], Any] = msgspec.msgpack.Decoder(
-            ext_hook=self._decode_extension
-        ).decode
+        self._decode_any = msgspec.msgpack.Decoder(ext_hook=self._decode_extension).decode
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -203,7 +212,7 @@ class ValueEncoding:
             return msgspec.msgpack.Ext(code, array_header(len(members)) + b"".join(members))
         return self._object_to_encodable(value, depth, use_fast_path)
 
-    def _list_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
+    def _list_to_encodable(self, value: Items, depth: int, use_fast_path: bool) -> _Encodable:
         if use_fast_path and are_all_scalars(value):
             return value
         converted = self._convert_in_bulk(value, depth - 1, use_fast_path)
@@ -211,7 +220,7 @@ class ValueEncoding:
             [self._to_encodable(each, depth - 1, use_fast_path) for each in value] if converted is None else converted
         )
 
-    def _convert_in_bulk(self, members: Collection[Any], depth: int, use_fast_path: bool) -> Any:
+    def _convert_in_bulk(self, members: Items, depth: int, use_fast_path: bool) -> _Encodable | None:
         """Convert the items of a large container in bulk, or return None if they must be converted individually.
 
         The caller does the individual conversion, because an extra stack frame per level of nesting would reach
@@ -223,7 +232,7 @@ class ValueEncoding:
             return self._records_to_columns(members, depth, use_fast_path)
         return members if use_fast_path and self._can_encode_directly(members, depth) else None
 
-    def _can_encode_directly(self, members: Collection[Any], depth: int) -> bool:
+    def _can_encode_directly(self, members: Items, depth: int) -> bool:
         """Return whether msgspec can encode all `members` directly, with the same result as converting them first.
 
         Dataclasses and Structs are checked in bulk, one field at a time, without running Python code for each item.
@@ -246,7 +255,7 @@ class ValueEncoding:
             for get in shape.getters
         )
 
-    def _records_to_columns(self, members: Collection[Any], depth: int, use_fast_path: bool) -> dict[str, Any] | None:
+    def _records_to_columns(self, members: Items, depth: int, use_fast_path: bool) -> dict[str, _Encodable] | None:
         """Convert records of a single class to one list per field, for comparing the states of cluster members.
 
         A field is omitted if it has its default value in every record. The result must depend only on the records'
@@ -261,7 +270,7 @@ class ValueEncoding:
         if classes or not is_record(cls) or self._registry.find_for_encoding(cls) is not None:
             return None
         shape = self._record_layout(cls)
-        columns = dict[str, Any]()
+        columns = {}
         for (attribute, name), get in zip(shape.fields, shape.getters, strict=True):
             column = [*map(get, members)]
             default = shape.defaults.get(attribute, shape)
@@ -269,7 +278,7 @@ class ValueEncoding:
                 columns[name] = self._list_to_encodable(column, depth, use_fast_path)
         return columns
 
-    def _dict_to_encodable(self, value: dict[Any, Any], depth: int, use_fast_path: bool) -> Any:
+    def _dict_to_encodable(self, value: dict[Any, Any], depth: int, use_fast_path: bool) -> _Encodable:
         if use_fast_path and are_all_scalars(value):
             if are_all_scalars(value.values()):
                 return value
@@ -297,7 +306,7 @@ class ValueEncoding:
             if (leaf := EXTENSION_ENCODERS.get(unwrap_freezegun_class(cls))) is not None:
                 return msgspec.msgpack.Ext(leaf[0], leaf[1](value))
             raise SerializationError(_unsupported_type_message(value))
-        body: Any
+        body: bytes | str | _Encodable
         if registration.serializer is not None or is_serializable(cls):
             writer = Buffer.allocate(64)
             self._nesting.level += 1
@@ -317,7 +326,7 @@ class ValueEncoding:
             body = self._record_to_encodable(value, depth - 1, use_fast_path)
         return msgspec.msgpack.Ext(REGISTERED_TYPE, encode_plain([registration.wire_id, body]))
 
-    def _record_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
+    def _record_to_encodable(self, value: object, depth: int, use_fast_path: bool) -> _Encodable:
         shape = self._record_layout(value.__class__)
         if depth <= 0:
             raise self._too_deep_error()
@@ -329,7 +338,7 @@ class ValueEncoding:
             plain[name] = self._to_encodable(member, depth - 1, use_fast_path)
         return list(plain.values()) if shape.is_array and self._with_defaults else plain
 
-    def _record_layout(self, cls: Any) -> _RecordLayout:
+    def _record_layout(self, cls: type) -> _RecordLayout:
         shape = self._layout_by_class.get(cls)
         if shape is None:
             self._on_new_record_class(cls)
@@ -338,7 +347,7 @@ class ValueEncoding:
             )
         return shape
 
-    def _on_new_record_class(self, cls: Any) -> None:
+    def _on_new_record_class(self, cls: type) -> None:
         """A hook that is called once for each dataclass or Struct class, before its first instance is encoded."""
 
     def _too_deep_error(self) -> SerializationError:
@@ -377,7 +386,7 @@ class ValueEncoding:
             body = array_header(2) + self._split_array(data[start:])[0] + body
         return encode_plain(msgspec.msgpack.Ext(code, body)) if start else body
 
-    def _is_ordered_container(self, cls: Any) -> bool:
+    def _is_ordered_container(self, cls: type) -> bool:
         """Return whether a class is a list, tuple, dict or record that is encoded item by item, in order."""
         registration = self._registry.find_for_encoding(cls)
         if registration is not None and (registration.serializer is not None or is_serializable(cls)):
@@ -418,7 +427,7 @@ class ValueEncoding:
         return new_parts
 
     def _preserve_unknown_in_array_struct(
-        self, value: Any, new_parts: list[bytes], old_value: Any, old_parts: list[bytes]
+        self, value: msgspec.Struct, new_parts: list[bytes], old_value: msgspec.Struct, old_parts: list[bytes]
     ) -> list[bytes]:
         """Preserve the unknown fields of an `array_like` Struct, which are at the end of its encoded array."""
         shape = self._record_layout(value.__class__)
@@ -431,7 +440,7 @@ class ValueEncoding:
         return new_parts + old_parts[len(new_parts) :]
 
     def _preserve_unknown_in_list(
-        self, value: Any, new_parts: list[bytes], old_value: Any, old_parts: list[bytes]
+        self, value: Sequence[object], new_parts: list[bytes], old_value: Sequence[object], old_parts: list[bytes]
     ) -> list[bytes]:
         """Preserve the unknown fields of a list's items, by matching each new item with a stored item.
 
@@ -492,7 +501,7 @@ class ValueEncoding:
         values = [*members.values()] if members.__class__ is dict else members
         cls = values[0].__class__
         if cls not in SCALAR_OR_NONE_TYPES:
-            classes = set[Any]()
+            classes = set[type]()
             for get in self._record_layout(cls).getters:
                 classes.update(map(type, map(get, values)))
             if classes <= NON_FLOAT_SCALAR_TYPES:
@@ -531,7 +540,7 @@ class ValueEncoding:
                 raise
             raise DecodeError(f"{len(data)} bytes are not a value: {error}") from error
 
-    def decode_in_chunks(self, data: bytes, target_type: Any, count: int) -> Any:
+    def decode_in_chunks(self, data: bytes, target_type: TypeHint, count: int) -> Any:
         """Decode a large dict or list as `target_type`, `count` items at a time, so that other threads can run.
 
         The result is the same as that of `decode_trusted` followed by `convert`. A dict is first split into a flat list
@@ -554,10 +563,10 @@ class ValueEncoding:
                 values += self._decode_chunk(chunk, list_types[0])
         return found if is_dict else values
 
-    def _decode_chunk(self, members: list[msgspec.Raw], target_type: Any) -> Any:
+    def _decode_chunk(self, members: list[msgspec.Raw], target_type: TypeHint) -> Any:
         return self.convert(self.decode_trusted(array_header(len(members)) + b"".join(members)), target_type)
 
-    def convert(self, value: Any, target_type: Any) -> Any:
+    def convert(self, value: Any, target_type: TypeHint) -> Any:
         """Convert a decoded value to `target_type`.
 
         Raises:
@@ -681,7 +690,7 @@ class StoredEncoding(ValueEncoding):
     One warning is logged for each class whose objects would be decoded as a base class or a dict.
     """
 
-    def __init__(self, serializer: "Serializer", registry: TypeRegistry, type: Any) -> None:
+    def __init__(self, serializer: "Serializer", registry: TypeRegistry, type: TypeHint) -> None:
         super().__init__(serializer, registry)
         self._type = type
         self._declared_record_classes = _record_classes_in(type)
@@ -689,7 +698,7 @@ class StoredEncoding(ValueEncoding):
     def encode(self, value: Any) -> bytes:
         return value.data if value.__class__ is PreEncodedValue else ValueEncoding.encode(self, value)
 
-    def _on_new_record_class(self, cls: Any) -> None:
+    def _on_new_record_class(self, cls: type) -> None:
         if (
             self._declared_record_classes is None
             or cls in self._declared_record_classes
@@ -706,12 +715,12 @@ class StoredEncoding(ValueEncoding):
         )
 
 
-def _record_classes_in(type: Any) -> set[Any] | None:
+def _record_classes_in(type: TypeHint) -> set[type] | None:
     """Return the dataclasses and Structs that appear in a type annotation, including in their fields.
 
     Return None if an annotation cannot be resolved.
     """
-    found = set[Any]()
+    found = set[builtins.type]()
     left = [type]
     while left:
         each = left.pop()
@@ -739,10 +748,10 @@ class EncodingWithoutDefaults(ValueEncoding):
     def __init__(self, serializer: "Serializer", registry: TypeRegistry) -> None:
         super().__init__(serializer, registry, with_defaults=False, enums_by_value=True)
 
-    def _convert_in_bulk(self, members: Collection[Any], depth: int, use_fast_path: bool) -> None:
+    def _convert_in_bulk(self, members: Items, depth: int, use_fast_path: bool) -> None:
         """Disable bulk conversion, because its column-wise output cannot be decoded."""
 
-    def _record_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
+    def _record_to_encodable(self, value: object, depth: int, use_fast_path: bool) -> _Encodable:
         shape = self._record_layout(value.__class__)
         if depth <= 0 or not shape.is_array:
             return super()._record_to_encodable(value, depth, use_fast_path)
@@ -752,7 +761,7 @@ class EncodingWithoutDefaults(ValueEncoding):
         return [*dict(shape.tag).values(), *fields]
 
 
-def _unsupported_type_message(value: Any) -> str:
+def _unsupported_type_message(value: object) -> str:
     cls = value.__class__
     if isinstance(value, enum.Enum):
         return f"{value!r}: register {type_name(cls)} to use its members as values"
@@ -778,9 +787,9 @@ def _is_default(shape: _RecordLayout, attribute: str, member: Any) -> bool:
     return default.__class__ is member.__class__ and bool(default == member)
 
 
-def _field_defaults(cls: Any) -> dict[str, Any]:
+def _field_defaults(cls: type) -> dict[str, Any]:
     """Return the default values of a dataclass's or Struct's fields, calling default factories where needed."""
-    found: Any = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
+    found = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
     defaults: dict[str, Any] = {}
     for each in found:
         if not _is_missing(each.default):
@@ -794,7 +803,7 @@ def _is_missing(default: Any) -> bool:
     return default is msgspec.NODEFAULT or default is dataclasses.MISSING
 
 
-def _build_record_layout(cls: Any, defaults: dict[str, Any]) -> _RecordLayout:
+def _build_record_layout(cls: type, defaults: dict[str, Any]) -> _RecordLayout:
     if not issubclass(cls, msgspec.Struct):
         is_native = not issubclass(cls, (*SCALAR_TYPES, list, tuple, dict, set, frozenset))
         return _RecordLayout(
@@ -808,7 +817,7 @@ def _build_record_layout(cls: Any, defaults: dict[str, Any]) -> _RecordLayout:
 
 
 @lru_cache(maxsize=1024)
-def _bulk_copy_type(cls: Any) -> Any:
+def _bulk_copy_type(cls: type) -> TypeHint | None:
     """Return a type `list[S]` for copying records of a class in bulk, where S is a new Struct with the same fields.
 
     Return None if the class has a field that may be mutable, or if msgspec would encode it differently from Copycat.
@@ -826,7 +835,7 @@ def _bulk_copy_type(cls: Any) -> Any:
     return list[row]  # type: ignore[valid-type]  # the Struct is created at run time
 
 
-def _is_immutable_annotation(annotation: Any) -> bool:
+def _is_immutable_annotation(annotation: TypeHint) -> bool:
     """Return whether a type annotation allows only immutable scalars and Enum members."""
     origin = get_origin(annotation)
     if origin is Annotated:
@@ -843,7 +852,7 @@ def _require_list(value: Any) -> Any:
     return value
 
 
-def _require_instance(cls: Any, value: Any) -> Any:
+def _require_instance(cls: type[T], value: Any) -> T:
     if not isinstance(value, cls):
         raise TypeError(f"expected {type_name(cls)}, got {type_name(value.__class__)}")
     return value

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 class _LazyDataclassFields:
     """A descriptor that builds `__dataclass_fields__` on first access, so that a Struct passes as a dataclass."""
 
-    def __get__(self, record: object, kind: type[Struct]) -> Mapping[str, Any]:
+    def __get__(self, record: object, kind: type[Struct]) -> "Mapping[str, Field[object]]":
         return _build_dataclass_fields(kind)
 
 
 @cache
-def _build_dataclass_fields(kind: type[Struct]) -> Mapping[str, Any]:
+def _build_dataclass_fields(kind: type[Struct]) -> "Mapping[str, Field[object]]":
     import dataclasses  # imported lazily, because few programs need it
 
     from msgspec.structs import fields

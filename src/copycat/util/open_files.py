@@ -40,7 +40,7 @@ from math import inf
 from operator import call
 from signal import SIG_BLOCK, SIG_SETMASK, pthread_sigmask, valid_signals
 from types import BuiltinFunctionType
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from copycat.errors import ConfigurationError
 from copycat.util.clock import SystemClock
@@ -203,7 +203,7 @@ def _wait_for_own_imports() -> None:
 def _own_imports() -> set[str]:
     """Return the modules that other threads are importing for Copycat, either in its own threads or on demand."""
     # Only the locks of the import system tell which thread imports a module.
-    locks: dict[str, Callable[[], Any]] = getattr(_bootstrap, "_module_locks", {})
+    locks: dict[str, Callable[[], object]] = getattr(_bootstrap, "_module_locks", {})
     owners = {name: getattr(lock(), "owner", None) for name, lock in locks.copy().items()}
     others = {name: owner for name, owner in owners.items() if owner not in (None, threading.get_ident())}
     if not others:

@@ -3,7 +3,7 @@
 `help()`, type checkers and `builder()` derive a constructor's parameters from these fields:
 
     class Server:
-        @takes(ServerOptions)
+        @with_options_signature(ServerOptions)
         def __init__(self, *arguments: Any, **named: Any) -> None:
             options = ServerOptions(*arguments, **named)
 
@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from inspect import cleandoc
 from math import inf
+from types import UnionType
 from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 from copycat.errors import ConfigurationError
@@ -110,7 +111,7 @@ class Options:
             if (number := getattr(self, name)) is not None:
                 within.require(name, number)
 
-    def validate_type(self, name: str, expected_type: Any, description: str) -> None:
+    def validate_type(self, name: str, expected_type: type | UnionType, description: str) -> None:
         """Raise ConfigurationError if the option `name` is neither None nor of `expected_type`.
 
         Args:

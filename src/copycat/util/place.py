@@ -12,7 +12,7 @@ import os
 import re
 from functools import lru_cache
 from os import PathLike
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from copycat.errors import ConfigurationError
@@ -69,7 +69,7 @@ def parse_location(target: object) -> DataDirectory | Servers:
         TypeError: If `target` is neither a string nor a path.
         ConfigurationError: If `target` is malformed or ambiguous.
     """
-    given: Any = os.fspath(target) if isinstance(target, str | PathLike) else None
+    given = os.fspath(target) if isinstance(target, str | PathLike) else None
     if not isinstance(given, str):
         raise TypeError(
             f"copycat.open() takes a directory or a copycat:// URL, not {target!r}; without an argument it opens a "

@@ -10,7 +10,7 @@ through.
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Final, NoReturn, ParamSpec, TypeVar, cast
 
 if TYPE_CHECKING:
     from typing_extensions import deprecated as deprecated
@@ -21,8 +21,10 @@ else:
         return lambda old: old
 
 
-C = TypeVar("C", bound=type[Any])
+C = TypeVar("C", bound=type)
+P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
+S = TypeVar("S")
 
 SPECIAL_METHODS_BY_SYNTAX: Final = {
     "()": (),
@@ -126,7 +128,7 @@ def _getattr_with_hints(self: object, name: str) -> Any:
 
 
 def _argument_hint(
-    function: Callable[..., Any], count: int, named: Iterable[str], instead: Mapping[str, str]
+    function: Callable[..., object], count: int, named: Iterable[str], instead: Mapping[str, str]
 ) -> str | None:
     """Return a usage hint for a call with unsupported arguments, or None if Python's own error is sufficient.
 
@@ -151,7 +153,7 @@ def _argument_hint(
     return None
 
 
-def _init_with_hint(make: Callable[..., None], call: str) -> Callable[..., None]:
+def _init_with_hint(make: Callable[Concatenate[S, P], None], call: str) -> Callable[Concatenate[S, P], None]:
     """Wrap a handle's `__init__` so that calling the class directly raises a TypeError that suggests `call`.
 
     A direct call is recognized by having no arguments, a string argument, or a first argument with a `create` method.
@@ -159,7 +161,7 @@ def _init_with_hint(make: Callable[..., None], call: str) -> Callable[..., None]
     """
 
     @wraps(make)
-    def init(self: object, *given: Any, **named: Any) -> None:
+    def init(self: S, *given: P.args, **named: P.kwargs) -> None:
         guessed = (*given, *named.values())
         if not guessed or hasattr(guessed[0], "create") or any(isinstance(each, str) for each in guessed):
             raise TypeError(f"a {type(self).__name__} is not made like this: write {call}")
@@ -168,8 +170,8 @@ def _init_with_hint(make: Callable[..., None], call: str) -> Callable[..., None]
     return init
 
 
-def _unsupported_syntax_method(sign: str, call: str) -> Callable[..., Any]:
-    def refuse(self: object, *_: object) -> Any:
+def _unsupported_syntax_method(sign: str, call: str) -> Callable[..., NoReturn]:
+    def refuse(self: object, *_: object) -> NoReturn:
         raise TypeError(f"{sign!r} does not work with a {type(self).__name__}: write {call}")
 
     return refuse

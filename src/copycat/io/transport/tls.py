@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from copycat.errors import NOT_ALLOWED, AuthenticationError, ConfigurationError, ProtocolError, TransportError
 from copycat.io.transport.connection import FramedConnection, describe_error, limit_read_size
-from copycat.io.transport.transport import Principal, Role, TlsSource, principal_from_certificate
+from copycat.io.transport.transport import PeerCertificate, Principal, Role, TlsSource, principal_from_certificate
 from copycat.util.clock import Clock, SystemClock
 from copycat.util.options import attribute_errors_to
 
@@ -404,7 +404,9 @@ class ThirdPartyServerCredentials:
             self.expires_at = _server_certificate_expiry(context)
         return context
 
-    def _select_newest_context(self, connection: Any, _name: str | None, _context: ssl.SSLContext) -> None:
+    def _select_newest_context(
+        self, connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: ssl.SSLContext
+    ) -> None:
         connection.context = self._reloader.newest
 
 
@@ -448,7 +450,7 @@ def _start_in_memory_handshake(
 
 def _run_in_memory_handshake(
     dialling: ssl.SSLContext, listening: ssl.SSLContext, *, is_server_verified: bool
-) -> dict[str, Any]:
+) -> PeerCertificate:
     """Complete an in-memory TLS handshake, and return the client's certificate as parsed by the server side.
 
     Raises:

@@ -27,6 +27,9 @@ from copycat.util.data_struct import DataStruct
 TlsSource = str | os.PathLike[str] | ssl.SSLContext
 """A source of TLS credentials: a PEM file, a directory, or an SSL context that the application has created."""
 
+PeerCertificate = Mapping[str, Any]
+"""A parsed certificate, as `ssl.SSLSocket.getpeercert` returns it."""
+
 PRINCIPAL_URI_SCHEME = "copycat:"
 
 PRINCIPAL_SCOPE_KEY = "copycat.principal"
@@ -71,7 +74,7 @@ def principal_uri(role: Role, name: str) -> str:
     return f"{PRINCIPAL_URI_SCHEME}{role.value}/{quote(name, safe='')}"
 
 
-def principal_from_certificate(certificate: Mapping[str, Any] | None) -> Principal | None:
+def principal_from_certificate(certificate: PeerCertificate | None) -> Principal | None:
     """Return the member or user that a verified certificate identifies, given the result of `getpeercert()`.
 
     Return None unless the certificate has exactly one valid Copycat URI.
