@@ -32,7 +32,11 @@ import pytest
 
 if TYPE_CHECKING:
     import asyncio
+    from collections.abc import Awaitable, Callable, Sequence
     from importlib.machinery import ModuleSpec
+    from types import ModuleType
+
+    from pluggy import Result
 
     from copycat.testing.simulator.cluster import SimulatedCluster
 
@@ -65,7 +69,9 @@ class NoRewriteFinder:
     def __init__(self) -> None:
         self._folder = os.path.join(os.path.dirname(os.path.abspath(__file__)), "copycat", "")
 
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         """Return Python's default spec for a module of the `copycat` package, or None for any other module."""
         if name.partition(".")[0] != "copycat":
             return None
@@ -156,7 +162,7 @@ def copycat_cluster(request: pytest.FixtureRequest) -> Iterator[SimulatedCluster
         yield cluster
 
 
-def _coroutine_function(function: Any) -> Any:
+def _coroutine_function(function: Callable[..., object]) -> Callable[..., Awaitable[None]] | None:
     """Return the async function behind a test, which pytest-asyncio may have wrapped, or None if it is not async."""
     function = inspect.unwrap(function, stop=inspect.iscoroutinefunction)
     return function if inspect.iscoroutinefunction(function) else None
@@ -168,7 +174,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     found: ClusterRun | None = vars(pyfuncitem).get(RUN_ATTRIBUTE)
     if found is None:
         return None
-    test = _coroutine_function(pyfuncitem.obj)
+    test: Any = _coroutine_function(pyfuncitem.obj)  # never None: `pytest_generate_tests` has checked that
     arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
 
     async def run() -> None:
@@ -180,10 +186,10 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Result[pytest.TestReport], None]:
     """Add the seed, and a command that reproduces the failure, to the report of a failed test."""
     outcome = yield
-    report: pytest.TestReport = outcome.get_result()
+    report = outcome.get_result()
     found: ClusterRun | None = vars(item).get(RUN_ATTRIBUTE)
     if found is not None and report.failed:
         cluster = found.cluster

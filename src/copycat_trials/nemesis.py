@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from inspect import signature
 from random import Random
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar, TypeVarTuple
+
+Ts = TypeVarTuple("Ts")
 
 DECIMAL_PLACES = 3  # drawn numbers are rounded, to keep scripts readable
 DELAY_SECONDS_MIN = 10**-DECIMAL_PLACES  # keeps a rounded time from falling in the past
@@ -36,7 +38,7 @@ class FaultTarget(Protocol):
     def now(self) -> float:
         """The time since the run started, in seconds."""
 
-    def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> object:
+    def call_at(self, at: float, call: Callable[[*Ts], object], *arguments: *Ts) -> object:
         """Schedule `call` for the time `at`, in seconds since the run started."""
 
     def leader(self) -> str:
@@ -138,7 +140,7 @@ class Fault:
         may_add_member: Whether its `member` argument may name a new member.
     """
 
-    draw: Callable[[FaultPicker[Any]], Mapping[str, Any] | None]
+    draw: Callable[[FaultPicker[Any]], Arguments | None]
     begin: Callable[..., EndFault | None]
     has_duration: bool = True
     duration_min: float = FAULT_SECONDS_MIN
@@ -238,7 +240,7 @@ class Nemesis:
 
         self.cluster.call_at(round(at, DECIMAL_PLACES), inject_next)
 
-    def _try_inject(self, picker: FaultPicker[Any], name: str) -> bool:
+    def _try_inject(self, picker: FaultPicker[FaultTarget], name: str) -> bool:
         """Draw and inject the named fault, and return whether that was possible in the cluster's current state."""
         now = self.cluster.now
         fault = self._faults[name]

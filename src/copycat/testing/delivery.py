@@ -19,11 +19,16 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
-from typing import Any
+from typing import TYPE_CHECKING, TypeVar
 
 from copycat.errors import CopycatError
 from copycat.testing.history import FAIL, INFO, INVOKE, NEMESIS, OK, Event, History, HistoryError
 from copycat.testing.recorder import Recorder
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import JsonValue
+
+R = TypeVar("R")
 
 Node = int | tuple[Hashable]
 """A node of the happens-before graph: a position in the history, or a message wrapped in a 1-tuple."""
@@ -207,24 +212,26 @@ class ListenerRecorder:
 
     def __init__(self, recorder: Recorder, path: str) -> None:
         self._caller = recorder.caller(path)
-        self._early_values: list[Any] = []
+        self._early_values: list[JsonValue] = []
         self._is_open = self._is_closed = False
 
-    async def open(self, listen: Callable[[], Awaitable[Any]], **options: Any) -> Any:
+    async def open(self, listen: Callable[[], Awaitable[R]], *, result: "Callable[[R], JsonValue] | None" = None) -> R:
         """Call and record `listen`, retrying on CopycatError until it succeeds, and return its result.
 
         Args:
-            **options: Options for `Caller.record`.
+            result: A function that converts the result before it is recorded, as for `Caller.record`.
         """
         while True:
             try:
-                return await self.try_open(listen, **options)
+                return await self.try_open(listen, result=result)
             except CopycatError:
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def try_open(self, listen: Callable[[], Awaitable[Any]], **options: Any) -> Any:
+    async def try_open(
+        self, listen: Callable[[], Awaitable[R]], *, result: "Callable[[R], JsonValue] | None" = None
+    ) -> R:
         """Call and record `listen` once, and return its result. Its exceptions propagate."""
-        answer = await self._caller.record("listen", listen, **options)
+        answer = await self._caller.record("listen", listen, result=result)
         self._is_open = True
         waiting, self._early_values = self._early_values, []
         for value in waiting:
@@ -233,7 +240,7 @@ class ListenerRecorder:
             self._caller.invoke("close")
         return answer
 
-    def on_value(self, value: Any) -> None:
+    def on_value(self, value: "JsonValue") -> None:
         """Record that the listener received `value`."""
         if self._is_closed:
             return
@@ -248,6 +255,6 @@ class ListenerRecorder:
             self._caller.invoke("close")
         self._is_closed = True
 
-    def _record_receive(self, value: Any) -> None:
+    def _record_receive(self, value: "JsonValue") -> None:
         self._caller.invoke("receive")
         self._caller.ok(value)

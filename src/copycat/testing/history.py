@@ -33,9 +33,12 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field, replace
 from heapq import merge
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from copycat.errors import UsageError
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import JsonObject, JsonValue
 
 FORMAT: Final = "copycat-history/1"
 NEMESIS: Final = "nemesis"
@@ -90,7 +93,7 @@ class Event:
 
     def to_json(self) -> str:
         """Return the event as a line of JSON, without a newline."""
-        facts: dict[str, Any] = {"time": self.time, "process": self.process, "type": self.type, "f": self.f}
+        facts: JsonObject = {"time": self.time, "process": self.process, "type": self.type, "f": self.f}
         if self.resource:
             facts["resource"] = self.resource
         if self.key is not None:
@@ -254,7 +257,7 @@ def join(*histories: History) -> History:
         HistoryError: If a process number appears in more than one history.
     """
     seen: set[int | str] = set()
-    facts: dict[str, Any] = {}
+    facts: JsonObject = {}
     for each in histories:
         processes = {event.process for event in each.events} - {NEMESIS}
         if shared := seen & processes:
@@ -265,7 +268,7 @@ def join(*histories: History) -> History:
     return History(tuple(merge(*streams, key=lambda event: (event.time, event.type != INVOKE))), facts)
 
 
-def header_line(facts: Mapping[str, Any]) -> str:
+def header_line(facts: "Mapping[str, JsonValue]") -> str:
     """Return the first line of a history file, without a newline.
 
     Raises:
@@ -276,7 +279,7 @@ def header_line(facts: Mapping[str, Any]) -> str:
     return json.dumps({"format": FORMAT, **facts})
 
 
-def to_hashable(value: Any) -> Any:
+def to_hashable(value: Any) -> Hashable:
     """Convert a value to the hashable, JSON-compatible form that checkers use.
 
     Lists become tuples, and dicts become sorted tuples of pairs. NaN, infinities and other values that JSON cannot
@@ -347,7 +350,7 @@ def _is_complete_line(line: bytes) -> bool:
     return True
 
 
-def _parse_json_object(line: bytes) -> dict[str, Any]:
+def _parse_json_object(line: bytes) -> "JsonObject":
     try:
         value = json.loads(line.decode("utf-8"))
     except (ValueError, RecursionError) as error:
@@ -357,7 +360,7 @@ def _parse_json_object(line: bytes) -> dict[str, Any]:
     return value
 
 
-def _parse_header(line: bytes) -> dict[str, Any]:
+def _parse_header(line: bytes) -> "JsonObject":
     try:
         facts = _parse_json_object(line)
     except ValueError as error:
@@ -368,8 +371,8 @@ def _parse_header(line: bytes) -> dict[str, Any]:
     return facts
 
 
-def _parse_event(facts: dict[str, Any]) -> Event:
-    process: Any = facts.get("process")
+def _parse_event(facts: "JsonObject") -> Event:
+    process = facts.get("process")
     if process != NEMESIS and not _is_non_negative_int(process):
         raise ValueError(f'process must be a number from 0 on, or "{NEMESIS}", not {process!r}')
     kind = facts.get("type")
@@ -387,7 +390,7 @@ def _parse_event(facts: dict[str, Any]) -> Event:
     )
     return Event(
         time=facts["time"],
-        process=process,
+        process=facts["process"],
         type=kind,
         f=facts["f"],
         resource=facts.get("resource", ""),
@@ -398,12 +401,12 @@ def _parse_event(facts: dict[str, Any]) -> Event:
     )
 
 
-def _validate_field(name: str, value: Any, expected: str, is_valid: Callable[[Any], object]) -> None:
+def _validate_field(name: str, value: "JsonValue", expected: str, is_valid: "Callable[[JsonValue], object]") -> None:
     if not is_valid(value):
         raise ValueError(f"{name} must be {expected}, not {value!r}")
 
 
-def _is_non_negative_int(value: Any) -> bool:
+def _is_non_negative_int(value: "JsonValue") -> bool:
     return type(value) is int and value >= 0
 
 

@@ -5,12 +5,12 @@ without its result is checked as a plain write. Values are compared with `==`, s
 """
 
 from collections.abc import Hashable
-from typing import Any, Final
+from typing import Final
 
 from copycat.testing.history import UNSTATED, HistoryError, Operation
 from copycat.testing.linearizability import IMPOSSIBLE, WHOLE, Impossible, Model
 
-MapState = frozenset[tuple[Hashable, Any]]
+MapState = frozenset[tuple[Hashable, Hashable]]
 
 
 class MapModel(Model[MapState]):
@@ -37,7 +37,7 @@ class MapModel(Model[MapState]):
         entries = sorted(f"{key!r}: {value!r}" for key, value in state)
         return f"{{{', '.join(entries)}}}"
 
-    def apply(self, state: MapState, operation: Operation) -> tuple[Any, MapState]:
+    def apply(self, state: MapState, operation: Operation) -> tuple[Hashable, MapState]:
         key = operation.key
         argument = operation.argument
         previous = next((value for each, value in state if each == key), None)
@@ -72,7 +72,7 @@ class MapModel(Model[MapState]):
         raise self.stranger(operation)
 
 
-def _argument_pair(operation: Operation) -> tuple[Any, Any]:
+def _argument_pair(operation: Operation) -> tuple[Hashable, Hashable]:
     """Return the two arguments of an operation such as compare-and-set."""
     match operation.argument:
         case (old, new):
@@ -80,14 +80,14 @@ def _argument_pair(operation: Operation) -> tuple[Any, Any]:
     raise HistoryError(f"{operation}: its value must be a list of the expected and the new value")
 
 
-def _replace_entry(state: MapState, key: Hashable, previous: Any, value: Any) -> MapState:
+def _replace_entry(state: MapState, key: Hashable, previous: Hashable, value: Hashable) -> MapState:
     """Return the map with `value` instead of `previous` at `key`. None stands for a missing entry."""
     if previous is not None:
         state -= {(key, previous)}
     return state if value is None else state | {(key, value)}
 
 
-class ValueModel(Model[Any]):
+class ValueModel(Model[Hashable]):
     """A model of a single register, which is None by default.
 
     The operations are `get` (or `read`), `set` (or `write`), `get_and_set`, and `compare_and_set` (or `cas`), whose
@@ -96,13 +96,13 @@ class ValueModel(Model[Any]):
 
     reads = frozenset({"get", "read"})
 
-    def __init__(self, initial: Any = None) -> None:
+    def __init__(self, initial: Hashable = None) -> None:
         self._initial = initial
 
-    def initial(self) -> Any:
+    def initial(self) -> Hashable:
         return self._initial
 
-    def apply(self, state: Any, operation: Operation) -> tuple[Any, Any]:
+    def apply(self, state: Hashable, operation: Operation) -> tuple[Hashable, Hashable]:
         match operation.f:
             case "get" | "read":
                 return state, state
@@ -128,7 +128,7 @@ class CounterModel(Model[int]):
     def initial(self) -> int:
         return 0
 
-    def apply(self, state: int, operation: Operation) -> tuple[Any, int]:
+    def apply(self, state: int, operation: Operation) -> tuple[int | None, int]:
         match operation.f:
             case "get":
                 return state, state
@@ -163,7 +163,7 @@ class SetModel(Model[frozenset[Hashable]]):
     def describe(self, state: frozenset[Hashable]) -> str:
         return f"{{{', '.join(sorted(map(repr, state)))}}}"
 
-    def apply(self, state: frozenset[Hashable], operation: Operation) -> tuple[Any, frozenset[Hashable]]:
+    def apply(self, state: frozenset[Hashable], operation: Operation) -> tuple[int | None, frozenset[Hashable]]:
         element = operation.argument
         match operation.f:
             case "add":
@@ -367,7 +367,7 @@ class QueueModel(Model[QueueState]):
         return "that token holds an item" if operation.result is False else "that token holds none"
 
 
-StoredRecord = tuple[Hashable, Any, int, int]  # key, value, revision at which it was put, lease
+StoredRecord = tuple[Hashable, Hashable, int, int]  # key, value, revision at which it was put, lease
 EtcdState = tuple[int, frozenset[StoredRecord]]
 
 
@@ -394,7 +394,7 @@ class EtcdModel(Model[EtcdState]):
     def partition(self, operation: Operation) -> Hashable:
         return WHOLE
 
-    def apply(self, state: EtcdState, operation: Operation) -> tuple[Any, EtcdState]:
+    def apply(self, state: EtcdState, operation: Operation) -> tuple[Hashable, EtcdState]:
         revision, records = state
         key = operation.key
         argument = operation.argument

@@ -16,11 +16,16 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, TypeVar
 
 from copycat.errors import CopycatError
 from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, summary
 from copycat.raft.protocol.members import Member
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import JsonObject
+
+T = TypeVar("T")
 
 LOOPBACK = "127.0.0.1"
 ENVIRONMENT_PREFIX = "COPYCAT_"
@@ -118,7 +123,7 @@ class LocalCluster:
         """Request the status of every server."""
         return await fetch_cluster_status(list(self.members.values()), timeout=self._status_timeout_s)
 
-    async def wait_for_leader(self, names: Iterable[str] | None = None) -> dict[str, Any]:
+    async def wait_for_leader(self, names: Iterable[str] | None = None) -> "JsonObject":
         """Wait until the named servers, by default all, agree on a leader, and return the cluster's status summary.
 
         Raises:
@@ -126,14 +131,14 @@ class LocalCluster:
         """
         wanted = list(names if names is not None else self.members)
 
-        async def settled() -> dict[str, Any] | None:
+        async def settled() -> "JsonObject | None":
             cluster = summary(await self.query_statuses())
             leaders = {cluster["members"][name].get("leader") for name in wanted}
             return cluster if cluster["leader"] in wanted and leaders == {cluster["leader"]} else None
 
         return await self.wait_until(settled, f"{', '.join(wanted)} to follow a leader")
 
-    async def wait_until(self, probe: Callable[[], Awaitable[dict[str, Any] | None]], what: str) -> dict[str, Any]:
+    async def wait_until(self, probe: Callable[[], Awaitable[T | None]], what: str) -> T:
         """Poll `probe` until it returns a value other than None, and return that value.
 
         Raises:

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TextIO, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TextIO, TypeVar
 
 from copycat.errors import Outcome
 from copycat.testing.history import (
@@ -30,6 +30,9 @@ from copycat.testing.history import (
     to_hashable,
 )
 from copycat.util.clock import Clock, SystemClock
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import JsonObject, JsonValue
 
 R = TypeVar("R")
 
@@ -134,7 +137,7 @@ class Caller:
         self._recorder = recorder
         self._resource = resource
         self._process: int | None = None
-        self._open_operation: dict[str, Any] | None = None
+        self._open_operation: JsonObject | None = None
 
     async def record(
         self,
@@ -178,7 +181,7 @@ class Caller:
         if self._process is None:
             self._process = self._recorder.new_process()
         path = self._resource if resource is None else resource
-        about = {"process": self._process, "f": f, "resource": path, "key": key}
+        about: JsonObject = {"process": self._process, "f": f, "resource": path, "key": key}
         self._recorder.take(type=INVOKE, value=value, **about)
         self._open_operation = about
 
@@ -206,7 +209,7 @@ class Caller:
         else:
             self.info(words)
 
-    def _record_completion(self, kind: str, **facts: Any) -> None:
+    def _record_completion(self, kind: str, **facts: "JsonValue") -> None:
         about, self._open_operation = self._open_operation, None
         if about is None:
             raise HistoryError(f"{kind} ends an operation, and this caller has none open")

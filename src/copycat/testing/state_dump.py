@@ -11,7 +11,7 @@ one is also compared by its snapshot.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from enum import Enum
 from functools import cache
@@ -33,8 +33,14 @@ _CODE_TYPES = (FunctionType, MethodType, BuiltinMethodType, type)
 
 SHARED_OBJECT_HINT: Final = "(an object that stands elsewhere, too: freeze its class, or keep it once)"
 
+Dump = tuple[Any, ...]
+"""The comparable form of an object: a tag that names its kind and class, followed by its value or its parts' dumps."""
 
-def dump(value: Any) -> Any:
+_Dumper = Callable[[Any, "_VisitedObjects"], Dump]
+"""A function that dumps the instances of one class."""
+
+
+def dump(value: Any) -> Dump:
     """Return a nested tuple that is equal for any two objects with the same types and contents."""
     return _dump(value, _VisitedObjects())
 
@@ -45,7 +51,7 @@ class _VisitedObjects(dict[int, int]):
     has_opaque_object = False
 
 
-def differences(first: Any, second: Any, path: str = "") -> str:
+def differences(first: Dump | None, second: Dump | None, path: str = "") -> str:
     """Describe how two dumps differ, or return an empty string if they are equal."""
     if first == second:
         return ""
@@ -62,7 +68,7 @@ def differences(first: Any, second: Any, path: str = "") -> str:
     return f"{path or 'the object'}: {_to_readable(first)} and {_to_readable(second)}"
 
 
-def _to_readable(dumped: Any) -> Any:
+def _to_readable(dumped: Dump | None) -> Any:
     """Strip the type tags from a dump, to make it readable in an error message."""
     match dumped:
         case (("value", _), value):
@@ -80,16 +86,16 @@ def _to_readable(dumped: Any) -> Any:
     return dumped
 
 
-def _hashable(value: Any) -> Any:
+def _hashable(value: Any) -> Hashable:
     return value if value.__hash__ is not None else repr(value)
 
 
-def _dump(value: Any, seen: _VisitedObjects) -> Any:
+def _dump(value: Any, seen: _VisitedObjects) -> Dump:
     return _dumper_for_type(_type(value))(value, seen)  # inlined in the loops below, for speed
 
 
 @cache
-def _dumper_for_type(cls: Any) -> Callable[[Any, _VisitedObjects], Any]:
+def _dumper_for_type(cls: type) -> _Dumper:
     """Return the function that dumps instances of a class. It is cached, because a state has many objects."""
     name = cls.__qualname__
     mark = ("value", name)
@@ -120,11 +126,11 @@ def _dumper_for_type(cls: Any) -> Callable[[Any, _VisitedObjects], Any]:
 
 
 def _with_alias_detection(
-    dump_contents: Callable[[Any, _VisitedObjects], Any],
-) -> Callable[[Any, _VisitedObjects], Any]:
+    dump_contents: _Dumper,
+) -> _Dumper:
     """Wrap a dump function, so that further references to an already visited object are dumped as a marker."""
 
-    def dump(value: Any, seen: _VisitedObjects) -> Any:
+    def dump(value: Any, seen: _VisitedObjects) -> Dump:
         identity = id(value)
         if identity in seen:
             return ("seen before", seen[identity])
@@ -134,7 +140,7 @@ def _with_alias_detection(
     return dump
 
 
-def _contents_dumper(cls: Any, name: str) -> Callable[[Any, _VisitedObjects], Any]:
+def _contents_dumper(cls: type, name: str) -> _Dumper:
     if issubclass(cls, dict):
         mark = ("pairs", name)
         return lambda value, seen: (
@@ -153,12 +159,12 @@ def _contents_dumper(cls: Any, name: str) -> Callable[[Any, _VisitedObjects], An
     return _dump_fields
 
 
-def _dump_timer(timer: Timer, seen: _VisitedObjects) -> Any:
+def _dump_timer(timer: Timer, seen: _VisitedObjects) -> Dump:
     called = (timer.target, timer.method, _dump(timer.arguments, seen))
     return ("timer", timer.id, timer.is_pending, called, timer.due, timer.interval_ms)
 
 
-def _dump_fields(value: Any, seen: _VisitedObjects) -> Any:
+def _dump_fields(value: Any, seen: _VisitedObjects) -> Dump:
     name = type(value).__qualname__
     fields = _fields(value)
     if fields is None:
@@ -178,7 +184,7 @@ def _has_own_snapshot(value: Any) -> bool:
     return isinstance(value, getattr(state_machine, "StatePart", ()))  # which earlier releases lack
 
 
-def _is_frozen(cls: Any) -> bool:
+def _is_frozen(cls: type) -> bool:
     """Return whether instances of a class are shallowly immutable."""
     if issubclass(cls, (tuple, frozenset)) or cls in EXTENSION_ENCODERS:
         return True
@@ -193,7 +199,7 @@ def _is_comparable(value: Any) -> bool:
 
 def _fields(value: Any) -> list[tuple[str, Any]] | None:
     """Return an object's attributes in a canonical order, or None if it has no inspectable attributes."""
-    cls: Any = type(value)
+    cls = _type(value)
     held = [(slot, getattr(value, slot)) for slot in _slots(cls) if hasattr(value, slot)]
     if not hasattr(value, "__dict__"):
         return held or None
@@ -201,7 +207,7 @@ def _fields(value: Any) -> list[tuple[str, Any]] | None:
     return held + [(name, each) for name, each in fields if not isinstance(each, Derived)]
 
 
-def _class_defaults(cls: type) -> dict[str, Any]:
+def _class_defaults(cls: type) -> dict[str, int | float | str | bytes | None]:
     """Return the class-level attribute defaults of a state machine, which an instance may not have overridden."""
     if not issubclass(cls, StateMachine):
         return {}
@@ -227,9 +233,9 @@ def _slots(cls: type) -> tuple[str, ...]:
 class ReplicaDump:
     """A deep, comparable dump of a member's replicated state."""
 
-    clock: Any  # log time, wall time, timers
-    sessions: Any
-    machines: tuple[tuple[str, Any], ...]  # the name and dump of each state machine
+    clock: Dump  # log time, wall time, timers
+    sessions: Dump
+    machines: tuple[tuple[str, Dump], ...]  # the name and dump of each state machine
 
 
 def dump_replica(executor: LogExecutor) -> ReplicaDump:
@@ -270,7 +276,7 @@ def replica_differences(first: ReplicaDump, second: ReplicaDump) -> str:
     return "; ".join(filter(None, found)) or "the resources stand in another order"
 
 
-def _dump_event_queue(session: ServerSession) -> list[Any]:
+def _dump_event_queue(session: ServerSession) -> list[int | list[int | bytes]]:
     """Return the last index, acknowledged index, size and pending batches of a session's event queue."""
     queue = session.events
     if queue is None:

@@ -13,10 +13,9 @@ import asyncio
 import json
 import logging
 import sys
-from collections.abc import Coroutine
 from dataclasses import asdict, dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from copycat.errors import CopycatError
 from copycat.handle import Copycat
@@ -32,6 +31,9 @@ from copycat_trials.workload.ledger import Ledger
 from copycat_trials.workload.reads import record_read
 from copycat_trials.workload.work import CALL_TIMEOUT_SECONDS, WorkloadContext
 from copycat_trials.workload.workload import WorkloadRunner
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import CoroutineOf
 
 CHAOS_WORKLOADS = ("map", "value", "lock", "ledger", "topic", "reads")
 STOP_COMMAND = "rest"
@@ -115,7 +117,7 @@ class ProcessEnvironment:
         self._clients.append(client)
         return await client.open()
 
-    def run_on(self, name: str, work: Coroutine[Any, Any, R]) -> "asyncio.Task[R]":
+    def run_on(self, name: str, work: "CoroutineOf[R]") -> "asyncio.Task[R]":
         """Start a background task in this process."""
         return self._tasks.start(work, name=name)
 

@@ -7,10 +7,10 @@ the same faults at the same times, but their victims depend on which member is t
 import asyncio
 import resource
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from random import Random
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, TypeVarTuple
 
 from copycat.testing.recorder import Recorder
 from copycat.util.tasks import TaskOwner
@@ -18,6 +18,11 @@ from copycat_trials.chaos.proxy import Direction, Link
 from copycat_trials.chaos.servers import ChaosServers, TracingError, client_name, strace_unavailable_reason
 from copycat_trials.faults import FAULTS, draw_link
 from copycat_trials.nemesis import Action, Arguments, EndFault, Fault, FaultPicker, Nemesis
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import CoroutineOf
+
+Ts = TypeVarTuple("Ts")
 
 FAULT_INTERVAL_SECONDS = 2.0  # the mean interval between the starts of two faults
 LEADER_PAUSE_SECONDS_MIN = 3.0  # long enough for a new leader's writes to exceed the staleness bound of reads
@@ -128,11 +133,11 @@ class ProcessFaultTarget:
         """The time since fault injection started, in seconds."""
         return self._loop.time() - self._started_at
 
-    def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> None:
+    def call_at(self, at: float, call: Callable[[*Ts], object], *arguments: *Ts) -> None:
         """Schedule `call` for the time `at`, in seconds since fault injection started."""
         self._loop.call_at(self._started_at + at, call, *arguments)
 
-    def run_serially(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def run_serially(self, work: "CoroutineOf[None]") -> "asyncio.Task[None]":
         """Start a task that runs `work` after all previously submitted work has finished."""
 
         async def run_locked() -> None:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from copycat.errors import CopycatError
 from copycat.raft.inquiry import summary
@@ -34,6 +34,9 @@ from copycat_trials.chaos.servers import ChaosServers, ClockError, build_clock_l
 from copycat_trials.chaos.timeline import render
 from copycat_trials.workload.work import CheckResult
 from copycat_trials.workload.workload import WorkloadRunner
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import JsonObject
 
 RECOVERY_SECONDS = 60.0  # the time limit for each step of the recovery
 ACKNOWLEDGED_PER_CLIENT_MIN = 20  # operations that each client must complete after the faults
@@ -94,7 +97,7 @@ class Verdict:
     def is_good(self) -> bool:
         return not self.problems and all(check.has_passed for check in self.checks)
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> "JsonObject":
         """Return the verdict as JSON-compatible values."""
         facts = {name: getattr(self, name) for name in self.__dataclass_fields__}
         return {"ok": self.is_good, **facts, "checks": [check.as_dict() for check in self.checks]}
@@ -215,7 +218,7 @@ class _ChaosRun:
             await workload.read_final_state(client)
         await self._wait_with_timeout("all members to apply the same index", self._wait_for_convergence())
 
-    async def _wait_with_timeout(self, what: str, work: Awaitable[Any]) -> None:
+    async def _wait_with_timeout(self, what: str, work: Awaitable[object]) -> None:
         try:
             async with asyncio.timeout(RECOVERY_SECONDS):
                 await work

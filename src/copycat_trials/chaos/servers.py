@@ -18,7 +18,7 @@ from itertools import permutations
 from pathlib import Path
 from random import Random
 from threading import Timer
-from typing import Any
+from typing import TYPE_CHECKING
 
 from copycat.errors import CopycatError
 from copycat.raft.protocol.members import Member
@@ -26,6 +26,9 @@ from copycat.raft.server.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, LocalCluster, clean_environment, free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
+
+if TYPE_CHECKING:
+    from copycat.raft.protocol.status import StatusView
 
 RESOURCES = "copycat_trials.workload.ledger:LedgerMachine"
 BUSY_POLL_SECONDS, BUSY_POLLS_MAX = 0.001, 300
@@ -247,7 +250,7 @@ class ChaosServers(LocalCluster):
 
     # -- status ------------------------------------------------------------------------------------------------------
 
-    async def statuses(self) -> Mapping[str, Mapping[str, Any]]:
+    async def statuses(self) -> "Mapping[str, StatusView]":
         """Return the status of each server that responds, by member id."""
         return {name: answer for name, answer in (await self.query_statuses()).items() if "role" in answer}
 

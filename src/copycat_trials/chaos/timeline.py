@@ -11,13 +11,16 @@ from html import escape
 from itertools import pairwise
 from math import ceil
 from string import Template
-from typing import Any
+from typing import TYPE_CHECKING
 
 from copycat.testing.history import FAIL, INVOKE, NEMESIS, OK, History
 from copycat_trials.chaos.clients import PROCESS_NUMBER_STEP
 from copycat_trials.chaos.faults import FAULTS_BY_CATEGORY
 from copycat_trials.chaos.judge import is_acknowledged_write
 from copycat_trials.workload.work import strip_era
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import JsonObject
 
 ROWS = ("map", "value", "counter", "lock", "ledger", "topic", "reads")
 OUTCOMES = (OK, FAIL, "unknown")
@@ -128,7 +131,7 @@ def _operation_spans(history: History, slots: Mapping[int, int], end: int) -> It
 
 
 def _fault_spans(history: History, end: int) -> Iterator[FaultSpan]:
-    begun: dict[int, tuple[int, dict[str, Any]]] = {}
+    begun: dict[int, tuple[int, JsonObject]] = {}
     for event in history.events:
         if event.process != NEMESIS or event.f not in FAULTS_BY_CATEGORY:
             continue
@@ -141,7 +144,7 @@ def _fault_spans(history: History, end: int) -> Iterator[FaultSpan]:
         yield _fault_span(since, facts, end)
 
 
-def _fault_span(since: int, facts: Mapping[str, Any], until: int) -> FaultSpan:
+def _fault_span(since: int, facts: "JsonObject", until: int) -> FaultSpan:
     whom = ", ".join(facts["whom"])
     return FaultSpan(category=facts["kind"], variant=facts["what"], hosts=whom, begins=since, ends=until)
 
@@ -149,7 +152,7 @@ def _fault_span(since: int, facts: Mapping[str, Any], until: int) -> FaultSpan:
 # -- drawing -----------------------------------------------------------------------------------------------------------
 
 
-def render(history: History, *, slots: Mapping[int, int], members: Sequence[str], verdict: Mapping[str, Any]) -> str:
+def render(history: History, *, slots: Mapping[int, int], members: Sequence[str], verdict: "JsonObject") -> str:
     """Return the HTML page for a run's history and verdict."""
     drawing = _SvgRenderer(build_timeline(history, slots), members, max(slots.values(), default=-1) + 1)
     counts = verdict["operations"]
@@ -177,7 +180,7 @@ def render(history: History, *, slots: Mapping[int, int], members: Sequence[str]
     )
 
 
-def _check_row(check: Mapping[str, Any]) -> str:
+def _check_row(check: "JsonObject") -> str:
     mark = "kept" if check["ok"] else "BROKEN"
     return (
         f'<tr class="{"good" if check["ok"] else "bad"}"><td>{escape(check["name"])}</td>'
@@ -185,7 +188,7 @@ def _check_row(check: Mapping[str, Any]) -> str:
     )
 
 
-def _problems(verdict: Mapping[str, Any]) -> Iterator[str]:
+def _problems(verdict: "JsonObject") -> Iterator[str]:
     for check in verdict["checks"]:
         yield from (f"{check['name']}: {violation}" for violation in check["breaches"])
     yield from verdict["problems"]

@@ -14,10 +14,10 @@ import asyncio
 import gc
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import repeat
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from copycat.collections import DistributedMap
 from copycat.errors import CopycatError
@@ -44,6 +44,9 @@ from copycat_trials.seeds.settings import Settings
 from copycat_trials.workload.reads import STALENESS_FACT, staleness_seconds
 from copycat_trials.workload.work import FINAL_READER, WorkloadContext
 from copycat_trials.workload.workload import BURST_WORKLOAD, MACHINES, UPGRADED_MACHINES, WorkloadRunner
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import JsonObject
 
 __all__ = ["Report", "Settings", "run_seed"]
 
@@ -108,7 +111,7 @@ class Report:
     faults: Counter[str] = field(default_factory=Counter)
     trace: str = ""
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> "JsonObject":
         """Return the report as JSON-compatible values, without `actions`."""
         counters = {name: dict(sorted(getattr(self, name).items())) for name in REPORT_COUNTERS}
         known = {**asdict(self), **counters}
@@ -227,7 +230,7 @@ def _draw_upgrades(cluster: SimulatedCluster, nemesis: Nemesis, settings: Settin
 
 # -- running a scenario ------------------------------------------------------------------------------------------------
 
-Scenario = Callable[[SimulatedCluster, WorkloadRunner], Coroutine[Any, Any, None]]
+Scenario = Callable[[SimulatedCluster, WorkloadRunner], Awaitable[None]]
 
 
 def run_scenario(report: Report, play: Scenario, options: Mapping[str, Any] | None = None) -> Report:
@@ -243,7 +246,7 @@ def run_scenario(report: Report, play: Scenario, options: Mapping[str, Any] | No
         cluster.invariants.replays_snapshots = bool(settings.knobs)
         staleness = staleness_seconds(cluster.config) / (1 - DRIFT_MAX)
         clock = SimulatedClock(lambda: cluster.now)
-        facts: dict[str, Any] = {"seed": report.seed, STALENESS_FACT: staleness}
+        facts: JsonObject = {"seed": report.seed, STALENESS_FACT: staleness}
         recorder = Recorder(clock=clock, **facts)
         workload = WorkloadRunner(
             WorkloadContext(cluster, recorder, pace=settings.pace), (*settings.work, BURST_WORKLOAD)

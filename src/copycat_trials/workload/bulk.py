@@ -5,10 +5,9 @@ later.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from functools import partial
 from random import Random
-from typing import Any
 
 from copycat.collections import DistributedMap
 from copycat.errors import CopycatError
@@ -65,7 +64,7 @@ class BulkWorkload(ResourceWorkload):
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        written: dict[Any, int] = {}  # by key, the number that was acknowledged last
+        written: dict[Hashable, int] = {}  # by key, the number that was acknowledged last
         violations = []
         for event in history.only(cls.path).events:
             if event.f == "put" and event.type == OK:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from functools import partial
 from random import Random
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from copycat.coordination import (
     DistributedLeaderElection,
@@ -35,6 +35,7 @@ from copycat.testing.recorder import Caller
 from copycat_trials.workload.work import (
     FINAL_READER,
     CheckResult,
+    H,
     HoldRecorder,
     ResourceWorkload,
     WorkloadContext,
@@ -42,10 +43,18 @@ from copycat_trials.workload.work import (
     check_mutual_exclusion,
 )
 
+if TYPE_CHECKING:
+    from copycat.coordination.semaphore import HeldPermits
+
 FINAL_ACQUIRE_TIMEOUT_SECONDS = 60.0  # longer than any session timeout
 
+PermitRequest = tuple[int, int]  # permits, and their limit
 
-class ExclusionWorkload(ResourceWorkload):
+Claimant = TypeVar("Claimant", bound=LockRequester)
+Request = TypeVar("Request", bound=PermitRequest | None)
+
+
+class ExclusionWorkload(ResourceWorkload, Generic[Claimant, Request]):
     """The base of workloads in which every client repeatedly acquires, uses and releases a lock-like resource.
 
     Attributes:
@@ -57,26 +66,26 @@ class ExclusionWorkload(ResourceWorkload):
         is_shared: Whether several clients may hold the resource at once.
     """
 
-    resource_class: ClassVar[type[LockRequester]]
+    resource_class: type[Claimant]
     invariant: ClassVar[str]
     use_counts: ClassVar[tuple[int, ...]]
     model: ClassVar[type[Model[Any]]] = LockModel
-    largest_request: ClassVar[Any] = None
+    largest_request: Request
     is_shared: ClassVar[bool] = False
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
         self.hold_recorder = HoldRecorder(context.recorder, self.path)
 
-    def choose_request(self, rng: Random) -> Any:
+    def choose_request(self, rng: Random) -> Request:
         """Choose the argument of the next acquisition, or return None if the resource takes no argument."""
         return self.largest_request
 
-    def permits_and_limit(self, ask: Any) -> tuple[int, int]:
+    def permits_and_limit(self, ask: Request) -> tuple[int, int]:
         """Return the number of permits that a request takes, and the total number of permits."""
         return 1, 1
 
-    def hold_scope(self, claimant: Any, timeout: float, ask: Any) -> HeldScope[Any]:
+    def hold_scope(self, claimant: Claimant, timeout: float, ask: Request) -> HeldScope[Any]:
         """Return a context manager that acquires and holds the resource."""
         raise NotImplementedError
 
@@ -108,6 +117,7 @@ class ExclusionWorkload(ResourceWorkload):
                 try:
                     await self.hold(name, claimant, grant, ask, rng)
                     if rng.random() < 0.5:  # release explicitly, because the context manager reports no result
+                        # `release` is the former name of `_release`, and the only name that all releases have.
                         give_back = partial(claimant.release, grant)
                         was_held = await record("unlock", give_back, value=grant.token)
                 finally:
@@ -118,7 +128,7 @@ class ExclusionWorkload(ResourceWorkload):
         except LostError:
             pass
 
-    async def hold(self, name: str, claimant: Any, grant: Grant, ask: Any, rng: Random) -> None:
+    async def hold(self, name: str, claimant: Claimant, grant: Grant, ask: Request, rng: Random) -> None:
         """Verify and record a random number of times that the grant is still held. Raise if it has been lost."""
         share, limit = self.permits_and_limit(ask)
         use = partial(self.hold_recorder.record_use, name, grant, thing=claimant.path, share=share, limit=limit)
@@ -146,30 +156,34 @@ class ExclusionWorkload(ResourceWorkload):
         yield check_mutual_exclusion(history, cls.path, cls.invariant, is_shared=cls.is_shared)
 
 
-class LockWorkload(ExclusionWorkload):
+class LockWorkload(ExclusionWorkload[DistributedLock, None]):
     """A workload in which all clients compete for one lock."""
 
     path = "lock"
     resource_class = DistributedLock
     invariant = "21"
     use_counts = (1, 2, 10, 40)
+    largest_request = None
 
     def hold_scope(self, claimant: DistributedLock, timeout: float, ask: None) -> HeldScope[HeldLock]:
         return claimant.hold(timeout=timeout)
 
 
-class ElectionWorkload(ExclusionWorkload):
+class ElectionWorkload(ExclusionWorkload[DistributedLeaderElection, None]):
     """A workload in which every client campaigns in a leader election, through a context manager or a listener."""
 
     path = "election"
     resource_class = DistributedLeaderElection
     invariant = "22"
     use_counts = (1, 2, 10)
+    largest_request = None
 
     def hold_scope(self, claimant: DistributedLeaderElection, timeout: float, ask: None) -> HeldScope[Term]:
         return claimant.lead(timeout=timeout)
 
-    async def acquire_and_hold(self, name: str, claimant: Any, rng: Random, caller: Caller, loss: Caller) -> None:
+    async def acquire_and_hold(
+        self, name: str, claimant: DistributedLeaderElection, rng: Random, caller: Caller, loss: Caller
+    ) -> None:
         if rng.random() < 0.3:
             await self._listen(name, claimant, rng.uniform(0, 5))
         else:
@@ -200,41 +214,46 @@ class ElectionWorkload(ExclusionWorkload):
 
 # -- several holders at a time -----------------------------------------------------------------------------------------
 
-PermitRequest = tuple[int, int]  # permits, and their limit
 
+class PermitWorkload(ExclusionWorkload[Claimant, PermitRequest]):
+    """The base of workloads for resources that grant permits to several holders at once."""
 
-class SemaphoreWorkload(ExclusionWorkload):
-    """A workload in which every client acquires a random number of a semaphore's permits."""
-
-    path = "permits"
-    resource_class: ClassVar[type[LockRequester]] = DistributedSemaphore
     invariant = "21"
     use_counts = (1, 2, 10, 40)
     model = SemaphoreModel
-    largest_request: ClassVar[PermitRequest] = (3, 3)
     is_shared = True
 
-    async def create(self, client: Copycat, path: str, kind: Any) -> Any:
+    async def create(self, client: Copycat, path: str, kind: type[H]) -> Any:
+        """Create the resource, or return None if the run stops before all members support its type."""
         return await self.create_when_supported(client, path, kind)
 
     async def read_final_state(self, client: Copycat) -> None:
         if self.is_resource_created:
             await super().read_final_state(client)
 
+    def permits_and_limit(self, ask: PermitRequest) -> PermitRequest:
+        return ask
+
+
+class SemaphoreWorkload(PermitWorkload["DistributedSemaphore"]):
+    """A workload in which every client acquires a random number of a semaphore's permits."""
+
+    path = "permits"
+    resource_class = DistributedSemaphore
+    largest_request = (3, 3)
+
     def choose_request(self, rng: Random) -> PermitRequest:
         permits, limit = self.largest_request
         return rng.randint(1, permits), limit
 
-    def permits_and_limit(self, ask: PermitRequest) -> PermitRequest:
-        return ask
-
-    def hold_scope(self, claimant: Any, timeout: float, ask: PermitRequest) -> HeldScope[Any]:
+    def hold_scope(
+        self, claimant: "DistributedSemaphore", timeout: float, ask: PermitRequest
+    ) -> "HeldScope[HeldPermits]":
         permits, limit = ask
-        scope: HeldScope[Any] = claimant.hold(permits=permits, limit=limit, timeout=timeout)
-        return scope
+        return claimant.hold(permits=permits, limit=limit, timeout=timeout)
 
 
-class ReadWriteWorkload(SemaphoreWorkload):
+class ReadWriteWorkload(PermitWorkload["DistributedReadWriteLock"]):
     """A workload in which every client acquires a read-write lock, usually for reading."""
 
     path = "rules"
@@ -244,10 +263,11 @@ class ReadWriteWorkload(SemaphoreWorkload):
     def choose_request(self, rng: Random) -> PermitRequest:
         return rng.choice(((1, LIMIT_MAX), (1, LIMIT_MAX), self.largest_request))
 
-    def hold_scope(self, claimant: Any, timeout: float, ask: PermitRequest) -> HeldScope[Any]:
+    def hold_scope(
+        self, claimant: "DistributedReadWriteLock", timeout: float, ask: PermitRequest
+    ) -> HeldScope[HeldLock]:
         enter = claimant.write if ask == self.largest_request else claimant.read
-        scope: HeldScope[Any] = enter(timeout=timeout)
-        return scope
+        return enter(timeout=timeout)
 
 
 # -- keyed locks -------------------------------------------------------------------------------------------------------

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Any
 
 from copycat.errors import ClosedError, CopycatError
 from copycat.etcd.messages import (
@@ -105,7 +104,7 @@ class EtcdWorkload(ResourceWorkload):
             await store.set_history_length(RETAINED_REVISIONS, timeout=CALL_TIMEOUT_SECONDS)
 
     async def _read(self, store: EtcdStore, caller: Caller, rng: Random) -> RangeResponse:
-        def to_history_value(found: RangeResponse) -> list[Any]:
+        def to_history_value(found: RangeResponse) -> list[int | list[list[bytes | str | int]]]:
             return [found.revision, sorted([kv.key, kv.value.decode(), kv.mod_revision, kv.lease] for kv in found.kvs)]
 
         get = partial(

@@ -6,11 +6,10 @@ At the end, all clients have left, and the group must be empty.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import AsyncExitStack
 from functools import partial
 from random import Random
-from typing import Any
 
 from copycat.coordination import DistributedGroup, Team
 from copycat.errors import MembershipLostError
@@ -88,7 +87,7 @@ class GroupWorkload(ResourceWorkload):
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        teams: dict[int, Any] = {}  # by version
+        teams: dict[int, tuple[tuple[Hashable, Hashable], ...]] = {}  # by version
         violations = [*reported_violations(history, cls.path)]
         seen = [event.value for event in find_notes(history, cls.path, TEAM_NOTE)]
         for name, version, team in seen:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING
 
 from copycat.access import Right
 from copycat.coordination import DistributedTopic
@@ -30,6 +30,9 @@ from copycat_trials.workload.work import (
     find_notes,
     make_check_result,
 )
+
+if TYPE_CHECKING:
+    from copycat.raft.protocol.operations import WireArguments
 
 MESSAGE_NOTE = "seen"
 ADMIN_COMMAND_NOTE = "act"
@@ -185,7 +188,7 @@ def _unreported_gap_violations(seen: Iterable[tuple[str, str, int]]) -> Iterator
                 yield f"44: {guest} heard {part}, and was not told that {sorted(missing)} are missing"
 
 
-def _unauthorized_backup_violations(acts: Iterable[tuple[int, str, str, list[Any]]]) -> Iterator[str]:
+def _unauthorized_backup_violations(acts: "Iterable[tuple[int, str, str, WireArguments]]") -> Iterator[str]:
     """Yield a violation for each backup that a guest took without the backup right.
 
     Args:

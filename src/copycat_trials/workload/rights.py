@@ -7,7 +7,7 @@ indices at which a guest gained and lost the write right, and the ledger shows t
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING
 
 from copycat.access import Right
 from copycat.errors import ConfigurationError, CopycatError, PermissionDeniedError
@@ -26,6 +26,9 @@ from copycat_trials.workload.work import (
     find_notes,
     make_check_result,
 )
+
+if TYPE_CHECKING:
+    from copycat.raft.protocol.operations import WireArguments
 
 PATH = "guarded"
 ADMIN_COMMAND_NOTE = "act"
@@ -133,7 +136,7 @@ async def open_guest(environment: ClientEnvironment, name: str, guest: str) -> C
             continue
 
 
-def may_write(acts: Sequence[tuple[int, str, Sequence[Any]]], guest: str, index: int) -> bool:
+def may_write(acts: "Sequence[tuple[int, str, WireArguments]]", guest: str, index: int) -> bool:
     """Return whether `guest` had the write right at the log index `index`.
 
     Args:

@@ -1,9 +1,9 @@
 """A topic workload: every listener must receive each message once, and all listeners in the same order."""
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING
 
 from copycat.coordination import DistributedTopic
 from copycat.handle import Copycat
@@ -19,6 +19,9 @@ from copycat_trials.workload.work import (
     make_check_result,
 )
 
+if TYPE_CHECKING:
+    from copycat.util.typedefs import CoroutineOf
+
 BURST_MAX = 3
 FINAL_MESSAGE = "the last"  # sent again if a client had no session the first time
 FINAL_MESSAGE_RETRY_SECONDS = 20.0
@@ -32,9 +35,8 @@ class TopicWorkload(ResourceWorkload):
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
         self._finished_clients: set[str] = set()
-        self._publish_final_message: Callable[[], Coroutine[Any, Any, None]] | None = (
-            None  # set by `send_final_messages`
-        )
+        # `send_final_messages` sets this function.
+        self._publish_final_message: Callable[[], CoroutineOf[None]] | None = None
         self._final_message_sent_at = 0.0
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:

@@ -11,7 +11,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from random import Random
-from typing import Any
 
 from copycat.collections import DistributedMap, MapMirror
 from copycat.errors import ClosedError, CopycatError, NotYetSupportedError, WatchGapError
@@ -157,7 +156,7 @@ def _gap_violations(seen: Mapping[str, Sequence[VersionChanges]]) -> Iterator[st
 
 
 def _consistency_violations(
-    seen: Mapping[str, Sequence[VersionChanges]], copies: Iterable[tuple[str, int, Any]]
+    seen: Mapping[str, Sequence[VersionChanges]], copies: Iterable[tuple[str, int, Iterable[tuple[str, str]]]]
 ) -> Iterator[str]:
     """Yield a violation for each change that does not continue the previous change, and for each incorrect mirror."""
     whole = dict(step for steps in seen.values() for step in steps)

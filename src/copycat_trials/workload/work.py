@@ -7,12 +7,12 @@ so it works equally for an in-memory simulation and for files that real processe
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 from itertools import islice
 from random import Random
-from typing import Any, ClassVar, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeVar
 
 from copycat.errors import CopycatError, NotYetSupportedError, Outcome
 from copycat.handle import Copycat
@@ -22,7 +22,13 @@ from copycat.testing.history import INVOKE, NEMESIS, OK, Event, History
 from copycat.testing.linearizability import Conclusion, Model, check
 from copycat.testing.recorder import Recorder
 
+if TYPE_CHECKING:
+    from copycat.resource import Resource
+    from copycat.util.typedefs import CoroutineOf, JsonObject
+
 R = TypeVar("R")
+H = TypeVar("H", bound="Resource")
+S = TypeVar("S", bound=Hashable)
 
 
 class RandomSource(Protocol):
@@ -62,7 +68,7 @@ class ClientEnvironment(Protocol):
     async def client(self, name: str, **options: Any) -> Copycat:
         """Create and open a client."""
 
-    def run_on(self, name: str, work: Coroutine[Any, Any, R]) -> "asyncio.Task[R]":
+    def run_on(self, name: str, work: "CoroutineOf[R]") -> "asyncio.Task[R]":
         """Start a task in the named client's process, so that the task is paused or killed together with the client."""
 
     def is_dead(self, name: str) -> bool:
@@ -167,7 +173,7 @@ class ResourceWorkload:
 
     # -- helpers for subclasses ----------------------------------------------------------------------------------------
 
-    def record_note(self, f: str, value: Any, *, key: Any = None) -> None:
+    def record_note(self, f: str, value: Any, *, key: Hashable = None) -> None:
         """Record a client's observation in the history, under the name `f`. Checkers read it with `find_notes`."""
         self._note_caller.invoke(f, key=key)
         self._note_caller.ok(value)
@@ -186,12 +192,12 @@ class ResourceWorkload:
         """Return the paths of a resource that is recreated in each era, for all eras so far."""
         return [f"{path}-{era}" if era else path for era in range(self.context.era + 1)]
 
-    def era_resource_getter(self, client: Copycat, path: str, kind: Any) -> Callable[[], Awaitable[Any]]:
+    def era_resource_getter(self, client: Copycat, path: str, kind: type[H]) -> Callable[[], Awaitable[Any]]:
         """Return an async function that returns the current era's resource, creating it if necessary."""
         current = ""
-        found = None
+        found: H | None = None
 
-        async def handle() -> Any:
+        async def handle() -> H | None:
             nonlocal current, found
             newest = self.era_paths(path)[-1]
             if current != newest:
@@ -200,11 +206,11 @@ class ResourceWorkload:
 
         return handle
 
-    async def create(self, client: Copycat, path: str, kind: Any) -> Any:
+    async def create(self, client: Copycat, path: str, kind: type[H]) -> H:
         """Create a resource, retrying until that succeeds."""
         return await self.retry_until_success(lambda: client.create(path, kind))
 
-    async def create_when_supported(self, client: Copycat, path: str, kind: Any) -> Any:
+    async def create_when_supported(self, client: Copycat, path: str, kind: type[H]) -> H | None:
         """Create a resource of a type that the first release lacks, retrying until all members support it.
 
         Return None if the run stops first.
@@ -308,7 +314,7 @@ class CheckResult:
         """Whether the check examined at least one item, and found no violation."""
         return not self.breaches and self.checked > 0
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> "JsonObject":
         """Return the result as JSON-compatible values."""
         return {"ok": self.has_passed, **asdict(self)}
 
@@ -338,7 +344,7 @@ def filter_by_path(history: History, path: str) -> History:
 SEARCH_STEPS_MAX = 5_000_000  # per part of a history, which takes a few seconds
 
 
-def check_linearizable(history: History, path: str, model: Model[Any], invariant: str) -> CheckResult:
+def check_linearizable(history: History, path: str, model: Model[S], invariant: str) -> CheckResult:
     """Check that the operations on the resource at `path` are linearizable.
 
     Args:

@@ -7,11 +7,11 @@ transaction, and all clients listen for dead-lettered items.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue, HeldItem, Retry
@@ -29,6 +29,9 @@ from copycat_trials.workload.work import (
     make_check_result,
     reported_violations,
 )
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import CoroutineOf
 
 URGENT_QUEUE_PATH = "workers/urgent"
 NORMAL_QUEUE_PATH = "workers/usual"
@@ -98,7 +101,7 @@ class WorkersWorkload(ResourceWorkload):
                         if rng.random() < 0.3:
                             raise CopycatError("after the transaction, which has had them done")
 
-        def work() -> Coroutine[Any, Any, None]:
+        def work() -> "CoroutineOf[None]":
             return (
                 process_batches()
                 if rng.random() < 0.4
@@ -139,7 +142,7 @@ class WorkersWorkload(ResourceWorkload):
                 return
             is_there = True
 
-    async def _run_restarting_worker(self, run: Callable[[], Coroutine[Any, Any, None]], rng: Random) -> None:
+    async def _run_restarting_worker(self, run: "Callable[[], CoroutineOf[None]]", rng: Random) -> None:
         """Run a worker, and cancel and restart it at random intervals until the run is stopped."""
         while not self.context.is_stopped:
             async with asyncio.TaskGroup() as tasks:

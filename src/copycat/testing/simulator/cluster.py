@@ -19,11 +19,11 @@ Source: reliability §3.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar, TypeVarTuple
 
 from copycat.client import CopycatClient
 from copycat.errors import ConfigurationError, CopycatError, ForeignDirectoryError, check
@@ -41,7 +41,11 @@ from copycat.testing.simulator.network import ADMIN_CERTIFICATE, LinkRule, Simul
 from copycat.testing.simulator.node import Node, SimulatedMembership, status_of
 from copycat.testing.simulator.releases import Release, Releases
 
+if TYPE_CHECKING:
+    from copycat.util.typedefs import CoroutineOf
+
 R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
 
 _log = logging.getLogger(__name__)
 
@@ -141,7 +145,7 @@ class SimulatedCluster:
         self._start_count = 0
         self._is_closing = False
 
-    def _create_node(self, member: Member, **options: Any) -> Node:
+    def _create_node(self, member: Member, *, joins: bool = False, vote: bool = True) -> Node:
         return Node(
             member,
             loop=self.loop,
@@ -152,7 +156,8 @@ class SimulatedCluster:
             storage=self._storage,
             quiet_ms=self._quiet_ms,
             step_seconds=self._step_seconds,
-            **options,
+            joins=joins,
+            vote=vote,
         )
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
@@ -248,7 +253,7 @@ class SimulatedCluster:
                 engine.session.keep_alive.timeout,
             )
 
-    def _on_unhandled_exception(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _on_unhandled_exception(self, _loop: asyncio.AbstractEventLoop, context: Mapping[str, object]) -> None:
         if not self._is_closing:
             error = context.get("exception")
             self.problems.append(f"at {self.loop.now:.3f} s: {context.get('message')}: {error!r}")
@@ -307,7 +312,7 @@ class SimulatedCluster:
         mine, *others = [None if each is None else each.connector.connection for each in engines]
         return mine is not None and any(each is not mine and each.shared is mine.shared for each in others if each)
 
-    def run_on(self, name: str, work: Coroutine[Any, Any, R]) -> "asyncio.Task[R]":
+    def run_on(self, name: str, work: "CoroutineOf[R]") -> "asyncio.Task[R]":
         """Start a task on the named client's host, so that the task is paused or killed together with the client."""
         return self.hosts[name].start(work, name=f"{name}-work")
 
@@ -433,11 +438,11 @@ class SimulatedCluster:
         """Return whether a member or client with this name has ever been started."""
         return name in self.hosts or (name in self.nodes and self.nodes[name].has_started)
 
-    def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> None:
+    def call_at(self, at: float, call: Callable[[*Ts], object], *arguments: *Ts) -> None:
         """Schedule `call` for the simulation time `at`."""
         self.loop.call_at_true(at, call, *arguments)
 
-    def later(self, seconds: float, call: Callable[..., object], *arguments: Any) -> None:
+    def later(self, seconds: float, call: Callable[[*Ts], object], *arguments: *Ts) -> None:
         """Schedule `call` to run after `seconds`, unless `heal` is called first."""
         healings = self.healings
         self.call_at(self.now + seconds, lambda: call(*arguments) if self.healings == healings else None)
@@ -733,7 +738,7 @@ def engine_of(client: CopycatClient) -> ClientEngine | None:
 
 
 def simulate(
-    scenario: Callable[[SimulatedCluster], Coroutine[Any, Any, R]], members: int = 3, *, seed: int = 0, **options: Any
+    scenario: "Callable[[SimulatedCluster], CoroutineOf[R]]", members: int = 3, *, seed: int = 0, **options: Any
 ) -> R:
     """Run `scenario` on a new simulated cluster in virtual time, and return its result.
 

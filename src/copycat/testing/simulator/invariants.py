@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import Context
 from dataclasses import dataclass, field
 from itertools import zip_longest
-from typing import Any
+from typing import TYPE_CHECKING
 
 from copycat.errors import InvariantError, broken, check
 from copycat.io.storage.snapshot_file import snapshot_file_name
@@ -55,6 +55,9 @@ from copycat.testing.simulator.loop import Host
 from copycat.testing.simulator.marks import Marks
 from copycat.testing.state_dump import ReplicaDump, dump_replica, replica_differences
 
+if TYPE_CHECKING:
+    from copycat.raft.protocol.entries import SnapshotRecord
+
 LOG_NAME = "copycat"  # the name of the log in each member's data directory
 STATE_COMPARISON_INTERVAL_BLOCKS = 128
 """The number of blocks between the expensive comparisons of full states. Outcomes are compared for every block."""
@@ -93,7 +96,7 @@ class Invariants:
         self._block_digests: dict[int, tuple[int, str]] = {}
         self.has_mixed_releases = False  # members may run different releases, whose objects are not comparable
         self._state_dumps: dict[int, dict[tuple[type, ...], tuple[ReplicaDump, str]]] = {}  # by index, and classes
-        self._snapshot_records: dict[int, tuple[list[Any], str]] = {}  # the state in snapshot form, by index
+        self._snapshot_records: dict[int, tuple[list[SnapshotRecord], str]] = {}  # the state in snapshot form, by index
         self._snapshot_digests: dict[int, tuple[int, str]] = {}
 
     @property

@@ -19,14 +19,19 @@ import random
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Container, Coroutine, Generator
+from collections.abc import Callable, Container, Generator
 from contextvars import Context, ContextVar, copy_context
 from hashlib import blake2b
 from types import FrameType
-from typing import Any, NoReturn, TypeVar, TypeVarTuple, Unpack
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple, Unpack
 from zlib import crc32
 
 from copycat.errors import UsageError
+
+if TYPE_CHECKING:
+    from _typeshed import TraceFunction
+
+    from copycat.util.typedefs import CoroutineOf
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -39,6 +44,11 @@ _HOST: "ContextVar[Host | None]" = ContextVar("copycat_simulated_host", default=
 
 class VirtualLoopError(UsageError, RuntimeError):
     """A program on a VirtualLoop deadlocked, looped forever, or tried to use a real socket or thread."""
+
+
+def _unsupported_method(feature: str) -> Callable[..., NoReturn]:
+    """Return a method that raises VirtualLoopError, whatever its arguments, because it would need `feature`."""
+    return lambda *_, **__: _raise_unsupported(feature)
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
@@ -122,7 +132,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._push_timer(when, handle, None)
         return handle
 
-    def _call_on_host(self, host: "Host", callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+    def _call_on_host(self, host: "Host", callback: Callable[[Unpack[Ts]], object], args: tuple[*Ts]) -> None:
         self.call_soon(callback, *args, context=host.context.copy())
 
     def _push_timer(self, when: float, handle: asyncio.TimerHandle, host: "Host | None") -> None:
@@ -133,7 +143,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def create_task(
         self,
-        coro: Coroutine[Any, Any, T] | Generator[Any, None, T],
+        coro: "CoroutineOf[T] | Generator[Any, None, T]",
         *,
         name: object = None,
         context: Context | None = None,
@@ -216,35 +226,16 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     # -- unsupported operations --------------------------------------------------------------------------------------
 
-    def run_in_executor(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
-        _raise_unsupported("a thread")
-
-    def getaddrinfo(self, *_: Any, **__: Any) -> NoReturn:
-        _raise_unsupported("a name server")
-
-    def create_connection(self, *_: Any, **__: Any) -> NoReturn:
-        _raise_unsupported("a socket")
-
-    def create_server(self, *_: Any, **__: Any) -> NoReturn:
-        _raise_unsupported("a socket")
-
-    def create_datagram_endpoint(self, *_: Any, **__: Any) -> NoReturn:
-        _raise_unsupported("a socket")
-
-    def add_reader(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
-        _raise_unsupported("a file descriptor")
-
-    def add_writer(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
-        _raise_unsupported("a file descriptor")
-
-    def sock_connect(self, *_: Any) -> NoReturn:
-        _raise_unsupported("a socket")
-
-    def subprocess_exec(self, *_: Any, **__: Any) -> NoReturn:
-        _raise_unsupported("a process")
-
-    def subprocess_shell(self, *_: Any, **__: Any) -> NoReturn:
-        _raise_unsupported("a process")
+    run_in_executor = _unsupported_method("a thread")
+    getaddrinfo = _unsupported_method("a name server")
+    create_connection = _unsupported_method("a socket")
+    create_server = _unsupported_method("a socket")
+    create_datagram_endpoint = _unsupported_method("a socket")
+    add_reader = _unsupported_method("a file descriptor")
+    add_writer = _unsupported_method("a file descriptor")
+    sock_connect = _unsupported_method("a socket")
+    subprocess_exec = _unsupported_method("a process")
+    subprocess_shell = _unsupported_method("a process")
 
 
 class StepCounter:
@@ -280,13 +271,13 @@ class StepCounter:
             sys.settrace(before)
         self.steps_max = max(self.steps_max, self._steps)
 
-    def _on_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
+    def _on_call(self, frame: FrameType, _event: str, _argument: object) -> "TraceFunction | None":
         if self._in_excluded_call:
             return None
         self._in_excluded_call = frame.f_code.co_filename in self._excluded_files
         return self._on_event
 
-    def _on_event(self, _frame: FrameType, event: str, _argument: object) -> Any:
+    def _on_event(self, _frame: FrameType, event: str, _argument: object) -> "TraceFunction":
         if not self._in_excluded_call:
             self._steps += event == "line"
         elif event == "return":
@@ -330,7 +321,7 @@ class Host:
         self._stop_count = 0  # active pauses, suspensions and blocking calls
         self._deferred_callbacks: list[asyncio.Handle] = []
         self._suspended_timers: list[tuple[float, asyncio.TimerHandle]] = []
-        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._tasks: dict[asyncio.Task[object], None] = {}
 
     def __repr__(self) -> str:
         return f"<Host {self.name} {self._state.value}>"
@@ -357,11 +348,11 @@ class Host:
         """Call `function` immediately, in the context of this host."""
         return self.context.copy().run(function, *args)
 
-    def start(self, work: Coroutine[Any, Any, T], *, name: str | None = None) -> "asyncio.Task[T]":
+    def start(self, work: "CoroutineOf[T]", *, name: str | None = None) -> "asyncio.Task[T]":
         """Start a task on this host. If the host dies, the task never completes."""
         return self.loop.create_task(work, name=name or self.name, context=self.context.copy())
 
-    def track_task(self, task: "asyncio.Task[Any]") -> None:
+    def track_task(self, task: "asyncio.Task[T]") -> None:
         """Track a task of this host until it completes."""
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from random import Random
-from typing import Any
+from typing import TypeVarTuple
 
 from copycat.io.transport.connection import FramedConnection
 from copycat.io.transport.frame import MAX_FRAME
@@ -22,6 +22,8 @@ from copycat.io.transport.local import LocalRegistry, LocalServer, LocalTranspor
 from copycat.io.transport.transport import Accept, DialError, FrameHandler, Principal, Role
 from copycat.testing.simulator.loop import Host, VirtualLoop
 from copycat.util.address import Address
+
+Ts = TypeVarTuple("Ts")
 
 HALF_OPEN_SECONDS = (1.0, 60.0)  # the range of delays before the other end notices a broken connection
 
@@ -187,9 +189,11 @@ class SimulatedNetwork:
                 if wire.is_initiator and (wire.host.name, wire.other.host.name) == (source, target):
                     wire.drops_traffic = wire.other.drops_traffic = True
 
-    def _hold_for_retransmission(self, link: Link, number: int, wire: "Wire", *what: Any) -> None:
-        """Queue a delivery on a blocked link until the link is unblocked. `what` is the callback and its arguments."""
-        link.held_deliveries.append((number, wire, *what))
+    def _hold_for_retransmission(
+        self, link: Link, number: int, wire: "Wire", callback: Callable[[*Ts], object], arguments: tuple[*Ts]
+    ) -> None:
+        """Queue a delivery on a blocked link until the link is unblocked."""
+        link.held_deliveries.append((number, wire, callback, arguments))
         self._start_ack_timeout(wire)
 
     def _start_ack_timeout(self, wire: "Wire") -> None:
@@ -366,8 +370,16 @@ class SimulatedNetwork:
         else:
             self._schedule_arrival(wire.last_arrival_at, link, number, wire, callback, arguments)
 
-    def _schedule_arrival(self, when: float, link: Link, number: int, wire: "Wire", *what: Any) -> None:
-        self.loop.call_at_true(when, self._on_arrival, link, number, wire, *what)
+    def _schedule_arrival(
+        self,
+        when: float,
+        link: Link,
+        number: int,
+        wire: "Wire",
+        callback: Callable[[*Ts], object],
+        arguments: tuple[*Ts],
+    ) -> None:
+        self.loop.call_at_true(when, self._on_arrival, link, number, wire, callback, arguments)
 
     def _on_arrival(
         self, link: Link, number: int, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
