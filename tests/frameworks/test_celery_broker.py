@@ -165,7 +165,7 @@ def test_result_of_dead_lettered_task_raises_worker_lost_error(
 
     (*first.got, *other.got)[0].requeue()
 
-    with pytest.raises(WorkerLostError, match="died with it"):
+    with pytest.raises(WorkerLostError, match="worker died in each"):
         result.get(timeout=SOON)
     assert [each.args for each in caplog.records if "set aside" in each.message] == [
         (result.id, 1, "celery/queue/orders")
@@ -527,7 +527,7 @@ def test_queue_is_usable_again_after_another_connection_deletes_it(connect: Conn
 
     other.default_channel.queue_delete("deleted")
 
-    with pytest.raises(ConnectionError, match=r"no more messages: .*celery/queue/deleted"):  # so Celery connects again
+    with pytest.raises(ConnectionError, match=r"further messages: .*celery/queue/deleted"):  # so Celery connects again
         worker.connection.drain_events(timeout=SOON)
     send(sender, queue, "new")
     assert Worker(connect(), queue).wait(1) == ["new"]
@@ -709,7 +709,7 @@ def test_task_fails_with_decode_error_when_its_large_arguments_are_missing(
 
         worker = Worker(connect(), kombu.Queue("robbed"), on_decode_error=owner.on_decode_error)
 
-        with pytest.raises(kombu.exceptions.DecodeError, match="large arguments are gone"):
+        with pytest.raises(kombu.exceptions.DecodeError, match="large arguments are no longer stored"):
             result.get(timeout=SOON)
         assert worker.is_idle()
 

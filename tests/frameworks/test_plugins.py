@@ -228,7 +228,7 @@ def test_bounded_number_of_part_removals_is_retried_after_outage(
     entries.is_away = False
 
     wait_for_size(place, entries, 1)
-    assert "2 removals wait already" in caplog.text
+    assert "2 removals are pending" in caplog.text
 
 
 def test_cancelled_removal_of_parts_still_completes(place: Location) -> None:

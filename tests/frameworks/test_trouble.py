@@ -223,7 +223,7 @@ def test_threads_do_not_queue_behind_slow_open_attempt(
         may_open.set()
 
     assert len(tries) == 1
-    assert sum("the cache has no entries" in each for each in caplog.messages) == 1
+    assert sum("the cache is unavailable" in each for each in caplog.messages) == 1
 
 
 def test_calls_fail_fast_once_stalled_server_is_detected(tmp_path: Path) -> None:

@@ -254,7 +254,7 @@ class CopycatChannel(virtual.Channel):
         # If kombu had to retry declaring the queue, it has closed this channel, but still publishes on it. The error
         # makes kombu retry on its new channel.
         if self.closed:
-            raise ConnectError("the channel was closed after an error: send it again")
+            raise ConnectError("the channel was closed after an error: publish the message on a new channel")
         properties = message["properties"]
         if exchange and self.confirm_publish and properties.get("delivery_mode") != TRANSIENT_DELIVERY_MODE:
             self._exchanges.refresh(with_type=exchange not in self.state.exchanges)
@@ -529,17 +529,19 @@ class CopycatChannel(virtual.Channel):
     def _report_dead_letter(self, path: str, message: Payload, attempts: int) -> None:
         """Log a message that was dead-lettered because its workers kept dying, and mark its task as failed."""
         _log.error(
-            "task %s was set aside after %d attempts, because its workers died with it: it is in %s",
+            "task %s was set aside after %d attempts, because its workers died while running it: its message is in %s",
             (message.get("headers") or {}).get("id"),
             attempts,
             path,
         )
-        error = WorkerLostError(f"its workers died with it, {attempts} times")
+        error = WorkerLostError(f"the task's worker died in each of {attempts} attempts")
         self._pool.mark_task_failed(self.Message(message, channel=self), error)
 
     def _report_lost_body(self, message: Payload) -> None:
         """Log a message whose large body is no longer stored, and mark its task as failed."""
-        error = DecodeError("its large arguments are gone: its queue was purged, or it was set aside for 30 days")
+        error = DecodeError(
+            "the task's large arguments are no longer stored: its queue was purged, or it was set aside for 30 days"
+        )
         _log.error("task %s was skipped: %s", (message.get("headers") or {}).get("id"), error)
         if self._pool.belongs_to_worker:
             self._pool.mark_task_failed(self.Message(message, channel=self), error)
@@ -677,7 +679,7 @@ class CopycatTransport(virtual.Transport):
 
     def _deliver_or_raise(self, arrived: IncomingMessage | CopycatError) -> bool:
         if isinstance(arrived, CopycatError):
-            raise ConnectError(f"no more messages: {arrived}") from arrived
+            raise ConnectError(f"cannot receive further messages: {arrived}") from arrived
         channel, queue, message, local_queue = arrived
         return channel.deliver(queue, message, local_queue)
 
@@ -723,8 +725,8 @@ def _warn_about_key_prefix(prefix: str) -> None:
     never run.
     """
     _log.warning(
-        "global_keyprefix does not keep the tasks of applications apart in Copycat: in broker_transport_options, write "
-        '"open": {"namespace": "%s"}',
+        "Copycat ignores global_keyprefix. To separate the tasks of applications, add this to "
+        'broker_transport_options: "open": {"namespace": "%s"}',
         prefix.strip(":/"),
     )
 

@@ -283,7 +283,11 @@ class Consumer:
                 )
             cleanup = pending_cleanup  # not reached if the reservation was lost
         except (LostError, SessionExpiredError) as error:
-            _log.warning("a message of %s goes to another worker: %s", ", ".join(queues), error)
+            _log.warning(
+                "lost the reservation of a message from %s, so another worker will receive it: %s",
+                ", ".join(queues),
+                error,
+            )
         except RetryableError as error:
             if job is None:
                 _log.info("cannot take messages, retrying in a moment: %s", error)

@@ -77,7 +77,7 @@ class Scheduler(beat.Scheduler):
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send the due tasks if this beat holds or can acquire the lock, and return the seconds to sleep."""
         if self._parent_worker_pid not in (None, os.getppid()):
-            raise SystemExit("the worker of this beat was killed")
+            raise SystemExit("the worker that started this beat was killed")
         try:
             if self._lock_grant is None or self._lock_grant.lost:
                 self._release_lock()

@@ -110,7 +110,9 @@ class Layer(BaseChannelLayer):
             return await retry_until_available(self._location, partial(self._receive_from_queue, channel))
         router = await self._get_router()
         if owner != router.id:
-            raise AssertionError(f"{channel!r} belongs to another process: receive where new_channel() returned it")
+            raise AssertionError(
+                f"{channel!r} belongs to another process: only the process that created it can receive"
+            )
         return await router.receive(channel)
 
     async def _receive_from_queue(self, channel: str) -> Message:
@@ -169,7 +171,7 @@ class Layer(BaseChannelLayer):
                 try:
                     await router.send_to_queue(channel, message)
                 except QueueFullError:
-                    _log.info("channel %s is full, and misses a message to group %s", channel, group)
+                    _log.info("channel %s is full, so its copy of a message to group %s was dropped", channel, group)
 
 
 def _check_message(message: Mapping[str, Any], expected_type: type) -> None:

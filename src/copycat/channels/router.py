@@ -224,7 +224,7 @@ class Router:
         """
         capacity = self._layer.get_capacity(channel)
         if capacity < 1:
-            raise QueueFullError(f"its capacity is {capacity}")
+            raise QueueFullError(f"the channel's capacity is {capacity}")
         ttl = stored_ttl(self._layer.expiry)
         await self.use_queue(channel, lambda queue: self.loop.reach(queue.put, message, limit=capacity, ttl=ttl))
 
@@ -510,7 +510,7 @@ class Router:
                 full += 1
             await self._count_work(1)
         if full:
-            _log.info("%d of %d channels are full, and miss a message to group %s", full, len(members), name)
+            _log.info("%d of %d channels are full, so they skip a message to group %s", full, len(members), name)
         await self._count_work(len(envelope.content) // BYTES_PER_DELIVERY)
 
     def _on_request(self, request: list[Any]) -> None:
@@ -523,7 +523,7 @@ class Router:
     async def _deliver_remote_message(self, channel: str, message: Message, arrived_at: float) -> None:
         envelope = self._encode(message, arrived_at)
         if not self.deliver(channel, envelope):
-            _log.info("channel %s is full, and misses a message from another process", channel)
+            _log.info("channel %s is full, so a message from another process was dropped", channel)
         await self._count_work(len(envelope.content) // BYTES_PER_DELIVERY)
 
     async def _apply_change(self, action: str, group: str, channel: str, token: str | None = None) -> None:
@@ -628,7 +628,7 @@ async def retry_until_available(location: Location, call: Callable[[], Awaitable
         try:
             return await call()
         except (*TROUBLE, LostError) as error:
-            location.tell("the channel layer waits for the cluster", error)
+            location.tell("the channel layer is waiting for the cluster", error)
         await backoff.pause()
 
 

@@ -125,7 +125,7 @@ def _find_directory_problems(location: Location) -> Iterator[tuple[str, str]]:
     for name in ("MEDIA_ROOT", "STATIC_ROOT"):
         served = getattr(settings, name, None)
         if served and Path(served).resolve() in (directory.resolve(), *directory.resolve().parents):
-            yield "E003", f"{location.setting} is {str(directory)!r}, which is in {name}, which every visitor may read"
+            yield "E003", f"{location.setting} is {str(directory)!r}, inside {name}, where any visitor can download it"
 
 
 # -- commands ----------------------------------------------------------------------------------------------------------

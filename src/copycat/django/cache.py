@@ -240,7 +240,7 @@ class Cache(BaseCache):
         await self._acall_or_default(None, self._stale_keys.remove, keys)
 
     def _log_outage(self, default: T, error: Exception) -> T:
-        self._location.tell("the cache has no entries to serve, or cannot store new ones", error)
+        self._location.tell("the cache is unavailable, so reads may miss and writes may be dropped", error)
         return default
 
     def _to_stored_key(self, key: Hashable, version: int | None) -> str:
@@ -526,7 +526,7 @@ class Cache(BaseCache):
             return _require_found(key, None)
         value: Any = _decode_value(found)
         if not isinstance(value, Number):
-            raise ValueError(f"Key {key!r} has no whole number, nor any other: its type is {type(value).__name__}")
+            raise ValueError(f"Key {key!r} does not hold a number: the type of its value is {type(value).__name__}")
         total = value + delta
         lifetime = self._call_or_default(0, self._ttl, name, allow_direct=True)
         is_written = lifetime != 0 and self._write(self._set_if_present, name, encode_value(total), lifetime)

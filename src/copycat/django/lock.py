@@ -223,7 +223,7 @@ class CacheLock:
 
     def _lock_lost_error(self) -> LockLostError:
         return LockLostError(
-            f"the lock {self.name!r} is not held here: it was not acquired, or its timeout or its session has ended"
+            f"the caller does not hold the lock {self.name!r}: it was not acquired, or its timeout or session expired"
         )
 
 

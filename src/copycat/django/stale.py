@@ -138,7 +138,7 @@ class StaleKeys:
             if self._location.is_open:
                 self._try_to_remove_all(entries)
             if not self._is_empty:
-                _log.warning("%s: the cache keeps old values that could not be replaced", self._location.setting)
+                _log.warning("%s: the cache still holds stale values from before failed writes", self._location.setting)
 
         atexit.register(try_before_exit)
         backoff = Backoff(0.05, 0.25)
@@ -160,9 +160,9 @@ class StaleKeys:
                 self._location.loop.wait(self.remove, entries(), keys)
                 count = BATCH_SIZE
         except (*TROUBLE, ClosedError) as error:
-            _log.debug("%s: stale entries of %r stay: %s", self._location.setting, self._path, error)
+            _log.debug("%s: cannot remove the stale entries of %r yet: %s", self._location.setting, self._path, error)
         except (CopycatError, OSError) as error:  # such as a missing permission, which an operator may still grant
-            self._location.tell("the cache keeps old values that could not be replaced", error)
+            self._location.tell("the cache still holds stale values from before failed writes", error)
 
 
 def _key_memory_bytes(key: str) -> int:
