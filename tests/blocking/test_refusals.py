@@ -81,7 +81,7 @@ def test_forked_child_must_open_its_own_copycat_instead_of_using_inherited_handl
                 with pytest.raises(ForkedError) as refused:
                     users.size()
                 for wait in (held.wait, never.get):
-                    with pytest.raises(ForkedError, match="would wait for what happens in its parent"):
+                    with pytest.raises(ForkedError, match="would wait for an event that occurs only in its parent"):
                         wait()
                 with blocking.open() as own:
                     assert own.paths() == []

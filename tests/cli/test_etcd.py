@@ -215,7 +215,7 @@ def test_etcd_port_uses_the_member_certificate_on_non_loopback_addresses(tmp_pat
         (["--etcd", "127.0.0.1:0"], "--etcd needs a fixed port"),
         (["--etcd", "0.0.0.0:2379"], "--etcd 0.0.0.0:2379 is open to other hosts: give --tls"),
         (["--etcd", "127.0.0.1:2379", "--etcd-tls", "nothing.pem"], "nothing.pem cannot be read for TLS: No such file"),
-        (["--etcd", "127.0.0.1:2379", "--etcd-tls", __file__], f"{__file__} does not say whom to trust"),
+        (["--etcd", "127.0.0.1:2379", "--etcd-tls", __file__], f"{__file__} has no CA certificate"),
     ],
 )
 def test_invalid_etcd_settings_are_rejected_with_advice(flags: list[str], why: str) -> None:

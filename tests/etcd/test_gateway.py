@@ -175,7 +175,7 @@ def test_gateway_without_urls_advertises_the_address_of_the_request() -> None:
         ("/v3/auth/authenticate", {"name": "x"}, 400, 9, "etcdserver: authentication is not enabled"),
         ("/v3/auth/user/add", {}, 501, 12, "unknown method UserAdd for service etcdserverpb.Auth"),
         ("/v3beta/maintenance/snapshot", {}, 501, 12, "unknown method Snapshot for service etcdserverpb.Maintenance: "),
-        ("/v3/maintenance/alarm", {"action": "ACTIVATE"}, 501, 12, "members know by themselves what is wrong"),
+        ("/v3/maintenance/alarm", {"action": "ACTIVATE"}, 501, 12, "alarms are not supported"),
     ],
 )
 def test_invalid_request_is_refused_with_the_same_status_and_message_as_etcd(

@@ -168,7 +168,7 @@ async def test_etcd_error_has_outcome_not_applied(store: EtcdStore) -> None:
 
 
 async def test_grant_lease_rejects_zero_id_and_excessive_ttl(store: EtcdStore) -> None:
-    with pytest.raises(ConfigurationError, match="draw one"):
+    with pytest.raises(ConfigurationError, match="choose a random id"):
         store.grant_lease(0, 5)
     with pytest.raises(EtcdError, match="too large lease TTL"):
         store.grant_lease(1, machine.LEASE_TTL_SECONDS_MAX + 1)

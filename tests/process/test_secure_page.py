@@ -77,7 +77,7 @@ async def test_documented_tls_commands_produce_working_and_revocable_certificate
         with pytest.raises(AuthenticationError, match="nobody without a certificate"):
             await copycat.open(url)
         stranger = Certificates(tmp_path)
-        with pytest.raises(AuthenticationError, match="the server's certificate is not taken"):
+        with pytest.raises(AuthenticationError, match="the server's certificate was rejected"):
             await copycat.open(url, tls=stranger.user("orders"))
 
         wrong = [

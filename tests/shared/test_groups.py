@@ -132,7 +132,7 @@ def test_temporary_file_of_a_killed_process_is_removed_when_old(
 
 def test_sticky_world_writable_directory_is_rejected_and_left_unchanged(tmp_path: Path) -> None:
     tmp_path.chmod(0o1777)
-    with pytest.raises(ConfigurationError, match="only their owners may remove files there"):
+    with pytest.raises(ConfigurationError, match="only a file's owner may remove the file"):
         fill(tmp_path, GROUP)
     assert modes(tmp_path) == {0o1777}
 
@@ -140,7 +140,7 @@ def test_sticky_world_writable_directory_is_rejected_and_left_unchanged(tmp_path
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root is certain to have two groups")
 def test_the_directory_of_another_group_is_refused(tmp_path: Path) -> None:
     fill(tmp_path, GROUP)
-    with pytest.raises(ConfigurationError, match=f"it is the directory of group {GROUP}"):
+    with pytest.raises(ConfigurationError, match=f"it is already shared with group {GROUP}"):
         fill(tmp_path, GROUP + 1)
 
 

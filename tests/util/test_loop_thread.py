@@ -169,9 +169,7 @@ def test_waiting_on_a_closed_gate_in_a_forked_child_raises_forked_error() -> Non
     child = os.fork()
     if not child:
         try:
-            with pytest.raises(
-                ForkedError, match=f"what happens in its parent {os.getppid()} only: open Copycat in each"
-            ):
+            with pytest.raises(ForkedError, match=f"occurs only in its parent {os.getppid()}: open Copycat in each"):
                 closed.wait()
             os._exit(0 if opened.wait() else 1)
         finally:

@@ -140,7 +140,7 @@ def test_directory_locking_works_without_per_thread_descriptor_tables(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hidden_files, "SYS_CLOSE_RANGE", -1)  # which no system has
-    with pytest.raises(OSError, match="gives no thread a table"):
+    with pytest.raises(OSError, match="cannot give a thread a private descriptor table"):
         ThreadPrivateFile(os.open(tmp_path, os.O_RDONLY))
     locked = OsDisk().lock_directory(str(tmp_path))
 

@@ -154,5 +154,5 @@ def test_missing_or_empty_certificate_file_raises_configuration_error(tmp_path: 
     with pytest.raises(ConfigurationError, match=r"none\.pem cannot be read for TLS: No such file"):
         HttpServer(say_who_calls, ANY_PORT, tls=tmp_path / "none.pem")
     (tmp_path / "empty.pem").write_text("")
-    with pytest.raises(ConfigurationError, match=r"empty\.pem cannot be used for TLS: it has to hold a key"):
+    with pytest.raises(ConfigurationError, match=r"empty\.pem cannot be used for TLS: it must contain a key"):
         HttpServer(say_who_calls, ANY_PORT, tls=tmp_path / "empty.pem")

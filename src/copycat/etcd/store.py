@@ -193,7 +193,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
         if ttl > LEASE_TTL_SECONDS_MAX:
             raise EtcdError(EtcdRefusal.TTL_TOO_LARGE)
         if not id:
-            raise ConfigurationError("a lease has a number other than 0: draw one")
+            raise ConfigurationError("a lease id must not be 0: choose a random id")
         return self.command(machine.GRANT, id, ttl, timeout=timeout, decode=_decode_lease, what="grant a lease")
 
     def keep_lease_alive(self, id: int, *, timeout: Timeout = ...) -> Future[LeaseResponse]:

@@ -63,8 +63,8 @@ def _encode_iso_with_offset(moment: datetime | time) -> bytes:
 def warn_time_zone_lost(class_name: str) -> None:
     """Warn, once per `tzinfo` class, that only the UTC offset of a datetime is stored and its time zone is lost."""
     _log.warning(
-        "a datetime with a %s is stored, and comes back with the offset that it has now: to calculate with it, store "
-        "the name of the zone as well",
+        "a datetime with a %s is stored with only its current UTC offset, and loses its time zone: for date "
+        "arithmetic, store the name of the zone as well",
         class_name,
     )
 

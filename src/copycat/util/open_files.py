@@ -272,7 +272,7 @@ class ThreadPrivateFile:
             has_begun = ready.acquire(timeout=HELPER_THREAD_TIMEOUT_SECONDS)
         if not has_begun or any(outcomes[number] for number in range(steps.index(ready.release))):
             self.close()
-            raise OSError("the system gives no thread a table of open files of its own")
+            raise OSError("this system cannot give a thread a private descriptor table")
 
     def close(self) -> None:
         """Close the file, and wait until its lock is released. This does nothing if repeated or called in a child."""

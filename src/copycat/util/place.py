@@ -180,7 +180,7 @@ def _parse_server_url(text: str, end: str) -> Servers:
     if slash and end and not query:
         raise ConfigurationError(
             f"{text + end!r} has two readings: write {text!r}, or {text + quote(end)!r} for a namespace that ends in "
-            "white space, as earlier releases made it"
+            "white space, as earlier releases read it"
         )
     if members and not _PORT.search(members):
         raise ConfigurationError(

@@ -164,7 +164,7 @@ def _init_with_hint(make: Callable[Concatenate[S, P], None], call: str) -> Calla
     def init(self: S, *given: P.args, **named: P.kwargs) -> None:
         guessed = (*given, *named.values())
         if not guessed or hasattr(guessed[0], "create") or any(isinstance(each, str) for each in guessed):
-            raise TypeError(f"a {type(self).__name__} is not made like this: write {call}")
+            raise TypeError(f"a {type(self).__name__} cannot be created directly: write {call}")
         make(self, *given, **named)
 
     return init

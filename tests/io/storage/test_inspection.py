@@ -192,7 +192,7 @@ def test_inspection_checks_both_metadata_copies() -> None:
     disk.flip_bit(f"{DIRECTORY}/metadata-a", 30)
     both = inspect_directory(disk, DIRECTORY)
     assert both.metadata is None
-    assert all("vote is forgotten" in damage.advice for damage in both.damages)
+    assert all("vote is lost" in damage.advice for damage in both.damages)
 
 
 def snapshots_on(disk: FaultyDisk) -> Snapshots:

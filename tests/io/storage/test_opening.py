@@ -115,8 +115,8 @@ def test_gap_between_snapshot_and_log_marks_the_log_faulty(place: int | None, ca
         again = reopened(disk, base)
     stands_on = base or EMPTY_LOG_BASE
     assert (again.base, again.last_index, again.faulty_from) == (stands_on, stands_on.index, stands_on.index + 1)
-    assert f"it begins at 9, and the newest sound snapshot ends at {stands_on.index}" in caplog.text
-    assert "is refilled by its leader" in caplog.text
+    assert f"it begins at 9, and the newest valid snapshot ends at {stands_on.index}" in caplog.text
+    assert "the leader resends the entries" in caplog.text
     assert disk.list(DIRECTORY) == names, "nothing is touched until something is written"
     for block in blocks[again.last_index // 2 :]:
         again.append(block)

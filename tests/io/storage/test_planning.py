@@ -199,10 +199,10 @@ def test_flushed_accepts_only_the_outstanding_flush_job() -> None:
     append(log)
     job = log.take_flush()
     assert job is not None
-    with pytest.raises(InvariantError, match="the one outstanding"):
+    with pytest.raises(InvariantError, match=r"is the .* in progress"):
         log.complete_flush(Flush(1))
     log.complete_flush(job)
-    with pytest.raises(InvariantError, match="the one outstanding"):
+    with pytest.raises(InvariantError, match=r"is the .* in progress"):
         log.complete_flush(job)
 
 
@@ -330,5 +330,5 @@ def test_segment_is_not_preallocated_before_its_file_exists() -> None:
 
 def test_prewritten_accepts_only_the_outstanding_prewrite_job() -> None:
     log = open_log(make_disk(), segment=8 << 20)
-    with pytest.raises(InvariantError, match="the one outstanding"):
+    with pytest.raises(InvariantError, match=r"is the .* in progress"):
         log.complete_prewrite(Prewrite(log._segments[-1], 0))

@@ -91,7 +91,7 @@ def test_read_returns_raw_file_bytes_at_an_offset() -> None:
         b"",
         b"",
     )
-    with pytest.raises(InvariantError, match="a file is read within itself"):
+    with pytest.raises(InvariantError, match="a read stays within the file"):
         file.read(-1, 5)
 
 
@@ -101,7 +101,7 @@ def test_reading_a_removed_snapshot_raises_an_error_pointing_to_the_newest() -> 
     file = open_snapshot(disk, PATH)
     disk.remove(PATH)
     for read_it in (file.verify, file.reader, lambda: file.read(0, 1)):
-        with pytest.raises(LogError, match="was removed: there are newer ones, so begin with the newest"):
+        with pytest.raises(LogError, match="was removed: newer snapshots exist, so start again with the newest"):
             read_it()
 
 
@@ -147,10 +147,10 @@ def test_encoder_tracks_its_size_and_rejects_empty_or_oversized_chunks() -> None
 )
 def test_out_of_range_header_fields_are_rejected_on_write_and_read(change: dict[str, object]) -> None:
     header = msgspec.structs.replace(HEADER, **change)
-    with pytest.raises(InvariantError, match="a snapshot's header is in its ranges"):
+    with pytest.raises(InvariantError, match="the fields of a snapshot's header are in range"):
         header.encode()
     payload = msgspec.msgpack.encode(header)
-    with pytest.raises(CorruptionError, match=f"{PATH} at byte 16: the header is impossible: "):
+    with pytest.raises(CorruptionError, match=f"{PATH} at byte 16: the header is invalid: "):
         opened(sealed(payload))
 
 

@@ -142,7 +142,7 @@ def test_aborted_snapshot_writer_leaves_no_files() -> None:
     writer.abort()
     assert (names(disk), disk.all_closed()) == ([], True)
     for use in (lambda: writer.write(b"two"), writer.finish):
-        with pytest.raises(LogError, match="was finished or given up"):
+        with pytest.raises(LogError, match="was already finished or aborted"):
             use()
     take(snapshots, snapshot_header(6)).verify()
 
@@ -160,7 +160,7 @@ def test_finished_writer_rejects_further_writes() -> None:
     writer.finish()
     writer.abort()
     assert names(disk) == ["5-1"]
-    with pytest.raises(LogError, match="was finished or given up"):
+    with pytest.raises(LogError, match="was already finished or aborted"):
         writer.write(b"more")
 
 
@@ -329,7 +329,7 @@ def test_newest_raises_and_renames_nothing_when_all_snapshots_are_corrupt() -> N
     disk.flip_bit(path_of(5), 300)
     for _ in range(2):
         again = open_snapshots(disk)
-        with pytest.raises(CorruptionError, match=r"no snapshot is sound: .*given one by its leader.*backup") as caught:
+        with pytest.raises(CorruptionError, match=r"no snapshot is sound: .*the leader sends.*backup") as caught:
             again.find_newest_valid()
         assert path_of(3) in str(caught.value)
         assert path_of(5) in str(caught.value)
@@ -339,7 +339,7 @@ def test_newest_raises_and_renames_nothing_when_all_snapshots_are_corrupt() -> N
 def test_header_that_mismatches_the_file_name_raises_corruption_error() -> None:
     disk = make_disk()
     put_file(disk, path_of(6), snapshot_bytes(snapshot_header(5)))
-    with pytest.raises(CorruptionError, match="the header is that of index 5"):
+    with pytest.raises(CorruptionError, match="the header is for index 5"):
         open_snapshots(disk).find_newest_valid()
 
 
@@ -381,7 +381,7 @@ def test_received_snapshot_is_byte_identical_to_the_sent_file() -> None:
     assert (file.path, file.header, file.size) == (path_of(9, 4), theirs.header, theirs.size)
     disk.crash(random.Random(0), kept=0.0)
     assert disk.contents(path_of(9, 4)) == theirs.read(0, theirs.size)
-    with pytest.raises(LogError, match="the snapshot was finished or given up"):
+    with pytest.raises(LogError, match="the snapshot was already finished or aborted"):
         reception.write(theirs.size, b"more")
 
 
@@ -404,7 +404,7 @@ def test_transfer_larger_or_smaller_than_the_announced_size_is_rejected() -> Non
     reception = snapshots.receive(9, 1, len(data))
     with pytest.raises(ProtocolError, match="more of a snapshot than"):
         reception.write(0, data + b"x")
-    with pytest.raises(LogError, match="the snapshot was finished or given up"):
+    with pytest.raises(LogError, match="the snapshot was already finished or aborted"):
         reception.write(0, data)
     reception = snapshots.receive(9, 1, len(data))
     reception.write(0, data[:-1])
@@ -444,7 +444,7 @@ def test_new_snapshot_transfer_aborts_the_previous_transfer() -> None:
     first.write(0, b"some")
     second = snapshots.receive(9, 1, len(snapshot_bytes(snapshot_header(9))))
     assert names(disk) == []
-    with pytest.raises(LogError, match="the snapshot was finished or given up"):
+    with pytest.raises(LogError, match="the snapshot was already finished or aborted"):
         first.write(4, b"more")
     second.write(0, snapshot_bytes(snapshot_header(9)))
     first.abort()

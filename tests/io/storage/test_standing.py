@@ -172,7 +172,7 @@ def test_discard_job_removes_segment_files_oldest_first() -> None:
     remove_files(log)
     assert [int(path[-6:-4]) for path in disk.removed] == [1, 3, 5, 7]
     assert firsts(disk) == [9, 11, 13, 15]
-    with pytest.raises(InvariantError, match="the one outstanding"):
+    with pytest.raises(InvariantError, match="is the discard in progress"):
         log.complete_discard(SegmentRemoval(disk, DIRECTORY, []))
     log.close()
     assert disk.all_closed()

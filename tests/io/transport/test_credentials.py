@@ -56,12 +56,12 @@ def test_invalid_pem_file_error_explains_the_problem(certificates: Certificates)
     (key, own, authority), (other, *_) = parts(file := certificates.member("a")), parts(certificates.member("b"))
     stranger = parts(Certificates(certificates.directory).member("c"))[1]
     for text, words in {
-        own + authority: "it has to hold a key, its own certificate, and that of the CA",
-        other + own + authority: "and that of the CA (key values mismatch)",
-        key + own: "does not say whom to trust: append the certificate of the CA to it",
-        "": "does not say whom to trust",
+        own + authority: "it must contain a private key, its certificate, and the CA certificate",
+        other + own + authority: "and the CA certificate (key values mismatch)",
+        key + own: "has no CA certificate: append the CA certificate to the file",
+        "": "has no CA certificate",
         key + own + stranger: "unable to get local issuer certificate",
-        encrypted(key) + own + authority: "the key for TLS is encrypted: store it without a password",
+        encrypted(key) + own + authority: "the TLS private key is encrypted: store it without a password",
     }.items():
         file.write_text(text)
         with pytest.raises(ConfigurationError) as caught:
@@ -146,8 +146,8 @@ def test_changed_file_is_reloaded_and_invalid_file_is_logged_once(
     assert caplog.records == []
 
     for text, words in (
-        ("", "does not say whom to trust"),
-        (certificates.member("b").read_text(), "has the certificate of member 'b' now, and this process is member 'a'"),
+        ("", "has no CA certificate"),
+        (certificates.member("b").read_text(), "the certificate of member 'b', but this process is member 'a'"),
     ):
         file.write_text(text)
         credentials.reload_if_changed()
@@ -273,5 +273,5 @@ def test_foreign_credentials_reload_a_changed_certificate_file(
 
     file.write_text("")
     credentials.reload_if_changed()
-    assert "does not say whom to trust" in caplog.text
+    assert "has no CA certificate" in caplog.text
     assert host_shown(credentials.context, caller) == ["10.0.0.1"]

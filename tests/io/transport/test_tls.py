@@ -86,8 +86,8 @@ def test_both_sides_learn_the_principal_from_the_peer_certificate(run: Run, cert
     ("days", "of_this_authority", "shows_one", "words"),
     [
         (9, True, False, "this server takes nobody without a certificate: give tls="),
-        (-1, True, True, "the server does not take the certificate shown: certificate expired"),
-        (9, False, True, "the server does not take the certificate shown: it is of another CA"),
+        (-1, True, True, "the server rejected this client's certificate: certificate expired"),
+        (9, False, True, "the server rejected this client's certificate: it was issued by another CA"),
     ],
     ids=["no certificate", "expired", "of another CA"],
 )
@@ -136,8 +136,8 @@ def test_client_sends_no_frames_to_a_server_without_a_member_certificate(
 
     async def test() -> None:
         for listener, words in (
-            (certificates.user("mallory"), "the server's certificate is not taken: unsuitable certificate purpose"),
-            (stranger.member("a"), "the server's certificate is not taken: "),
+            (certificates.user("mallory"), "the server's certificate was rejected: unsuitable certificate purpose"),
+            (stranger.member("a"), "the server's certificate was rejected: "),
         ):
             there = Peer()
             async with listening(there, tls=listener) as server:
@@ -162,7 +162,7 @@ def test_server_presenting_a_user_certificate_is_rejected(
         async with listening(there, tls=serves) as server:
             error = await refusal(server, tls=orders)
             assert isinstance(error, AuthenticationError)
-            assert "has to show a member's certificate, not the certificate of user 'mallory'" in str(error)
+            assert "must present a member's certificate, not the certificate of user 'mallory'" in str(error)
             assert server.statistics().frames_in == 0
 
     run(test())
@@ -176,7 +176,7 @@ def test_tls_client_does_not_fall_back_to_a_plaintext_server(run: Run, certifica
         async with listening(there) as server:
             error = await refusal(server, tls=file)
             assert isinstance(error, DialError)
-            assert error.reason == "hung up on TLS, as a server without it does"
+            assert error.reason == "closed the connection during the TLS handshake, so it probably does not use TLS"
             assert there.hellos == []
 
     run(test())
@@ -505,7 +505,7 @@ def test_conflicting_tls_options_raise_configuration_error(options: dict[str, An
 def test_listening_with_a_client_ssl_context_raises_configuration_error(run: Run, certificates: Certificates) -> None:
     async def test() -> None:
         transport = TcpTransport(tls=certificates.context(certificates.member("a")))
-        with pytest.raises(ConfigurationError, match="tls= is a context for clients, and a member listens, too"):
+        with pytest.raises(ConfigurationError, match="tls= is a client-side SSL context, but a member also accepts"):
             await transport.listen(ANY, Peer().accept, Peer().handle)
 
     run(test())

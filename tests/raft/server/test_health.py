@@ -401,7 +401,7 @@ def test_member_with_expired_certificate_reports_why_it_is_not_ready() -> None:
         async with old_certificate(cluster, leader):
             assert server.status().why_not_ready is None
             cluster.skew(leader, jump=21 * 86_400)
-            ended = "its certificate ended on 20"
+            ended = "its certificate expired on 20"
             assert ended in str(server.status().why_not_ready)
             server.health.run_checks()
             assert ended in next(each.text for each in server.status().problems if each.name == "certificate_ends")

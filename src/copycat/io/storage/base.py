@@ -444,7 +444,7 @@ class BaseLog:
     def complete_flush(self, flush: Flush) -> tuple[int, int]:
         """Record that `flush` has finished, and return the new durable index and its term for the Raft core."""
         if flush is not self._flush_in_flight:
-            raise broken("the flush that ends is the one outstanding")
+            raise broken("the completed flush is the flush in progress")
         self._flush_in_flight = None
         durable = self.durable_index = max(self.durable_index, self._flush_index_max)
         if durable > self.last_index:

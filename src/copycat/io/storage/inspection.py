@@ -40,7 +40,7 @@ from copycat.io.storage.snapshots import DIVERGED_SUFFIX
 INSPECTION_ATTEMPTS_MAX = 5  # for a directory that is in use
 LEFTOVER_FILE_DESCRIPTIONS = {
     ".torn": "a torn write that recovery removed from the end of a segment",
-    ".faulty": "a segment set aside, because it or one before it was damaged",
+    ".faulty": "a segment that was set aside because it or an earlier segment was damaged",
     ".bad": "a corrupt snapshot that was set aside",
     DIVERGED_SUFFIX: "this member's state when it was found not to be the others': look into this file by its name",
     ".tmp": "half written; the next start removes it",
@@ -271,9 +271,9 @@ def _inspect_metadata(disk: Disk, directory: str, found: Inspection) -> None:
                     advice=(
                         "nothing to do: the other copy is used, and the next start rewrites both"
                         if valid
-                        else "the member's vote is forgotten and it cannot start: a member of several is removed and "
-                        "joins again under a new id with an empty directory; of a single one, bring what its log holds "
-                        "into a backup with `copycat repair`"
+                        else "the member's vote is lost, so it cannot start: remove it from the cluster and join "
+                        "again under a new id with an empty directory; if it is the only member, save the data "
+                        "in its log as a backup with `copycat repair`"
                     ),
                 )
             )
@@ -298,7 +298,7 @@ def _inspect_snapshot(disk: Disk, path: str, named: tuple[int, int] | None, foun
             file=file,
         )
         if named is not None and named != (header.index, header.term):
-            raise CorruptionError(f"{path} at byte 0: the header is that of index {header.index}")
+            raise CorruptionError(f"{path} at byte 0: the header is for index {header.index}")
         for _ in file.chunks():
             report.chunks += 1
         report.is_sound = True
@@ -350,7 +350,7 @@ def _inspect_segment(disk: Disk, segment: SegmentFileInfo, stop: int | None, pro
     if segment.header is None:
         try:
             decode_segment_header(data, segment.path)
-            problems[segment.path] = "the segment header is not that of the file's name"
+            problems[segment.path] = "the segment header does not match the file name"
         except CorruptionError as error:
             problems[segment.path] = str(error).removeprefix(f"{segment.path}: ")
         report.state = "damaged"
@@ -515,19 +515,19 @@ def _advice_for_snapshot(found: Inspection) -> str:
     if any(report.first_index == 1 and report.state != "hidden" for report in found.segments):
         return "nothing to do while the log is intact: it starts at index 1, so no snapshot is needed"
     return (
-        "no snapshot is sound, and the log does not reach back to index 1: start the member, and its leader gives it "
-        "one; it does not vote before. A single member needs a backup (`copycat restore`)"
+        "no snapshot is valid, and the log does not reach back to index 1: start the member, and its leader sends it "
+        "a snapshot; it does not vote until then. A single member needs a backup (`copycat restore`)"
     )
 
 
 def _advice_for_fault(found: Inspection) -> str:
     lost = (
-        f"index {found.faulty_from} and what follows, to {found.lost_through_index} at least, was durable and is lost "
+        f"the entries from index {found.faulty_from} to at least {found.lost_through_index} were durable and are lost "
         "here"
     )
     if found.is_single_member:
         return (
-            f"{lost}, and there is no other copy: restore a backup (`copycat restore`), or bring what comes before "
-            "into one with `copycat repair`"
+            f"{lost}, and there is no other copy: restore a backup (`copycat restore`), or save the earlier entries "
+            "as a backup with `copycat repair`"
         )
     return f"{lost}: start the member, and its leader resends them; it does not vote until then"

@@ -185,11 +185,13 @@ class PinnedDirectory:
         wanted = Owner(UNCHANGED, group, True)
         if owner is not None and owner.is_group and owner.group != group:
             raise _cannot_share_error(
-                self.path, group, f"it is the directory of group {owner.group}. Name that, or use `chgrp -R`"
+                self.path, group, f"it is already shared with group {owner.group}. Pass that group, or use `chgrp -R`"
             )
         if status.st_mode & stat.S_ISVTX:
             raise _cannot_share_error(
-                self.path, group, "only their owners may remove files there. Choose a directory in it"
+                self.path,
+                group,
+                "it has the sticky bit, so only a file's owner may remove the file. Choose a subdirectory",
             )
         if status.st_gid != group or status.st_mode & stat.S_IRWXG != stat.S_IRWXG:
             if os.geteuid() not in (0, status.st_uid):

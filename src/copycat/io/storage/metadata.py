@@ -127,9 +127,9 @@ class MetadataStore:
         valid = [copy for copy in copies if copy is not None]
         if found and not valid:
             raise CorruptionError(
-                f"{self._directory}: no copy of the metadata is sound, so this member's vote is forgotten; "
-                "remove the member and join again under a new id with an empty directory; of a single one, save what "
-                "its log holds with `copycat repair`"
+                f"{self._directory}: no copy of the metadata is sound, so this member's vote is lost; remove the "
+                "member and join again under a new id with an empty directory; if it is the only member, save the "
+                "data in its log with `copycat repair`"
             )
         self._loaded = True
         if not valid:

@@ -237,7 +237,7 @@ def decode_records(buffer: Buffer, max_body: int) -> list[Block]:
         try:
             block = decode_record(buffer, offset, max_body)
         except (RecordError, RecordVersionError) as error:
-            raise ProtocolError(f"a peer sent a bad run of records: {error}") from error
+            raise ProtocolError(f"a peer sent invalid records: {error}") from error
         if blocks:
             previous = blocks[-1]
             if (

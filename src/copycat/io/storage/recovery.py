@@ -198,7 +198,7 @@ def read_log(
             tail=tail,
             continues_snapshot=False,
             faulty_from=snapshot.index + 1 if active or snapshot.index else None,
-            fault_reason=f"it {begins}, and the newest sound snapshot ends at {snapshot.index}",
+            fault_reason=f"it {begins}, and the newest valid snapshot ends at {snapshot.index}",
             superseded_paths=superseded,
             quarantine_paths=[segment.path for segment in active],
         )

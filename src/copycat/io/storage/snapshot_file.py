@@ -73,7 +73,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True):
 
     def encode(self) -> bytes:
         problem = _find_invalid_field(self)
-        check(problem is None, "a snapshot's header is in its ranges", problem)
+        check(problem is None, "the fields of a snapshot's header are in range", problem)
         payload = msgspec.msgpack.encode(self)
         check(len(payload) <= PAYLOAD_BYTES_MAX, "a snapshot's header is small", len(payload))
         checked = _HEADER.pack(MAGIC, FORMAT_VERSION, len(payload)) + payload
@@ -165,7 +165,7 @@ class SnapshotFile:
         try:
             return self._disk.open(self.path)
         except FileNotFoundError as error:
-            raise LogError(f"{self.path} was removed: there are newer ones, so begin with the newest") from error
+            raise LogError(f"{self.path} was removed: newer snapshots exist, so start again with the newest") from error
 
     def _verify_end_mark(self, mark: bytes, offset: int, size: int, count: int, digest: "hashlib.blake2b") -> None:
         if len(mark) < END_MARK_BYTES:
@@ -198,7 +198,7 @@ class SnapshotReader:
         Raises:
             CorruptionError: If the disk cannot read the bytes.
         """
-        check(offset >= 0 and length >= 0, "a file is read within itself", offset, length)
+        check(offset >= 0 and length >= 0, "a read stays within the file", offset, length)
         return _read(self._file, self._path, offset, max(0, min(length, self.size - offset)))
 
     def close(self) -> None:
@@ -256,7 +256,7 @@ def open_snapshot(disk: Disk, path: str) -> SnapshotFile:
     except DECODE_ERRORS as error:
         raise CorruptionError(f"{path} at byte {_HEADER.size}: the header cannot be read: {error}") from None
     if problem := _find_invalid_field(header):
-        raise CorruptionError(f"{path} at byte {_HEADER.size}: the header is impossible: {problem}")
+        raise CorruptionError(f"{path} at byte {_HEADER.size}: the header is invalid: {problem}")
     return SnapshotFile(disk, path, header, size)
 
 

@@ -130,14 +130,14 @@ class Snapshots:
             return file
         if bad:
             raise CorruptionError(
-                f"{self.directory}: no snapshot is sound: {'; '.join(bad.values())}. A member of several is given one "
-                "by its leader; a single one needs a backup (`copycat restore`)"
+                f"{self.directory}: no snapshot is sound: {'; '.join(bad.values())}. In a cluster of several members, "
+                "the leader sends a snapshot; a single member needs a backup (`copycat restore`)"
             )
         return None
 
     def quarantine_all(self) -> None:
         """Quarantine all snapshots when none is valid, so that a snapshot with a lower index can be accepted."""
-        bad = {**{file.path: "it is not sound" for file in self._retained_files}, **self._corrupt_files}
+        bad = {**{file.path: "it is corrupt" for file in self._retained_files}, **self._corrupt_files}
         self._quarantine_files(bad, None)
 
     def start_writing(self, header: SnapshotHeader) -> "SnapshotWriter":
@@ -253,7 +253,7 @@ class Snapshots:
     def _open(self, path: str, named: tuple[int, int]) -> SnapshotFile:
         file = open_snapshot(self._disk, path)
         if (file.header.index, file.header.term) != named:
-            raise CorruptionError(f"{path} at byte 0: the header is that of index {file.header.index}")
+            raise CorruptionError(f"{path} at byte 0: the header is for index {file.header.index}")
         theirs = file.header.cluster_id
         if self.cluster_id and theirs and theirs != self.cluster_id:
             raise ForeignDirectoryError(
@@ -359,7 +359,7 @@ class _UnfinishedSnapshot:
 
     def _require_in_progress(self) -> None:
         if self.ended:
-            raise LogError(f"{self._partial_file.path}: the snapshot was finished or given up")
+            raise LogError(f"{self._partial_file.path}: the snapshot was already finished or aborted")
 
     @contextmanager
     def _abort_on_error(self) -> Iterator[None]:

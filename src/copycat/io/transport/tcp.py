@@ -175,7 +175,9 @@ class TcpTransport(GroupedTransport, Buildable):
             )
         )
         if tls is not None and (ssl_context is not None or server_ssl_context is not None):
-            raise ConfigurationError("tls= is for both directions: leave out ssl_context= and server_ssl_context=")
+            raise ConfigurationError(
+                "tls= covers both incoming and outgoing connections: leave out ssl_context= and server_ssl_context="
+            )
         if tls_optional and tls is None:
             raise ConfigurationError("tls_optional requires tls=: give it as well", option="tls")
         self._credentials = Credentials(tls) if tls is not None else None
@@ -273,8 +275,8 @@ class TcpTransport(GroupedTransport, Buildable):
         if (credentials := self._credentials) is not None:
             if credentials.contexts.server_context.protocol is ssl.PROTOCOL_TLS_CLIENT:
                 raise ConfigurationError(
-                    "tls= is a context for clients, and a member listens, too: give a PEM file or a directory, or "
-                    "transport=TcpTransport(ssl_context=..., server_ssl_context=...)"
+                    "tls= is a client-side SSL context, but a member also accepts connections: pass a PEM file or a "
+                    "directory, or transport=TcpTransport(ssl_context=..., server_ssl_context=...)"
                 )
             credentials.start_reloading()
             return lambda: credentials.contexts.server_context

@@ -35,7 +35,7 @@ T = TypeVar("T")
 KEY_FILE = "tls.key"
 CERTIFICATE_FILE = "tls.crt"
 CA_CERTIFICATE_FILE = "ca.crt"
-EXPECTED_PEM_CONTENTS: Final = "a key, its own certificate, and that of the CA"
+EXPECTED_PEM_CONTENTS: Final = "a private key, its certificate, and the CA certificate"
 RELOAD_INTERVAL_SECONDS: Final = 60.0
 
 _PEM_CERTIFICATE_PATTERN: Final = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
@@ -127,7 +127,7 @@ def translate_certificate_errors(path: Path, expected_contents: str) -> Iterator
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) and error.strerror else "it is not a text file"
         raise ConfigurationError(
-            f"{path} cannot be read for TLS: {reason}; copycat certificates makes such files"
+            f"{path} cannot be read for TLS: {reason}; `copycat certificates` creates these files"
         ) from error
 
 
@@ -168,11 +168,11 @@ def _read_trusted_certificates(path: Path) -> str:
         certificates = _PEM_CERTIFICATE_PATTERN.findall((path / CA_CERTIFICATE_FILE).read_text())
     if not certificates:
         raise ConfigurationError(
-            f"{path} does not say whom to trust: "
+            f"{path} has no CA certificate: "
             + (
                 f"{CA_CERTIFICATE_FILE} holds no certificate"
                 if path.is_dir()
-                else "append the certificate of the CA to it"
+                else "append the CA certificate to the file"
             )
         )
     return "\n".join(certificates)
@@ -181,7 +181,7 @@ def _read_trusted_certificates(path: Path) -> str:
 def _describe_certificate_error(error: ssl.SSLError, expected_contents: str) -> str:
     if not isinstance(error, ssl.SSLCertVerificationError):
         reason = f" ({error.reason.lower().replace('_', ' ')})" if error.reason else ""
-        return f"it has to hold {expected_contents}{reason}"
+        return f"it must contain {expected_contents}{reason}"
     if "expired" in error.verify_message:
         return f"{error.verify_message}: renew it where ca.key is, with copycat certificates and --renew"
     return error.verify_message
@@ -189,7 +189,9 @@ def _describe_certificate_error(error: ssl.SSLError, expected_contents: str) -> 
 
 def refuse_encrypted_key() -> str:
     """Refuse an encrypted private key, for which `ssl` would otherwise prompt for a password on the terminal."""
-    raise ConfigurationError("the key for TLS is encrypted: store it without a password, readable to its owner only")
+    raise ConfigurationError(
+        "the TLS private key is encrypted: store it without a password, readable only by its owner"
+    )
 
 
 class TlsContexts(Struct, frozen=True, kw_only=True):
@@ -225,7 +227,7 @@ class TlsContexts(Struct, frozen=True, kw_only=True):
         """Return an explanation if this process's certificate has expired, and otherwise None."""
         if self.expires_at is None or self.expires_at > now_ms / 1000:
             return None
-        return f"its certificate ended on {self.expiry_date}, and whatever checks it refuses the connection"
+        return f"its certificate expired on {self.expiry_date}, so every peer that verifies it refuses the connection"
 
 
 class Credentials:
@@ -281,7 +283,7 @@ class Credentials:
             return
         if self._reloader.reload_if_changed():
             self.contexts = self._reloader.newest
-            log.info("%s was renewed, and is good until %s", self._reloader.path, self.contexts.expiry_date)
+            log.info("%s was renewed, and is valid until %s", self._reloader.path, self.contexts.expiry_date)
         now_ms = self.clock.wall_ms()
         advice = self.contexts.renewal_advice(now_ms)
         if advice is not None:
@@ -314,7 +316,7 @@ def _reload_contexts(path: Path, before: TlsContexts | None) -> TlsContexts:
     is_same = str(found.principal) == str(before.principal)
     if not (is_same or (found.principal.is_member(before.principal.name) and before.principal.role is Role.MEMBER)):
         raise ConfigurationError(
-            f"{path} has the certificate of {found.principal} now, and this process is {before.principal}"
+            f"{path} now contains the certificate of {found.principal}, but this process is {before.principal}"
         )
     return found
 
@@ -338,8 +340,8 @@ def load_tls_contexts(path: Path) -> TlsContexts:
         principal = principal_from_certificate(described)
         if principal is None:
             raise ConfigurationError(
-                f"{path}: the certificate says neither copycat:member/ID nor copycat:user/NAME among its alternative "
-                "names: make it with copycat certificates"
+                f"{path}: the certificate has neither copycat:member/ID nor copycat:user/NAME as a subject "
+                "alternative name: create it with `copycat certificates`"
             )
         if principal.role is Role.MEMBER:
             _run_in_memory_handshake(dialling, listening, is_server_verified=True)
@@ -635,9 +637,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def _to_transport_error(self, error: ssl.SSLError) -> TransportError:
         """Convert an SSL error to a transport error whose message is phrased to follow the peer's name."""
         if isinstance(error, ssl.SSLCertVerificationError):
-            return ProtocolError(f"showed a certificate that is not taken: {error.verify_message}")
+            return ProtocolError(f"presented a certificate that was rejected: {error.verify_message}")
         if (words := _certificate_rejection_reason(error)) is not None:
-            return ProtocolError(f"does not take the certificate of this side: {words}")
+            return ProtocolError(f"rejected this side's certificate: {words}")
         return ProtocolError(describe_error(error))
 
 
@@ -679,9 +681,11 @@ class ClientTlsLayer(TlsLayer):
     def _on_handshake_complete(self) -> None:
         principal = self._connection.principal
         if self._uses_principals and (principal is None or principal.role is not Role.MEMBER):
-            shown = f"the certificate of {principal}" if principal is not None else "one without a Copycat name"
+            shown = (
+                f"the certificate of {principal}" if principal is not None else "a certificate without a Copycat name"
+            )
             self._fail_handshake(
-                AuthenticationError(f"{NOT_ALLOWED}the server has to show a member's certificate, not {shown}")
+                AuthenticationError(f"{NOT_ALLOWED}the server must present a member's certificate, not {shown}")
             )
             return
         self._is_connection_started = True
@@ -704,9 +708,9 @@ class ClientTlsLayer(TlsLayer):
 
     def _to_transport_error(self, error: ssl.SSLError) -> TransportError:
         if self._uses_principals and isinstance(error, ssl.SSLCertVerificationError):
-            return AuthenticationError(f"{NOT_ALLOWED}the server's certificate is not taken: {error.verify_message}")
+            return AuthenticationError(f"{NOT_ALLOWED}the server's certificate was rejected: {error.verify_message}")
         if self._uses_principals and (words := _certificate_rejection_reason(error)) is not None:
-            return AuthenticationError(f"{NOT_ALLOWED}the server does not take the certificate shown: {words}")
+            return AuthenticationError(f"{NOT_ALLOWED}the server rejected this client's certificate: {words}")
         return ProtocolError(describe_error(error))
 
     def connection_lost(self, exception: Exception | None) -> None:
@@ -714,9 +718,9 @@ class ClientTlsLayer(TlsLayer):
             super().connection_lost(exception)
         elif not self.handshake_done.done():
             self.handshake_done.set_exception(
-                exception or ConnectionAbortedError("closed during the handshake of TLS")
+                exception or ConnectionAbortedError("closed during the TLS handshake")
                 if self._has_received_data
-                else NotTlsError("hung up on TLS, as a server without it does")
+                else NotTlsError("closed the connection during the TLS handshake, so it probably does not use TLS")
             )
 
 
@@ -814,5 +818,5 @@ def _certificate_rejection_reason(error: ssl.SSLError) -> str | None:
     if "ALERT" not in reason or not any(word in reason for word in ("CERTIFICATE", "UNKNOWN_CA", "ACCESS_DENIED")):
         return None
     if "UNKNOWN_CA" in reason:
-        return "it is of another CA"
+        return "it was issued by another CA"
     return reason.partition("ALERT_")[2].lower().replace("_", " ")
