@@ -375,9 +375,9 @@ async def test_quota_command_sets_shows_and_removes_a_quota(run: Run, tmp_path: 
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        (["set", "--entries", "1"], "whose quota?"),
-        (["set", "--user", "a", "--path", "b", "--entries", "1"], "whose quota?"),
-        (["set", "--path", "b"], "how much?"),
+        (["set", "--entries", "1"], "name the owner of the quota"),
+        (["set", "--user", "a", "--path", "b", "--entries", "1"], "name the owner of the quota"),
+        (["set", "--path", "b"], "name at least one limit"),
         (["remove", "--path", "b", "--entries", "1"], "remove takes no numbers"),
         (["--path", "b"], "to set a limit, write"),
     ],

@@ -75,6 +75,6 @@ def test_backup_rejects_a_member_list_given_as_the_file_name(
     for members in ("a=127.0.0.1:1,b=127.0.0.1:2", "127.0.0.1:2"):
         with pytest.raises(SystemExit):
             main(["backup", members])
-        assert f"{members} names members: name the file to write, too" in capsys.readouterr().err
+        assert f"{members} is a list of members: also name the backup file to write" in capsys.readouterr().err
     assert main(["backup", "at-12:30", "--timeout", "0.1"]) == EXIT_UNAVAILABLE  # a file, and nobody answers
     assert list(tmp_path.iterdir()) == []

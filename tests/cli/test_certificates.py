@@ -115,14 +115,14 @@ def test_damaged_certificate_is_reported_before_any_certificate_is_renewed(
     before = {file: file.read_bytes() for file in directory.iterdir()}
 
     assert make("--members", "a,b", "--renew") == 1
-    assert "certificates/b.pem is damaged: remove it, and make it without --renew" in capsys.readouterr().err
+    assert "certificates/b.pem is damaged: remove it, and create it again without --renew" in capsys.readouterr().err
     assert {file: file.read_bytes() for file in directory.iterdir()} == before
 
 
 def test_failure_to_create_the_directory_is_reported(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory.write_text("a file")
     assert make(*MEMBERS, "--directory", "certificates/new") == 1
-    assert "certificates/new cannot be made: Not a directory; name another" in capsys.readouterr().err
+    assert "certificates/new cannot be created: Not a directory; name another" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("arguments", [("--users", "orders"), (*MEMBERS, "--renew")], ids=["users alone", "renewal"])
@@ -137,7 +137,7 @@ def test_command_refuses_to_create_a_new_ca_by_accident(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ((), "name who is to get a certificate"),
+        ((), "name the members or users that need a certificate"),
         (("--members", "a,../b"), "'../b' is invalid"),
         (("--members", "a,b", "--users", "b"), "b is a member and a user"),
     ],

@@ -177,7 +177,7 @@ async def test_unsupported_operation_suggests_the_correct_command(cc: Copycat, r
         ("get", "limit"): "'limit' has no value",
         ("get", "limit", "ann"): "is a value, which has no keys: copycat get limit",
         ("get", "invoices"): "copycat locks",
-        ("get", "tally"): "of your own type 'test.tally'",
+        ("get", "tally"): "has the user-defined type 'test.tally'",
         ("get", "etcd"): "with etcd's HTTP calls",  # which etcdctl does not speak
         ("put", "users", "41"): "copycat put users KEY VALUE",
         ("put", "limit", "ann", "41"): "copycat put limit VALUE",

@@ -132,7 +132,9 @@ async def test_import_refuses_to_overwrite_a_resource_with_different_contents(oc
     await occupy(cc)
     before = export(replicas)[1:]
 
-    with pytest.raises(ResourceError, match=rf"these hold something else already: '{path}'\. Nothing was written"):
+    with pytest.raises(
+        ResourceError, match=rf"these resources already contain other data: '{path}'\. Nothing was written"
+    ):
         await import_state(cc, file_of(await filled()))
 
     assert export(replicas)[1:] == before
@@ -228,7 +230,7 @@ async def test_import_state_supports_custom_state_machines() -> None:
     assert export(other_replicas)[1:] == lines[1:]
 
     for merge in (False, True):  # nobody can tell what they hold
-        with pytest.raises(ResourceError, match=r"these are there already: 'shelf', 'tally'\. .* with --replace"):
+        with pytest.raises(ResourceError, match=r"these resources already exist: 'shelf', 'tally'\. .* give --replace"):
             await import_state(other, file_of(lines), resources=[Shelf, Tally], merge=merge)
     assert export(other_replicas)[1:] == lines[1:]
     await import_state(other, file_of(lines), resources=[Shelf, Tally], replace=True)

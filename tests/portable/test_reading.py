@@ -114,7 +114,7 @@ def test_export_with_a_missing_line_is_refused(number: int) -> None:
         ('{"resource":"users","key":null,"value":1}', "None is not a valid key"),
         ('{"resource":"users","key":1.5,"value":1}', "cannot be a key"),
         ('{"resource":"users","key":"cid","value":{"$date":"soon"}}', r"'\$date' has an invalid value"),
-        ('{"resource":"users","key":"cid","value":{"$dict":[[1,2],[1,3]]}}', "a key is there twice"),
+        ('{"resource":"users","key":"cid","value":{"$dict":[[1,2],[1,3]]}}', "a key occurs twice"),
         ('{"resource":"users","key":"cid","value":1,"ttl_ms":0}', "ttl_ms must be from 1"),
         ('{"resource":"users","key":"cid","value":1,"ttl_ms":"1"}', "Expected `int"),
         ('{"resource":"users","key":"cid","value":1,"tll_ms":1}', "unknown field `tll_ms`"),
@@ -204,11 +204,11 @@ def test_lines_of_one_state_machine_must_be_contiguous() -> None:
         (b"\x00\x01", "this is not an export"),
         (b'{"name":"ann"}\n', "this is not an export"),
         (WHOLE.replace(b'"format":1', b'"format":2'), "format 2, and this release reads 1"),
-        (json.dumps(json.loads(FIRST), indent=2).encode(), "on a line of its own"),
+        (json.dumps(json.loads(FIRST), indent=2).encode(), "must be on a single line"),
         (WHOLE.decode().encode("latin-1"), "line 4: the line is not UTF-8"),
         (gzip.compress(WHOLE), "gunzip -c"),
         (WHOLE.decode().encode("utf-16"), "UTF-16"),
-        (WHOLE + WHOLE, "line 12: something follows the last line"),
+        (WHOLE + WHOLE, "line 12: there is more data after the last line"),
     ],
 )
 def test_error_identifies_a_file_in_another_format(data: bytes, why: str) -> None:

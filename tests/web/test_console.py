@@ -142,7 +142,7 @@ async def test_allow_callback_can_permit_individual_actions(cluster: Cluster) ->
     assert (await ask(console, "/actions.json")).json == ["snapshot"]
     assert (await ask(console, "/act", post={"action": "snapshot"}, headers=OWN_PAGE)).status == 200
     refused = await ask(console, "/act", post={"action": "hand over", "of": "a"}, headers=OWN_PAGE)
-    assert (refused.status, refused.text) == (403, "you may not ask for this: hand over\n")
+    assert (refused.status, refused.text) == (403, "you may not perform this action: hand over\n")
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,7 @@ async def test_ending_a_session_releases_its_lock_after_the_holder_stops(
         assert f"{holder['name']} had its session ended" in [each.partition(" by ")[0] for each in happened]
 
     assert diary == ["stopped", "next"]
-    assert f"127.0.0.1 asks the console for this: end session {holder['session']}" in caplog.text
+    assert f"127.0.0.1 requested a console action: end session {holder['session']}" in caplog.text
 
 
 # -- the page ----------------------------------------------------------------------------------------------------------

@@ -456,7 +456,7 @@ class ResourceAdapter(Generic[H]):
         """
         if arguments.key is None:
             raise ResourceTypeError(
-                f"{arguments.path!r} is a {self.name}: name what to remove, copycat remove {arguments.path} KEY"
+                f"{arguments.path!r} is a {self.name}: name the key to remove: copycat remove {arguments.path} KEY"
             )
         return arguments.key
 

@@ -41,7 +41,7 @@ class CounterAdapter(ResourceAdapter[DistributedCounter]):
     def entry_from_json(self, *json_fields: JsonValue) -> tuple[None, bytes]:
         (number,) = json_fields
         if type(number) is not int or not NUMBER_MIN <= number <= NUMBER_MAX:
-            raise DecodeError(f"a counter has an int of 64 bits as its value, not {number!r}")
+            raise DecodeError(f"a counter's value must be a 64-bit integer, not {number!r}")
         return None, encode_value(number)
 
     def import_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[None]:

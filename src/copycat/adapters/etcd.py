@@ -48,7 +48,7 @@ class EtcdAdapter(ResourceAdapter[EtcdStore]):
     required_fields = ("key", "value")
     time_field = None
     has_expiry_timers = False
-    other_tool_hint = "a store of etcd: read and write it with etcd's HTTP calls, see copycat server --etcd"
+    other_tool_hint = "an etcd store: read and write it with etcd's HTTP calls; see copycat server --etcd"
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry | None] | None:
         if section != "records":

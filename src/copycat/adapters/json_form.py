@@ -120,7 +120,7 @@ def value_from_json(json_value: JsonValue) -> bytes:
     except RecursionError:
         raise DecodeError("the value is nested too deeply") from None
     except UnicodeEncodeError as error:
-        raise DecodeError(f"a text has a lone surrogate: {error}") from None
+        raise DecodeError(f"a string contains a lone surrogate: {error}") from None
 
 
 def _needs_no_conversion(value: Any) -> bool:
@@ -238,7 +238,7 @@ def _pack_dict(body: JsonValue) -> msgspec.Raw:
         for key, each in _require_list(body)
     ]
     if len({key for key, _ in pairs}) < len(pairs):
-        raise ValueError("a key is there twice")
+        raise ValueError("a key occurs twice")
     return msgspec.Raw(map_header(len(pairs)) + b"".join(part for pair in pairs for part in pair))
 
 
@@ -251,7 +251,7 @@ def _pack_timedelta(body: JsonValue) -> Ext:
 def _pack_registered(body: JsonValue) -> Ext:
     wire_id, fields = _require_list(body)
     if wire_id.__class__ not in (int, str):
-        raise TypeError(f"a registered type has a number or a name, not {wire_id!r}")
+        raise TypeError(f"a registered type's id must be a number or a name, not {wire_id!r}")
     return Ext(REGISTERED_TYPE, _encode([wire_id, _json_to_encodable(fields)]))
 
 

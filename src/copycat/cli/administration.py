@@ -407,10 +407,10 @@ def quota(options: Namespace) -> int:
         found = run_with_access(options, lambda access: access.quotas())
         return print_result(options, describe_quotas(found), [*map(_quota_as_json, found)])
     if (options.user is None) == (options.path is None):
-        raise SettingError("whose quota? Name one: --user NAME, or --path PATH")
+        raise SettingError("name the owner of the quota: --user NAME, or --path PATH")
     if is_limited != (options.action == "set"):
         raise SettingError(
-            "how much? Name a limit, such as --commands 1000" if options.action == "set" else "remove takes no numbers"
+            "name at least one limit, such as --commands 1000" if options.action == "set" else "remove takes no numbers"
         )
     run_with_access(options, lambda access: access.set_quota(**team, **numbers))
     whose = describe_quota_key(

@@ -133,7 +133,7 @@ def read_certificate_host(file: Path) -> str:
     except OSError as error:
         raise ConfigurationError(f"{file} cannot be read: {error.strerror}") from error
     except (ValueError, x509.ExtensionNotFound) as error:
-        raise ConfigurationError(f"{file} is damaged: remove it, and make it without --renew") from error
+        raise ConfigurationError(f"{file} is damaged: remove it, and create it again without --renew") from error
     hosts = (*names.value.get_values_for_type(x509.DNSName), *names.value.get_values_for_type(x509.IPAddress))
     return str(next(iter(hosts), ""))
 

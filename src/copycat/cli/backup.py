@@ -102,7 +102,7 @@ cluster.
 def backup(options: Namespace) -> int:
     """Take one backup and print a summary, or take backups on a schedule with --every."""
     if options.addresses is None and _is_subset_of_members(options.file, require_target(options)):
-        raise SettingError(f"{options.file} names members: name the file to write, too")
+        raise SettingError(f"{options.file} is a list of members: also name the backup file to write")
     if options.every is not None:
         return _run_schedule(options)
     if options.keep is not None:

@@ -84,7 +84,7 @@ def requested_roles(options: Namespace) -> dict[str, Role]:
     members = [text.partition("=")[0] for text in options.members]  # also accepts a=host:port
     wanted = dict.fromkeys(members, Role.MEMBER) | dict.fromkeys(options.users, Role.USER)
     if not wanted:
-        raise SettingError("name who is to get a certificate: --members a,b,c --users orders")
+        raise SettingError("name the members or users that need a certificate: --members a,b,c --users orders")
     for name in wanted:
         if not _NAME_PATTERN.fullmatch(name):
             raise SettingError(f"{name!r} is invalid: use 1 to 64 letters, digits or '._:-', a letter or digit first")
@@ -148,7 +148,9 @@ def issue_certificates(
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise ConfigurationError(f"{directory} cannot be made: {error.strerror}; name another directory") from error
+            raise ConfigurationError(
+                f"{directory} cannot be created: {error.strerror}; name another directory"
+            ) from error
         authority.write(directory)
     for file, content in issued.items():
         write_secret(file, content)

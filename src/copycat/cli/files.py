@@ -47,7 +47,7 @@ def input_path(name: str) -> Iterator[str]:
             ):
                 copyfileobj(source, copy)
         except OSError as error:
-            raise StorageError(f"{name} cannot be copied: {error.strerror}; name a directory as TMPDIR") from error
+            raise StorageError(f"{name} cannot be copied: {error.strerror}; set TMPDIR to another directory") from error
         yield path
 
 

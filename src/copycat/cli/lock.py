@@ -124,7 +124,7 @@ def lock(options: Namespace) -> int:
             f"{SESSION_TIMEOUT_FACTOR_MIN * options.kill_after:g} s"
         )
     if not options.program:
-        raise SettingError(f"say what to run, after --: copycat lock {options.name} -- ./nightly.sh")
+        raise SettingError(f"name the program to run after --: copycat lock {options.name} -- ./nightly.sh")
     # Otherwise a blocked write to stderr could keep the program running after the lock is lost.
     write_in_background(logging.Formatter())
     try:
@@ -260,7 +260,7 @@ class _LockedProgramRunner:
         if isinstance(handle, DistributedSemaphore) and limit is not None:
             return partial(handle.hold, limit=limit)
         if isinstance(handle, DistributedSemaphore):
-            raise ResourceTypeError(f"{path!r} is a semaphore: say how many may hold it at a time, with --limit N")
+            raise ResourceTypeError(f"{path!r} is a semaphore: give the maximum number of holders with --limit N")
         if limit is not None:
             raise ResourceTypeError(f"{path!r} is a {adapter.name}, and only a semaphore has a --limit")
         if isinstance(handle, DistributedLock):

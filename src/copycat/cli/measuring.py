@@ -154,14 +154,14 @@ async def expect_line(client: asyncio.subprocess.Process, word: str) -> None:
     """
     line = await read_line(client)
     if line != word:
-        raise CopycatError(f"a client process said {line!r} instead of {word!r}; what went wrong is on stderr")
+        raise CopycatError(f"a client process printed {line!r} instead of {word!r}; see stderr for the error")
 
 
 async def read_result(client: asyncio.subprocess.Process) -> Measurements:
     """Read the JSON result that a client process prints before it exits."""
     line = await read_line(client)
     if not line:
-        raise CopycatError("a client process ended without a result; what went wrong is on stderr")
+        raise CopycatError("a client process ended without a result; see stderr for the error")
     return dict(json.loads(line))
 
 

@@ -188,7 +188,7 @@ async def _start_and_stop(server: RaftServer) -> None:
 
 def _select_members(options: Namespace, members: tuple[Member, ...]) -> list[Member]:
     if options.all == (options.id is not None):
-        raise SettingError("say which member to make: either --id, or --all for one host")
+        raise SettingError("name the member to restore: either --id, or --all for one host")
     chosen = [member for member in members if options.all or member.id == options.id]
     if not chosen:
         raise SettingError(f"--id {options.id} is not one of the members: {', '.join(each.id for each in members)}")

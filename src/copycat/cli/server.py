@@ -387,7 +387,7 @@ class SharedService(Service):
         if options.memory:
             raise SettingError("--shared is for a directory: give --data DIR instead of --memory")
         if options.renew:
-            raise SettingError("--renew is for a member that has its directory for itself: leave out --shared")
+            raise SettingError("--renew cannot be used with a shared directory: leave out --shared")
         if (options.id is None) != (options.members is None):
             raise SettingError("--id and --members must be given together")
         storage = create_storage(options)
@@ -527,7 +527,7 @@ def create_storage(options: Namespace) -> Storage:
         ConfigurationError: If the settings are invalid or conflict.
     """
     if options.memory == (options.data is not None):
-        raise SettingError("say where data is kept: either --data DIR, or --memory to lose it with the process")
+        raise SettingError("choose where to store data: either --data DIR, or --memory to lose it with the process")
     sizes = {
         "snapshot_log_size": round(options.snapshot_log_size * MEBIBYTE),
         "free_space_min": round(options.free_space_min * MEBIBYTE),

@@ -82,7 +82,7 @@ async def open_shared_directory(
         except (DirectoryInUseError, ForeignDirectoryError) as error:
             if find_lock_holder(f"{directory}/{LOCK_FILE}") is None:
                 raise ConnectError(
-                    f"no process of this host has {directory} open, and a command cannot hold it: {error}"
+                    f"no process of this host has {directory} open, and a command cannot open it: {error}"
                 ) from error
             info = find_serving_process(directory, network)
         yield info

@@ -301,7 +301,9 @@ def run_script(options: Namespace) -> int:
         SettingError: If the settings conflict, or a script file cannot be read or written.
     """
     if options.seeds is not None and options.seeds != 1:
-        raise SettingError("--script, --shrink and --write are about one simulation: name it with --seed, not --seeds")
+        raise SettingError(
+            "--script, --shrink and --write apply to a single simulation: name it with --seed, not --seeds"
+        )
     if options.script and options.seconds != FAULT_PHASE_SECONDS:
         raise SettingError("a script sets its own duration: leave out --seconds")
     logging.disable(logging.CRITICAL)  # a cluster under faults logs a lot

@@ -145,7 +145,7 @@ class Console:
                 includes any request that does not come from the console's own page.
         """
         if scope["method"] != "POST" or not is_same_origin(scope):
-            raise HttpError(403, "only the console's own page may ask for this")
+            raise HttpError(403, "only the console's own page may request an action")
         body = await read_json(scope, receive, ACTION_BYTES_MAX)
         name = body.get("action") if isinstance(body, dict) else None
         if not isinstance(name, str) or name not in ACTIONS:
@@ -158,7 +158,7 @@ class Console:
         client = scope.get("client")
         who = client[0] if client else "an unknown caller"
         what = name if of is None else f"{name} {of!r}"
-        _log.warning("%s asks the console for this: %s", who, what, extra={"event": "console", "action": name})
+        _log.warning("%s requested a console action: %s", who, what, extra={"event": "console", "action": name})
         await _translate_errors(perform(self._backend, of))
 
     async def _require_allowed(self, scope: Scope, action: str | None) -> None:
@@ -167,7 +167,7 @@ class Console:
             return
         if self._allow is None and not is_direct_local_request(scope):
             raise HttpError(403, REMOTE_CALLER_MESSAGE)
-        raise HttpError(403, f"you may not ask for this: {action}" if action else "you may not see the console")
+        raise HttpError(403, f"you may not perform this action: {action}" if action else "you may not see the console")
 
     async def _is_allowed(self, scope: Scope, action: str | None) -> bool:
         """Return whether the caller may perform `action`, or may view the console if that is None."""

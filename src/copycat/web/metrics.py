@@ -330,7 +330,7 @@ class Collector:
         try:
             import prometheus_client.core as families
         except ImportError as error:
-            raise ConfigurationError("Collector is for prometheus-client: pip install prometheus-client") from error
+            raise ConfigurationError("Collector needs prometheus-client: pip install prometheus-client") from error
         copycat = getattr(cc, "_awaited", cc)  # unwrap a blocking Copycat
         if not isinstance(copycat, Copycat) or not hasattr(copycat, "server"):
             raise ConfigurationError(f"{cc!r} has no replica, so it has no metrics: scrape the servers, with --http")

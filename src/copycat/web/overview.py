@@ -269,7 +269,7 @@ def create_backend(cc: Any) -> ConsoleBackend:
         return MemberBackend(copycat.server, copycat._session)
     if isinstance(copycat, CopycatClient | SharedCopycat):
         return ClientBackend(copycat._session)
-    raise ConfigurationError(f"a console shows the cluster of a Copycat, as copycat.open() gives it, not {cc!r}")
+    raise ConfigurationError(f"Console needs a Copycat from copycat.open(), not {cc!r}")
 
 
 Report = Mapping[str, Any]
