@@ -502,7 +502,7 @@ async def test_semaphore_permit_can_guard_state_machine_method() -> None:
 
 def test_command_check_must_have_same_parameters_as_command() -> None:
     for wrong in (lambda self: None, lambda self, total: None, "can_withdraw"):
-        with pytest.raises(ConfigurationError, match=r"Wrong.withdraw has a check that takes something else"):
+        with pytest.raises(ConfigurationError, match=r"Wrong.withdraw has a check with different parameters"):
 
             class Wrong(StateMachine):
                 @command(check=wrong)  # type: ignore[arg-type]  # a mistake

@@ -292,8 +292,8 @@ async def test_inspect_reports_corruption_with_file_and_offset_and_exits_with_1(
 @pytest.mark.parametrize(
     ("arguments", "status", "words"),
     [
-        (["--at", "9999"], 1, "the state can be made at these: from 1 to "),
-        (["--at", "0"], 1, "cannot be made"),
+        (["--at", "9999"], 1, "the state can be rebuilt at these indices: from 1 to "),
+        (["--at", "0"], 1, "cannot be rebuilt"),
         (["--records", "9999"], 1, "which holds 1 to "),
         (["--at", "end", "--resource", "none"], 1, "there are: 'users', 'tags'"),
     ],

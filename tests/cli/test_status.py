@@ -229,7 +229,7 @@ async def test_unreachable_member_that_was_removed_is_reported_as_removed(monkey
 
     assert answers["b"] == {"unreachable": "connection refused"}
     assert answers["c"] == {
-        "unreachable": "connection refused; it was removed: name it no longer, or start another in its place"
+        "unreachable": "connection refused; it was removed: drop it from the member list, or start a replacement"
     }
 
 

@@ -65,7 +65,7 @@ async def test_status_error_lists_each_server_and_its_failure() -> None:
         gone, mute = cluster.hosts["a"], cluster.hosts["b"]
         await gone.close()
         mute.is_mute = True
-        with pytest.raises(ConnectError, match="no server tells its status: ") as caught:
+        with pytest.raises(ConnectError, match="no server reported its status: ") as caught:
             await client.status(timeout=1)
         assert caught.value.tried == {"a:1": "connection refused", "b:1": "no answer within 1 s"}
         assert str(caught.value).count("a:1") == str(caught.value).count("b:1") == 1

@@ -80,7 +80,9 @@ async def test_open_fails_if_class_lacks_a_command_in_the_log(tmp_path: Path) ->
         await bank.deposit(5)
         await bank.bonus()
 
-    with pytest.raises(CopycatError, match=r"resource 'bank' .*: the log calls 'bonus', .* and Poorer here lacks it"):
+    with pytest.raises(
+        CopycatError, match=r"resource 'bank' .*: the log calls 'bonus', .* but Poorer on this member lacks it"
+    ):
         async with copycat.open(tmp_path, resources=[Poorer]):
             pass
 

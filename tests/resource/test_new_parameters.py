@@ -114,7 +114,7 @@ async def test_downgraded_member_halts_at_call_with_new_parameter() -> None:
     new = await cluster.handle(Second)
     await new.deposit(10, tip=1)
 
-    with pytest.raises(MissingCommandError, match="'deposit' with 2 arguments, which every member took"):
+    with pytest.raises(MissingCommandError, match="'deposit' with 2 arguments, which every member accepted"):
         cluster._started(First)
 
 

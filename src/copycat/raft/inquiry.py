@@ -367,7 +367,7 @@ async def _retry_until_decided(
         await asyncio.sleep(RETRY_DELAY_SECONDS)
     within = format_seconds(timeout or 0)  # the loop above ends only if there is a timeout
     if may_be_done:
-        raise IndeterminateError(f"{what}: not known whether it was done within {within} s: {why}")
+        raise IndeterminateError(f"{what}: the outcome is still unknown after {within} s: {why}")
     raise NoLeaderError(f"{what}: not done within {within} s: {why}")
 
 
@@ -383,7 +383,7 @@ HIDDEN_STATUS_NOTE = "only users who may administer the cluster see it"
 """The text that is shown in place of a status field that the server has withheld from this caller."""
 
 
-REMOVED_MEMBER_NOTE = "it was removed: name it no longer, or start another in its place"
+REMOVED_MEMBER_NOTE = "it was removed: drop it from the member list, or start a replacement"
 """The advice for a listed member that does not respond because it was removed and may need a replacement."""
 
 

@@ -118,12 +118,12 @@ async def test_repr_and_properties_of_an_open_client() -> None:
         ({"members": "a:1,a:1"}, "two members have the id 'a:1': every id must be listed once"),
         ({"members": "a=h:1,b=h:1"}, "two members have the address 'h:1': every address must be listed once"),
         ({"members": "a:0"}, "has no usable address"),
-        ({"session_timeout": 0}, "session_timeout is a positive number of seconds, not 0"),
-        ({"session_timeout": 5_000_000}, "session_timeout is a positive number of seconds, not 5000000"),
-        ({"session_timeout": "5"}, "session_timeout is a positive number of seconds, not '5'"),
-        ({"timeout": -1}, "timeout is a positive number of seconds, not -1"),
-        ({"timeout": True}, "timeout is a positive number of seconds, not True"),
-        ({"timeout": float("nan")}, "timeout is a positive number of seconds, not nan"),
+        ({"session_timeout": 0}, "session_timeout must be a positive number of seconds, not 0"),
+        ({"session_timeout": 5_000_000}, "session_timeout must be a positive number of seconds, not 5000000"),
+        ({"session_timeout": "5"}, "session_timeout must be a positive number of seconds, not '5'"),
+        ({"timeout": -1}, "timeout must be a positive number of seconds, not -1"),
+        ({"timeout": True}, "timeout must be a positive number of seconds, not True"),
+        ({"timeout": float("nan")}, "timeout must be a positive number of seconds, not nan"),
     ],
 )
 def test_constructor_rejects_invalid_arguments(arguments: dict[str, Any], message: str) -> None:
@@ -207,7 +207,9 @@ def test_call_from_another_event_loop_raises_thread_error() -> None:
         first.run(begin())
 
         async def use() -> None:
-            with pytest.raises(ThreadError, match="the client belongs to another event loop, that it was opened on"):
+            with pytest.raises(
+                ThreadError, match="the client belongs to another event loop: use it on the loop that opened it"
+            ):
                 say(client, "a")
             with pytest.raises(ThreadError, match="another event loop"):
                 await client.close()

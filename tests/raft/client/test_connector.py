@@ -254,7 +254,7 @@ async def test_describe_reports_the_last_outcome_for_each_server() -> None:
         await cluster.hosts["b"].close()
         line = Line(cluster, ["a:1", "b:1"])
         connector = line.connector
-        assert connector.describe() == "none of a:1, b:1 has answered yet, or their names are still looked up"
+        assert connector.describe() == "none of a:1, b:1 has answered yet, or their host names are still being resolved"
         async with running(line):
             await line.until(1)
             cluster.a.hang_up(ConnectionResetError("broken"))
@@ -378,7 +378,7 @@ async def test_client_with_a_session_rejects_servers_of_another_cluster() -> Non
         assert connector.connection is None
         assert (
             connector.failure_by_address["b:1"]
-            == f"belongs to another cluster: {'6f' * 16}, and this client's is {'63' * 16}"
+            == f"belongs to another cluster: {'6f' * 16}, but this client is connected to cluster {'63' * 16}"
         )
         await cluster.a.open()
         await reach(client, ClientState.CONNECTED)
@@ -529,5 +529,5 @@ async def test_fibonacci_backoff_delays_follow_the_fibonacci_sequence_up_to_a_ca
 
 @pytest.mark.parametrize("option", ["selection", "strategy"])
 def test_unknown_value_for_an_enum_option_is_rejected(option: str) -> None:
-    with pytest.raises(ConfigurationError, match=f"{option} is one of .*, not 'nearest'"):
+    with pytest.raises(ConfigurationError, match=f"{option} must be one of .*, not 'nearest'"):
         RaftClient("a:1", **{option: "nearest"})  # type: ignore[arg-type]  # the point

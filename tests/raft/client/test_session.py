@@ -484,7 +484,7 @@ def test_duplicate_and_out_of_order_partial_results_are_reassembled(halfway: Cli
 
 
 def test_more_results_than_commands_raises_protocol_error(halfway: Client) -> None:
-    with pytest.raises(ProtocolError, match="4 commands were answered with 2 results from 4 on"):
+    with pytest.raises(ProtocolError, match="4 commands were answered with 2 results, starting at command 4"):
         halfway.hear(results(4, "D", "E"))
 
 
@@ -638,17 +638,17 @@ def waiting() -> Client:
         (leader()[:-1], "a notice of the leader cannot be read"),
         (bytes([Tag.LEADER]) + b"\x01", "a notice of the leader cannot be read"),
         (leader("name").replace(b"name", b"n\xffme"), "a notice of the leader cannot be read"),
-        (registered(NONCE)[:-1], "a REGISTERED frame needs 45 bytes, 44 came"),
+        (registered(NONCE)[:-1], "a REGISTERED frame needs 45 bytes, but has only 44"),
         (register_refused(NONCE, Reason.OVERLOADED)[:-1], "a REGISTER_REFUSED frame needs"),
         (results(1, "A", "B")[:20], "a RESULTS frame needs"),
         (results(1, "A", "B")[:-1], "a batch of results cannot be read"),
-        (results(2, "A", "B"), "2 commands were answered with 2 results from 2 on"),
-        (results(1, "A", "B", "C"), "2 commands were answered with 3 results from 1 on"),
+        (results(2, "A", "B"), "2 commands were answered with 2 results, starting at command 2"),
+        (results(1, "A", "B", "C"), "2 commands were answered with 3 results, starting at command 1"),
         (rejected(1, Reason.GAP)[:-1], "a REJECTED frame needs"),
         (rejected(1, 99), "refused for reason 99, which is unknown"),
-        (kept(7)[:-1], "a list of 1 kept sessions does not fit 20 bytes"),
-        (kept(7) + b"\x00", "a list of 1 kept sessions does not fit 22 bytes"),
-        (HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 2**32 - 1), "a list of 4294967295 kept sessions"),
+        (kept(7)[:-1], "a list of 1 renewed sessions cannot be 20 bytes"),
+        (kept(7) + b"\x00", "a list of 1 renewed sessions cannot be 22 bytes"),
+        (HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 2**32 - 1), "a list of 4294967295 renewed sessions"),
         (kept(7)[:3], "a KEPT frame needs"),
         (ended()[:-1], "an? ENDED frame needs"),
         (ended(99), "ended for reason 99, which is unknown"),

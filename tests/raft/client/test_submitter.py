@@ -264,7 +264,7 @@ async def test_calls_raise_overloaded_error_when_the_offline_queue_is_full(
         while not (refused := call(client, "a", timeout=5)).done():
             first.append(refused)
         assert 80 < len(first) <= 100
-        with pytest.raises(OverloadedError, match="too many calls wait for a server already; ") as caught:
+        with pytest.raises(OverloadedError, match="too many calls are already waiting for a server; ") as caught:
             await refused
         assert caught.value.outcome is Outcome.NOT_APPLIED
         outcomes = await asyncio.gather(*first, return_exceptions=True)

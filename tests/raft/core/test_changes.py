@@ -43,8 +43,8 @@ def test_membership_change_is_refused_until_the_unreachable_member_returns() -> 
     member = ready()
     pass_by(member, answering="b")
     assert refusals(member, encode_configuration("ac")) == [
-        "then 2 of a, c would be needed for every decision, and the leader does not hear c: start c again, or first "
-        "remove members that are gone for good"
+        "a quorum would then be 2 of a, c, and the leader cannot reach c: restart c, or first "
+        "remove members that are permanently lost"
     ]
     pass_by(member, answering="bc")
     assert refusals(member, encode_configuration("ac")) == []
@@ -72,7 +72,7 @@ def test_promoted_learner_counts_toward_the_quorum_only_while_in_contact() -> No
     member.answer("b")
     pass_by(member, answering="b")
     (reason,) = refusals(member, encode_configuration("abcd"))
-    assert "the leader does not hear c and d: start c and d again" in reason
+    assert "the leader cannot reach c and d: restart c and d" in reason
     pass_by(member, answering="bd")
     assert refusals(member, encode_configuration("abcd")) == []
 

@@ -451,7 +451,7 @@ def test_append_from_a_leader_presumed_dead_resets_failure_detection() -> None:
 def test_clock_going_backwards_raises_invariant_error() -> None:
     member = Member()
     member.step(after=0)
-    with pytest.raises(InvariantError, match="time fell"):
+    with pytest.raises(InvariantError, match="the clock went backwards"):
         member.step(after=-1)
 
 

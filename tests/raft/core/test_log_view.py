@@ -63,7 +63,7 @@ def test_block_range_has_at_least_one_whole_block_and_respects_the_byte_limit(lo
 
 @pytest.mark.parametrize("first", [0, 2, 10, 11])
 def test_block_range_must_start_at_a_block_boundary(log: LogView, first: int) -> None:
-    with pytest.raises(InvariantError, match="begins with a block"):
+    with pytest.raises(InvariantError, match="first index of a block"):
         log.span_within_size(first, 100)
 
 
@@ -124,7 +124,7 @@ def test_discard_must_be_at_a_block_boundary(index: int) -> None:
     log = LogView()
     for first in (1, 3, 5):
         log.append(first, 2, 1, first, 7)
-    with pytest.raises(InvariantError, match=f"end of a block, which {index} is not"):
+    with pytest.raises(InvariantError, match=f"end of a block, and index {index} is not"):
         log.discard_to(index)
 
 

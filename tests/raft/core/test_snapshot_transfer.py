@@ -161,7 +161,7 @@ def test_stale_or_mismatched_install_responses_are_ignored() -> None:
 
 def test_offset_beyond_the_snapshot_size_raises_invariant_error() -> None:
     member, _ = transferring()
-    with pytest.raises(InvariantError, match="more of a snapshot than there is"):
+    with pytest.raises(InvariantError, match="more bytes than the snapshot has"):
         respond(member, 1, 101)
 
 
@@ -577,7 +577,7 @@ def test_leader_does_not_install_a_received_snapshot() -> None:
 def test_installing_an_already_committed_snapshot_raises_invariant_error() -> None:
     member = following()
     receive(member)
-    with pytest.raises(InvariantError, match="takes nothing back"):
+    with pytest.raises(InvariantError, match="must be ahead of the commit index"):
         member.raft.install_snapshot(FAR, ABC, None)
 
 
@@ -609,7 +609,7 @@ def test_member_starts_with_its_snapshot_index_committed_and_applied() -> None:
 
 @pytest.mark.parametrize(("base", "snapshot"), [(10, None), (21, FAR), (10, FAR)])
 def test_gap_between_snapshot_and_log_raises_invariant_error(base: int, snapshot: SnapshotId | None) -> None:
-    with pytest.raises(InvariantError, match="the log meets its snapshot"):
+    with pytest.raises(InvariantError, match="the snapshot must lie within the log"):
         core(LogView(base, 1, 100), snapshot)
 
 

@@ -420,7 +420,7 @@ def test_out_of_order_block_or_wrong_item_count_halts_the_member(replica: Replic
     replica.apply(kind=BlockKind.INITIALIZE)
     with pytest.raises(InvariantError, match="applied in order"):
         replica.executor.apply(replica.log[0])
-    with pytest.raises(InvariantError, match="count is not that of its items"):
+    with pytest.raises(InvariantError, match="count must equal the total of its items"):
         replica.apply((3, register("one")[1]))
 
 

@@ -67,7 +67,7 @@ def test_resource_type_level_is_required_only_of_members_with_that_type(
 ) -> None:
     why = levels.unsupported_level_reason("c", {"acme.bank": 2}, levels_known, types)
 
-    assert why == "" if is_fit else "and c knows 1: start it with the version of that state machine" in why
+    assert why == "" if is_fit else "but c supports 1: start it with the version of that state machine" in why
 
 
 def test_snapshot_records_feature_levels_only_after_a_raise() -> None:
@@ -97,7 +97,7 @@ def test_snapshot_with_an_unsupported_feature_level_is_not_restored(monkeypatch:
     records = list(capture(replica.executor))
     monkeypatch.setattr(levels, "NEWEST_LEVEL", 2)
 
-    with pytest.raises(InvariantError, match="level 3 of 'copycat', and this member knows 2: start it"):
+    with pytest.raises(InvariantError, match="level 3 of 'copycat', but this member supports 2: start it"):
         restore(Replica(Notebook).executor, records)
 
 

@@ -228,8 +228,8 @@ def test_missing_record_raises_invariant_error(at: int) -> None:
     ("change", "message"),
     [
         (lambda records: records.append([SnapshotRecordKind.END]), "continues after its end"),
-        (lambda records: records.clear(), "ends before its end"),
-        (lambda records: records[0].append(1), "of kind .* and 10 fields where HEAD of 9 is due"),
+        (lambda records: records.clear(), "is truncated"),
+        (lambda records: records[0].append(1), "of kind .* and 10 fields where HEAD with 9 fields was expected"),
         (lambda records: records[0].__setitem__(1, 99), "has format 99"),
         (lambda records: records[6].__setitem__(1, 5), "a resource 5 that is not in its catalog"),
     ],
@@ -295,7 +295,7 @@ def test_generator_snapshot_method_is_rejected() -> None:
         def snapshot(self) -> Iterator[Any]:
             yield 1
 
-    assert "Late.snapshot is a generator, which looks at the state when it has changed" in refusal(Late)
+    assert "Late.snapshot is a generator, so it would read the state after it has changed" in refusal(Late)
 
 
 def test_error_raised_during_a_snapshot_names_the_machine() -> None:
@@ -335,5 +335,5 @@ def test_restore_that_leaves_parts_unread_raises_snapshot_error() -> None:
         taken = staticmethod(next)
 
     log = log_of(Lazy)
-    with pytest.raises(SnapshotError, match=r"Lazy\.restore did not take all parts"):
+    with pytest.raises(SnapshotError, match=r"Lazy\.restore did not consume all parts"):
         restore(log.make().executor, capture(log.make().executor))

@@ -197,7 +197,10 @@ class Odd(Kept):
     ("make", "message"),
     [
         (Forgetful, "attribute 'more' of Forgetful is not annotated in the body of the class: annotate it there if"),
-        (Shared, "attribute 'notes' of Shared is one dict for all machines of the class: make it in __init__"),
+        (
+            Shared,
+            "attribute 'notes' of Shared is a single dict that all instances of the class share: create it in __init__",
+        ),
         (Holding, "attribute 'owner' of Holding is a Session: keep its id instead"),
         (Slotted, "attribute 'hidden' of Slotted is not annotated"),
         (Unreadable, "the annotations of Unreadable cannot be read: name 'Nowhere' is not defined"),
@@ -213,7 +216,7 @@ def test_snapshot_fails_if_it_would_omit_machine_state(make: Callable[[], StateM
 @pytest.mark.parametrize(
     ("part", "message"),
     [
-        (["gone", b"\x01"], "Kept has no attribute 'gone', which an older one had"),
+        (["gone", b"\x01"], "Kept has no attribute 'gone', which an older version of the class"),
         (["count", b"\xa1x"], "attribute 'count' of Kept: the value is not int"),
     ],
 )

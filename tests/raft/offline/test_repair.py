@@ -74,8 +74,8 @@ async def test_repair_from_one_of_three_directories_warns_of_possible_loss(tmp_p
 
     salvage = judged(tmp_path, "b")
 
-    assert "2 whole directories of theirs are needed" in salvage.losses[0]
-    assert f"after index {salvage.best.log_end.index} is lost" in salvage.losses[0]
+    assert "2 of their directories must be intact" in salvage.losses[0]
+    assert f"after index {salvage.best.log_end.index} are lost" in salvage.losses[0]
     assert saved(salvage, tmp_path / "backup").total == 10
     twice = judged(tmp_path, "b", "b")
     assert len(twice.losses) == 1  # a copy is no second vote
@@ -105,11 +105,11 @@ async def test_state_of_a_diverged_member_is_used_only_as_a_last_resort_with_a_w
         assert salvage.best.member != "a"
         assert salvage.losses == []
     alone = judged(tmp_path, "a")
-    assert "at index 7 the state of this member was found not to be the others'" in alone.losses[0]
+    assert "at index 7 the state of this member differed from the other members' states" in alone.losses[0]
 
     for name in "bc":
         found_to_differ(tmp_path, name)
-    assert "name the one that is right alone" in judged(tmp_path, *"abc").losses[0]
+    assert "pass only the directory with the correct one" in judged(tmp_path, *"abc").losses[0]
 
 
 async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_path: Path) -> None:
@@ -172,7 +172,7 @@ async def test_corrupt_log_in_one_of_three_directories_loses_nothing(tmp_path: P
     assert judged(tmp_path, "a", "b", "c").losses == []
     partial = judged(tmp_path, "a", "b")
     assert partial.best.member == "b"
-    assert "here are 1" in partial.losses[-1]
+    assert "found 1" in partial.losses[-1]
     assert saved(partial, tmp_path / "backup").total == 40
 
 

@@ -138,7 +138,7 @@ def test_stale_copy_does_not_count_if_a_peer_recorded_a_later_start(tmp_path: Pa
 
     assert "c knows of a later start of b" in losses(tmp_path, "b", "c")
     assert losses(tmp_path, "a", "b", "c") == losses(tmp_path, "original", "c") == ""
-    assert "here are" in losses(tmp_path, "b", "original")
+    assert "found" in losses(tmp_path, "b", "original")
 
 
 def test_stale_copy_does_not_count_if_it_lacks_acknowledged_entries(tmp_path: Path) -> None:
@@ -177,7 +177,8 @@ def test_copy_from_before_peers_joined_is_not_chosen_despite_a_higher_term(tmp_p
 
 
 @pytest.mark.parametrize(
-    ("changes", "why"), [({"outdated": True}, "has not caught up"), ({"incarnation": bytes(16)}, "another directory")]
+    ("changes", "why"),
+    [({"outdated": True}, "has not caught up"), ({"incarnation": bytes(16)}, "a different directory")],
 )
 async def test_repair_does_not_count_a_directory_whose_metadata_marks_it_unreliable(
     tmp_path: Path, changes: dict[str, object], why: str
@@ -212,7 +213,7 @@ async def test_restored_directory_cannot_be_combined_with_directories_of_the_old
     for member in members:
         write_directory(Storage(tmp_path / f"new-{member.id}"), restored, member, members, random.Random(member.id))
 
-    with pytest.raises(ConfigurationError, match="new-c was restored from a backup for another cluster"):
+    with pytest.raises(ConfigurationError, match="new-c was restored from a backup for a different cluster"):
         judged(tmp_path, "a", "b", "new-c")
     assert losses(tmp_path, "new-a", "new-b") == ""
 

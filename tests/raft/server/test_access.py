@@ -358,10 +358,10 @@ async def test_mistyped_path_or_certificate_owner_is_refused_before_reaching_the
     for path in ("orders/*", "/orders"):
         with pytest.raises(ConfigurationError, match="A right holds at a path and all below it: write 'orders'"):
             await admin.access.grant("red", path, Right.READ)
-    with pytest.raises(ConfigurationError, match="certificate 4f2a is that of user/red, and not of user/rde"):
+    with pytest.raises(ConfigurationError, match="certificate 4f2a belongs to user/red, not to user/rde"):
         await admin.access.revoke_certificate("rde", "4F:2A")
     member = cluster.others(await cluster.elected())[0]
-    with pytest.raises(ConfigurationError, match=f"is that of member/{member}, and not of user/{member}"):
+    with pytest.raises(ConfigurationError, match=f"belongs to member/{member}, not to user/{member}"):
         await admin.access.revoke_certificate(member, cluster.network.principals[member].serial)
     assert [each.act for each in (await admin.access.log()).acts] == ["mode"]
 

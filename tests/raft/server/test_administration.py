@@ -36,7 +36,7 @@ def test_certificate_serial_can_be_revoked_for_second_user_after_known_owner() -
     access = AccessMachine(Sessions(), lambda: 0, lambda _: True)
     connected = [Caller("user/red", "7")]
     why = find_obvious_mistake(AdminCommand.REVOKE_CERTIFICATE, ["blue", "07"], access, [], connected)
-    assert why == "certificate 7 is that of user/red, and not of user/blue"
+    assert why == "certificate 7 belongs to user/red, not to user/blue"
 
     access.run_admin_command(1, AdminCommand.REVOKE_CERTIFICATE, ADMIN, ["red", "7"])
     assert find_obvious_mistake(AdminCommand.REVOKE_CERTIFICATE, ["blue", "07"], access, [], connected) == ""
@@ -46,4 +46,4 @@ def test_certificate_owner_is_remembered_from_earlier_admin_command() -> None:
     access = AccessMachine(Sessions(), lambda: 0, lambda _: True)
     access.run_admin_command(1, AdminCommand.GRANT, ADMIN, ["ann", "orders", int(Right.READ)])
     why = find_obvious_mistake(AdminCommand.REVOKE_CERTIFICATE, ["adnim", "1"], access, [], [])
-    assert why == "certificate 1 is that of user/admin, and not of user/adnim"
+    assert why == "certificate 1 belongs to user/admin, not to user/adnim"

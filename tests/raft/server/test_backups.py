@@ -408,7 +408,7 @@ async def test_repeatedly_interrupted_download_is_abandoned(tmp_path: Path) -> N
 
 
 async def test_chunk_with_wrong_offset_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(ConnectError, match="were due"):
+    with pytest.raises(ConnectError, match="but expected"):
         await Server(shift=1).fetch(tmp_path / "backup")
     assert left_in(tmp_path) == []
 

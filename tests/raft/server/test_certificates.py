@@ -56,7 +56,7 @@ async def test_member_presenting_another_identitys_certificate_is_refused(
     # What `tls=` says is compared with the id at once: so c listens and dials with contexts that nobody has looked at.
     impostor = TcpTransport(ssl_context=certificates.context(file), server_ssl_context=certificates.listening(file))
     c = RaftServer("c", members, Notebook, transport=impostor, config=QUICK)
-    reason = f"not allowed: the certificate shown is that of {'member' if shown == 'b' else 'user'} {shown!r}"
+    reason = f"not allowed: the presented certificate belongs to {'member' if shown == 'b' else 'user'} {shown!r}"
     async with opening(a, b, c):
         # On a busy host, the first reason may be that there was no answer in time.
         await wait_until(lambda: [each[: len(reason)] for each in c.status().unreachable.values()] == [reason] * 2)

@@ -132,7 +132,7 @@ async def test_single_member_can_downgrade_for_ten_minutes_across_restarts() -> 
         assert seen == [1, 1, 1, 1, 1, 1, 2, 2, 2, 2]
 
         await cluster.stop("a")
-        with pytest.raises(ForeignDirectoryError, match="and a knows 1"):
+        with pytest.raises(ForeignDirectoryError, match="but a supports 1"):
             await cluster.new_server("a", **knowing(1)).open()
 
 
@@ -173,7 +173,7 @@ def test_member_below_cluster_feature_level_is_refused_at_handshake(monkeypatch:
     leader = Leader(copycat=2)
     monkeypatch.setattr(type(leader.identity), "active_levels", {"copycat": 2})
 
-    with pytest.raises(HandshakeError, match="the cluster is at level 2 of 'copycat', and b knows 1"):
+    with pytest.raises(HandshakeError, match="the cluster is at level 2 of 'copycat', but b supports 1"):
         leader.hear("b")
     leader.hear("b", copycat=3, level_max=1)
 
@@ -204,7 +204,9 @@ async def test_member_below_feature_level_of_its_directory_refuses_to_start() ->
         )
         await cluster.stop("c")
 
-        with pytest.raises(ForeignDirectoryError, match="is at level 2 of 'copycat', and c knows 1: start it with the"):
+        with pytest.raises(
+            ForeignDirectoryError, match="is at level 2 of 'copycat', but c supports 1: start it with the"
+        ):
             await cluster.new_server("c", **knowing(1)).open()
         await cluster.start("c", **knowing(3, level_max=1))
         assert cluster.status("c").levels == {CORE_LEVEL_NAME: 2}
@@ -216,7 +218,7 @@ async def test_joining_member_below_cluster_feature_level_is_refused() -> None:
         cluster.members["c"] = parse_members("c=127.0.0.1:5003")[0]
         cluster.fatal["c"] = []
 
-        with pytest.raises(ConfigurationError, match=r"level 2 of 'copycat', and c=.* knows 1"):
+        with pytest.raises(ConfigurationError, match=r"level 2 of 'copycat', but c=.* supports 1"):
             await cluster.new_server("c", join=True, **knowing(1)).open()
 
         assert list(cluster.status("a").members) == ["a", "b"]
@@ -245,7 +247,7 @@ OLD_TYPES, QUEUE, BANK = [("copycat.map", 1)], ("copycat.queue", 1), ("shop.bank
 
 
 @pytest.mark.parametrize(
-    ("level", "recorded_capabilities", "recorded"),
+    ("level", "allowed", "recorded"),
     [
         pytest.param(1, OLD_TYPES, [*OLD_TYPES, BANK], id="going back is possible: only types of one's own are new"),
         pytest.param(2, OLD_TYPES, [*OLD_TYPES, QUEUE, BANK], id="levels have risen"),

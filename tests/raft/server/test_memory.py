@@ -297,7 +297,7 @@ def test_memory_watch_is_inactive_without_limit_or_usage_data(caplog: pytest.Log
     watch = MemoryMonitor(1, "a", Silent())
     watch.poll()
     watch.poll()
-    assert caplog.messages == ["a has a memory limit, and this system does not tell what a process takes"]
+    assert caplog.messages == ["a has a memory limit, but this system does not report the memory usage of a process"]
     with pytest.raises(ConfigurationError, match="memory_limit is -1"):
         MemberOptions("a", "a=h:1", memory_limit=-1)
 

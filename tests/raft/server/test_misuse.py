@@ -55,7 +55,7 @@ async def test_server_cannot_be_opened_twice() -> None:
     async with Cluster(1) as cluster:
         server = cluster.servers["a"]
         assert repr(server) == "<RaftServer a=127.0.0.1:5001 open>"
-        with pytest.raises(ClosedError, match=r"server a is open; make a new one to open again"):
+        with pytest.raises(ClosedError, match=r"server a is open; create a new server to open it again"):
             await server.open()
         await server.close()
         await server.close()

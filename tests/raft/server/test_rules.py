@@ -357,6 +357,6 @@ async def test_revoking_certificate_serial_for_second_user_is_refused_at_older_f
 
         assert first is None
         assert isinstance(second, ConfigurationError)
-        assert "revoked already, as that of user/red, and not every member can keep a second name" in str(second)
+        assert "already revoked for user/red, and not all members can record a second name" in str(second)
         await admin.access.revoke_certificate("red", "7")  # repeating it does no harm
         assert access_of(cluster, leader).is_revoked(RED)

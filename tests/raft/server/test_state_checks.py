@@ -374,7 +374,7 @@ def test_no_member_halts_while_absent_member_could_break_the_tie() -> None:
         await asyncio.sleep(SEVERAL)
         problem = status(cluster, leader).check_problem
         assert problem is not None
-        assert "more members must answer" in problem
+        assert "more members must report" in problem
         assert f"{leader}: " in problem
         assert f"{wrong}: " in problem
         assert not cluster.problems

@@ -84,13 +84,11 @@ def test_member_needed_for_quorum_cannot_be_removed_while_another_member_is_down
             await change_members(cluster.network.transport(host), addresses, ChangeRequest(change, name), 5.0)
 
         for name in (other, leader):
-            with pytest.raises(
-                NoLeaderError, match=f"does not hear {dead}: start {dead} again, or first remove members"
-            ):
+            with pytest.raises(NoLeaderError, match=f"cannot reach {dead}: restart {dead}, or first remove members"):
                 await host.start(ask(change, name), name="ask")
         server = cluster.nodes[other].server
         assert server is not None
-        with pytest.raises(NoLeaderError, match=f"does not hear {dead}"):
+        with pytest.raises(NoLeaderError, match=f"cannot reach {dead}"):
             await cluster.nodes[other].host.start(server.leave(5.0), name="leave")  # type: ignore[union-attr]  # it is up
         await users.put("ann", 1)
         if power:

@@ -166,7 +166,7 @@ class _BackupFetcher(Struct):
         if attempts:
             return ConnectError(f"the backup was interrupted {attempts} times. {tried}. {advice}")
         if self.address_by_member:
-            return NoLeaderError(f"no leader gave a backup within {self.timeout:g} s. {tried}. {advice}")
+            return NoLeaderError(f"no leader provided a backup within {self.timeout:g} s. {tried}. {advice}")
         return ConnectError(
             f"no server answered within {self.timeout:g} s. {tried}. {advice}", tried=self.failure_by_address
         )
@@ -249,7 +249,9 @@ class _BackupFetcher(Struct):
             raise _ServerUnusableError(str(lost), transfer_started=True) from None
         except OSError as error:
             await self.run_job(file.remove)
-            raise StorageError(f"{self.path} cannot be written: {error.strerror or error}; nothing is left") from error
+            raise StorageError(
+                f"{self.path} cannot be written: {error.strerror or error}; no partial file was left behind"
+            ) from error
         except BaseException:
             file.remove()  # no thread writes to it any more
             raise
@@ -264,7 +266,9 @@ class _BackupFetcher(Struct):
                 _, _, begins = unpack(HEADER_BACKUP_PIECE, frame)
                 data = frame[HEADER_BACKUP_PIECE.size :]
                 if begins != offset or len(data) != length:
-                    raise ProtocolError(f"got {len(data)} bytes at offset {begins}, but {length} at {offset} were due")
+                    raise ProtocolError(
+                        f"received {len(data)} bytes at offset {begins}, but expected {length} at offset {offset}"
+                    )
                 return data
 
 

@@ -389,7 +389,8 @@ def _failure_to_error(failure: OperationFailure, what: str, is_command: bool) ->
         return TooLargeError(f"the result is too large to be sent: {failure.message}")
     if failure.kind == RESULTS_TOO_LARGE:
         message = (
-            f"applied or not: the results of several calls were too large: {failure.message}; await them one by one"
+            f"the outcome is unknown, because the results of several calls were too large: {failure.message}; await "
+            "them one by one"
         )
         return TooLargeError(message, outcome=Outcome.UNKNOWN)
     refusal = REFUSAL_ERRORS.get(failure.kind)

@@ -534,7 +534,8 @@ class ClientSession:
         """
         if not (0 < count == len(part) and first + count - 1 <= batch.last):
             raise ProtocolError(
-                f"{len(batch.tokens)} commands were answered with {len(part)} results from {first - batch.first + 1} on"
+                f"{len(batch.tokens)} commands were answered with {len(part)} results, starting at command "
+                f"{first - batch.first + 1}"
             )
         self.is_bound = True
         batch.partial_results[first] = part
@@ -677,7 +678,7 @@ class ClientSession:
     def _on_keep_alive_response(self, frame: bytes, now: float) -> list[SessionReport]:
         _, count = unpack(HEADER_KEEP_ALIVE_ACK, frame)
         if len(frame) != HEADER_KEEP_ALIVE_ACK.size + count * KEEP_ALIVE_ACK_ENTRY.size:
-            raise ProtocolError(f"a list of {count} kept sessions does not fit {len(frame)} bytes")
+            raise ProtocolError(f"a list of {count} renewed sessions cannot be {len(frame)} bytes long")
         stamp = dict(KEEP_ALIVE_ACK_ENTRY.iter_unpack(frame[HEADER_KEEP_ALIVE_ACK.size :])).get(self.id)
         if stamp is None:
             return []

@@ -151,7 +151,7 @@ class StaleClient(RaftClient):
 
     def command(self, *_arguments: Any, what: str = "command", **_named: Any) -> NoReturn:
         """Raise `UsageError`, because this client is read-only."""
-        raise UsageError(f"{what}: this client only reads: to write, open one with a session")
+        raise UsageError(f"{what}: this client only reads: to write, open a client with a session")
 
     def query(
         self,
@@ -201,7 +201,9 @@ class StaleClient(RaftClient):
                 await self._run_batch(operations[:count], [future for _, future in calls[at : at + count]])
                 at += count
         finally:
-            _fail_futures([future for _, future in calls], ClosedError("the client was closed before the answer came"))
+            _fail_futures(
+                [future for _, future in calls], ClosedError("the client was closed before the response arrived")
+            )
 
     async def _run_batch(self, operations: list[bytes], futures: list[PendingCall]) -> None:
         """Run the queries in one request. If the results are too large for one response, run each half separately."""
@@ -221,7 +223,7 @@ class StaleClient(RaftClient):
             await self._run_batch(operations[:half], futures[:half])
             await self._run_batch(operations[half:], futures[half:])
         else:
-            _fail_futures(futures, TooLargeError(f"{futures[0].what}: the result does not fit a frame"))
+            _fail_futures(futures, TooLargeError(f"{futures[0].what}: the result does not fit in a frame"))
 
 
 def _fail_futures(futures: list[PendingCall], error: CopycatError) -> None:

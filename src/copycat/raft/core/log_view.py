@@ -43,7 +43,7 @@ class LogView:
     def append(self, first_index: int, count: int, term: int, chain: int, size: int) -> None:
         """Add a block, which must start at `last_index + 1` and must not have a lower term than the last block."""
         if first_index != self.last_index + 1:
-            raise broken("a block must follow the last", first_index, self.last_index)
+            raise broken("a block must directly follow the last block", first_index, self.last_index)
         if count <= 0:
             raise broken("a block holds at least one entry", first_index)
         if term < (self._terms[-1] if self._terms else self.base_term):
@@ -67,7 +67,9 @@ class LogView:
         term = self.term_at(index)
         chain = self.chain_at(index)
         if term is None or chain is None:
-            raise InvariantError(f"a log is discarded up to the end of a block, which {index} is not")
+            raise InvariantError(
+                f"a log can only be discarded up to the end of a block, and index {index} is not the end of one"
+            )
         discarded_count = bisect_right(self._first_indexes, index)
         for column in (self._first_indexes, self._terms, self._chains, self._sizes):
             del column[:discarded_count]
@@ -144,7 +146,7 @@ class LogView:
             return self.last_index, sizes[-1]
         block = bisect_right(firsts, first_index) - 1
         if block < 0 or firsts[block] != first_index:
-            raise broken("a run begins with a block", first_index)
+            raise broken("a span must start at the first index of a block", first_index)
         size = sizes[block]
         block += 1
         while block < len(firsts) and size + sizes[block] <= size_max:

@@ -116,8 +116,8 @@ def missing_quorum_reason(old: Membership, new: Membership, responsive: Containe
         return None
     names = " and ".join(missing)
     return (
-        f"then {needed} of {', '.join(new.voters)} would be needed for every decision, and the leader does not hear "
-        f"{names}: start {names} again, or first remove members that are gone for good"
+        f"a quorum would then be {needed} of {', '.join(new.voters)}, and the leader cannot reach {names}: restart "
+        f"{names}, or first remove members that are permanently lost"
     )
 
 

@@ -283,7 +283,7 @@ def on_install_response(raft: Raft, role: Leader, member: str, response: Install
         or not transfer.acknowledged_serial <= response.serial <= transfer.serial
     ):
         return
-    check(response.offset <= transfer.snapshot.size, "a member has more of a snapshot than there is", member)
+    check(response.offset <= transfer.snapshot.size, "a member acknowledged more bytes than the snapshot has", member)
     if response.offset == transfer.snapshot.size:
         progress.outgoing_snapshot = None
         progress.start_probing(max(transfer.snapshot.index, raft.log.base_index) + 1)

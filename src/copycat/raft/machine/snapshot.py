@@ -493,7 +493,7 @@ def _read_fields(left: Iterator[SnapshotRecord], kind: SnapshotRecordKind) -> li
 def _next_record(left: Iterator[SnapshotRecord]) -> SnapshotRecord:
     record = next(left, None)
     if record is None:
-        raise InvariantError("the snapshot ends before its end")
+        raise InvariantError("the snapshot is truncated")
     return record
 
 
@@ -501,8 +501,8 @@ def _checked_fields(record: SnapshotRecord, kind: SnapshotRecordKind) -> list[An
     """Return the fields of `record` after checking that it has the expected type and length."""
     if record[:1] != [kind] or len(record) != _RECORD_LENGTHS[kind]:
         raise InvariantError(
-            f"the snapshot holds a record of kind {record[:1]} and {len(record)} fields where {kind.name} of "
-            f"{_RECORD_LENGTHS[kind]} is due: a newer version wrote it"
+            f"the snapshot holds a record of kind {record[:1]} and {len(record)} fields where {kind.name} with "
+            f"{_RECORD_LENGTHS[kind]} fields was expected: a newer version wrote it"
         )
     return record[1:]
 

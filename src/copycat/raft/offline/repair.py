@@ -117,14 +117,14 @@ def plan_repair(disk: Disk, inspections: Sequence[Inspection]) -> RepairPlan:
     furthest = max(current, key=_log_position)
     forks = [
         f"{each.inspection.path}: this older copy has continued alone, to index {each.log_end.index} of term "
-        f"{each.log_end.term}. What only it has acknowledged is not taken"
+        f"{each.log_end.term}. Writes that only this copy acknowledged are not included"
         for each in outgrown
         if _log_position(each) > _log_position(furthest)
     ]
     forks += [
         f"{each.inspection.path}: it was the only voter, and has entries that {furthest.inspection.path} lacks: one "
-        "of the two has continued from an older copy. These entries are not taken; to take them, name this directory "
-        "alone"
+        "of the two has continued from an older copy. These entries are not included; to keep them, repair this "
+        "directory alone"
         for each in current
         if _has_forked_as_sole_voter(disk, each, furthest)
     ]
@@ -144,7 +144,9 @@ def write_backup(
     """
     best = plan.best
     executor = replay(disk, best.inspection, make_machines, codec)
-    check(executor.applied_index == best.log_end.index, "a replay reaches the end of the log", executor.applied_index)
+    check(
+        executor.applied_index == best.log_end.index, "the replay must reach the end of the log", executor.applied_index
+    )
     encoder = SnapshotEncoder(
         SnapshotHeader(
             index=best.log_end.index,
@@ -162,7 +164,9 @@ def write_backup(
         target.append(encoder.encode_end_mark())
         return target.finish(best.log_end.index)
     except OSError as error:
-        raise StorageError(f"{target.path} cannot be written: {error.strerror or error}; nothing is left") from error
+        raise StorageError(
+            f"{target.path} cannot be written: {error.strerror or error}; no partial file was left behind"
+        ) from error
     finally:
         target.remove()
 
@@ -180,7 +184,7 @@ def _make_candidate(disk: Disk, found: Inspection) -> RepairCandidate | None:
         return None
     configuration, index = latest_configuration(disk, found)
     if configuration is None:
-        raise ConfigurationError(f"{found.path}: nothing in it says who the members are; it cannot be repaired")
+        raise ConfigurationError(f"{found.path}: it contains no member list, so it cannot be repaired")
     known = [found.metadata.cluster_id if found.metadata is not None else b"", configuration.cluster_id]
     return RepairCandidate(
         inspection=found,
@@ -233,16 +237,17 @@ def _divergence_warnings(best: RepairCandidate, furthest: RepairCandidate) -> li
     """Return warnings if state divergence makes the chosen directory suspect, or has excluded a longer log."""
     if best.diverged_at:
         return [
-            f"{best.inspection.path}: at index {best.diverged_at} the state of this member was found not to be the "
-            "others', and there is no way to tell whether what is saved is right. Name the directory of a member that "
-            "did not differ as well; if no majority agreed, look at each state, and name the one that is right alone"
+            f"{best.inspection.path}: at index {best.diverged_at} the state of this member differed from the other "
+            "members' states, and there is no way to tell whether the saved state is correct. Also pass the "
+            "directory of a member that did not differ; if no majority agreed, inspect each state, and pass only the "
+            "directory with the correct one"
         ]
     if _log_position(furthest) > _log_position(best):
         return [
             f"{furthest.inspection.path}: its log continues to index {furthest.log_end.index} of term "
             f"{furthest.log_end.term}, and that of {best.inspection.path} to {best.log_end.index} of term "
-            f"{best.log_end.term}. What only the first has may have been acknowledged; but its state was found not to "
-            f"be the others' at index {furthest.diverged_at}, and is not taken"
+            f"{best.log_end.term}. Its additional entries may have been acknowledged, but they are not included, "
+            f"because its state differed from the other members' states at index {furthest.diverged_at}"
         ]
     return []
 
@@ -268,8 +273,8 @@ def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
             belongs = each.inspection.base == restored[0].inspection.base
         if not belongs:
             raise ConfigurationError(
-                f"{each.inspection.path} was restored from a backup for another cluster than that of "
-                f"{(formed or restored)[0].inspection.path}: name only the directories of one cluster"
+                f"{each.inspection.path} was restored from a backup for a different cluster than that of "
+                f"{(formed or restored)[0].inspection.path}: pass only the directories of one cluster"
             )
 
 
@@ -374,7 +379,7 @@ def _why_not_counted(candidate: RepairCandidate, configuration: Configuration, h
     if name not in [each.id for each in configuration.voter_members]:
         return f"{name} was removed" if name in configuration.removed else f"{name} is not among the members"
     if configuration.incarnations and not _has_incarnation(configuration, candidate):
-        return f"the cluster knows another directory of {name}"
+        return f"the cluster has recorded a different directory for {name}"
     if metadata.outdated:
         return "it is an older copy, and has not caught up"
     identity, raft = _load_as_server(candidate, metadata)
@@ -399,7 +404,7 @@ def _list_possible_losses(
     if len(counted) >= needed:
         return []
     losses = [
-        f"{each.path}: indices {max(each.faulty_from, best.log_end.index + 1)} to {each.lost_through_index} at least "
+        f"{each.path}: at least indices {max(each.faulty_from, best.log_end.index + 1)} to {each.lost_through_index} "
         "were durable and are damaged or missing"
         for each in inspections
         if each.faulty_from is not None
@@ -408,18 +413,18 @@ def _list_possible_losses(
     ]
     if voters == 1 and not any(each.is_undamaged for each in candidates):
         return losses or [
-            f"{best.inspection.path}: what was durable after index {best.log_end.index} is damaged or missing"
+            f"{best.inspection.path}: durable entries after index {best.log_end.index} are damaged or missing"
         ]
     losses += dict.fromkeys(f"{each.inspection.path} does not count: {why}" for each, why in reasons if why is not None)
     if voters == 1:
-        shortfall = f"only {configuration.voter_members[0].id} has a vote, and no whole directory of it is here"
+        shortfall = f"only {configuration.voter_members[0].id} has a vote, and no intact directory of it was given"
     else:
         shortfall = (
-            f"{voters} members have a vote and {needed} whole directories of theirs are needed for everything that "
-            f"was acknowledged; here are {len(counted)}"
+            f"{voters} members have a vote, and {needed} of their directories must be intact to recover every "
+            f"acknowledged write; found {len(counted)}"
         )
     return [
         *losses,
-        f"{shortfall}. What the others acknowledged after index {best.log_end.index} is lost, and there is no way to "
-        "tell how much that is",
+        f"{shortfall}. Writes that the other members acknowledged after index {best.log_end.index} are lost, and "
+        "there is no way to tell how many there were",
     ]

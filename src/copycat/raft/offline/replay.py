@@ -72,7 +72,7 @@ def replay(
             if executor.applied_index >= wanted:
                 break
     if executor.applied_index < wanted:
-        raise LogError(f"{found.path}: index {wanted} is not there; {describe_replayable_indices(found)}")
+        raise LogError(f"{found.path}: index {wanted} is not available; {describe_replayable_indices(found)}")
     return executor
 
 
@@ -100,8 +100,8 @@ def describe_replayable_indices(found: Inspection) -> str:
     alone = [str(each) for each in sound if not starts or each < starts[0]]
     ranges = [f"from {max(starts[0], 1)} to {max(found.last_index, *starts)}"] if starts and found.last_index else []
     if not alone and not ranges:
-        return "there is no index of which the state can be made: neither a sound snapshot nor a log from index 1"
-    return f"the state can be made at these: {', '.join(alone + ranges)}"
+        return "the state cannot be rebuilt at any index: there is neither a valid snapshot nor a log from index 1"
+    return f"the state can be rebuilt at these indices: {', '.join(alone + ranges)}"
 
 
 def blocks_in_range(disk: Disk, found: Inspection, first: int, last: int | None) -> Iterator[Block]:
@@ -138,7 +138,7 @@ def _find_starting_snapshot(found: Inspection, wanted: int) -> SnapshotFile | No
         return fitting[-1].file
     if found.first_index > 1 or not 0 < wanted <= found.last_index:
         raise LogError(
-            f"{found.path}: the state at index {wanted} cannot be made; {describe_replayable_indices(found)}"
+            f"{found.path}: the state at index {wanted} cannot be rebuilt; {describe_replayable_indices(found)}"
         )
     return None
 

@@ -79,7 +79,7 @@ def iterate_items(body: bytes) -> Iterator[Item]:
         start = at + ITEM_HEADER_BYTES
         at = start + length
         if at > end:
-            raise ProtocolError(f"an item names a blob of {length} bytes, {end - start} are left")
+            raise ProtocolError(f"an item declares a blob of {length} bytes, but only {end - start} are left")
         yield kind, session, sequence, ack, count, body[start:at]
 
 

@@ -77,7 +77,7 @@ def unsupported_level_reason(
         if highest < level and (name == CORE_LEVEL_NAME or name in known or not types):
             what = "release" if name == CORE_LEVEL_NAME else "version of that state machine"
             return (
-                f"the cluster is at level {level} of {name!r}, and {member} knows {highest:d}: "
-                f"start it with the {what} that the other members run"
+                f"the cluster is at level {level} of {name!r}, but {member} supports {highest:d}: start it with the "
+                f"{what} that the other members run"
             )
     return ""

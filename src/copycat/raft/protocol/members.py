@@ -90,7 +90,8 @@ STANDALONE_MEMBER = Member("node-1", "local", 2)
 """The only member of a single-member cluster that has no network address."""
 
 NO_ADDRESS_MESSAGE = (
-    "this replica was opened without an address and reaches no other: give id= and members=, as the others do"
+    "this replica was opened without an address, so it cannot reach other members: pass id= and members=, as the "
+    "others do"
 )
 
 

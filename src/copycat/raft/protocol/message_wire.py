@@ -108,7 +108,9 @@ def decode_append(frame: bytes) -> tuple[Append, bytes]:
         (length,) = APPEND_LENGTH.unpack_from(frame, 1)
         end = 1 + APPEND_LENGTH.size + length
         if end > len(frame):
-            raise ProtocolError(f"an append names a head of {length} bytes, {len(frame)} came in all")
+            raise ProtocolError(
+                f"an append declares a header of {length} bytes, but the whole frame has only {len(frame)}"
+            )
         head = frame[1 + APPEND_LENGTH.size : end]
         values = _APPEND_DECODERS[head[0]](head)
     except (struct.error, LookupError, *DECODE_ERRORS) as error:

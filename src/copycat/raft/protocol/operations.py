@@ -658,7 +658,9 @@ class Method:
             name = changing[0]
             return f"has one default of {name} for all calls, which may change it: write {name}=None, at {place}"
         if self.precheck is not None and _parameter_signature(self.precheck) != _parameter_signature(self.function):
-            return "has a check that takes something else: write a method above it, with the same parameters"
+            return (
+                "has a check with different parameters: define the check above it, as a method with the same parameters"
+            )
         if not 0 <= self.operation_id < 1 << 16:
             return f"has the id {self.operation_id}: take one from 0 to 65535, or none"
         if not 1 <= self.since <= latest_version or not (

@@ -171,7 +171,7 @@ def unpack(header: Struct, frame: bytes) -> tuple[Any, ...]:
         return header.unpack_from(frame)
     except struct.error:
         name = next((tag.name for tag in Tag if frame[:1] == bytes([tag])), "unknown")
-        raise ProtocolError(f"a {name} frame needs {header.size} bytes, {len(frame)} came") from None
+        raise ProtocolError(f"a {name} frame needs {header.size} bytes, but has only {len(frame)}") from None
 
 
 def keep_alive_entries(frame: bytes) -> bytes:
@@ -559,7 +559,7 @@ def decode_chunks(chunks: Iterable[bytes]) -> Iterator[SnapshotRecord]:
         for record in _read_chunk(_decode_chunk, chunk):
             if record[:1] != [FRAGMENT_KIND]:
                 if pieces:
-                    raise ProtocolError("a record of a snapshot lacks its last piece")
+                    raise ProtocolError("a fragmented snapshot record lacks its last fragment")
                 yield record
                 continue
             if len(record) != 3 or type(record[1]) is not bytes or type(record[2]) is not bool:
@@ -571,7 +571,7 @@ def decode_chunks(chunks: Iterable[bytes]) -> Iterator[SnapshotRecord]:
                 pieces = None
                 yield whole
     if pieces:
-        raise ProtocolError("the last record of a snapshot lacks its last piece")
+        raise ProtocolError("the last record of a snapshot lacks its last fragment")
 
 
 _UNSIGNED = rb"(?:[\x00-\x7f]|\xcc.|\xcd..|\xce....|\xcf.{8})"

@@ -98,7 +98,7 @@ def _find_certificate_mistake(certificate: Caller, access: AccessMachine, caller
     shown = users_of_certificate(certificate.serial, access, callers)
     valid = shown.difference(access.users_revoked_for(certificate.serial))
     if valid and certificate.name not in shown:
-        return f"certificate {certificate.serial} is that of {', '.join(sorted(valid))}, and not of {certificate.name}"
+        return f"certificate {certificate.serial} belongs to {', '.join(sorted(valid))}, not to {certificate.name}"
     return ""
 
 
@@ -216,7 +216,7 @@ class Administration:
         Returns:
             The refusal, or None if the revocation may be appended to the log.
         """
-        retry = AccessOutcome(error="another act of administration is in flight")
+        retry = AccessOutcome(error="another admin command is in flight")
         if not is_admin:
             return retry if self._pending_callbacks else None  # a command in flight may make this caller an admin
         if any(each.serial == certificate.serial and each != certificate for each in self._pending_revocations):
@@ -225,9 +225,9 @@ class Administration:
         if before == certificate.name:
             return None
         why = (
-            f"certificate {certificate.serial} is revoked already, as that of {before}, and not every member can keep "
-            "a second name for it yet: `copycat status` says who holds the level of copycat back. Until it rises, "
-            f"take the rights of {certificate.name} away with `copycat revoke`"
+            f"certificate {certificate.serial} is already revoked for {before}, and not all members can record a "
+            "second name for it yet: `copycat status` shows which member holds back the feature level. Until the "
+            f"level rises, remove the rights of {certificate.name} with `copycat revoke`"
         )
         return AccessOutcome(error=escape_unprintable(why), is_final=True)
 
@@ -268,9 +268,7 @@ class Administration:
         """
         blob = encode_msgpack([act, *caller, arguments])
         if len(blob) > ADMIN_COMMAND_BYTES_MAX:
-            raise ProtocolError(
-                f"an act of administration has {len(blob)} bytes; the limit is {ADMIN_COMMAND_BYTES_MAX}"
-            )
+            raise ProtocolError(f"an admin command has {len(blob)} bytes; the limit is {ADMIN_COMMAND_BYTES_MAX}")
         admission.add_admin_command(blob)
         self._pending_callbacks.append(on_applied)
 
@@ -376,7 +374,7 @@ def refuse_unsupported(origin: Origin, frame: bytes, feature: str = "permissions
         ProtocolError: When the frame is malformed.
     """
     request, _ = decode_access_frame(frame)
-    why = f"not every member knows {feature} yet: `copycat status` says who holds the level of copycat back"
+    why = f"not every member knows {feature} yet: `copycat status` shows which member holds back the feature level"
     send_outcome(origin, request, AccessOutcome(error=why, is_final=True))
 
 

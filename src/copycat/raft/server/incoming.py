@@ -603,10 +603,13 @@ def find_rollback_evidence(identity: Identity, raft: Raft, hello: Hello) -> str 
     term = acknowledged.term
     index = acknowledged.match_index
     if term > raft.term:
-        return f"{hello.member_id} has heard {name} in term {term}, and {name} knows of term {raft.term} only"
+        return f"{hello.member_id} has seen {name} in term {term}, but {name} has only reached term {raft.term}"
     if raft.durable_index < index:
-        return f"{name} has acknowledged index {index} to {hello.member_id}, and holds {raft.durable_index}"
-    return f"{name} has voted for {hello.member_id} in term {term}, and does not know of it"
+        return (
+            f"{name} has acknowledged index {index} to {hello.member_id}, but its durable log ends at "
+            f"{raft.durable_index}"
+        )
+    return f"{name} has voted for {hello.member_id} in term {term}, but has no record of that vote"
 
 
 def check_certificate(hello: Hello, connection: Connection, identity: Identity) -> None:
@@ -623,7 +626,7 @@ def check_certificate(hello: Hello, connection: Connection, identity: Identity) 
         return
     if not principal.is_member(name):
         raise AuthenticationError(
-            f"{NOT_ALLOWED}the certificate shown is that of {principal}, and not of member {name!r}"
+            f"{NOT_ALLOWED}the presented certificate belongs to {principal}, not to member {name!r}"
         )
     if name != principal.name and principal.name in identity.removed and name not in identity.ids:
         raise AuthenticationError(

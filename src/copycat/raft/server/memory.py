@@ -139,7 +139,9 @@ class MemoryMonitor:
             self._update_problem(used)
         elif not self._has_logged_unsupported:
             self._has_logged_unsupported = True
-            _log.warning("%s has a memory limit, and this system does not tell what a process takes", self._member)
+            _log.warning(
+                "%s has a memory limit, but this system does not report the memory usage of a process", self._member
+            )
 
     def _update_problem(self, used: int) -> None:
         self.used_bytes, limit, was_low = used, self.limit_bytes, self.problem is not None

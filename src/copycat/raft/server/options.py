@@ -141,7 +141,7 @@ class MemberOptions(Options):
         self.set_normalized("member", self.own_member)
         self.validate_ranges()
         if self.transport is not None and (self.tls is not None or self.tls_optional):
-            raise ConfigurationError("transport= and tls= do not go together: give TcpTransport(tls=...)", option="tls")
+            raise ConfigurationError("transport= and tls= cannot be combined: pass TcpTransport(tls=...)", option="tls")
 
     @property
     def all_members(self) -> tuple[Member, ...]:
@@ -170,8 +170,8 @@ class MemberOptions(Options):
         limit = int(self.memory_limit)
         if 0 < limit < MEMORY_LIMIT_BYTES_MIN:
             _log.warning(
-                "memory_limit is %d bytes, less than any process takes, so every write will be refused: for mebibytes "
-                'write memory_limit="%dMiB"',
+                "memory_limit is %d bytes, less than any process needs, so every write will be refused: for "
+                'mebibytes write memory_limit="%dMiB"',
                 limit,
                 limit,
             )
