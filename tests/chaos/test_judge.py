@@ -21,7 +21,7 @@ CHECKS = [
     "ledger: exactly once, nothing lost, in order",
     "ledger: events once, in order, no gap",
     "topic: messages once, in one order, none missing",
-    "reads: the state at one index, new enough",
+    "reads: reads are consistent and recent enough",
 ]
 
 
@@ -95,8 +95,8 @@ def test_checker_detects_two_simultaneous_lock_holders() -> None:
     ("entries", "what"),
     [
         (("1.1-1", "0.0-2", "last"), "25: 0.0-1 was acknowledged at 0 and is gone"),
-        (("0.0-1", "1.1-1", "0.0-2", "last", "0.0-1"), "15: 0.0-1 is there 2 times"),
-        (("0.0-1", "1.1-1", "0.0-2", "last", "9.9-1"), "10: 9.9-1 is there, and it was never appended"),
+        (("0.0-1", "1.1-1", "0.0-2", "last", "0.0-1"), "15: 0.0-1 is in the ledger 2 times"),
+        (("0.0-1", "1.1-1", "0.0-2", "last", "9.9-1"), "10: 9.9-1 is in the ledger, but was never appended"),
         (("1.1-1", "0.0-1", "0.0-2", "last"), "25: 0.0-1 was acknowledged at 0 and is at 1"),
     ],
 )
@@ -139,15 +139,15 @@ def test_read_staleness_is_measured_from_the_first_append_that_the_read_misses(
     history = looked(found, after_seconds)
 
     assert max_read_staleness(history) == pytest.approx(age)
-    said = broken(history).get("reads: the state at one index, new enough", "")
-    expected = f"13: 2.2 saw {found} entries at {found} by SERIALIZABLE, when more had been known for {age:.3f} s"
+    said = broken(history).get("reads: reads are consistent and recent enough", "")
+    expected = f"13: 2.2 saw {found} entries at {found} by SERIALIZABLE, which was {age:.3f} s stale"
     assert said == (expected if age > 0.7 else "")
 
 
 def test_staleness_limit_is_taken_from_the_history_metadata() -> None:
     history = replace(looked(2, 0.8), facts={"staleness_seconds": 1.0})
 
-    assert "reads: the state at one index, new enough" not in broken(history)
+    assert "reads: reads are consistent and recent enough" not in broken(history)
 
 
 def test_checker_detects_a_linearizable_read_that_misses_an_acknowledged_append() -> None:
@@ -155,7 +155,7 @@ def test_checker_detects_a_linearizable_read_that_misses_an_acknowledged_append(
     log.call(2001, "append", READS, "0.0-1", 1)
     log.call(2002, "look", READS, ("1.1", "LINEARIZABLE"), (71, 1, "0.0-0"))
 
-    assert "11: 1.1 saw 1 entries at 71 by LINEARIZABLE, when 2 at 70 were known" in "; ".join(
+    assert "11: 1.1 saw 1 entries at 71 by LINEARIZABLE, but 2 entries at 70 had already been reported" in "; ".join(
         broken(log.history()).values()
     )
 
@@ -165,22 +165,20 @@ def test_failed_append_must_be_absent_but_an_indeterminate_append_may_be_present
     unknown = appended((1, INVOKE, "0.0-1", None), (1, INFO, "0.0-1", None), entries=("0.0-1",))
     absent = appended((1, INVOKE, "0.0-1", None), (1, INFO, "0.0-1", None), entries=())
 
-    assert refused == "33: 0.0-1 was said not to be applied and is at 0"
+    assert refused == "33: 0.0-1 was reported as not applied, but is at position 0"
     assert (unknown, absent) == ("", "")
 
 
 def test_checker_detects_reordered_appends_of_a_single_client() -> None:
     lines = [(1, INVOKE, "0.0-1", None), (2, INVOKE, "0.0-2", None), (1, OK, "", 1), (2, OK, "", 0)]
 
-    assert appended(*lines, entries=("0.0-2", "0.0-1")) == (
-        "14: 0.0-2 is at 0, before what its client appended earlier, at 1"
-    )
+    assert appended(*lines, entries=("0.0-2", "0.0-1")) == ("14: 0.0-2 is at 0, before its client's earlier entry at 1")
 
 
 def test_checker_detects_appends_that_violate_real_time_order() -> None:
     lines = [(1, INVOKE, "0.0-1", None), (1, OK, "", 1), (2, INVOKE, "1.1-1", None), (2, OK, "", 0)]
 
-    assert "10: 1.1-1 is at 0, but when it was appended position 1 had been answered" in appended(
+    assert "10: 1.1-1 is at 0, but was submitted after position 1 was acknowledged" in appended(
         *lines, entries=("1.1-1", "0.0-1")
     )
 
@@ -205,11 +203,11 @@ def test_checker_detects_missing_duplicated_or_wrong_events() -> None:
     assert heard(first, second, third) == ""
     assert heard(third, listen=2) == ""
     assert heard(first, second, close=True) == ""
-    assert heard(first, third) == "16: process 5 heard of 2 when 1 was next"
-    assert "16: process 5 heard of 0 when 1 was next" in heard(first, first, second, third)
-    assert heard(second, third) == "16: process 5 heard of 1 when 0 was next"
-    assert heard((0, "t-2"), second, third) == "16: process 5 heard t-2 at 0, where there is another"
-    assert heard(first, second) == "16: process 5 heard nothing from 2 on, of 3 entries"
+    assert heard(first, third) == "16: process 5 received the event for position 2 instead of 1"
+    assert "16: process 5 received the event for position 0 instead of 1" in heard(first, first, second, third)
+    assert heard(second, third) == "16: process 5 received the event for position 1 instead of 0"
+    assert heard((0, "t-2"), second, third) == "16: process 5 received t-2 for position 0, which has a different entry"
+    assert heard(first, second) == "16: process 5 received no events from position 2 on, of 3 entries"
 
 
 def test_checker_detects_an_undelivered_topic_message() -> None:

@@ -65,8 +65,8 @@ def test_strace_stays_attached_until_it_is_released(strace: Path, waiting: int) 
     ("program", "what"),
     [
         (["echo 'strace: one' >&2", "echo 'two' >&2", "exit 1"], "strace: one; two"),
-        (["exit 3"], "it ended with status 3 and said nothing"),
-        (["exec sleep 60"], "it ended with status -9 and said nothing"),
+        (["exit 3"], "it ended with status 3 and printed nothing"),
+        (["exec sleep 60"], "it ended with status -9 and printed nothing"),
     ],
 )
 def test_failure_to_attach_quotes_the_output_of_strace(

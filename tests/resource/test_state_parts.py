@@ -126,7 +126,7 @@ def test_check_replay_detects_incomplete_custom_snapshot() -> None:
     harness.apply(Lossy.open_account("ann", 0))
     harness.apply(Lossy.count())
 
-    with pytest.raises(AssertionError, match="came out as"):
+    with pytest.raises(AssertionError, match=r"in the replay it returned|in a full replay"):
         harness.check_replay()
 
 

@@ -117,7 +117,7 @@ def test_check_delivery_reports_violations_by_a_listener(steps: list[str], viola
 def test_check_delivery_detects_inconsistent_message_order(steps: list[str]) -> None:
     (violation,) = [each for each in check_delivery(history(*steps)) if "never" not in each]
 
-    assert violation.startswith("no order of publishing explains what was received when: see 'a'") or "'b'" in violation
+    assert violation.startswith("no order of publishing matches the order of receipt: see 'a'") or "'b'" in violation
 
 
 def test_unsettled_history_may_lack_trailing_messages() -> None:
@@ -145,7 +145,7 @@ def test_each_topic_is_checked_separately() -> None:
     ("steps", "message"),
     [
         (["0 publish a", "1 publish a"], r"line 4: 'a' is published twice"),
-        (["0 put a"], r"line 2: a topic knows no operation 'put'"),
+        (["0 put a"], r"line 2: a topic does not support the operation 'put'"),
     ],
 )
 def test_invalid_topic_history_raises_history_error(steps: list[str], message: str) -> None:

@@ -262,9 +262,9 @@ class Whim(StateMachine):
 
 
 WHIMS = {
-    "answers_the_time": "command 1 came out as",
+    "answers_the_time": "command 1 returned",
     "keeps_a_random_number": "another state: seen",
-    "publishes_an_address": " got ",
+    "publishes_an_address": "different events in the replay",
     "sets_a_timer_at_random": "other timers",
     "counts_in_its_class": "another state: seen",
 }
@@ -345,11 +345,11 @@ class Hides(Fragile):
         (
             Forgets,
             AssertionError,
-            r"index 2 was restored as another state: .* .Forgets. version 1\.state: \[1\] and \[\]",
+            r"index 2 was restored to a different state: .* .Forgets. version 1\.state: \[1\] and \[\]",
         ),
         (Changes, AssertionError, "index 1 changed while commands continued: the state machine"),
-        (Alters, AssertionError, "restored as another state"),
-        (Diverges, AssertionError, "from the snapshot at index 2 on, index 4 came out as"),
+        (Alters, AssertionError, "restored to a different state"),
+        (Diverges, AssertionError, "index 4 produced .* after restoring the snapshot at index 2"),
         (Hides, SnapshotError, "attribute 'hidden' of Hides is not annotated"),
     ],
 )

@@ -184,7 +184,7 @@ def test_operations_may_be_given_in_any_order() -> None:
 
 
 def test_unknown_operation_raises_history_error() -> None:
-    with pytest.raises(HistoryError, match=r"ValueModel knows no operation 'frobnicate'"):
+    with pytest.raises(HistoryError, match=r"ValueModel does not support the operation 'frobnicate'"):
         check([op("frobnicate", 0, 1)], ValueModel())
 
 
@@ -304,7 +304,7 @@ def test_exceeding_the_step_limit_gives_an_unknown_verdict() -> None:
     assert check(history, ValueModel(), steps_max=needed)
     assert verdict.conclusion is Conclusion.UNKNOWN
     assert not verdict
-    assert verdict.explanation == "the history: undecided, because the steps have run out"
+    assert verdict.explanation == "the history: undecided, because the search reached its step limit"
 
 
 def test_failing_partition_decides_the_verdict_even_if_another_is_undecided() -> None:

@@ -175,7 +175,7 @@ def test_compare_and_set_without_two_values_raises_history_error(model: Model[An
     ],
 )
 def test_model_rejects_an_unknown_operation_by_name(model: Model[Any]) -> None:
-    with pytest.raises(HistoryError, match=rf"{type(model).__name__} knows no operation 'frobnicate'"):
+    with pytest.raises(HistoryError, match=rf"{type(model).__name__} does not support the operation 'frobnicate'"):
         model.step(model.initial(), op("frobnicate", 0, 1))
 
 
@@ -259,7 +259,7 @@ def test_indeterminate_unlock_may_or_may_not_have_taken_effect() -> None:
 
 
 def test_grant_without_a_token_raises_history_error() -> None:
-    with pytest.raises(HistoryError, match=r"the result of a grant is its token"):
+    with pytest.raises(HistoryError, match=r"the result of a grant must be its token"):
         check([call("lock", gives=None)], LockModel())
 
 
@@ -287,9 +287,9 @@ def test_semaphore_model_accepts_concurrent_holders_within_the_limit() -> None:
         ((taken(4), taken(5, 2), taken(6)), "3 permits are held"),
         ((taken(4), taken(5, 1, 1)), "1 permits are held"),
         ((taken(4), unlocked(4), taken(4)), "its token must be above 4"),
-        ((taken(4), unlocked(5)), "that token holds none"),
+        ((taken(4), unlocked(5)), "that token holds no item"),
         ((taken(4), unlocked(4, False)), "that token holds permits"),
-        ((taken(4), call("lost", 5)), "that token holds none"),
+        ((taken(4), call("lost", 5)), "that token holds no item"),
     ],
 )
 def test_semaphore_model_rejects_invalid_histories_with_a_reason(calls: tuple[Operation, ...], reason: str) -> None:
@@ -335,15 +335,15 @@ def test_queue_model_accepts_redelivery_and_single_completion_of_items() -> None
 @pytest.mark.parametrize(
     ("calls", "reason"),
     [
-        ((got(4, "c"),), "it would have to bring one that waits"),
-        ((got(4, "a"), got(5, "a")), "it would have to bring one that waits"),
+        ((got(4, "c"),), "it would have to return a waiting item"),
+        ((got(4, "a"), got(5, "a")), "it would have to return a waiting item"),
         ((got(4, "a"), got(3, "b")), "a token above 4"),
-        ((got(4, "a"), call("done", 4, gives=True), got(5, "a")), "it would have to bring one that waits"),
-        ((got(4, "a"), call("done", 5, gives=True)), "that token holds none"),
+        ((got(4, "a"), call("done", 4, gives=True), got(5, "a")), "it would have to return a waiting item"),
+        ((got(4, "a"), call("done", 5, gives=True)), "that token holds no item"),
         ((got(4, "a"), call("back", 4, gives=False)), "that token holds an item"),
-        ((call("lost", 5),), "that token holds none"),
-        ((call("hand_on", (5, ("c",))),), "that token holds none"),
-        ((got(4, "a"), call("hand_on", (4, ("c",))), got(5, "a")), "it would have to bring one that waits"),
+        ((call("lost", 5),), "that token holds no item"),
+        ((call("hand_on", (5, ("c",))),), "that token holds no item"),
+        ((got(4, "a"), call("hand_on", (4, ("c",))), got(5, "a")), "it would have to return a waiting item"),
     ],
 )
 def test_queue_model_rejects_invalid_histories_with_a_reason(calls: tuple[Operation, ...], reason: str) -> None:

@@ -133,7 +133,7 @@ async def test_caller_rejects_a_second_concurrent_operation(recorder: Recorder, 
 
 @pytest.mark.parametrize("end", [Caller.ok, Caller.fail, Caller.info])
 def test_ending_an_operation_raises_if_none_is_open(caller: Caller, end: Callable[[Caller], None]) -> None:
-    with pytest.raises(HistoryError, match=r"ends an operation, and this caller has none open"):
+    with pytest.raises(HistoryError, match=r"this caller has no open operation"):
         end(caller)
 
 

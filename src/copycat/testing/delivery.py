@@ -88,7 +88,7 @@ class _Topic:
             self._add_publish_event(place, event)
             return
         if event.f not in ("listen", "receive", "close"):
-            raise HistoryError(f"a topic knows no operation {event.f!r}", line=place + 2)
+            raise HistoryError(f"a topic does not support the operation {event.f!r}", line=place + 2)
         listener = self._listeners.setdefault(event.process, _Listener())
         if event.f == "listen" and event.type == OK:
             listener.opened_at = place
@@ -127,7 +127,7 @@ class _Topic:
             TopologicalSorter(predecessors).prepare()
         except CycleError as error:
             circle = [repr(node[0]) for node in error.args[1] if isinstance(node, tuple)]
-            yield f"no order of publishing explains what was received when: see {', '.join(dict.fromkeys(circle))}"
+            yield f"no order of publishing matches the order of receipt: see {', '.join(dict.fromkeys(circle))}"
 
     def _unexpected_deliveries(self, listener: _Listener) -> Iterator[str]:
         """Yield a violation for each duplicate, unpublished or out-of-order message that `listener` received."""

@@ -320,7 +320,7 @@ class EventOrderValidator:
             return
         begun = self._open_invocations.get(process)
         if process in self._retired_processes:
-            raise HistoryError(f"process {process} is used again after {INFO}; continue with a number of its own")
+            raise HistoryError(f"process {process} is used again after {INFO}; use a new process number")
         if event.type == INVOKE:
             if begun is not None:
                 raise HistoryError(f"process {process} invokes {event.f} while its {begun.f} is open")
@@ -330,7 +330,7 @@ class EventOrderValidator:
             raise HistoryError(f"process {process} ends {event.f} without having invoked it")
         if (begun.f, begun.resource, begun.key) != (event.f, event.resource, event.key):
             raise HistoryError(
-                f"process {process} ends {_describe_operation(event)}, but what it has open is "
+                f"process {process} ends {_describe_operation(event)}, but its open operation is "
                 f"{_describe_operation(begun)}"
             )
         del self._open_invocations[process]

@@ -110,7 +110,7 @@ class Model(Generic[S]):
 
     def stranger(self, operation: Operation) -> HistoryError:
         """Create the error that `apply` raises for an unsupported operation."""
-        return HistoryError(f"{type(self).__name__} knows no operation {operation.f!r}")
+        return HistoryError(f"{type(self).__name__} does not support the operation {operation.f!r}")
 
 
 class Conclusion(enum.Enum):
@@ -182,7 +182,10 @@ class Verdict:
     def explanation(self) -> str:
         """A human-readable explanation of the verdict."""
         lines = [str(each) for each in self.failures]
-        lines += [f"{_describe_partition(each)}: undecided, because the steps have run out" for each in self.undecided]
+        lines += [
+            f"{_describe_partition(each)}: undecided, because the search reached its step limit"
+            for each in self.undecided
+        ]
         if not lines:
             lines.append(f"{self.operations} operations in {self.parts} parts are linearizable")
         return "\n".join(lines)

@@ -225,7 +225,7 @@ class LockModel(Model[LockState]):
                 if result is UNSTATED:
                     return MAYBE_HELD, last
                 if not isinstance(result, int):
-                    raise HistoryError(f"{operation}: the result of a grant is its token")
+                    raise HistoryError(f"{operation}: the result of a grant must be its token")
                 return (result, result) if result > last else IMPOSSIBLE
             case "unlock":
                 token = operation.argument
@@ -283,7 +283,7 @@ class SemaphoreModel(Model[SemaphoreState]):
             case "lock":
                 permits, limit = _argument_pair(operation)
                 if not isinstance(operation.result, int):
-                    raise HistoryError(f"{operation}: the result of a grant is its token")
+                    raise HistoryError(f"{operation}: the result of a grant must be its token")
                 if operation.result <= last or permits + sum(each for _, each in held) > limit:
                     return IMPOSSIBLE
                 return held | {(operation.result, permits)}, operation.result
@@ -300,7 +300,7 @@ class SemaphoreModel(Model[SemaphoreState]):
         held, last = state
         if operation.f == "lock":
             return f"{sum(each for _, each in held)} permits are held, and its token must be above {last}"
-        return "that token holds permits" if operation.result is False else "that token holds none"
+        return "that token holds permits" if operation.result is False else "that token holds no item"
 
 
 HeldItems = frozenset[tuple[int, Hashable]]  # token and item
@@ -363,8 +363,8 @@ class QueueModel(Model[QueueState]):
 
     def expected(self, state: QueueState, operation: Operation) -> str:
         if operation.f == "take":
-            return f"it would have to bring one that waits, and a token above {state[2]}"
-        return "that token holds an item" if operation.result is False else "that token holds none"
+            return f"it would have to return a waiting item, and a token above {state[2]}"
+        return "that token holds an item" if operation.result is False else "that token holds no item"
 
 
 StoredRecord = tuple[Hashable, Hashable, int, int]  # key, value, revision at which it was put, lease

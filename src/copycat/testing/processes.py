@@ -159,7 +159,7 @@ class LocalCluster:
         ended = {name: process.returncode for name, process in self._processes.items() if process.poll() is not None}
         if ended:
             statuses = ", ".join(f"{name} with exit status {status}" for name, status in ended.items())
-            raise ClusterError(f"servers ended by themselves: {statuses}{self._log_tails(ended)}")
+            raise ClusterError(f"servers exited unexpectedly: {statuses}{self._log_tails(ended)}")
 
     def _log_tails(self, names: Iterable[str]) -> str:
         """Return the last lines of the named servers' logs, for an error message."""

@@ -212,5 +212,5 @@ class Caller:
     def _record_completion(self, kind: str, **facts: "JsonValue") -> None:
         about, self._open_operation = self._open_operation, None
         if about is None:
-            raise HistoryError(f"{kind} ends an operation, and this caller has none open")
+            raise HistoryError(f"cannot record {kind}: this caller has no open operation")
         self._recorder.take(type=kind, **about, **facts)

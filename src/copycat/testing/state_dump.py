@@ -31,7 +31,7 @@ _IDENTITY_EQ: Any = object.__eq__
 _type: Any = type  # hides from mypy that the class is a cache key, which it considers unhashable
 _CODE_TYPES = (FunctionType, MethodType, BuiltinMethodType, type)
 
-SHARED_OBJECT_HINT: Final = "(an object that stands elsewhere, too: freeze its class, or keep it once)"
+SHARED_OBJECT_HINT: Final = "(an object that is also referenced elsewhere: freeze its class, or store it only once)"
 
 Dump = tuple[Any, ...]
 """The comparable form of an object: a tag that names its kind and class, followed by its value or its parts' dumps."""
@@ -273,7 +273,7 @@ def replica_differences(first: ReplicaDump, second: ReplicaDump) -> str:
     other = dict(second.machines)
     both = [*one, *(each for each in other if each not in one)]
     found += [differences(one.get(where), other.get(where), where) for where in both]
-    return "; ".join(filter(None, found)) or "the resources stand in another order"
+    return "; ".join(filter(None, found)) or "the resources are in a different order"
 
 
 def _dump_event_queue(session: ServerSession) -> list[int | list[int | bytes]]:

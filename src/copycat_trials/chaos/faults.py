@@ -364,7 +364,7 @@ def find_unsupported_faults(kinds: Sequence[str], why_no_clock: str | None = Non
         found["clock"] = why_no_clock
     if "disk" in kinds:
         if not hasattr(resource, "prlimit"):
-            found["disk: full"] = "this system has no prlimit, which makes files unable to grow"
+            found["disk: full"] = "this system has no prlimit, which is needed to limit the size of files"
         no_strace = strace_unavailable_reason()
         if no_strace is not None:
             found["disk: sync error"] = found["disk: slow sync"] = no_strace

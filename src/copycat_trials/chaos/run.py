@@ -300,19 +300,19 @@ def find_coverage_problems(verdict: Verdict, settings: Settings) -> list[str]:
     ok = counts.get("ok", 0)
     found = []
     if ok < OK_FRACTION_MIN * every:
-        found.append(f"only {ok} of {every} operations were acknowledged, which says little")
+        found.append(f"only {ok} of {every} operations were acknowledged, too few for a meaningful check")
     came = {name.partition(":")[0] for name in verdict.faults}
     had_time = settings.seconds >= 5.0 * len(settings.kinds)
     missing = [kind for kind in settings.kinds if kind not in came and kind not in verdict.impossible]
     if had_time and missing:
-        found.append(f"no fault of the kind {', '.join(missing)} came, though there was time")
+        found.append(f"no fault of the kind {', '.join(missing)} was injected, although the run was long enough")
     return found
 
 
 def _try_build_clock_library(directory: Path, settings: Settings) -> tuple[Path | None, str | None]:
     """Build the clock-shifting library if it is needed, and return (path, None), or else (None, reason)."""
     if "clock" not in settings.kinds:
-        return None, "it was not asked for"
+        return None, "it was not requested"
     try:
         return build_clock_library(directory / "servers"), None
     except ClockError as error:

@@ -189,7 +189,9 @@ class ChaosServers(LocalCluster):
             else:
                 lines = self.log_file(name).read_text(errors="replace").strip().splitlines()
                 words = lines[-1] if lines else "nothing was logged"
-                self.unexpected_exits.append(f"{name} ended by itself with exit status {process.returncode}: {words}")
+                self.unexpected_exits.append(
+                    f"{name} exited unexpectedly with exit status {process.returncode}: {words}"
+                )
         self.take_down(names)
         return names
 
@@ -340,14 +342,14 @@ def build_clock_library(directory: Path) -> Path:
         raise ClockError("the wall clock of a single process can be shifted on Linux only")
     compiler = shutil.which("cc")
     if compiler is None:
-        raise ClockError("there is no C compiler (cc), with which the library that shifts a wall clock is made")
+        raise ClockError("there is no C compiler (cc), which is needed to build the library that shifts a wall clock")
     source = directory / "clock.c"
     library = directory / "clock.so"
     source.write_text(CLOCK_LIBRARY_SOURCE)
     command = [compiler, "-shared", "-fPIC", "-O1", "-o", str(library), str(source), "-ldl"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        raise ClockError(f"the library that shifts a wall clock cannot be made: {done.stderr.strip()}")
+        raise ClockError(f"the library that shifts a wall clock cannot be built: {done.stderr.strip()}")
     return library
 
 
@@ -428,7 +430,7 @@ def attach_strace(process_id: int, injection: str) -> subprocess.Popen[str]:
     finally:
         timeout_timer.cancel()
     detach_strace(tracer)
-    reason = "; ".join(stderr_lines) or f"it ended with status {tracer.returncode} and said nothing"
+    reason = "; ".join(stderr_lines) or f"it ended with status {tracer.returncode} and printed nothing"
     raise TracingError(
         f"strace cannot attach to a process: {reason}"
         + (f": {PTRACE_PERMISSION_HINT}" if PTRACE_DENIED_MESSAGE in reason else "")

@@ -443,7 +443,7 @@ async def check_progress_without_minority(cluster: SimulatedCluster) -> None:
     try:
         await cluster.run_on(WRITER_CLIENT, write())
     except CopycatError as error:
-        raise SimulationError(f"34: {why}, and the others did not answer a write: {error}") from error
+        raise SimulationError(f"34: {why}, and the other members did not respond to a write: {error}") from error
     # A slow member eventually accepts the entries, so the leader may retain them until then.
     is_awaited = Hindrance.SLOW in hindered.values()
     for growth in () if is_awaited else find_excess_backlog(cluster):
@@ -470,7 +470,9 @@ async def check_all_clients_served(cluster: SimulatedCluster, seconds: float) ->
     calls = {name: cluster.run_on(name, call(name)) for name in cluster.clients if not cluster.hosts[name].is_dead}
     await asyncio.wait(calls.values(), timeout=seconds)
     if waiting := [name for name, task in calls.items() if not task.done()]:
-        raise SimulationError(f"34: the cluster has no faults, but {', '.join(waiting)} got no answer in {seconds:g} s")
+        raise SimulationError(
+            f"34: the cluster has no faults, but {', '.join(waiting)} received no response in {seconds:g} s"
+        )
 
 
 def find_excess_backlog(cluster: SimulatedCluster) -> Iterator[str]:

@@ -234,7 +234,7 @@ def _parse_action(words: list[str]) -> Action:
         until = _parse_number(rest[-1])
         rest = rest[:-2]
         if not fault.has_duration:
-            raise ValueError(f"{name} ends by itself: it has no until")
+            raise ValueError(f"{name} has no duration, so it does not take until")
         if until < at:
             raise ValueError(f"it ends at {until:g}, before it begins")
     arguments: dict[str, ArgumentValue] = {}

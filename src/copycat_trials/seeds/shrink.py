@@ -95,7 +95,7 @@ class _Shrinker:
             for step in steps:
                 step()
         said = next(problem for problem in self._report.problems if problem_signature(problem) == self._signature)
-        about = f"{said}\nWhat is left of seed {self._original.seed}, which fails in the same way."
+        about = f"{said}\nShrunk from seed {self._original.seed}, which fails in the same way."
         return replace(self._best, about=about)
 
     def _try_candidate(self, candidate: Script, what: str) -> bool:

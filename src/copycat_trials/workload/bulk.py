@@ -72,6 +72,6 @@ class BulkWorkload(ResourceWorkload):
             elif event.f == "get" and event.type == OK and event.value < written[event.key]:
                 known = written[event.key]
                 violations.append(
-                    f"25: {event.key} was acknowledged to hold value {known}, and holds value {event.value}"
+                    f"25: {event.key} was acknowledged with value {known}, but now has value {event.value}"
                 )
-        yield make_check_result(f"{cls.path}: acknowledged values are there", len(written), violations)
+        yield make_check_result(f"{cls.path}: acknowledged values are stored", len(written), violations)

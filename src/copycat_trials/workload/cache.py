@@ -135,5 +135,7 @@ class CacheWorkload(ResourceWorkload):
         entries = check_linearizable(history, cls.path, CacheModel(), "10")
         yield entries
         yield make_check_result(
-            f"{cls.path}: what was used longest ago makes room", entries.checked, reported_violations(history, cls.path)
+            f"{cls.path}: the least recently used key is evicted",
+            entries.checked,
+            reported_violations(history, cls.path),
         )

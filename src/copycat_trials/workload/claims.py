@@ -195,14 +195,18 @@ class ElectionWorkload(ExclusionWorkload[DistributedLeaderElection, None]):
         def won(epoch: int) -> None:
             nonlocal leading
             if leading:
-                self.report_violation(f"22: {name} was elected in {epoch} and has not heard of losing {leading}")
+                self.report_violation(
+                    f"22: {name} was elected in epoch {epoch} before it was notified of losing epoch {leading}"
+                )
             leading = epoch
             self.hold_recorder.record_grant(name, epoch, thing=election.path)
 
         def lost(epoch: int) -> None:
             nonlocal leading
             if epoch != leading:
-                self.report_violation(f"22: {name} lost {epoch} while it led in {leading}")
+                self.report_violation(
+                    f"22: {name} was notified of losing epoch {epoch} while it led in epoch {leading}"
+                )
             leading = 0
 
         listener = await election.on_election(won, on_lost=lost)

@@ -149,7 +149,7 @@ class EtcdWorkload(ResourceWorkload):
                 left = await store.lease_time_to_live(lease, timeout=CALL_TIMEOUT_SECONDS)
                 early = promised - self.environment.now
                 if left.ttl < 0 < early:
-                    self.report_violation(f"23: lease {lease} was over {early:.3f} s early")
+                    self.report_violation(f"23: lease {lease} expired {early:.3f} s early")
         finally:
             end.info("it ends by itself")
 
@@ -190,7 +190,7 @@ class EtcdWorkload(ResourceWorkload):
         self.record_note(FINAL_RECORDS_NOTE, {kv.key.decode(): repr(kv) for kv in left})
         for kv in left:
             if kv.lease:
-                self.report_violation(f"20: {kv.key!r} is there, and lease {kv.lease} is over")
+                self.report_violation(f"20: {kv.key!r} still exists, although its lease {kv.lease} has ended")
         await store.put(PutRequest(FINAL_KEY))
         self._is_last_written = True
 
@@ -221,11 +221,11 @@ def _watch_violations(seen: Mapping[str, Sequence[Change]], left: Iterable[Mappi
     for key, before, after in whole:
         known = records.pop(key, None)
         if before != known:
-            yield f"38: no client saw what became of {known} before it was {before}"
+            yield f"38: no watcher saw the change from {known} to {before}"
         if after is not None:
             records[key] = after
     if records.pop(FINAL_KEY.decode(), None) is not None:
         yield from (f"38: watchers saw {records}, but the store holds {each}" for each in left if records != each)
     for name, changes in seen.items():
         if [*changes] != [*whole[: len(changes)]]:
-            yield f"38: {name} has not seen the changes of the store that others saw"
+            yield f"38: {name} saw different changes than the other watchers"

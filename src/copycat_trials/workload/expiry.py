@@ -82,7 +82,7 @@ class ExpiryWorkload(ResourceWorkload):
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         taken = Counter(event.value for event in find_notes(history, cls.path, TAKEN_NOTE))
-        twice = (f"21: {item} was done {count} times" for item, count in taken.items() if count > 1)
+        twice = (f"21: {item} was processed {count} times" for item, count in taken.items() if count > 1)
         yield make_check_result(f"{cls.path}: each item done once", len(taken), twice)
         sizes = [event.value for event in find_notes(history, cls.path, REMAINING_ENTRIES_NOTE)]
         left = (f"24: {size} entries outlived their time to live" for size in sizes if size)

@@ -81,7 +81,7 @@ class GroupWorkload(ResourceWorkload):
         end = self.environment.now + FINAL_READ_TIMEOUT_SECONDS
         while members := await group.members():
             if self.environment.now > end:
-                self.report_violation(f"20: all have left, and {members} are members")
+                self.report_violation(f"20: all clients have left, but the group still has the members {members}")
                 return
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -93,6 +93,8 @@ class GroupWorkload(ResourceWorkload):
         for name, version, team in seen:
             known = teams.setdefault(version, team)
             if known != team:
-                violations.append(f"38: {name} has the team {dict(team)} at {version}, and another {dict(known)}")
-        yield make_check_result(f"{cls.path}: one team for all", len(seen), violations, parts=len(teams))
+                violations.append(
+                    f"38: {name} saw the team {dict(team)} at version {version}; another client saw {dict(known)}"
+                )
+        yield make_check_result(f"{cls.path}: all members see the same team", len(seen), violations, parts=len(teams))
         yield check_linearizable(history, cls.path, GroupModel(), "20")

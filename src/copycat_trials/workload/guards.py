@@ -74,7 +74,7 @@ class GuardsWorkload(ResourceWorkload):
         yield check_entries(history, cls.path, client_of=lambda entry: str(entry).split()[1])
         entries = final_entries(history.only(cls.path)) or ()
         yield make_check_result(
-            f"{cls.path}: nothing of an earlier holder", len(entries), _stale_token_violations(entries)
+            f"{cls.path}: no write with a stale fencing token", len(entries), _stale_token_violations(entries)
         )
         yield make_check_result(
             f"{cls.path}: refused", sum(event.type == FAIL for event in history.only(cls.path).events), ()
@@ -86,5 +86,5 @@ def _stale_token_violations(entries: Sequence[Hashable]) -> Iterator[str]:
     for entry in entries:
         token = int(str(entry).partition(" ")[0])
         if token < highest:
-            yield f"39: {entry!r} was appended by token {token} when another had held the lock by {highest}"
+            yield f"39: {entry!r} was appended with fencing token {token}, after an entry with token {highest}"
         highest = max(highest, token)

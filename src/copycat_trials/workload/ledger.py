@@ -155,7 +155,9 @@ class LedgerListener:
         """Report a violation if a response reflects `count` entries whose events have not all arrived before it."""
         latest = self._last_position if self.is_listening and not self._ledger.session.is_lost else None
         if latest is not None and latest + 1 < count:
-            self._workload.report_violation(f"14: {self._name} {what} before it heard of {latest + 1}")
+            self._workload.report_violation(
+                f"14: {self._name} {what} before it received the event for position {latest + 1}"
+            )
 
 
 class Appender:
@@ -248,7 +250,7 @@ def check_entries(history: History, path: str, client_of: Callable[[Hashable], s
     appends = list(appends_of(ledger))
     name = f"{path}: exactly once, nothing lost, in order"
     if entries is None:
-        return make_check_result(name, 0, [f"25: no client read {path} in the end"] if appends else [])
+        return make_check_result(name, 0, [f"25: no client read the final state of {path}"] if appends else [])
     return make_check_result(name, len(appends), _entry_violations(entries, appends, client_of))
 
 
@@ -276,9 +278,9 @@ def _entry_violations(
 ) -> Iterator[str]:
     for token, count in Counter(entries).items():
         if count > 1:
-            yield f"15: {token} is there {count} times"
+            yield f"15: {token} is in the ledger {count} times"
     known = {begin.value for begin, _ in appends}
-    yield from (f"10: {token} is there, and it was never appended" for token in entries if token not in known)
+    yield from (f"10: {token} is in the ledger, but was never appended" for token in entries if token not in known)
     place = {token: position for position, token in enumerate(entries)}
     last: dict[str, int] = {}  # by client: the position of its latest entry
     answered = -1  # the highest position acknowledged before the current append was invoked
@@ -296,12 +298,12 @@ def _entry_violations(
         if at is None:
             continue
         if end is not None and end.type == FAIL:
-            yield f"33: {begin.value} was said not to be applied and is at {at}"
+            yield f"33: {begin.value} was reported as not applied, but is at position {at}"
         if at <= answered:
-            yield f"10: {begin.value} is at {at}, but when it was appended position {answered} had been answered"
+            yield f"10: {begin.value} is at {at}, but was submitted after position {answered} was acknowledged"
         client = client_of(begin.value)
         if at < last.get(client, -1):
-            yield f"14: {begin.value} is at {at}, before what its client appended earlier, at {last[client]}"
+            yield f"14: {begin.value} is at {at}, before its client's earlier entry at {last[client]}"
         last[client] = max(at, last.get(client, -1))
 
 
@@ -330,12 +332,12 @@ def _event_violations(entries: Sequence[Hashable], history: History) -> Iterator
         expected = min(begins, run[0][0]) if run else begins
         for position, token in run:
             if position != expected:
-                yield f"16: process {process} heard of {position} when {expected} was next"
+                yield f"16: process {process} received the event for position {position} instead of {expected}"
             if entries[position : position + 1] != (token,):
-                yield f"16: process {process} heard {token} at {position}, where there is another"
+                yield f"16: process {process} received {token} for position {position}, which has a different entry"
             expected = position + 1
         if process not in excused and expected < len(entries):
-            yield f"16: process {process} heard nothing from {expected} on, of {len(entries)} entries"
+            yield f"16: process {process} received no events from position {expected} on, of {len(entries)} entries"
 
 
 # -- bursts ------------------------------------------------------------------------------------------------------------

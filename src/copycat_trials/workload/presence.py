@@ -74,4 +74,6 @@ class PresenceWorkload(ResourceWorkload):
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         found = sum(len(event.value) for event in find_notes(history, cls.path, PRESENT_NOTE))
-        yield make_check_result(f"{cls.path}: the living are there", found, reported_violations(history, cls.path))
+        yield make_check_result(
+            f"{cls.path}: all live clients are present", found, reported_violations(history, cls.path)
+        )

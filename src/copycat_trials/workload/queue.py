@@ -177,15 +177,15 @@ class QueueWorkload(ResourceWorkload):
         left = {event.value for event in find_notes(history, cls.path, REMAINING_ITEM_NOTE)}
         for event in find_notes(history, cls.path, COUNTS_NOTE):
             violations = [
-                f"25: {item} was put, and is neither done nor in the queue"
+                f"25: {item} was put, but was not processed and is not in the queue"
                 for item in sorted(items_expected_in_queue(jobs) - left)
             ]
             effects = dict(event.value)
             violations += (
-                f"40: {item} was done by {count} transactions" for item, count in effects.items() if count > 1
+                f"40: {item} was processed by {count} transactions" for item, count in effects.items() if count > 1
             )
             violations += (
-                f"25: the transaction that handed on {item} was acknowledged, and left nothing"
+                f"25: the transaction that forwarded {item} was acknowledged, but had no effect"
                 for item in sorted(_items_removed_by(jobs, "hand_on", is_certain=True) - effects.keys())
             )
             yield make_check_result(f"{cls.path}: each item done once", len(effects), violations)

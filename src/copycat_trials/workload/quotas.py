@@ -92,7 +92,9 @@ class QuotasWorkload(ResourceWorkload):
             [event.value for event in find_notes(history, cls.path, f)]
             for f in (SIZE_NOTE, PUT_REFUSED, REMOVAL_REFUSED)
         )
-        beyond = (f"43: there were {size} entries where {ENTRIES_MAX} may be" for size in sizes if size > ENTRIES_MAX)
+        beyond = (
+            f"43: there were {size} entries, but the quota is {ENTRIES_MAX}" for size in sizes if size > ENTRIES_MAX
+        )
         yield make_check_result(f"{cls.path}: no more than the quota", len(sizes), beyond)
         yield make_check_result(
             f"{cls.path}: refused", len(refused), (f"43: {name} was refused a removal" for name in kept)

@@ -76,7 +76,7 @@ class ReadersWorkload(ResourceWorkload):
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         cluster = self.environment
         if not isinstance(cluster, SimulatedCluster):
-            raise ConfigurationError("guests need certificates, which only a simulated cluster makes up")
+            raise ConfigurationError("guests need certificates, which only a simulated cluster provides")
         guest = f"{name}-reader"
         path = f"{self.path}/{name}"
         news: DistributedTopic[int] = await self.create(client, path, DistributedTopic[int])
@@ -158,7 +158,9 @@ class ReadersWorkload(ResourceWorkload):
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         seen = [event.value for event in find_notes(history, cls.path, MESSAGE_NOTE)]
         heard = sum(1 for what, *_ in seen if what == RECEIVED)
-        yield make_check_result(f"{cls.path}: heard, or told of a gap", heard, _unreported_gap_violations(seen))
+        yield make_check_result(
+            f"{cls.path}: each message is received or reported as a gap", heard, _unreported_gap_violations(seen)
+        )
         acts = [event.value for event in find_notes(history, cls.path, ADMIN_COMMAND_NOTE)]
         asked = sum(1 for _ in find_notes(history, cls.path, BACKUP_REQUEST_NOTE))
         yield make_check_result(
@@ -185,7 +187,7 @@ def _unreported_gap_violations(seen: Iterable[tuple[str, str, int]]) -> Iterator
         for part in filter(None, parts):
             missing = {each for each in published.get(guest, ()) if part[0] < each < part[-1]} - {*part}
             if missing or part != sorted({*part}):
-                yield f"44: {guest} heard {part}, and was not told that {sorted(missing)} are missing"
+                yield f"44: {guest} received {part}, but was not notified that {sorted(missing)} are missing"
 
 
 def _unauthorized_backup_violations(acts: "Iterable[tuple[int, str, str, WireArguments]]") -> Iterator[str]:
@@ -202,4 +204,4 @@ def _unauthorized_backup_violations(acts: "Iterable[tuple[int, str, str, WireArg
         elif act in (AdminCommand.GRANT, AdminCommand.REVOKE) and not arguments[1] and arguments[2] & Right.BACKUP:
             (may.add if act == AdminCommand.GRANT else may.discard)(arguments[0])
         elif act == AdminCommand.BACKUP and is_on and who.endswith("-reader") and who.removeprefix("user/") not in may:
-            yield f"37: {who} took a backup at {index}, and had no right to"
+            yield f"37: {who} took a backup at index {index} without the backup right"

@@ -107,7 +107,7 @@ class ReadsWorkload(ResourceWorkload):
         if entries is not None:
             violations += knowledge.find_incorrect_reads(indices, [str(entry) for entry in entries])
         yield make_check_result(
-            f"{cls.path}: the state at one index, new enough",
+            f"{cls.path}: reads are consistent and recent enough",
             len(knowledge.reads) + len(knowledge.stale_reads),
             violations,
         )
@@ -253,16 +253,17 @@ class ReadAnalysis:
             shown = answer.seen_by_this_client
             if answer.level is ConsistencyLevel.SERIALIZABLE:
                 if (age := self.staleness_of(answer)) > staleness:
-                    yield f"13: {answer}, when more had been known for {age:.3f} s"
+                    yield f"13: {answer}, which was {age:.3f} s stale"
             elif _is_older(answer.summary, told):
                 yield (
-                    f"{INVARIANT_BY_CONSISTENCY[answer.level]}: {answer}, when {told.count} at {told.index} were known"
+                    f"{INVARIANT_BY_CONSISTENCY[answer.level]}: {answer}, "
+                    f"but {told.count} entries at {told.index} had already been reported"
                 )
             if _is_older(answer.summary, shown):
-                yield f"13: {answer}, after {shown.count} at {shown.index}"
+                yield f"13: {answer}, after it had already seen {shown.count} entries at {shown.index}"
         for answer, known_age in self.stale_reads:
             if known_age is not None and (age := self.staleness_of(answer)) > known_age + staleness:
-                yield f"46: {answer}, and said that {known_age:.3f} s were missing, not {age:.3f} s"
+                yield f"46: {answer}, with a reported age of {known_age:.3f} s, but a true age of {age:.3f} s"
 
     def find_incorrect_reads(self, indices: list[int], entries: list[str]) -> Iterator[str]:
         """Yield a violation for each read that differs from the log at its index, or misses its client's own appends.
@@ -276,9 +277,9 @@ class ReadAnalysis:
             look = answer.summary
             count = bisect_right(indices, look.index)
             if look.count != count or look.last != (entries[count - 1] if count else ""):
-                yield f"13: {answer}, the last {look.last!r}; but the log has {count} up to there"
+                yield f"13: {answer}, ending with {look.last!r}, but the log has {count} entries up to that index"
             if answer.earlier_appends and look.count < own[answer.client][answer.earlier_appends]:
-                yield f"13: {answer}, and had appended number {own[answer.client][answer.earlier_appends]} before"
+                yield f"13: {answer}, but it had already appended entry {own[answer.client][answer.earlier_appends]}"
 
 
 def _is_older(look: LedgerSummary, other: LedgerSummary) -> bool:

@@ -120,14 +120,14 @@ class RightsWorkload(ResourceWorkload):
             for entry, index, guest in guests
             if not may_write(acts, guest, index)
         )
-        yield make_check_result(f"{cls.path}: nothing without the right", len(entries), violations)
+        yield make_check_result(f"{cls.path}: no write without the write right", len(entries), violations)
         yield make_check_result(f"{cls.path}: refused", sum(1 for _ in find_notes(history, cls.path, REFUSED_NOTE)), ())
 
 
 async def open_guest(environment: ClientEnvironment, name: str, guest: str) -> Copycat:
     """Open a client with the certificate of the user `guest`, in the process of the client `name`."""
     if not isinstance(environment, SimulatedCluster):
-        raise ConfigurationError("guests need certificates, which only a simulated cluster makes up")
+        raise ConfigurationError("guests need certificates, which only a simulated cluster provides")
     transport = environment.network.transport(environment.hosts[name], Principal(Role.USER, guest, "2"))
     while True:
         try:

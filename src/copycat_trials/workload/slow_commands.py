@@ -92,7 +92,7 @@ class SlowCommandsWorkload(ResourceWorkload):
         for event in history.only(cls.path).events:
             if event.f == "count" and event.type == OK:
                 violation = (
-                    f"15: of {len(called)} commands that take time {done} were acknowledged; {event.value} counted"
+                    f"15: {done} of {len(called)} slow commands were acknowledged, but {event.value} were applied"
                 )
                 is_right = done <= event.value <= len(called)
                 yield make_check_result(f"{cls.path}: each counted once", len(called), [] if is_right else [violation])

@@ -100,8 +100,8 @@ class TransactionsWorkload(ResourceWorkload):
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         sums = [event.value for event in find_notes(history, cls.path, SUM_NOTE)]
-        violations = (f"40: {name} found accounts that are worth {found} together" for name, found in sums if found)
-        yield make_check_result(f"{cls.path}: no amount made or lost", len(sums), violations)
+        violations = (f"40: {name} read balances that sum to {found} instead of 0" for name, found in sums if found)
+        yield make_check_result(f"{cls.path}: balances sum to zero", len(sums), violations)
         for event in find_notes(history, cls.path, APPLIED_TRANSFERS_NOTE):
             yield make_check_result(
                 f"{cls.path}: as acknowledged",
@@ -114,6 +114,6 @@ def _outcome_violations(history: History, applied_ids: Sequence[str]) -> Iterato
     names = frozenset(applied_ids)
     for event in history.events:
         if event.type == OK and event.key not in names:
-            yield f"25: transaction {event.key} was acknowledged and has not happened"
+            yield f"25: transaction {event.key} was acknowledged, but was not applied"
         if event.type == FAIL and event.key in names:
-            yield f"33: transaction {event.key} was said not to be applied and has happened"
+            yield f"33: transaction {event.key} was reported as not applied, but was applied"

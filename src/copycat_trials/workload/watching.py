@@ -93,7 +93,7 @@ class WatchWorkload(ResourceWorkload):
                     if rng.random() < REWATCH_PROBABILITY or _is_last(latest):
                         break
             except WatchGapError as error:
-                self.report_violation(f"38: too little has happened for a gap, and {name} got one: {error}")
+                self.report_violation(f"38: {name} was notified of a gap, although all changes are retained: {error}")
                 return
             except ClosedError:
                 return
@@ -142,7 +142,9 @@ class WatchWorkload(ResourceWorkload):
         yield make_check_result(
             f"{cls.path}: no change missed", sum(map(len, seen.values())), violations, parts=len(seen)
         )
-        yield make_check_result(f"{cls.path}: copies as it was", len(copies), _consistency_violations(seen, copies))
+        yield make_check_result(
+            f"{cls.path}: mirrors match the map", len(copies), _consistency_violations(seen, copies)
+        )
 
 
 def _gap_violations(seen: Mapping[str, Sequence[VersionChanges]]) -> Iterator[str]:

@@ -478,7 +478,7 @@ def check_mutual_exclusion(history: History, path: str, invariant: str, *, is_sh
             violations += (
                 f"{invariant}: {_display_name(path, key)}: {violation}" for violation in _permit_limit_violations(thing)
             )
-    name = f"{path}: no more held than there is" if is_shared else f"{path}: one holder"
+    name = f"{path}: no more permits are held than exist" if is_shared else f"{path}: one holder"
     return make_check_result(name, uses, violations, parts=len(things))
 
 

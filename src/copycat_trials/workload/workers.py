@@ -99,7 +99,7 @@ class WorkersWorkload(ResourceWorkload):
                         good = [job for job in jobs if not job.item.startswith(POISON_ITEM_PREFIX)]
                         await client.transaction(partial(count, jobs=good), timeout=CALL_TIMEOUT_SECONDS)
                         if rng.random() < 0.3:
-                            raise CopycatError("after the transaction, which has had them done")
+                            raise CopycatError("a deliberate failure after the transaction has completed the items")
 
         def work() -> "CoroutineOf[None]":
             return (
@@ -167,7 +167,9 @@ class WorkersWorkload(ResourceWorkload):
                 self.record_note(REMAINING_ITEM_NOTE, dead.item)
                 missing.discard(dead.item)
                 if dead.why and not dead.item.startswith(POISON_ITEM_PREFIX):
-                    self.report_violation(f"25: {dead.item} was dead-lettered for a blameless error: {dead.why}")
+                    self.report_violation(
+                        f"25: {dead.item} was dead-lettered for an error that was not its fault: {dead.why}"
+                    )
         until = self.environment.now + FINAL_READ_TIMEOUT_SECONDS
         while True:
             found = [item for queue in queues if (item := await self._take_if_available(queue)) is not None]
@@ -193,11 +195,13 @@ class WorkersWorkload(ResourceWorkload):
         for event in find_notes(history, cls.path, COUNTS_NOTE):
             counts: dict[str, int] = dict(event.value)
             missing = sorted(put - counts.keys() - left)
-            violations += (f"25: {item} was put, and is neither done nor in a queue" for item in missing)
+            violations += (f"25: {item} was put, but was not processed and is not in a queue" for item in missing)
             heard = {each.value for each in find_notes(history, cls.path, DEAD_LETTER_NOTE)}
-            violations += (f"25: {item} was said to be set aside, and is not there" for item in sorted(heard - left))
+            violations += (
+                f"25: {item} was reported as dead-lettered, but was not found" for item in sorted(heard - left)
+            )
             for item, count in counts.items():
                 if count > 1 or item in left:
                     where = "is in the queue" if item in left else "is gone"
-                    violations.append(f"15: {item} was put once, was done {count} times, and {where}")
+                    violations.append(f"15: {item} was put once, was processed {count} times, and {where}")
         yield make_check_result(f"{cls.path}: each item done once", len(put), violations)

@@ -51,10 +51,10 @@ def committed_beyond_log(raft: Raft) -> None:
         (lambda raft: setattr(raft, "term", raft.term - 1), "2: a term fell"),
         (lambda raft: setattr(raft, "vote", "c"), "2: a vote changed"),
         (lambda raft: setattr(raft, "vote", ""), "2: a vote changed"),
-        (lambda raft: setattr(raft, "commit_index", 1), "8: the commit index fell"),
-        (applied_beyond_commit, "8: applied, commit and last out of order"),
-        (committed_beyond_log, "8: applied, commit and last out of order"),
-        (lambda raft: setattr(raft, "durable_index", 4), "7: durable beyond the log"),
+        (lambda raft: setattr(raft, "commit_index", 1), "8: the commit index decreased"),
+        (applied_beyond_commit, "8: the applied, commit and last indices are out of order"),
+        (committed_beyond_log, "8: the applied, commit and last indices are out of order"),
+        (lambda raft: setattr(raft, "durable_index", 4), "7: the durable index is beyond the end of the log"),
         (lambda raft: setattr(raft, "log_time", raft.log_time - 1), "24: log time fell"),
         (lambda raft: setattr(raft, "persisted_term", 3), "2: a term was persisted before"),
     ],
@@ -71,7 +71,7 @@ def test_checker_detects_a_decreasing_applied_index() -> None:
     member.raft.applied_index = 2
     member.watch.check(member.raft, [])
     member.raft.applied_index = 1
-    with pytest.raises(InvariantError, match="8: the applied index fell"):
+    with pytest.raises(InvariantError, match="8: the applied index decreased"):
         member.watch.check(member.raft, [])
 
 
@@ -148,9 +148,9 @@ def test_checker_detects_a_leader_that_follows_another_member() -> None:
 @pytest.mark.parametrize(
     ("field", "value", "message"),
     [
-        ("match_index", 2, "7: a match index fell"),
-        ("next_index", 3, "next must stay above match"),
-        ("next_index", 2, "next must stay above match"),
+        ("match_index", 2, "7: a match index decreased"),
+        ("next_index", 3, "the next index must stay above the match index"),
+        ("next_index", 2, "the next index must stay above the match index"),
     ],
 )
 def test_checker_detects_invalid_follower_progress(field: str, value: int, message: str) -> None:
@@ -164,7 +164,7 @@ def test_checker_detects_a_match_index_beyond_the_log() -> None:
     member = ready()
     progress = member.leading.members["b"]
     progress.match_index, progress.next_index = 4, 5
-    with pytest.raises(InvariantError, match="7: match beyond the log"):
+    with pytest.raises(InvariantError, match="7: a match index is beyond the end of the log"):
         member.watch.check(member.raft, [])
 
 
@@ -247,7 +247,7 @@ def test_checker_detects_members_committing_different_entries() -> None:
     [
         ((1,), b"", "5: a leader lacks a committed entry"),
         ((1, 2), b"", "5: a leader lacks a committed entry"),
-        ((1, 1), b"other", "4: a leader holds another entry"),
+        ((1, 1), b"other", "4: a leader has a different entry"),
     ],
 )
 def test_checker_detects_a_leader_missing_committed_entries(terms: tuple[int, ...], body: bytes, message: str) -> None:
@@ -325,7 +325,7 @@ def test_checker_detects_concurrent_or_premature_membership_changes() -> None:
     watch, raft = MembershipChecker(ClusterChecker()), ready().raft
     for later, names in enumerate(("ab", "a"), 1):
         raft.memberships.append(decode_configuration(raft.log.last_index + later, encode_configuration(names)))
-    with pytest.raises(InvariantError, match="9: two changes of members at a time"):
+    with pytest.raises(InvariantError, match="9: two membership changes are in progress at once"):
         watch.check(raft, [configure(raft, "a")])
 
     watch, member = MembershipChecker(ClusterChecker()), Member(blocks_of(1), term=1)

@@ -54,7 +54,7 @@ def test_deadlock_error_names_the_waiting_tasks() -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(wait_for_godot(), name="vladimir")
 
-    with pytest.raises(VirtualLoopError, match=r"nothing will ever happen.*vladimir in .*wait_for_godot"):
+    with pytest.raises(VirtualLoopError, match=r"deadlock.*vladimir in .*wait_for_godot"):
         run(main)
 
 

@@ -113,7 +113,7 @@ def test_removing_a_fault_from_a_script_changes_the_run() -> None:
         (f"{FORMAT}\n5 kill members=a power=1", "line 2: kill takes members=…, not power=1"),
         (f"{FORMAT}\n5 kill members=a until 4", "line 2: it ends at 4, before it begins"),
         (f"{FORMAT}\n5 kill members=a until", "line 2: kill takes members=…, not until"),
-        (f"{FORMAT}\n5 wipe member=a until 7", "line 2: wipe ends by itself: it has no until"),
+        (f"{FORMAT}\n5 wipe member=a until 7", "line 2: wipe has no duration, so it does not take until"),
         (f"{FORMAT}\n5.x kill members=a", "line 2: '5.x' is not a number"),
         (f"{FORMAT}\n5 jump-clock host=a seconds=inf", "line 2: 'inf' is not a number"),
         (f"{FORMAT}\n5 kill members=a,d", "line 2: members=d: there are a, b, c"),

@@ -310,13 +310,13 @@ class StepChecker:
         if term == self.term and self.vote and self.vote != vote:
             raise broken("2: a vote changed within its term", term, self.vote, vote)
         if commit_index < self.commit_index:
-            raise broken("8: the commit index fell", self.commit_index, commit_index)
+            raise broken("8: the commit index decreased", self.commit_index, commit_index)
         if applied_index < self.applied_index:
-            raise broken("8: the applied index fell", applied_index)
+            raise broken("8: the applied index decreased", applied_index)
         if not applied_index <= commit_index <= last_index:
-            raise broken("8: applied, commit and last out of order")
+            raise broken("8: the applied, commit and last indices are out of order")
         if raft.durable_index > last_index:
-            raise broken("7: durable beyond the log", raft.durable_index)
+            raise broken("7: the durable index is beyond the end of the log", raft.durable_index)
         if log_time < self.log_time:
             raise broken("24: log time fell", self.log_time, log_time)
         if raft.persisted_term > term:
@@ -347,11 +347,11 @@ class StepChecker:
         for member, progress in role.members.items():
             match_index = self.match_indices[member] = progress.match_index
             if match_index < before.get(member, 0) and not progress.is_recovering:
-                raise broken("7: a match index fell", member)
+                raise broken("7: a match index decreased", member)
             if progress.next_index <= match_index:
-                raise broken("next must stay above match", member)
+                raise broken("the next index must stay above the match index", member)
             if match_index > last_index:
-                raise broken("7: match beyond the log", member)
+                raise broken("7: a match index is beyond the end of the log", member)
         if raft.commit_index > self.commit_index:
             term = raft.log.term_at(raft.commit_index)
             check(
@@ -427,7 +427,7 @@ class ClusterChecker:
                 continue  # covered by a snapshot, whose last entry is compared instead
             term, chain = self.committed[index]
             check(raft.log.term_at(index) == term, "5: a leader lacks a committed entry", index)
-            check(raft.log.chain_at(index) == chain, "4: a leader holds another entry", index)
+            check(raft.log.chain_at(index) == chain, "4: a leader has a different entry at a committed index", index)
         self.completeness_progress = (raft.term, len(self.committed_indices))
 
 
@@ -472,7 +472,12 @@ class MembershipChecker:
                 term == effect.term, "9: a membership change before a commit in the leader's term", raft.member_id, term
             )
             possible = {each.body for each in raft.memberships.since_committed(raft.commit_index)}
-            check(len(possible) <= 2, "9: two changes of members at a time", raft.member_id, effect.first_index)
+            check(
+                len(possible) <= 2,
+                "9: two membership changes are in progress at once",
+                raft.member_id,
+                effect.first_index,
+            )
 
     def _check_current_configuration(self, raft: Raft) -> None:
         """Check invariant 9: a member uses the latest configuration in its log, whether or not it is committed."""

@@ -200,7 +200,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         while timers and timers[0][2].cancelled():
             heapq.heappop(timers)
         if not timers:
-            self._fail(f"nothing will ever happen: {self._describe_waiting_tasks()}")
+            self._fail(f"deadlock: {self._describe_waiting_tasks()}")
         if timers[0][0] > self.now:
             self.now = timers[0][0]
             self._callbacks_this_instant = 0

@@ -67,7 +67,7 @@ async def _put(values: DistributedMap[str, bytes], size: int) -> None:
         await values.put("large", bytes(size), timeout=WRITE_TIMEOUT_SECONDS)
     except CopycatError as error:
         raise SimulationError(
-            f"34: a leader was cut off from the others, and its client from no member: a write of {size} bytes was not "
+            f"34: a leader was partitioned, but its client could reach all members: a write of {size} bytes was not "
             f"answered within {WRITE_TIMEOUT_SECONDS:g} s: {error}"
         ) from error
 

@@ -101,7 +101,7 @@ async def _check_timers_fire_on_time(cluster: SimulatedCluster, ends: list[float
                 return
             over = cluster.loop.now - ends[-left]
             if over > late:
-                raise SimulationError(f"24: a timer is {over:.1f} s overdue, and {late:.1f} s are allowed")
+                raise SimulationError(f"24: a timer is {over:.1f} s overdue, but the limit is {late:.1f} s")
         await asyncio.sleep(POLL_SECONDS)
 
 
@@ -150,7 +150,7 @@ async def run_mass_expiry(context: ScheduleContext) -> None:
         raise SimulationError(f"24: entries that should have been removed remain: {sizes}")
     if count.steps_max > LINES_PER_CALLBACK_MAX:
         raise SimulationError(
-            f"47: one turn of the leader took {count.steps_max:,} steps, and {LINES_PER_CALLBACK_MAX:,} are allowed"
+            f"47: one callback of the leader ran {count.steps_max:,} lines; the limit is {LINES_PER_CALLBACK_MAX:,}"
         )
 
 

@@ -117,7 +117,7 @@ async def wait_for_new_leader(context: ScheduleContext, leads: Callable[[Raft], 
     context.outages.append(cluster.loop.now - lost)
     if context.outages[-1] > LEADERLESS_TIMEOUTS_MAX * context.settings.election_timeout_ms / 1000:
         raise SimulationError(
-            f"34: a leader was lost, a majority was well, and for {context.outages[-1]:.1f} s there was no leader"
+            f"34: there was no leader for {context.outages[-1]:.1f} s, although a majority was healthy"
         )
 
 

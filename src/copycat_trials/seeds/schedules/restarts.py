@@ -80,8 +80,8 @@ class StalenessProbe:
         self._cluster.crash(WRITER, READER)
         if self._max_staleness > self._limit:
             raise SimulationError(
-                f"13: {READER} read by {self._level.name} what had been replaced for {self._max_staleness:.2f} s, and "
-                f"{self._limit:.2f} s are allowed"
+                f"13: {READER} read a value at {self._level.name} that was {self._max_staleness:.2f} s stale, but "
+                f"the limit is {self._limit:.2f} s"
             )
 
 
