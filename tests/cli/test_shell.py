@@ -19,7 +19,7 @@ from copycat.adapters.base import format_inline
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.cli.main import main
 from copycat.cli.shell import describe_staleness
-from copycat.collections import DistributedMap, DistributedSet
+from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, DistributedTopic
 from copycat.etcd.store import EtcdStore
 from copycat.handle import Copycat
@@ -149,6 +149,12 @@ async def test_get_put_and_remove_work_on_sets_values_counters_and_queues(cc: Co
     assert await run("remove", "limit") == (0, "removed, it was 6\n", "")
     assert (await run("get", "tags", "us"))[0] == 1
     assert await (await cc.get("mail", DistributedQueue[str])).size() == 2
+
+
+async def test_put_writes_a_key_to_a_cache(cc: Copycat, run: Run) -> None:
+    pages = await cc.create("pages", DistributedCache[str, int])
+    assert await run("put", "pages", "home", "41") == (0, "home: 41\n", "")
+    assert await pages.get("home") == 41
 
 
 async def test_commands_on_a_missing_resource_fail_without_creating_the_resource(cc: Copycat, run: Run) -> None:
