@@ -63,5 +63,5 @@ def test_exit_of_a_restarted_member_is_reported_with_its_last_output(servers: Do
     servers.end()
 
     assert servers.reap_exited() == ["a"]
-    assert servers.unexpected_exits == [f"a exited unexpectedly with exit status {EXIT_STATUS}: its last words"]
+    assert servers.unexpected_exits == [f"a ended by itself with exit status {EXIT_STATUS}: its last words"]
     assert servers.stopped_by_disk == 0

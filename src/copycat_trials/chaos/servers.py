@@ -189,9 +189,7 @@ class ChaosServers(LocalCluster):
             else:
                 lines = self.log_file(name).read_text(errors="replace").strip().splitlines()
                 words = lines[-1] if lines else "nothing was logged"
-                self.unexpected_exits.append(
-                    f"{name} exited unexpectedly with exit status {process.returncode}: {words}"
-                )
+                self.unexpected_exits.append(f"{name} ended by itself with exit status {process.returncode}: {words}")
         self.take_down(names)
         return names
 
