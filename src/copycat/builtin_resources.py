@@ -13,6 +13,7 @@ from copycat.raft.machine.executor import Machines
 from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.operations import ValueCodec
+from copycat.raft.protocol.state_machine import StateMachine
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.health import HealthChecks
 from copycat.raft.server.machines import MakeMachines
@@ -25,7 +26,7 @@ BUILTIN_RESOURCES: tuple[type[Resource], ...] = (*resources_in(atomic, collectio
 """The built-in resource classes, which every server allows."""
 
 
-def machine_factory(resources: Iterable[Any] = ()) -> MakeMachines:
+def machine_factory(resources: Iterable[type[Resource | StateMachine]] = ()) -> MakeMachines:
     """Return a factory for a server's state machines, which allows the built-in resources and `resources`.
 
     Raises:
@@ -43,7 +44,7 @@ def make_server(
     member: str | Member,
     members: str | Iterable[str | Member],
     *,
-    resources: Iterable[Any] = (),
+    resources: Iterable[type[Resource | StateMachine]] = (),
     **options: Any,
 ) -> RaftServer:
     """Create a server that hosts the built-in resources and `resources`. `options` are passed to RaftServer.

@@ -142,7 +142,7 @@ class SetMirror(EntriesMirror["collections.SetMirror[K]"], Set[K]):
         return iter(self._checked_mirror())
 
     @classmethod
-    def _from_iterable(cls, members: Iterable[Any]) -> frozenset[Any]:
+    def _from_iterable(cls, members: Iterable[V]) -> frozenset[V]:
         return frozenset(members)
 
     def wait_for(self, condition: Callable[[Set[K]], object], *, timeout: Timeout = ...) -> None:
