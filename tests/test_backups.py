@@ -39,7 +39,9 @@ async def test_overdue_backup_is_reported_until_next_backup_completes() -> None:
         assert told(cc) == []
         late = ago(1.3 * DAY)
         await note.set(BackupNote(every_s=DAY, last=late))
-        assert told(cc) == [("no_backup", f"no backup: one is wanted every 24 h, and the last one is of {late}")]
+        assert told(cc) == [
+            ("no_backup", f"no backup: a backup is due every 24 h, and the last backup was taken at {late}")
+        ]
         await note.set(BackupNote(every_s=DAY, last=ago(0)))
         assert told(cc) == []
 
@@ -48,7 +50,7 @@ async def test_failing_backups_are_reported_until_schedule_is_cleared() -> None:
     async with alone() as cc:
         note = await cc.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])
         await note.set(BackupNote(every_s=DAY, problem="the disk is full"))
-        assert told(cc) == [("no_backup", "no backup: the disk is full; there is none yet")]
+        assert told(cc) == [("no_backup", "no backup: the disk is full; no backup has been taken yet")]
         await note.set(None)
         assert told(cc) == []
 

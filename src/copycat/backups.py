@@ -59,13 +59,13 @@ def describe_backup_problem(machines: "Machines", now_ms: int) -> str | None:
         last = None if note.last is None else datetime.fromisoformat(note.last).timestamp()
     except (CopycatError, msgspec.ValidationError, ValueError):  # another program has written to that path
         return None
-    since = f"the last one is of {note.last}" if note.last else "there is none yet"
+    since = f"the last backup was taken at {note.last}" if note.last else "no backup has been taken yet"
     if note.problem is not None:
         return f"no backup: {note.problem}; {since}"
     if last is None or now_ms / 1000 <= last + OVERDUE_INTERVALS * note.every_s:
         return None
     every = f"{note.every_s / 3600:g} h" if note.every_s >= 3600 else f"{note.every_s / 60:g} min"
-    return f"no backup: one is wanted every {every}, and {since}"
+    return f"no backup: a backup is due every {every}, and {since}"
 
 
 def _query_locally(machines: "Machines", target: int, operation_id: int, *arguments: str) -> Any:

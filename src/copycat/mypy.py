@@ -62,7 +62,7 @@ class HandlePlugin(Plugin):
                 return context.default_signature
             if own is not None and isinstance(own.node, FuncDef) and isinstance(own.node.type, CallableType):
                 return bind_self(own.node.type)
-            problem = f'"{node.name}" of {owner.name} is no operation: handles do not have it'
+            problem = f'"{node.name}" of {owner.name} is not an operation, so handles do not have it'
             context.api.fail(problem, context.context)
             return context.default_signature
 

@@ -89,7 +89,7 @@ def test_resources_can_be_looked_up_listed_and_deleted(cc: blocking.Copycat, cap
 
 @pytest.mark.parametrize("wrong", [collections.DistributedMap, collections.DistributedMap[str, int], dict, 5])
 def test_create_rejects_class_that_is_not_a_blocking_resource(cc: blocking.Copycat, wrong: Any) -> None:
-    with pytest.raises(ResourceTypeError, match=r"is no Resource class of copycat\.blocking"):
+    with pytest.raises(ResourceTypeError, match=r"is not a Resource class of copycat\.blocking"):
         cc.create("users", wrong)
 
 
@@ -97,11 +97,11 @@ def test_create_rejects_async_resource_class_and_suggests_blocking_equivalent(cc
     class Own(collections.DistributedSet[str]): ...
 
     for kind, advice in (
-        (collections.DistributedMap, r"take copycat\.blocking\.DistributedMap"),
+        (collections.DistributedMap, r"use copycat\.blocking\.DistributedMap"),
         (Own, r"write class X\(blocking\.Resource, of=Own\)"),
     ):
         wrong: Any = kind
-        with pytest.raises(ResourceTypeError, match=f"it is to be awaited; {advice}"):
+        with pytest.raises(ResourceTypeError, match=f"it belongs to the async API; {advice}"):
             cc.create("users", wrong)
 
 
@@ -213,7 +213,7 @@ def test_started_operation_continues_after_get_times_out(cc: blocking.Copycat) -
 
     pending = cc._bridge.start(work)
 
-    with pytest.raises(CommandTimeoutError, match=r"no result within 0\.001 s.*get\(\) waits on") as caught:
+    with pytest.raises(CommandTimeoutError, match=r"no result within 0\.001 s.*call get\(\) to keep") as caught:
         pending.get(timeout=0.001)
     going.set()
     assert caught.value.operation.get() == 5

@@ -73,7 +73,7 @@ def test_map_mirror_raises_after_fork_or_close(cc: blocking.Copycat) -> None:
     local: MapMirror[str, int]
     with cc.create("flags", DistributedMap[str, int]).mirror() as local:
         cc._bridge._process_id = os.getpid() + 1  # as it is in a child
-        with pytest.raises(ForkedError, match="make another here"):
+        with pytest.raises(ForkedError, match="create a new one in this process"):
             local.get("a")
         cc._bridge._process_id = os.getpid()
         cc.close()

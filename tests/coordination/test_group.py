@@ -146,7 +146,7 @@ async def test_joining_with_same_name_cancels_previous_member(
     async with groups[1].join("a", "newer") as team:
         if is_away:
             client(groups[0]).expire()
-        with pytest.raises(MembershipLostError, match="another has joined as 'a'"):
+        with pytest.raises(MembershipLostError, match="another process has joined as 'a'"):
             await older
         assert cancelled.is_set()
         await turns()

@@ -165,7 +165,7 @@ async def test_keeper_startup_failure_is_logged_once(
     await program.start()
     await program.start()  # the same again is no news
     assert [record.getMessage() for record in caplog.records] == [
-        f"no keeper could be started for {tmp_path}, so its holder stays: "
+        f"no keeper could be started for {tmp_path}, so this process continues to serve it: "
         "ModuleNotFoundError: No module named 'copycat'"
     ]
 
@@ -184,7 +184,7 @@ async def test_launcher_logs_reason_when_keeper_cannot_be_spawned(
         python.chmod(0o700)
         monkeypatch.setattr(sys, "executable", str(python))
     await KeeperSpawner(str(tmp_path)).start()
-    reasons = {"frozen": "has its Python built in", "no log": "Is a directory: 'keeper.log'", "no Python": "no memory"}
+    reasons = {"frozen": "embeds Python", "no log": "Is a directory: 'keeper.log'", "no Python": "no memory"}
     assert reasons[obstacle] in caplog.text
 
 

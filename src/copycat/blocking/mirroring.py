@@ -33,7 +33,7 @@ class Mirror(Generic[A]):
 
     def _checked_mirror(self) -> A:
         if self._bridge.is_inherited:
-            raise ForkedError("this copy is kept up to date in the parent process only: make another here")
+            raise ForkedError("this mirror is updated only in the parent process: create a new one in this process")
         return self._awaited
 
     def __enter__(self) -> Self:
