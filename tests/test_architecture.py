@@ -98,10 +98,10 @@ def test_counter_resource_appears_in_the_six_documented_files() -> None:
 @pytest.mark.parametrize(
     "heading",
     [
-        "A get of a thread",
-        "A lock that is lost",
-        "A directory that changes hands",
-        "A member that starts from an old directory",
+        "A blocking get",
+        "A lost lock",
+        "Failover of a shared directory",
+        "A rolled-back member",
     ],
 )
 def test_other_walkthroughs_reference_existing_files(heading: str) -> None:

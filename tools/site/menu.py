@@ -64,6 +64,8 @@ MENU: Final[Entries] = [
 ]
 
 MOVED_PAGES: Final = {
+    "decisions/0023-blocking-classes-are-written-from-the-others.md": "decisions/0023-generate-the-blocking-classes.md",
+    "decisions/0024-what-is-much-is-done-in-parts.md": "decisions/0024-bound-the-work-per-iteration.md",
     "how-to/bound-disk-and-start.md": "how-to/limit-disk-and-memory.md",
     "how-to/embed-a-replica.md": "ways-to-run.md#run-a-cluster-inside-your-programs",
     "how-to/grow-in-kubernetes.md": "how-to/run-in-kubernetes.md#grow-to-five-members",
