@@ -329,13 +329,13 @@ async def test_expired_lease_frees_lock_even_if_body_ignores_cancellation(
 
 @pytest.mark.parametrize("lease", [0, -1, float("nan"), "5", True, 1e12])
 async def test_hold_rejects_invalid_lease(leased: Any, lease: Any) -> None:
-    with pytest.raises(ConfigurationError, match="a lease (is|must be)"):
+    with pytest.raises(ConfigurationError, match=r"a lease (is|must be)"):
         leased[0](lease=lease)
 
 
 async def test_leadership_is_lost_when_its_lease_expires(cc: Copycat, other: Copycat) -> None:
     election, others = [await each.create("election", DistributedLeaderElection) for each in (cc, other)]
-    with pytest.raises(ConfigurationError, match="a lease (is|must be)"):
+    with pytest.raises(ConfigurationError, match=r"a lease (is|must be)"):
         election.lead(lease=0)
 
     with pytest.raises(LeadershipLostError, match="its lease is over"):
