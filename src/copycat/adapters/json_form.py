@@ -138,7 +138,8 @@ def _needs_no_conversion(value: Any) -> bool:
 def _to_json(value: Any) -> JsonValue:
     cls = value.__class__
     if cls in _JSON_SCALAR_TYPES:
-        return value
+        scalar: JsonValue = value
+        return scalar
     if cls is float:
         return value if isfinite(value) else {"$float": str(value)}
     if cls is list:
@@ -184,7 +185,8 @@ def _json_to_encodable(json_value: Any) -> _Encodable:
         return [_json_to_encodable(each) for each in json_value]
     if cls is int and not INT_MIN <= json_value <= INT_MAX:
         return Ext(BIG_INT, json_value.to_bytes((json_value.bit_length() + 8) // 8, "big", signed=True))
-    return json_value
+    scalar: JsonValue = json_value
+    return scalar
 
 
 def _pack_tagged(tag: str, body: JsonValue) -> _Encodable:
@@ -261,7 +263,7 @@ def _require_list(body: Any) -> list[Any]:
     return list(body)
 
 
-def _require_hashable(json_value: Any) -> JsonValue:
+def _require_hashable(json_value: Any) -> Any:
     if json_value.__class__ is list or (
         json_value.__class__ is dict and not (len(json_value) == 1 and next(iter(json_value))[:1] == TAG_PREFIX)
     ):
@@ -335,7 +337,8 @@ def _remove_tags(json_value: Any) -> JsonValue:
     if json_value.__class__ is list:
         return [*map(_remove_tags, json_value)]
     if json_value.__class__ is not dict:
-        return json_value
+        scalar: JsonValue = json_value
+        return scalar
     if len(json_value) == 1:
         ((tag, body),) = json_value.items()
         if tag[:1] == TAG_PREFIX:
