@@ -18,7 +18,7 @@ from contextlib import ExitStack, suppress
 from copy import deepcopy
 from enum import Enum
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar, TypeVarTuple
+from typing import Any, Final, Protocol, TypeVar
 from uuid import uuid4
 from weakref import WeakSet, ref
 
@@ -52,7 +52,6 @@ _clock = SystemClock()
 _default_serializer = Serializer()
 
 T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 ChannelQueue = DistributedQueue[Any]
 """The distributed queue that stores the messages of a named channel."""
@@ -474,7 +473,7 @@ class Router:
 
     # -- events, on Copycat's event loop -------------------------------------------------------------------------------
 
-    def _enqueue(self, handler: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> None:
+    def _enqueue(self, handler: Callable[..., Awaitable[object]], *arguments: Any) -> None:
         self._is_idle = False
         self._backlog.put_nowait(partial(handler, *arguments))
 

@@ -56,6 +56,7 @@ from copycat.plugins import (
 )
 from copycat.util.loop_thread import to_thread
 
+D = TypeVar("D")
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -180,12 +181,12 @@ class Cache(BaseCache):
 
     def _call_or_default(
         self,
-        default: T,
+        default: D,
         operation: Callable[[CacheHandle, *Arguments], Awaitable[T]],
         *arguments: *Arguments,
         keys: Sequence[str] = (),
         allow_direct: bool = False,
-    ) -> T:
+    ) -> T | D:
         """Run an operation like `_call`, but return `default` instead of raising during an outage."""
         try:
             return self._call(operation, *arguments, keys=keys, allow_direct=allow_direct)
@@ -194,11 +195,11 @@ class Cache(BaseCache):
 
     async def _acall_or_default(
         self,
-        default: T,
+        default: D,
         operation: Callable[[CacheHandle, *Arguments], Awaitable[T]],
         *arguments: *Arguments,
         keys: Sequence[str] = (),
-    ) -> T:
+    ) -> T | D:
         try:
             return await self._acall(operation, *arguments, keys=keys)
         except self._errors_treated_as_miss as error:
@@ -566,7 +567,7 @@ class Cache(BaseCache):
         names = {name: key for key in keys if (name := self._to_stored_key(key, version)) not in self._stale_keys}
         found = self._read_live_copy(list(names))
         if found is None:
-            found = self._call_or_default({}, get_all, list(names), allow_direct=True)
+            found = self._call_or_default(None, get_all, list(names), allow_direct=True) or {}
         return _decode_by_original_key(
             names,
             self._call_or_default({}, self._resolve_references, found)
@@ -578,7 +579,7 @@ class Cache(BaseCache):
         names = {name: key for key in keys if (name := self._to_stored_key(key, version)) not in self._stale_keys}
         found = self._read_live_copy(list(names))
         if found is None:
-            found = await self._acall_or_default({}, get_all, list(names))
+            found = await self._acall_or_default(None, get_all, list(names)) or {}
         return _decode_by_original_key(
             names,
             await self._acall_or_default({}, self._resolve_references, found)
