@@ -11,7 +11,7 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from copycat.adapters.json_form import key_from_json, key_to_json, state_part_to_json, value_from_json, value_to_json
@@ -91,6 +91,7 @@ def test_key_round_trips_through_json_to_identical_bytes(key: Any) -> None:
 
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(st.binary(max_size=40))
+@example(b"\xd4\x00\x00")  # an unknown extension type
 def test_arbitrary_bytes_round_trip_through_json(data: bytes) -> None:
     assert value_from_json(through_json(value_to_json(data))) == data
     assert key_from_json(through_json(key_to_json(data))) == data

@@ -168,6 +168,8 @@ def _extension_to_json(value: _Extension) -> JsonValue:
         return {"$uuid": str(UUID(bytes=data))}
     if code in _TEXT_TAG_BY_CODE:
         return {_TEXT_TAG_BY_CODE[code]: data.decode()}
+    if code not in EXTENSION_DECODERS:
+        raise TypeError(f"no Serializer writes the extension type {code}")
     duration = EXTENSION_DECODERS[code](data)
     return {"$timedelta": [duration.days, duration.seconds, duration.microseconds]}
 
