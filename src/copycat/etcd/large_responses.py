@@ -9,12 +9,10 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from copycat.etcd.messages import KeyValue, Message
-
-T = TypeVar("T")
 
 RESPONSE_CHUNK_BYTES: Final = 128 << 10
 """The approximate number of bytes of a response that are encoded at a time. A record is never split."""
@@ -40,7 +38,7 @@ def fits_one_chunk(message: Message) -> bool:
     return "responses" not in message
 
 
-def split_repeated_field(items: Sequence[T]) -> Iterator[Sequence[T]]:
+def split_repeated_field(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
     """Split the items of a repeated field into slices of about RESPONSE_CHUNK_BYTES."""
     start = 0
     size = 0

@@ -61,7 +61,7 @@ from copycat.resource import (
     rows,
     section,
 )
-from copycat.resource.state import ChangeHistory, Oversized, fits_in_response
+from copycat.resource.state import ChangeHistory, ChangePage, FlatRows, Oversized, fits_in_response
 
 # Requests and responses are encoded bytes. An integer result is the number of an EtcdRefusal, and means that the
 # operation had no effect.
@@ -189,7 +189,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         self._keys.skip_revisions(RESTORE_REVISION_BUMP)
         self._urls.clear()
 
-    def snapshot(self) -> Iterator[Any]:
+    def snapshot(self) -> Iterator[tuple[str, FlatRows]]:
         leases = self._leases.copy()
         return chain(
             self._keys.snapshot(self._executor),
@@ -408,7 +408,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             raise TypeError(f"the changes of 0 to {HISTORY_REVISIONS_MAX} revisions can be kept")
         self._keys.set_history_length(revisions)
 
-    def _changes(self, commit: Commit, after: int) -> list[Any] | int:
+    def _changes(self, commit: Commit, after: int) -> ChangePage | int:
         if after == CURRENT_REVISION:
             return self._keys.revision
         if after >= self._keys.revision:
@@ -612,7 +612,7 @@ class KeySpace:
         else:
             self._history.trim_to_limits()
 
-    def changes(self, after: int) -> list[Any] | None:
+    def changes(self, after: int) -> ChangePage | None:
         """Return one page of the changes that follow the revision `after`, or None if they were compacted."""
         return self._history.page(self.revision, b"", after)
 
@@ -623,7 +623,7 @@ class KeySpace:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def snapshot(self, executor: Executor) -> Iterator[tuple[str, list[Any]]]:
+    def snapshot(self, executor: Executor) -> Iterator[tuple[str, FlatRows]]:
         """Capture the current state, and return an iterator over the named sections of its snapshot."""
         records = executor.copy(self._records)  # a shallow copy suffices, because records are immutable
         return chain(
@@ -633,7 +633,7 @@ class KeySpace:
             self._history.snapshot(),
         )
 
-    def restore(self, name: str, part: list[Any]) -> None:
+    def restore(self, name: str, part: FlatRows) -> None:
         """Restore one part of a snapshot. Parts must be passed in the order in which `snapshot` produced them.
 
         Raises:

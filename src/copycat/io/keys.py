@@ -20,7 +20,6 @@ from uuid import UUID
 
 from copycat.errors import DecodeError, SerializationError, TooLargeError
 from copycat.io.registry import TypeRegistry, enum_member_by_name, enum_member_name, type_name
-from copycat.util.typedefs import TypeHint
 
 Key: TypeAlias = str | bytes | int | UUID | enum.Enum | tuple["Key", ...]
 """A value that can be a map key or a set member."""
@@ -89,7 +88,7 @@ def _key_sort_order(data: bytes, depth: int) -> bytes:
     return b"".join(ranks)
 
 
-def matches_type(key: Any, annotation: TypeHint) -> bool:
+def matches_type(key: Any, annotation: Any) -> bool:
     """Return whether `key` matches a type annotation. The match is strict: for example, True does not match `int`."""
     if annotation is Any or key.__class__ is annotation:
         return True

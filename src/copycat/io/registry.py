@@ -141,7 +141,7 @@ def enum_member_name(member: enum.Enum) -> str:
     Raises:
         SerializationError: If the member is a combination of flags.
     """
-    name = member._name_
+    name: str | None = member._name_  # None for some combinations of flags
     if name is None or name not in member.__class__.__members__:
         raise SerializationError(f"{member!r} is a combination, not a member; store its value")
     return str(name)

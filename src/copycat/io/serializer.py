@@ -230,7 +230,7 @@ class Serializer:
     def _cached_key_encoder(self, type: TypeHint) -> Encoder:
         return self._make_key_encoder(type, "")
 
-    def _make_key_encoder(self, type: TypeHint, where: str) -> Encoder:
+    def _make_key_encoder(self, type: Any, where: str) -> Encoder:
         if type is Any:
             return self.encode_key
         encode = keys.encode_key

@@ -501,7 +501,7 @@ class ValueEncoding:
         values = [*members.values()] if members.__class__ is dict else members
         cls = values[0].__class__
         if cls not in SCALAR_OR_NONE_TYPES:
-            classes = set[type]()
+            classes = set[Any]()
             for get in self._record_layout(cls).getters:
                 classes.update(map(type, map(get, values)))
             if classes <= NON_FLOAT_SCALAR_TYPES:
@@ -787,9 +787,9 @@ def _is_default(shape: _RecordLayout, attribute: str, member: Any) -> bool:
     return default.__class__ is member.__class__ and bool(default == member)
 
 
-def _field_defaults(cls: type) -> dict[str, Any]:
+def _field_defaults(cls: Any) -> dict[str, Any]:
     """Return the default values of a dataclass's or Struct's fields, calling default factories where needed."""
-    found = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
+    found: Any = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
     defaults: dict[str, Any] = {}
     for each in found:
         if not _is_missing(each.default):
@@ -803,7 +803,7 @@ def _is_missing(default: Any) -> bool:
     return default is msgspec.NODEFAULT or default is dataclasses.MISSING
 
 
-def _build_record_layout(cls: type, defaults: dict[str, Any]) -> _RecordLayout:
+def _build_record_layout(cls: Any, defaults: dict[str, Any]) -> _RecordLayout:
     if not issubclass(cls, msgspec.Struct):
         is_native = not issubclass(cls, (*SCALAR_TYPES, list, tuple, dict, set, frozenset))
         return _RecordLayout(
@@ -835,7 +835,7 @@ def _bulk_copy_type(cls: type) -> TypeHint | None:
     return list[row]  # type: ignore[valid-type]  # the Struct is created at run time
 
 
-def _is_immutable_annotation(annotation: TypeHint) -> bool:
+def _is_immutable_annotation(annotation: TypeHint | None) -> bool:
     """Return whether a type annotation allows only immutable scalars and Enum members."""
     origin = get_origin(annotation)
     if origin is Annotated:

@@ -153,7 +153,7 @@ def _argument_hint(
     return None
 
 
-def _init_with_hint(make: Callable[Concatenate[S, P], None], call: str) -> Callable[Concatenate[S, P], None]:
+def _init_with_hint(make: Callable[Concatenate[S, P], None], call: str) -> Callable[..., None]:
     """Wrap a handle's `__init__` so that calling the class directly raises a TypeError that suggests `call`.
 
     A direct call is recognized by having no arguments, a string argument, or a first argument with a `create` method.
