@@ -92,6 +92,8 @@ def test_key_round_trips_through_json_to_identical_bytes(key: Any) -> None:
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(st.binary(max_size=40))
 @example(b"\xd4\x00\x00")  # an unknown extension type
+@example(b"\xd4\x0a\x00")  # a truncated timedelta
+@example(b"\xc7\x0c\x0a" + b"\x7f" * 12)  # a timedelta that is out of range
 def test_arbitrary_bytes_round_trip_through_json(data: bytes) -> None:
     assert value_from_json(through_json(value_to_json(data))) == data
     assert key_from_json(through_json(key_to_json(data))) == data

@@ -16,6 +16,7 @@ written as an object with a single member, whose name is a type tag that starts 
 A user's dict that looks like one of these tagged objects is written as a "$dict".
 """
 
+import struct
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
@@ -91,7 +92,7 @@ def value_to_json(data: bytes) -> JsonValue:
         shown = value if _needs_no_conversion(value) else _to_json(value)
         if (_encode(value) if shown is value else value_from_json(shown)) == data:
             return shown
-    except (*DECODE_ERRORS, ValueError, TypeError, CopycatError):
+    except (*DECODE_ERRORS, ValueError, TypeError, OverflowError, struct.error, CopycatError):
         pass
     return {"$raw": _base64(data)}
 
