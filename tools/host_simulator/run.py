@@ -24,7 +24,7 @@ from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat.util.tasks import TaskOwner
 from copycat_trials.faults import FAULTS as ALL_FAULTS
-from copycat_trials.nemesis import EndFault, Fault, Nemesis, random_fault_names
+from copycat_trials.nemesis import EndFault, Fault, Nemesis, Ts, random_fault_names
 from copycat_trials.workload.work import WorkloadContext
 from copycat_trials.workload.workload import BURST_WORKLOAD, MACHINES, WorkloadRunner
 from tools.host_simulator.disk import DIRECTORY
@@ -168,7 +168,7 @@ class ProcessPool:
         """The seconds of virtual time since the simulation started."""
         return self.machine.now
 
-    def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> None:
+    def call_at(self, at: float, call: Callable[[*Ts], object], *arguments: *Ts) -> None:
         """Schedule `call(*arguments)` for the simulation time `at`."""
         self.machine.loop.call_at_true(at, call, *arguments)
 

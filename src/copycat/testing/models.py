@@ -5,7 +5,7 @@ without its result is checked as a plain write. Values are compared with `==`, s
 """
 
 from collections.abc import Hashable
-from typing import Final
+from typing import Any, Final
 
 from copycat.testing.history import UNSTATED, HistoryError, Operation
 from copycat.testing.linearizability import IMPOSSIBLE, WHOLE, Impossible, Model
@@ -72,7 +72,7 @@ class MapModel(Model[MapState]):
         raise self.stranger(operation)
 
 
-def _argument_pair(operation: Operation) -> tuple[Hashable, Hashable]:
+def _argument_pair(operation: Operation) -> tuple[Any, Any]:
     """Return the two arguments of an operation such as compare-and-set."""
     match operation.argument:
         case (old, new):

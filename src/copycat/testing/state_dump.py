@@ -276,7 +276,7 @@ def replica_differences(first: ReplicaDump, second: ReplicaDump) -> str:
     return "; ".join(filter(None, found)) or "the resources are in a different order"
 
 
-def _dump_event_queue(session: ServerSession) -> list[int | list[int | bytes]]:
+def _dump_event_queue(session: ServerSession) -> list[int | list[Hashable]]:
     """Return the last index, acknowledged index, size and pending batches of a session's event queue."""
     queue = session.events
     if queue is None:

@@ -346,7 +346,7 @@ FAULTS_BY_CATEGORY: Final[Mapping[str, Mapping[str, Fault]]] = {
     "disk": {"full": FAULTS["fill-disk"], "sync error": FAULTS["fail-disk"], "slow sync": FAULTS["slow-disk"]},
     "clock": {"jump": FAULTS["jump-clock"]},
     "client": {
-        "kill": replace(KILL, draw=lambda picker: {"members": (picker.client(),)}),
+        "kill": replace(KILL, draw=lambda picker: {"members": (name,)} if (name := picker.client()) else None),
         "pause": FAULTS["pause-client"],
     },
 }

@@ -19,7 +19,7 @@ A script that was generated from a seed produces the same trace as the seed.
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import Field, dataclass, fields
-from typing import TYPE_CHECKING, Any, get_origin
+from typing import Any, get_origin
 
 import msgspec
 
@@ -30,9 +30,6 @@ from copycat_trials.nemesis import Action, ArgumentValue
 from copycat_trials.seeds.knobs import parse_knobs
 from copycat_trials.seeds.run import Report, Settings, run_seed
 from copycat_trials.workload.workload import WORKLOADS
-
-if TYPE_CHECKING:
-    from copycat.util.typedefs import TypeHint
 
 FORMAT = "copycat-simulation/1"
 FAULT_GENERATION_SETTINGS = ("fault_pause", "fault_length", "faults", "last")
@@ -201,7 +198,7 @@ def _default_duration(actions: list[Action]) -> float:
 def _read_setting(words: list[str], found: dict[str, Any]) -> None:
     name = words[0]
     values = words[1:]
-    kind: TypeHint
+    kind: Any  # a type hint
     if name in ("seed", "seconds"):
         key = name
         kind = int if name == "seed" else float

@@ -57,11 +57,12 @@ class WorkersWorkload(ResourceWorkload):
         self._acknowledged_items: set[str] = set()
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
-        queues = [
+        created = [
             await self.create_when_supported(client, path, DistributedQueue[str])
             for path in (URGENT_QUEUE_PATH, NORMAL_QUEUE_PATH)
         ]
-        if None in queues:
+        queues = [queue for queue in created if queue is not None]
+        if len(queues) < len(created):
             return
         counts: DistributedMap[str, int] = await self.create(client, COUNTS_PATH, DistributedMap[str, int])
         number = 0

@@ -226,13 +226,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     # -- unsupported operations --------------------------------------------------------------------------------------
 
-    run_in_executor = _unsupported_method("a thread")
+    run_in_executor = _unsupported_method("a thread")  # type: ignore[assignment]  # takes anything
     getaddrinfo = _unsupported_method("a name server")
     create_connection = _unsupported_method("a socket")
     create_server = _unsupported_method("a socket")
     create_datagram_endpoint = _unsupported_method("a socket")
-    add_reader = _unsupported_method("a file descriptor")
-    add_writer = _unsupported_method("a file descriptor")
+    add_reader = _unsupported_method("a file descriptor")  # type: ignore[assignment]  # takes anything
+    add_writer = _unsupported_method("a file descriptor")  # type: ignore[assignment]  # takes anything
     sock_connect = _unsupported_method("a socket")
     subprocess_exec = _unsupported_method("a process")
     subprocess_shell = _unsupported_method("a process")
