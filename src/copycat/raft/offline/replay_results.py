@@ -147,6 +147,6 @@ def _try_decode(codec: ValueCodec, value: Any) -> Any:
 REPR_CHARS_MAX = 200
 
 
-def _short_repr(value: Any) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= REPR_CHARS_MAX else f"{text[:REPR_CHARS_MAX]}..."

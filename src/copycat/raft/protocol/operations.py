@@ -65,6 +65,9 @@ CallArguments = tuple[Any, ...]
 OperationHandler = Callable[..., Any]
 """A state machine's callback `handler(commit, *arguments)`, which returns the result of an operation or of a check."""
 
+UnboundHandler = Callable[..., Any]
+"""A handler or check of an operation that takes the state machine as its first argument, as a method does."""
+
 ResultConverter = Callable[[Any], R]
 """A function that converts an operation's result, as it arrives from the server, to the value for the caller."""
 
@@ -422,7 +425,7 @@ class Method:
 
     def __init__(
         self,
-        function: Callable[..., Any],
+        function: UnboundHandler,
         kind: Any,
         *,
         id: int | str | None,
@@ -505,7 +508,7 @@ class Method:
         return max((place for place, name in enumerate(self.parameters, 1) if name not in self.defaults), default=0)
 
     @cached_property
-    def kinds(self) -> tuple[TypeHint, ...]:
+    def kinds(self) -> tuple[Any, ...]:
         """The type annotations of the method's parameters, in order."""
         return tuple(map(self._hints.get, self.parameters))
 
@@ -531,7 +534,7 @@ class Method:
         )
 
     @cached_property
-    def _hints(self) -> dict[str, Any]:
+    def _hints(self) -> dict[str, TypeHint]:
         try:
             hints = get_type_hints(self.function)
             return {name: substitute_type_variables(kind, self._type_arguments) for name, kind in hints.items()}
@@ -572,7 +575,7 @@ class Method:
             raise DecodeError(f"{self} takes {', '.join(self.parameters) or 'nothing'}; there are {count} arguments")
         try:
             # The type is built at run time.
-            return codec.decode_value(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc]
+            return codec.decode_value(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc, arg-type]
         except DecodeError as error:
             place = str(error).partition("$[")[2].partition("]")[0]  # the position of the invalid argument
             name = self.parameters[int(place)] if place.isdigit() else "an argument"
@@ -615,7 +618,7 @@ class Method:
                 raise SerializationError(str(error)) from error
         return data
 
-    def caller(self, machine: "StateMachine", function: Callable[..., Any] | None = None) -> Callable[..., Any]:
+    def caller(self, machine: "StateMachine", function: UnboundHandler | None = None) -> Callable[..., Any]:
         """Return a callable that invokes the method on `machine` with the decoded arguments, all passed by position.
 
         Args:
@@ -718,7 +721,7 @@ class MethodCall(Operation[Any]):
         return f"{self.method}({', '.join(map(repr, self._arguments))})"
 
 
-def _parameter_signature(function: Callable[..., Any]) -> tuple[int, tuple[str, ...]]:
+def _parameter_signature(function: UnboundHandler) -> tuple[int, tuple[str, ...]]:
     """Return a function's number of positional parameters and all its parameter names.
 
     For an object that is not a function, return `(0, ())`.

@@ -152,7 +152,7 @@ HEADER_BACKUP_PIECE = Struct("<BQQ")  # tag, request, offset; then the bytes
 HEADER_BACKUP_REFUSED = Struct("<BQB")  # tag, request, reason; then UTF-8 detail
 
 
-def _encode_shared_event(value: Any) -> bytes:
+def _encode_shared_event(value: object) -> bytes:
     if isinstance(value, SharedEvent):
         return bytes(value)
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
@@ -290,7 +290,7 @@ them.
 """
 
 
-def _encode_result_hook(value: Any) -> msgspec.msgpack.Ext | msgspec.Raw:
+def _encode_result_hook(value: object) -> msgspec.msgpack.Ext | msgspec.Raw:
     if isinstance(value, OperationFailure):
         return msgspec.msgpack.Ext(ERROR_EXTENSION, encode_msgpack((value.kind, value.message)))
     if isinstance(value, EncodedResult):
@@ -298,7 +298,7 @@ def _encode_result_hook(value: Any) -> msgspec.msgpack.Ext | msgspec.Raw:
     raise TypeError(f"a result of type {type(value).__name__} cannot be sent")
 
 
-def _encode_result_hook_with_outcome(value: Any) -> msgspec.msgpack.Ext | msgspec.Raw:
+def _encode_result_hook_with_outcome(value: object) -> msgspec.msgpack.Ext | msgspec.Raw:
     if isinstance(value, OperationFailure):
         members = encode_msgpack(value.kind) + encode_msgpack(value.message)
         return msgspec.msgpack.Ext(ERROR_EXTENSION, FAILURE_HEADER_BY_OUTCOME[value.outcome] + members)
@@ -316,7 +316,7 @@ def _decode_failure(code: int, data: memoryview) -> OperationFailure:
 _encode_results = msgspec.msgpack.Encoder(enc_hook=_encode_result_hook).encode
 _encode_results_with_outcomes = msgspec.msgpack.Encoder(enc_hook=_encode_result_hook_with_outcome).encode
 _result_decoder = msgspec.msgpack.Decoder(BatchResults, ext_hook=_decode_failure)
-encode_operations: Callable[[list[Any]], bytes] = msgspec.msgpack.Encoder().encode
+encode_operations: Callable[[list[WireOperation]], bytes] = msgspec.msgpack.Encoder().encode
 _decode_operations = msgspec.msgpack.Decoder(list[WireOperation]).decode
 _decode_plain_operations = msgspec.msgpack.Decoder(list[list[bytes | int | float | bool | None]]).decode
 
