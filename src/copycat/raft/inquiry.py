@@ -367,7 +367,7 @@ async def _retry_until_decided(
         await asyncio.sleep(RETRY_DELAY_SECONDS)
     within = format_seconds(timeout or 0)  # the loop above ends only if there is a timeout
     if may_be_done:
-        raise IndeterminateError(f"{what}: the outcome is still unknown after {within} s: {why}")
+        raise IndeterminateError(f"{what}: the outcome is unknown; it was not confirmed within {within} s: {why}")
     raise NoLeaderError(f"{what}: not done within {within} s: {why}")
 
 

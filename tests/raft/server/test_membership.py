@@ -360,7 +360,7 @@ async def test_membership_change_without_quorum_raises_indeterminate_error() -> 
         await cluster.level()
         await cluster.rounds(leader)  # it takes no change that needs a member which it has not heard
         cluster.network.separate([leader, "operator"], cluster.others(leader))
-        with pytest.raises(IndeterminateError, match="the outcome is still unknown"):
+        with pytest.raises(IndeterminateError, match="the outcome is unknown"):
             await cluster.ask(Change.REMOVE, cluster.others(leader)[0], timeout=MOMENT)
         cluster.network.heal()
         await cluster.elected()
@@ -382,7 +382,7 @@ async def test_unanswered_membership_change_request_raises_indeterminate_error(h
         lambda _hello, _connection: b"\x80",
         lambda connection, _frames: connection.close() if hangs_up else None,
     )
-    with pytest.raises(IndeterminateError, match="the outcome is still unknown"):
+    with pytest.raises(IndeterminateError, match="the outcome is unknown"):
         await ask()
     await listener.close()
     await cluster.close()
@@ -396,7 +396,7 @@ async def pending(cluster: Growing, change: Change) -> AsyncIterator[tuple[str, 
     await cluster.rounds(await cluster.elected())  # and it has heard both
     for name in (one, other):
         cluster.hold_syncs(name)
-    with pytest.raises(IndeterminateError, match="the outcome is still unknown"):
+    with pytest.raises(IndeterminateError, match="the outcome is unknown"):
         await cluster.ask(change, one, timeout=MOMENT)
     yield one, other
     for name in (one, other):
