@@ -15,7 +15,8 @@ import channels
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 
-from copycat.channels.router import QUEUE_PATH_PREFIX, Message, Router, owner_of, retry_until_available
+from copycat.channels.inboxes import Message
+from copycat.channels.router import QUEUE_PATH_PREFIX, Router, owner_of, retry_until_available
 from copycat.errors import OverloadedError, QueueFullError, TooLargeError
 from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, key_text
 from copycat.util.loop_thread import to_thread
@@ -109,7 +110,9 @@ class Layer(BaseChannelLayer):
             return await retry_until_available(self._location, partial(self._receive_from_queue, channel))
         router = await self._get_router()
         if owner != router.id:
-            raise AssertionError(f"{channel!r} belongs to another process: receive where new_channel() returned it")
+            raise AssertionError(
+                f"{channel!r} belongs to another process: only the process that created it can receive"
+            )
         return await router.receive(channel)
 
     async def _receive_from_queue(self, channel: str) -> Message:
@@ -168,10 +171,10 @@ class Layer(BaseChannelLayer):
                 try:
                     await router.send_to_queue(channel, message)
                 except QueueFullError:
-                    _log.info("channel %s is full, and misses a message to group %s", channel, group)
+                    _log.info("channel %s is full, so its copy of a message to group %s was dropped", channel, group)
 
 
-def _check_message(message: Any, expected_type: Any) -> None:
+def _check_message(message: Mapping[str, Any], expected_type: type) -> None:
     """Raise AssertionError for an invalid message, as other channel layers do."""
     if not isinstance(message, expected_type):
         raise AssertionError(f"a message must be a dict, not {type(message).__name__}")

@@ -22,11 +22,13 @@ from typing import Any, Final, Protocol, TypeVar
 from uuid import uuid4
 from weakref import WeakSet, ref
 
+from copycat import Listener
 from copycat.channels.inboxes import (
     DECODED_BYTES_PER_ITERATION,
     RECEIVERS_PER_ITERATION,
     ChannelInbox,
     Envelope,
+    Message,
     ReceiverWaker,
 )
 from copycat.collections import DistributedMap, MapChange
@@ -51,7 +53,8 @@ _default_serializer = Serializer()
 
 T = TypeVar("T")
 
-Message = dict[str, Any]
+ChannelQueue = DistributedQueue[Any]
+"""The distributed queue that stores the messages of a named channel."""
 GroupChangeMap = DistributedMap[tuple[str, str, str], tuple[str, str]]
 
 TOPIC_PATH: Final = "channels/said"
@@ -97,7 +100,7 @@ class LocalGroup:
 
     def __init__(self) -> None:
         self.members: dict[str, ChannelInbox] = {}
-        self.listener_future: asyncio.Future[Any] | None = None
+        self.listener_future: asyncio.Future[Listener[Message]] | None = None
 
 
 class Router:
@@ -196,20 +199,20 @@ class Router:
 
     # -- queues, on the application's event loops ----------------------------------------------------------------------
 
-    async def get_queue(self, channel: str) -> DistributedQueue[Any]:
+    async def get_queue(self, channel: str) -> ChannelQueue:
         """Return the distributed queue of a named channel. The first call uses a thread, because creation blocks."""
-        find = partial(self._location.handle, f"{QUEUE_PATH_PREFIX}{channel}", DistributedQueue[Any])
-        queue: DistributedQueue[Any] = find() if channel in self._known_queues else await to_thread(find)
+        find = partial(self._location.handle, f"{QUEUE_PATH_PREFIX}{channel}", ChannelQueue)
+        queue: ChannelQueue = find() if channel in self._known_queues else await to_thread(find)
         self._known_queues.add(channel)
         return queue
 
-    async def use_queue(self, channel: str, call: Callable[[DistributedQueue[Any]], Awaitable[T]]) -> T:
+    async def use_queue(self, channel: str, call: Callable[[ChannelQueue], Awaitable[T]]) -> T:
         """Await `call` with the queue of a channel. If the queue was deleted, create it again and retry."""
         try:
             return await call(await self.get_queue(channel))
         except UnknownResourceError:
             self._known_queues.discard(channel)
-            self._location.forget(f"{QUEUE_PATH_PREFIX}{channel}", DistributedQueue[Any])
+            self._location.forget(f"{QUEUE_PATH_PREFIX}{channel}", ChannelQueue)
         return await call(await self.get_queue(channel))
 
     async def send_to_queue(self, channel: str, message: Message) -> None:
@@ -220,7 +223,7 @@ class Router:
         """
         capacity = self._layer.get_capacity(channel)
         if capacity < 1:
-            raise QueueFullError(f"its capacity is {capacity}")
+            raise QueueFullError(f"the channel's capacity is {capacity}")
         ttl = stored_ttl(self._layer.expiry)
         await self.use_queue(channel, lambda queue: self.loop.reach(queue.put, message, limit=capacity, ttl=ttl))
 
@@ -228,7 +231,7 @@ class Router:
         """Wait for the next message in the queue of a channel."""
         return await self.use_queue(channel, self._take_message)
 
-    async def _take_message(self, queue: DistributedQueue[Any]) -> Message:
+    async def _take_message(self, queue: ChannelQueue) -> Message:
         taken: Future[Message] = Future()
 
         async def take() -> None:
@@ -506,7 +509,7 @@ class Router:
                 full += 1
             await self._count_work(1)
         if full:
-            _log.info("%d of %d channels are full, and miss a message to group %s", full, len(members), name)
+            _log.info("%d of %d channels are full, so they skip a message to group %s", full, len(members), name)
         await self._count_work(len(envelope.content) // BYTES_PER_DELIVERY)
 
     def _on_request(self, request: list[Any]) -> None:
@@ -519,7 +522,7 @@ class Router:
     async def _deliver_remote_message(self, channel: str, message: Message, arrived_at: float) -> None:
         envelope = self._encode(message, arrived_at)
         if not self.deliver(channel, envelope):
-            _log.info("channel %s is full, and misses a message from another process", channel)
+            _log.info("channel %s is full, so a message from another process was dropped", channel)
         await self._count_work(len(envelope.content) // BYTES_PER_DELIVERY)
 
     async def _apply_change(self, action: str, group: str, channel: str, token: str | None = None) -> None:
@@ -624,15 +627,15 @@ async def retry_until_available(location: Location, call: Callable[[], Awaitable
         try:
             return await call()
         except (*TROUBLE, LostError) as error:
-            location.tell("the channel layer waits for the cluster", error)
+            location.tell("the channel layer is waiting for the cluster", error)
         await backoff.pause()
 
 
-def _has_succeeded(future: "asyncio.Future[Any] | None") -> bool:
+def _has_succeeded(future: "asyncio.Future[Listener[Message]] | None") -> bool:
     return future is not None and future.done() and not future.cancelled() and future.exception() is None
 
 
-def _close_listener(listening: "asyncio.Future[Any]") -> None:
+def _close_listener(listening: "asyncio.Future[Listener[Message]]") -> None:
     if _has_succeeded(listening):
         listening.result().close()
 

@@ -43,6 +43,7 @@ from copycat.raft.protocol.rights import (
 from copycat.raft.protocol.status import AccessRequest
 from copycat.util.address import Address
 from copycat.util.options import BYTES_PER_UNIT, parse_quantity
+from copycat.util.typedefs import JsonValue
 
 T = TypeVar("T")
 
@@ -231,7 +232,7 @@ def _grant_rows(grants: Grants) -> list[tuple[str, str, int]]:
     return [(user, path, rights) for user, at in sorted(grants.users.items()) for path, rights in sorted(at.items())]
 
 
-def _grants_as_json(grants: Grants) -> dict[str, Any]:
+def _grants_as_json(grants: Grants) -> dict[str, JsonValue]:
     granted = [
         {"user": user, "path": path, "rights": format_rights(each).split(",")}
         for user, path, each in _grant_rows(grants)
@@ -246,7 +247,7 @@ def _grants_as_json(grants: Grants) -> dict[str, Any]:
     }
 
 
-def _log_as_json(log: AccessLog) -> dict[str, Any]:
+def _log_as_json(log: AccessLog) -> dict[str, JsonValue]:
     refusals = [{**asdict(each), "rights": format_rights(each.rights).split(",")} for each in log.refusals]
     entries = {"acts": [*map(asdict, log.acts)], "refusals": refusals}
     return {name: [each | {"time": each["time"].isoformat()} for each in some] for name, some in entries.items()}
@@ -406,10 +407,10 @@ def quota(options: Namespace) -> int:
         found = run_with_access(options, lambda access: access.quotas())
         return print_result(options, describe_quotas(found), [*map(_quota_as_json, found)])
     if (options.user is None) == (options.path is None):
-        raise SettingError("whose quota? Name one: --user NAME, or --path PATH")
+        raise SettingError("name the owner of the quota: --user NAME, or --path PATH")
     if is_limited != (options.action == "set"):
         raise SettingError(
-            "how much? Name a limit, such as --commands 1000" if options.action == "set" else "remove takes no numbers"
+            "name at least one limit, such as --commands 1000" if options.action == "set" else "remove takes no numbers"
         )
     run_with_access(options, lambda access: access.set_quota(**team, **numbers))
     whose = describe_quota_key(
@@ -442,7 +443,7 @@ def _quota_owner(usage: Usage) -> str:
     return quota_key(PATH_QUOTA, usage.path) if usage.path is not None else quota_key(USER_QUOTA, usage.user or "")
 
 
-def _quota_as_json(usage: Usage) -> dict[str, Any]:
+def _quota_as_json(usage: Usage) -> dict[str, JsonValue]:
     return {
         "user": usage.user,
         "path": usage.path,

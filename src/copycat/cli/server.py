@@ -107,7 +107,7 @@ METAVARS: Final = {"MiB": "MIB", "ms": "MS", "seconds": "SECONDS", "": "N"}
 
 
 def setting_from_option(
-    cls: Any, name: str, *, flag: str = "", default_text: str = "", **setting_fields: Any
+    cls: type, name: str, *, flag: str = "", default_text: str = "", **setting_fields: Any
 ) -> Setting:
     """Create the setting for the constructor parameter `name` of `cls`.
 
@@ -387,7 +387,7 @@ class SharedService(Service):
         if options.memory:
             raise SettingError("--shared is for a directory: give --data DIR instead of --memory")
         if options.renew:
-            raise SettingError("--renew is for a member that has its directory for itself: leave out --shared")
+            raise SettingError("--renew cannot be used with a shared directory: leave out --shared")
         if (options.id is None) != (options.members is None):
             raise SettingError("--id and --members must be given together")
         storage = create_storage(options)
@@ -527,7 +527,7 @@ def create_storage(options: Namespace) -> Storage:
         ConfigurationError: If the settings are invalid or conflict.
     """
     if options.memory == (options.data is not None):
-        raise SettingError("say where data is kept: either --data DIR, or --memory to lose it with the process")
+        raise SettingError("choose where to store data: either --data DIR, or --memory to lose it with the process")
     sizes = {
         "snapshot_log_size": round(options.snapshot_log_size * MEBIBYTE),
         "free_space_min": round(options.free_space_min * MEBIBYTE),
@@ -546,7 +546,7 @@ def create_transport(options: Namespace) -> TcpTransport:
     return TcpTransport(tls=options.tls, tls_optional=options.tls_optional, insecure=options.insecure)
 
 
-def create_server(options: Namespace, storage: Storage | None = None, **more: Any) -> RaftServer:
+def create_server(options: Namespace, storage: Storage | None = None, **server_options: Any) -> RaftServer:
     """Create the Raft server from the command's settings, without opening it.
 
     Raises:
@@ -572,7 +572,7 @@ def create_server(options: Namespace, storage: Storage | None = None, **more: An
             heartbeat_ms=round(options.heartbeat or 0),
         ),
         observer=BusyPoller(options.awake, SystemClock()) if options.awake else None,
-        **more,
+        **server_options,
     )
 
 

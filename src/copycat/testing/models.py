@@ -10,7 +10,7 @@ from typing import Any, Final
 from copycat.testing.history import UNSTATED, HistoryError, Operation
 from copycat.testing.linearizability import IMPOSSIBLE, WHOLE, Impossible, Model
 
-MapState = frozenset[tuple[Hashable, Any]]
+MapState = frozenset[tuple[Hashable, Hashable]]
 
 
 class MapModel(Model[MapState]):
@@ -37,7 +37,7 @@ class MapModel(Model[MapState]):
         entries = sorted(f"{key!r}: {value!r}" for key, value in state)
         return f"{{{', '.join(entries)}}}"
 
-    def apply(self, state: MapState, operation: Operation) -> tuple[Any, MapState]:
+    def apply(self, state: MapState, operation: Operation) -> tuple[Hashable, MapState]:
         key = operation.key
         argument = operation.argument
         previous = next((value for each, value in state if each == key), None)
@@ -80,14 +80,14 @@ def _argument_pair(operation: Operation) -> tuple[Any, Any]:
     raise HistoryError(f"{operation}: its value must be a list of the expected and the new value")
 
 
-def _replace_entry(state: MapState, key: Hashable, previous: Any, value: Any) -> MapState:
+def _replace_entry(state: MapState, key: Hashable, previous: Hashable, value: Hashable) -> MapState:
     """Return the map with `value` instead of `previous` at `key`. None stands for a missing entry."""
     if previous is not None:
         state -= {(key, previous)}
     return state if value is None else state | {(key, value)}
 
 
-class ValueModel(Model[Any]):
+class ValueModel(Model[Hashable]):
     """A model of a single register, which is None by default.
 
     The operations are `get` (or `read`), `set` (or `write`), `get_and_set`, and `compare_and_set` (or `cas`), whose
@@ -96,13 +96,13 @@ class ValueModel(Model[Any]):
 
     reads = frozenset({"get", "read"})
 
-    def __init__(self, initial: Any = None) -> None:
+    def __init__(self, initial: Hashable = None) -> None:
         self._initial = initial
 
-    def initial(self) -> Any:
+    def initial(self) -> Hashable:
         return self._initial
 
-    def apply(self, state: Any, operation: Operation) -> tuple[Any, Any]:
+    def apply(self, state: Hashable, operation: Operation) -> tuple[Hashable, Hashable]:
         match operation.f:
             case "get" | "read":
                 return state, state
@@ -128,7 +128,7 @@ class CounterModel(Model[int]):
     def initial(self) -> int:
         return 0
 
-    def apply(self, state: int, operation: Operation) -> tuple[Any, int]:
+    def apply(self, state: int, operation: Operation) -> tuple[int | None, int]:
         match operation.f:
             case "get":
                 return state, state
@@ -163,7 +163,7 @@ class SetModel(Model[frozenset[Hashable]]):
     def describe(self, state: frozenset[Hashable]) -> str:
         return f"{{{', '.join(sorted(map(repr, state)))}}}"
 
-    def apply(self, state: frozenset[Hashable], operation: Operation) -> tuple[Any, frozenset[Hashable]]:
+    def apply(self, state: frozenset[Hashable], operation: Operation) -> tuple[int | None, frozenset[Hashable]]:
         element = operation.argument
         match operation.f:
             case "add":
@@ -225,7 +225,7 @@ class LockModel(Model[LockState]):
                 if result is UNSTATED:
                     return MAYBE_HELD, last
                 if not isinstance(result, int):
-                    raise HistoryError(f"{operation}: the result of a grant is its token")
+                    raise HistoryError(f"{operation}: the result of a grant must be its token")
                 return (result, result) if result > last else IMPOSSIBLE
             case "unlock":
                 token = operation.argument
@@ -283,7 +283,7 @@ class SemaphoreModel(Model[SemaphoreState]):
             case "lock":
                 permits, limit = _argument_pair(operation)
                 if not isinstance(operation.result, int):
-                    raise HistoryError(f"{operation}: the result of a grant is its token")
+                    raise HistoryError(f"{operation}: the result of a grant must be its token")
                 if operation.result <= last or permits + sum(each for _, each in held) > limit:
                     return IMPOSSIBLE
                 return held | {(operation.result, permits)}, operation.result
@@ -300,7 +300,7 @@ class SemaphoreModel(Model[SemaphoreState]):
         held, last = state
         if operation.f == "lock":
             return f"{sum(each for _, each in held)} permits are held, and its token must be above {last}"
-        return "that token holds permits" if operation.result is False else "that token holds none"
+        return "that token holds permits" if operation.result is False else "that token holds no item"
 
 
 HeldItems = frozenset[tuple[int, Hashable]]  # token and item
@@ -363,11 +363,11 @@ class QueueModel(Model[QueueState]):
 
     def expected(self, state: QueueState, operation: Operation) -> str:
         if operation.f == "take":
-            return f"it would have to bring one that waits, and a token above {state[2]}"
-        return "that token holds an item" if operation.result is False else "that token holds none"
+            return f"it would have to return a waiting item, and a token above {state[2]}"
+        return "that token holds an item" if operation.result is False else "that token holds no item"
 
 
-StoredRecord = tuple[Hashable, Any, int, int]  # key, value, revision at which it was put, lease
+StoredRecord = tuple[Hashable, Hashable, int, int]  # key, value, revision at which it was put, lease
 EtcdState = tuple[int, frozenset[StoredRecord]]
 
 
@@ -394,7 +394,7 @@ class EtcdModel(Model[EtcdState]):
     def partition(self, operation: Operation) -> Hashable:
         return WHOLE
 
-    def apply(self, state: EtcdState, operation: Operation) -> tuple[Any, EtcdState]:
+    def apply(self, state: EtcdState, operation: Operation) -> tuple[Hashable, EtcdState]:
         revision, records = state
         key = operation.key
         argument = operation.argument

@@ -40,7 +40,7 @@ from math import inf
 from operator import call
 from signal import SIG_BLOCK, SIG_SETMASK, pthread_sigmask, valid_signals
 from types import BuiltinFunctionType
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from copycat.errors import ConfigurationError
 from copycat.util.clock import SystemClock
@@ -203,7 +203,7 @@ def _wait_for_own_imports() -> None:
 def _own_imports() -> set[str]:
     """Return the modules that other threads are importing for Copycat, either in its own threads or on demand."""
     # Only the locks of the import system tell which thread imports a module.
-    locks: dict[str, Callable[[], Any]] = getattr(_bootstrap, "_module_locks", {})
+    locks: dict[str, Callable[[], object]] = getattr(_bootstrap, "_module_locks", {})
     owners = {name: getattr(lock(), "owner", None) for name, lock in locks.copy().items()}
     others = {name: owner for name, owner in owners.items() if owner not in (None, threading.get_ident())}
     if not others:
@@ -272,7 +272,7 @@ class ThreadPrivateFile:
             has_begun = ready.acquire(timeout=HELPER_THREAD_TIMEOUT_SECONDS)
         if not has_begun or any(outcomes[number] for number in range(steps.index(ready.release))):
             self.close()
-            raise OSError("the system gives no thread a table of open files of its own")
+            raise OSError("this system cannot give a thread a private descriptor table")
 
     def close(self) -> None:
         """Close the file, and wait until its lock is released. This does nothing if repeated or called in a child."""

@@ -7,10 +7,10 @@ the same faults at the same times, but their victims depend on which member is t
 import asyncio
 import resource
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from random import Random
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, TypeVarTuple
 
 from copycat.testing.recorder import Recorder
 from copycat.util.tasks import TaskOwner
@@ -18,6 +18,11 @@ from copycat_trials.chaos.proxy import Direction, Link
 from copycat_trials.chaos.servers import ChaosServers, TracingError, client_name, strace_unavailable_reason
 from copycat_trials.faults import FAULTS, draw_link
 from copycat_trials.nemesis import Action, Arguments, EndFault, Fault, FaultPicker, Nemesis
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import CoroutineOf
+
+Ts = TypeVarTuple("Ts")
 
 FAULT_INTERVAL_SECONDS = 2.0  # the mean interval between the starts of two faults
 LEADER_PAUSE_SECONDS_MIN = 3.0  # long enough for a new leader's writes to exceed the staleness bound of reads
@@ -128,11 +133,11 @@ class ProcessFaultTarget:
         """The time since fault injection started, in seconds."""
         return self._loop.time() - self._started_at
 
-    def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> None:
+    def call_at(self, at: float, call: Callable[[*Ts], object], *arguments: *Ts) -> None:
         """Schedule `call` for the time `at`, in seconds since fault injection started."""
         self._loop.call_at(self._started_at + at, call, *arguments)
 
-    def run_serially(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def run_serially(self, work: "CoroutineOf[None]") -> "asyncio.Task[None]":
         """Start a task that runs `work` after all previously submitted work has finished."""
 
         async def run_locked() -> None:
@@ -341,7 +346,7 @@ FAULTS_BY_CATEGORY: Final[Mapping[str, Mapping[str, Fault]]] = {
     "disk": {"full": FAULTS["fill-disk"], "sync error": FAULTS["fail-disk"], "slow sync": FAULTS["slow-disk"]},
     "clock": {"jump": FAULTS["jump-clock"]},
     "client": {
-        "kill": replace(KILL, draw=lambda picker: {"members": (picker.client(),)}),
+        "kill": replace(KILL, draw=lambda picker: {"members": (name,)} if (name := picker.client()) else None),
         "pause": FAULTS["pause-client"],
     },
 }
@@ -359,7 +364,7 @@ def find_unsupported_faults(kinds: Sequence[str], why_no_clock: str | None = Non
         found["clock"] = why_no_clock
     if "disk" in kinds:
         if not hasattr(resource, "prlimit"):
-            found["disk: full"] = "this system has no prlimit, which makes files unable to grow"
+            found["disk: full"] = "this system has no prlimit, which is needed to limit the size of files"
         no_strace = strace_unavailable_reason()
         if no_strace is not None:
             found["disk: sync error"] = found["disk: slow sync"] = no_strace

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from copycat.errors import CopycatError
 from copycat.raft.inquiry import summary
@@ -34,6 +34,9 @@ from copycat_trials.chaos.servers import ChaosServers, ClockError, build_clock_l
 from copycat_trials.chaos.timeline import render
 from copycat_trials.workload.work import CheckResult
 from copycat_trials.workload.workload import WorkloadRunner
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import JsonObject
 
 RECOVERY_SECONDS = 60.0  # the time limit for each step of the recovery
 ACKNOWLEDGED_PER_CLIENT_MIN = 20  # operations that each client must complete after the faults
@@ -94,7 +97,7 @@ class Verdict:
     def is_good(self) -> bool:
         return not self.problems and all(check.has_passed for check in self.checks)
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> "JsonObject":
         """Return the verdict as JSON-compatible values."""
         facts = {name: getattr(self, name) for name in self.__dataclass_fields__}
         return {"ok": self.is_good, **facts, "checks": [check.as_dict() for check in self.checks]}
@@ -215,7 +218,7 @@ class _ChaosRun:
             await workload.read_final_state(client)
         await self._wait_with_timeout("all members to apply the same index", self._wait_for_convergence())
 
-    async def _wait_with_timeout(self, what: str, work: Awaitable[Any]) -> None:
+    async def _wait_with_timeout(self, what: str, work: Awaitable[object]) -> None:
         try:
             async with asyncio.timeout(RECOVERY_SECONDS):
                 await work
@@ -297,19 +300,19 @@ def find_coverage_problems(verdict: Verdict, settings: Settings) -> list[str]:
     ok = counts.get("ok", 0)
     found = []
     if ok < OK_FRACTION_MIN * every:
-        found.append(f"only {ok} of {every} operations were acknowledged, which says little")
+        found.append(f"only {ok} of {every} operations were acknowledged, too few for a meaningful check")
     came = {name.partition(":")[0] for name in verdict.faults}
     had_time = settings.seconds >= 5.0 * len(settings.kinds)
     missing = [kind for kind in settings.kinds if kind not in came and kind not in verdict.impossible]
     if had_time and missing:
-        found.append(f"no fault of the kind {', '.join(missing)} came, though there was time")
+        found.append(f"no fault of the kind {', '.join(missing)} was injected, although the run was long enough")
     return found
 
 
 def _try_build_clock_library(directory: Path, settings: Settings) -> tuple[Path | None, str | None]:
     """Build the clock-shifting library if it is needed, and return (path, None), or else (None, reason)."""
     if "clock" not in settings.kinds:
-        return None, "it was not asked for"
+        return None, "it was not requested"
     try:
         return build_clock_library(directory / "servers"), None
     except ClockError as error:

@@ -18,7 +18,7 @@ from itertools import permutations
 from pathlib import Path
 from random import Random
 from threading import Timer
-from typing import Any
+from typing import TYPE_CHECKING
 
 from copycat.errors import CopycatError
 from copycat.raft.protocol.members import Member
@@ -26,6 +26,9 @@ from copycat.raft.server.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, LocalCluster, clean_environment, free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
+
+if TYPE_CHECKING:
+    from copycat.raft.protocol.status import StatusView
 
 RESOURCES = "copycat_trials.workload.ledger:LedgerMachine"
 BUSY_POLL_SECONDS, BUSY_POLLS_MAX = 0.001, 300
@@ -247,7 +250,7 @@ class ChaosServers(LocalCluster):
 
     # -- status ------------------------------------------------------------------------------------------------------
 
-    async def statuses(self) -> Mapping[str, Mapping[str, Any]]:
+    async def statuses(self) -> "Mapping[str, StatusView]":
         """Return the status of each server that responds, by member id."""
         return {name: answer for name, answer in (await self.query_statuses()).items() if "role" in answer}
 
@@ -337,14 +340,14 @@ def build_clock_library(directory: Path) -> Path:
         raise ClockError("the wall clock of a single process can be shifted on Linux only")
     compiler = shutil.which("cc")
     if compiler is None:
-        raise ClockError("there is no C compiler (cc), with which the library that shifts a wall clock is made")
+        raise ClockError("there is no C compiler (cc), which is needed to build the library that shifts a wall clock")
     source = directory / "clock.c"
     library = directory / "clock.so"
     source.write_text(CLOCK_LIBRARY_SOURCE)
     command = [compiler, "-shared", "-fPIC", "-O1", "-o", str(library), str(source), "-ldl"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        raise ClockError(f"the library that shifts a wall clock cannot be made: {done.stderr.strip()}")
+        raise ClockError(f"the library that shifts a wall clock cannot be built: {done.stderr.strip()}")
     return library
 
 
@@ -425,7 +428,7 @@ def attach_strace(process_id: int, injection: str) -> subprocess.Popen[str]:
     finally:
         timeout_timer.cancel()
     detach_strace(tracer)
-    reason = "; ".join(stderr_lines) or f"it ended with status {tracer.returncode} and said nothing"
+    reason = "; ".join(stderr_lines) or f"it ended with status {tracer.returncode} and printed nothing"
     raise TracingError(
         f"strace cannot attach to a process: {reason}"
         + (f": {PTRACE_PERMISSION_HINT}" if PTRACE_DENIED_MESSAGE in reason else "")

@@ -129,7 +129,7 @@ def run_script(text: str) -> Report:
 # -- writing -----------------------------------------------------------------------------------------------------------
 
 
-def _format_values(value: Any) -> Iterator[str]:
+def _format_values(value: ArgumentValue | tuple[float, ...]) -> Iterator[str]:
     for part in value if isinstance(value, tuple) else (value,):
         yield part if isinstance(part, str) else _format_number(part)
 
@@ -198,7 +198,7 @@ def _default_duration(actions: list[Action]) -> float:
 def _read_setting(words: list[str], found: dict[str, Any]) -> None:
     name = words[0]
     values = words[1:]
-    kind: Any
+    kind: Any  # a type hint
     if name in ("seed", "seconds"):
         key = name
         kind = int if name == "seed" else float
@@ -231,7 +231,7 @@ def _parse_action(words: list[str]) -> Action:
         until = _parse_number(rest[-1])
         rest = rest[:-2]
         if not fault.has_duration:
-            raise ValueError(f"{name} ends by itself: it has no until")
+            raise ValueError(f"{name} has no duration, so it does not take until")
         if until < at:
             raise ValueError(f"it ends at {until:g}, before it begins")
     arguments: dict[str, ArgumentValue] = {}

@@ -5,10 +5,9 @@ later.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from functools import partial
 from random import Random
-from typing import Any
 
 from copycat.collections import DistributedMap
 from copycat.errors import CopycatError
@@ -65,7 +64,7 @@ class BulkWorkload(ResourceWorkload):
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        written: dict[Any, int] = {}  # by key, the number that was acknowledged last
+        written: dict[Hashable, int] = {}  # by key, the number that was acknowledged last
         violations = []
         for event in history.only(cls.path).events:
             if event.f == "put" and event.type == OK:
@@ -73,6 +72,6 @@ class BulkWorkload(ResourceWorkload):
             elif event.f == "get" and event.type == OK and event.value < written[event.key]:
                 known = written[event.key]
                 violations.append(
-                    f"25: {event.key} was acknowledged to hold value {known}, and holds value {event.value}"
+                    f"25: {event.key} was acknowledged with value {known}, but now has value {event.value}"
                 )
-        yield make_check_result(f"{cls.path}: acknowledged values are there", len(written), violations)
+        yield make_check_result(f"{cls.path}: acknowledged values are stored", len(written), violations)

@@ -6,11 +6,10 @@ At the end, all clients have left, and the group must be empty.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import AsyncExitStack
 from functools import partial
 from random import Random
-from typing import Any
 
 from copycat.coordination import DistributedGroup, Team
 from copycat.errors import MembershipLostError
@@ -82,18 +81,20 @@ class GroupWorkload(ResourceWorkload):
         end = self.environment.now + FINAL_READ_TIMEOUT_SECONDS
         while members := await group.members():
             if self.environment.now > end:
-                self.report_violation(f"20: all have left, and {members} are members")
+                self.report_violation(f"20: all clients have left, but the group still has the members {members}")
                 return
             await asyncio.sleep(RETRY_SECONDS)
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        teams: dict[int, Any] = {}  # by version
+        teams: dict[int, tuple[tuple[Hashable, Hashable], ...]] = {}  # by version
         violations = [*reported_violations(history, cls.path)]
         seen = [event.value for event in find_notes(history, cls.path, TEAM_NOTE)]
         for name, version, team in seen:
             known = teams.setdefault(version, team)
             if known != team:
-                violations.append(f"38: {name} has the team {dict(team)} at {version}, and another {dict(known)}")
-        yield make_check_result(f"{cls.path}: one team for all", len(seen), violations, parts=len(teams))
+                violations.append(
+                    f"38: {name} saw the team {dict(team)} at version {version}; another client saw {dict(known)}"
+                )
+        yield make_check_result(f"{cls.path}: all members see the same team", len(seen), violations, parts=len(teams))
         yield check_linearizable(history, cls.path, GroupModel(), "20")

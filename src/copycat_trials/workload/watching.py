@@ -11,7 +11,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from random import Random
-from typing import Any
 
 from copycat.collections import DistributedMap, MapMirror
 from copycat.errors import ClosedError, CopycatError, NotYetSupportedError, WatchGapError
@@ -94,7 +93,7 @@ class WatchWorkload(ResourceWorkload):
                     if rng.random() < REWATCH_PROBABILITY or _is_last(latest):
                         break
             except WatchGapError as error:
-                self.report_violation(f"38: too little has happened for a gap, and {name} got one: {error}")
+                self.report_violation(f"38: {name} was notified of a gap, although all changes are retained: {error}")
                 return
             except ClosedError:
                 return
@@ -143,7 +142,9 @@ class WatchWorkload(ResourceWorkload):
         yield make_check_result(
             f"{cls.path}: no change missed", sum(map(len, seen.values())), violations, parts=len(seen)
         )
-        yield make_check_result(f"{cls.path}: copies as it was", len(copies), _consistency_violations(seen, copies))
+        yield make_check_result(
+            f"{cls.path}: mirrors match the map", len(copies), _consistency_violations(seen, copies)
+        )
 
 
 def _gap_violations(seen: Mapping[str, Sequence[VersionChanges]]) -> Iterator[str]:
@@ -157,7 +158,7 @@ def _gap_violations(seen: Mapping[str, Sequence[VersionChanges]]) -> Iterator[st
 
 
 def _consistency_violations(
-    seen: Mapping[str, Sequence[VersionChanges]], copies: Iterable[tuple[str, int, Any]]
+    seen: Mapping[str, Sequence[VersionChanges]], copies: Iterable[tuple[str, int, Iterable[tuple[str, str]]]]
 ) -> Iterator[str]:
     """Yield a violation for each change that does not continue the previous change, and for each incorrect mirror."""
     whole = dict(step for steps in seen.values() for step in steps)

@@ -7,11 +7,11 @@ transaction, and all clients listen for dead-lettered items.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue, HeldItem, Retry
@@ -29,6 +29,9 @@ from copycat_trials.workload.work import (
     make_check_result,
     reported_violations,
 )
+
+if TYPE_CHECKING:
+    from copycat.util.typedefs import CoroutineOf
 
 URGENT_QUEUE_PATH = "workers/urgent"
 NORMAL_QUEUE_PATH = "workers/usual"
@@ -54,11 +57,12 @@ class WorkersWorkload(ResourceWorkload):
         self._acknowledged_items: set[str] = set()
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
-        queues = [
+        created = [
             await self.create_when_supported(client, path, DistributedQueue[str])
             for path in (URGENT_QUEUE_PATH, NORMAL_QUEUE_PATH)
         ]
-        if None in queues:
+        queues = [queue for queue in created if queue is not None]
+        if len(queues) < len(created):
             return
         counts: DistributedMap[str, int] = await self.create(client, COUNTS_PATH, DistributedMap[str, int])
         number = 0
@@ -96,9 +100,9 @@ class WorkersWorkload(ResourceWorkload):
                         good = [job for job in jobs if not job.item.startswith(POISON_ITEM_PREFIX)]
                         await client.transaction(partial(count, jobs=good), timeout=CALL_TIMEOUT_SECONDS)
                         if rng.random() < 0.3:
-                            raise CopycatError("after the transaction, which has had them done")
+                            raise CopycatError("a deliberate failure after the transaction has completed the items")
 
-        def work() -> Coroutine[Any, Any, None]:
+        def work() -> "CoroutineOf[None]":
             return (
                 process_batches()
                 if rng.random() < 0.4
@@ -139,7 +143,7 @@ class WorkersWorkload(ResourceWorkload):
                 return
             is_there = True
 
-    async def _run_restarting_worker(self, run: Callable[[], Coroutine[Any, Any, None]], rng: Random) -> None:
+    async def _run_restarting_worker(self, run: "Callable[[], CoroutineOf[None]]", rng: Random) -> None:
         """Run a worker, and cancel and restart it at random intervals until the run is stopped."""
         while not self.context.is_stopped:
             async with asyncio.TaskGroup() as tasks:
@@ -164,7 +168,9 @@ class WorkersWorkload(ResourceWorkload):
                 self.record_note(REMAINING_ITEM_NOTE, dead.item)
                 missing.discard(dead.item)
                 if dead.why and not dead.item.startswith(POISON_ITEM_PREFIX):
-                    self.report_violation(f"25: {dead.item} was dead-lettered for a blameless error: {dead.why}")
+                    self.report_violation(
+                        f"25: {dead.item} was dead-lettered for an error that was not its fault: {dead.why}"
+                    )
         until = self.environment.now + FINAL_READ_TIMEOUT_SECONDS
         while True:
             found = [item for queue in queues if (item := await self._take_if_available(queue)) is not None]
@@ -190,11 +196,13 @@ class WorkersWorkload(ResourceWorkload):
         for event in find_notes(history, cls.path, COUNTS_NOTE):
             counts: dict[str, int] = dict(event.value)
             missing = sorted(put - counts.keys() - left)
-            violations += (f"25: {item} was put, and is neither done nor in a queue" for item in missing)
+            violations += (f"25: {item} was put, but was not processed and is not in a queue" for item in missing)
             heard = {each.value for each in find_notes(history, cls.path, DEAD_LETTER_NOTE)}
-            violations += (f"25: {item} was said to be set aside, and is not there" for item in sorted(heard - left))
+            violations += (
+                f"25: {item} was reported as dead-lettered, but was not found" for item in sorted(heard - left)
+            )
             for item, count in counts.items():
                 if count > 1 or item in left:
                     where = "is in the queue" if item in left else "is gone"
-                    violations.append(f"15: {item} was put once, was done {count} times, and {where}")
+                    violations.append(f"15: {item} was put once, was processed {count} times, and {where}")
         yield make_check_result(f"{cls.path}: each item done once", len(put), violations)

@@ -79,7 +79,7 @@ def iterate_items(body: bytes) -> Iterator[Item]:
         start = at + ITEM_HEADER_BYTES
         at = start + length
         if at > end:
-            raise ProtocolError(f"an item names a blob of {length} bytes, {end - start} are left")
+            raise ProtocolError(f"an item declares a blob of {length} bytes, but only {end - start} are left")
         yield kind, session, sequence, ack, count, body[start:at]
 
 
@@ -330,7 +330,10 @@ class Acknowledgement(NamedTuple):
     voted: bool
 
 
-RECORD_PENDING: Final[list[Any]] = []
+SnapshotRecord = list[Any]
+"""One record of a snapshot: `[kind, *fields]`. `raft.machine.snapshot.SnapshotRecordKind` lists the kinds."""
+
+RECORD_PENDING: Final[SnapshotRecord] = []
 """A sentinel yielded in place of a snapshot record that is not ready yet, so that the consumer can do other work."""
 
 
