@@ -208,13 +208,16 @@ class Access:
             sessions: The maximum number of the user's sessions. Beyond it, `open` raises OverloadedError.
             commands: The maximum average number of commands per second, by the user or at the path.
         """
-        if (user is None) == (path is None):
+        if user is None and path is not None:
+            kind, name = PATH_QUOTA, path
+        elif path is None and user is not None:
+            kind, name = USER_QUOTA, user
+        else:
             raise ConfigurationError("a quota is that of a user, or that of a path: name one of them")
         numbers = (entries, size_bytes, sessions, commands)
         for number in numbers:
             if number is not None and (type(number) is not int or number < 1):
                 raise ConfigurationError(f"the limits of a quota must be positive integers, not {number!r:.50}")
-        kind, name = (PATH_QUOTA, path) if user is None else (USER_QUOTA, user)
         validate_quota(kind, name, tuple(each or 0 for each in numbers))
         await self._administer(AdminCommand.QUOTA, kind, str(name), *(each or 0 for each in numbers))
 
