@@ -426,7 +426,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._check_done_and_put(commit, 0, items)
         return self._check_done_all(commit, tokens)
 
-    def _put_back_for_later(self, commit: Commit, token: int, delay_ms: int, counts: bool, why: str) -> bool:
+    def _put_back_for_later(self, commit: Commit, token: int, delay_ms: int, counts: Any, why: Any) -> bool:
         if type(delay_ms) is not int or type(counts) is not bool or type(why) is not str:
             raise TypeError("an item is put back with a delay, whether that was an attempt, and why")
         if delay_ms < 0 or len(why) > REASON_CHARS_MAX:

@@ -7,7 +7,7 @@ The core uses no clock, random number generator, socket or file of its own. Star
 | Pre-vote | `candidate.start_pre_vote`, `votes.on_pre_vote_request` |
 | Election | `candidate.start_election`, `votes.on_vote_request` |
 | Log replication | `progress.replicate`, `follower.on_append` |
-| Quorum | `member_lists.quorum_size`, `member_lists.quorum_value` |
+| Quorum | `membership_log.quorum_size`, `membership_log.quorum_value` |
 | Commitment | `leader.advance_commit_index` |
 | CheckQuorum | `leader.check_quorum_deadline` |
 | Read index | `leader.request_read_index` |
