@@ -71,7 +71,10 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
     @property
     def _hit_counters(self) -> HitCounterMap:
-        """The map of hit counters. A second key holds the expiry of each fixed window, in Unix milliseconds."""
+        """The map from each rate-limit key to its number of hits.
+
+        For a fixed window, the map also stores the window's end time in Unix milliseconds, under `_expiry_key(key)`.
+        """
         return self._location.handle(HITS_PATH, HitCounterMap)
 
     @property

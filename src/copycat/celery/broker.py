@@ -122,9 +122,10 @@ def _plain_name(name: str | bytes | Enum | None) -> str:
 
 
 class OutgoingDeliveryTag(str):
-    """Marks a delivery tag that this process assigned while publishing, so that a retry keeps the same tag.
+    """A delivery tag that this process has assigned to a message that it is publishing.
 
-    A message that was received and is published again has a plain `str` tag, and therefore gets a new tag.
+    If kombu retries the publish, the channel recognises this type and keeps the tag, so that the queue can drop the
+    duplicate. A received message has a plain `str` tag, and so gets a new tag if it is published again.
     """
 
     __slots__ = ()
@@ -282,10 +283,11 @@ class CopycatChannel(virtual.Channel):
             self._queues.put(queue, message, delay=delay, confirm=self.confirm_publish)
 
     def _try_send_to_local_queue(self, queue: str, message: Payload) -> bool:
-        """Try to send a message to a queue that is local to one process. Return False if it must be stored instead.
+        """Try to send a message to an in-memory queue that belongs to a single process, such as a reply queue.
 
-        The result is also True if the name looks like that of a local queue but has no listener, because its process
-        may have exited. The message is then dropped.
+        Returns:
+            False if the caller must put the message into a distributed queue instead. True if the message was sent, or
+            if it was dropped because the queue's name is that of a per-process queue but no process is listening.
         """
         is_status = message["properties"].get("delivery_info", {}).get("routing_key") in STATUS_EVENTS
         exchanges = Exchanges(self._transport.fail_fast_location) if is_status else self._exchanges
@@ -456,7 +458,10 @@ class CopycatChannel(virtual.Channel):
             self._loop.tell(lambda: self._get_consumer().request_messages())
 
     def deliver(self, queue: str, message: Payload, local_queue: LocalQueue | None) -> bool:
-        """Pass a received message to its queue's callback. Return False if it was cancelled or lost in the meantime."""
+        """Pass a received message to its queue's callback, and return whether it was delivered.
+
+        The message is not delivered if its consumer was cancelled, or its reservation was lost, after it arrived.
+        """
         tag = message["properties"]["delivery_tag"]
         callback = self._transport._callbacks.get(queue)
         if local_queue is not None:
@@ -563,9 +568,9 @@ class CopycatChannel(virtual.Channel):
         self._return_messages(Consumer.requeue_delivered)
 
     def _return_messages(self, release: Callable[[Consumer], object]) -> None:
-        """Call `release` to return messages to their queues, and wait until other consumers can receive them.
+        """Requeue messages by calling `release` with the consumer, and wait until other consumers can receive them.
 
-        A worker does not wait, because its event loop has other tasks to serve.
+        In a Celery worker this method does not wait, because that would block the worker's event loop.
         """
         if (consumer := self._consumer) is None:
             return
@@ -627,7 +632,10 @@ class CopycatTransport(virtual.Transport):
         return self.worker_location if is_worker_or_beat() else self.fail_fast_location
 
     def establish_connection(self) -> virtual.Transport:
-        """Connect to the broker. With a list of failover URLs, all but the last fail fast, so that each is tried."""
+        """Connect to the broker.
+
+        With a list of failover URLs, connecting to any URL but the last fails fast, so that kombu can try the next URL.
+        """
         if self.client.hostname.removeprefix(SCHEME) in self.client.alt[:-1]:
             _ = self.fail_fast_location.loop
         return super().establish_connection()
@@ -732,10 +740,10 @@ def _warn_about_key_prefix(prefix: str) -> None:
 
 
 def _protect_failover_urls(client: "Connection") -> None:
-    """Stop kombu from parsing failover URLs, by removing the scheme from the list and restoring it on the current URL.
+    """Stop kombu from parsing the failover URLs, because it cannot parse a URL that names several servers.
 
-    When kombu fails over, it parses the next URL, which fails if the URL names several servers. It leaves a name
-    without a scheme unchanged, and keeps using the transport of the first URL.
+    kombu does not parse a failover entry that has no scheme, and keeps using the transport of the first URL. This
+    function therefore strips `copycat://` from the failover list, and adds it back to the URL that is in use.
     """
     client.hostname = SCHEME + (client.hostname or "").removeprefix(SCHEME)
     if any(url.startswith(SCHEME) for url in client.alt):

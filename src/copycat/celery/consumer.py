@@ -53,14 +53,16 @@ CLOSE_TIMEOUT_SECONDS: Final = 5.0
 DEAD_LETTER_POLL_SECONDS: Final = 3.0
 """The interval at which a worker checks for dead-lettered messages."""
 TAKEN_BODY_TTL_SECONDS: Final = 30 * 86400.0
-"""How long a large message body is kept after a worker last took the message.
+"""How long the separately stored body of a large message is kept after a worker last took the message.
 
-The message may be dead-lettered, or its worker may be killed before it removes the body.
+Normally the worker removes the body when the task is done. The TTL removes the body if the message is dead-lettered, or
+if the worker is killed first.
 """
 TASKS_PER_POOL_PROCESS: Final = 2
-"""The number of tasks that are dispatched per process or thread, if the pool has more than one.
+"""The number of tasks that a worker receives at once for each process or thread of its pool.
 
-With two, a process can run one task while the acknowledgement of the previous task is being stored.
+With two, a process can run one task while the acknowledgement of the previous task is being stored. A pool with a
+single process gets only one task at a time.
 """
 
 
@@ -381,9 +383,10 @@ class Consumer:
             await parts.keep(name, TAKEN_BODY_TTL_SECONDS)
 
     async def _remove_large_body(self, queue: Queue, name: str, session_id: int) -> None:
-        """Remove the large body of a finished message, but only if the acknowledgement was certainly stored.
+        """Remove the separately stored body of a finished message, unless the acknowledgement may have been lost.
 
-        That is certain once the cluster has responded to a later call in the same session.
+        An unacknowledged message is delivered again, and still needs its body. A session's calls are applied in order,
+        so the acknowledgement is known to be stored once a later call has succeeded in the same session, `session_id`.
         """
         with suppress(ClosedError, *TROUBLE):
             parts = await self._get_parts(queue.path)
@@ -392,11 +395,11 @@ class Consumer:
 
 
 class WorkerPool:
-    """A view of the execution pool of the Celery worker that owns a kombu message callback.
+    """Gives access to the execution pool of a Celery worker, which is found through the worker's message callback.
 
     Celery submits every message that it receives to its pool, and starts the next task as soon as one finishes. The
-    worker therefore receives only as many messages as the pool has capacity for, although more are prefetched. In a
-    program that is not a worker, the capacity is unlimited.
+    consumer therefore passes on only as many of its prefetched messages as the pool has `capacity` for. If the callback
+    does not belong to a Celery worker, the capacity is unlimited.
     """
 
     def __init__(self, callback: MessageCallback | None) -> None:

@@ -16,7 +16,10 @@ Message = dict[str, Any]
 """A kombu message as a dict with the keys "body", "headers", "properties", "content-type" and "content-encoding"."""
 
 JSON_FIELDS: Final = "json_fields"
-"""The message key for headers and properties that only kombu's JSON can encode. Workers up to 0.9 ignore it."""
+"""The key under which a stored message holds, as JSON, the headers and properties that Copycat cannot serialize.
+
+Workers of releases up to 0.9 ignore this key.
+"""
 DELAY_SECONDS_MAX: Final = CENTURY_SECONDS / 2
 """The longest delay of a message. It is below the maximum TTL, because a message's TTL must exceed its delay."""
 TTL_SECONDS_MIN: Final = 0.002

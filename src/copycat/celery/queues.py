@@ -29,7 +29,10 @@ PRIORITY_LEVELS_MAX: Final = 4
 UNCONFIRMED_PUT_TIMEOUT_SECONDS: Final = 30.0
 """The timeout for storing a message in the background when the sender does not wait for confirmation."""
 UNCONFIRMED_BYTES_MAX: Final = 128 << 10
-"""The largest body that is sent without waiting for confirmation. A larger body may need splitting, or be refused."""
+"""The largest message body that is sent without waiting for confirmation, if `confirm_publish` is off.
+
+The sender of a larger body always waits, because that body may have to be split into parts, or may be refused.
+"""
 DEDUPLICATION_SECONDS: Final = 60.0
 """How long a queue remembers a finished message's id, to ignore a duplicate that kombu resends after a timeout."""
 

@@ -82,7 +82,11 @@ ResultMap = collections.DistributedMap[str, Any]
 T = TypeVar("T")
 
 StoredResult = str | bytes | int | list[str]
-"""An entry of the result map: an encoded result, a counter of `incr`, or a list with the name of a result's parts."""
+"""A value in the map of results.
+
+It is an encoded task result, a counter that `incr` has written, or a reference to a large result. A reference is a
+one-item list with the name under which `Parts` stores the result.
+"""
 TaskMeta = dict[str, Any]
 """A task's decoded state, with Celery's keys, such as "status", "result" and "traceback"."""
 StateCallback = Callable[[TaskMeta], object]
@@ -146,10 +150,11 @@ class Backend(KeyValueStoreBackend):
 
     @property
     def _location(self) -> Location:
-        """The location, and hence the timeouts, for calls other than storing a result.
+        """The `Location` to use for all calls except storing a result. The choice determines their timeouts.
 
-        While a caller waits for a result, calls fail fast and are retried. Otherwise they wait through an outage,
-        unless `socket_timeout` is set and the process is not a worker or beat.
+        - While a caller waits for a result, calls fail fast, and the wait retries them.
+        - In a worker or beat, calls wait through an outage.
+        - In other processes, calls fail fast only if `socket_timeout` is set.
         """
         if _wait_deadline.get() is not None:
             return self._polling_location  # `_read_with_retries` retries until the deadline
@@ -295,7 +300,11 @@ class Backend(KeyValueStoreBackend):
             self.store_result(request.id, result, state, request=request)
 
     def is_cached(self, task_id: str) -> bool:
-        """Always return True, so that Celery reads the header's results and names the failed task in a chord error."""
+        """Always return True.
+
+        When a chord fails, this makes Celery read the results of the header tasks, so that the error names the failed
+        task.
+        """
         return True
 
     # -- waiting -------------------------------------------------------------------------------------------------------
@@ -551,10 +560,11 @@ def _read_with_retries(read: Callable[[], T]) -> T:
 
 
 def _reraise_parent_error(result: AsyncResult) -> None:
-    """Raise the error of an earlier task in a chain, as Celery does, but ignore an outage before the wait starts.
+    """Raise the error of an earlier task in the chain of `result`, if one has failed.
 
-    `AsyncResult.get` calls this once before it passes its timeout to the backend, and then repeatedly during the wait.
-    The wait handles an outage within that timeout.
+    This replaces Celery's own check, which `AsyncResult.get` runs once before it starts to wait, and then repeatedly
+    while it waits. The first check does not know the caller's timeout, so it ignores a cluster outage. The wait that
+    follows handles the outage within the timeout.
     """
     if _wait_deadline.get() is not None:
         AsyncResult._maybe_reraise_parent_error(result)
@@ -587,10 +597,10 @@ def _resolve_large_result(location: Location, key: str, found: StoredResult | No
 
 
 async def _write_and_remove_old_parts(loop: Loop, command: Callable[[], Future[StoredResult | None]]) -> None:
-    """Run a command that overwrites or removes an entry, and then remove the parts of the entry's previous value.
+    """Run a command that overwrites or removes a result. If the old result was large, remove its parts too.
 
-    The command returns the previous value. Each value is returned to exactly one command, so concurrent writers leave
-    no parts behind.
+    `command` must return the entry's previous value. Among concurrent writers, exactly one therefore sees each old
+    value, and removes its parts.
     """
     try:
         await _remove_parts_of(loop, command())

@@ -32,9 +32,9 @@ LOCK_POLL_SECONDS: Final = 1.0
 """The interval at which a standby beat tries to acquire the scheduler lock."""
 
 TICKS_PER_CHECK: Final = 5
-"""The number of ticks between a standby beat's checks that the active beat is sending the due entries.
+"""How often, in scheduler ticks, a standby beat checks that the active beat is sending the tasks that are due.
 
-The interval gives the active beat time to send an entry between two checks.
+The interval gives the active beat time to send a task between two checks.
 """
 
 REMOVED_ENTRY_TTL_SECONDS: Final = 90 * 86400.0

@@ -21,7 +21,7 @@ class Envelope(NamedTuple):
     """A message that waits in a local channel, together with its delivery metadata."""
 
     content: bytes | Message
-    """The encoded message, from which each receiver decodes its own copy, or a dict if there is only one receiver."""
+    """The encoded message, which each receiver decodes for itself, or the plain dict if there is only one receiver."""
     arrived_at: float
     is_broadcast: bool
     """Whether the message has too many receivers to wake them all in one event-loop iteration."""
@@ -60,7 +60,7 @@ class ChannelInbox:
 
     @property
     def has_missed_message(self) -> bool:
-        """Whether a message that arrived after the channel's last use has expired unread."""
+        """Whether a message has arrived and expired unread since the last `receive` or `group_add` on this channel."""
         return self._last_expired_arrival >= self.used_at
 
 

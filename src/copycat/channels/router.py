@@ -71,15 +71,18 @@ GROUP_CHANGE_TTL_SECONDS: Final = 86400.0
 FLUSH_KEY: Final = ("flush",)
 
 CONFIRMING_OWNER_PREFIX: Final = "v"
-"""The prefix of the id of a process that confirms membership changes.
+"""The prefix of a router's id if that router acknowledges other processes' `group_add` and `group_discard`.
 
-Other ids, such as those of releases up to 0.9, are purely hexadecimal.
+Routers that send no acknowledgements, such as those of releases up to 0.9, have purely hexadecimal ids.
 """
 
 DELIVERIES_PER_ITERATION: Final = 500
 """The number of deliveries after which the router yields to the event loop: about a millisecond of work."""
 BYTES_PER_DELIVERY: Final = 16
-"""The number of bytes that take about as long to encode as one message takes to deliver."""
+"""The cost of delivering one message, expressed as the number of bytes that can be encoded in the same time.
+
+The router uses it to count encoding work towards `DELIVERIES_PER_ITERATION`.
+"""
 SWEEP_SECONDS_MIN: Final = 0.05
 SWEEP_SECONDS_MAX: Final = 60.0
 
@@ -137,9 +140,10 @@ class Router:
         self.loop.wait(self._start)
 
     def _open_group_changes(self) -> GroupChangeMap | None:
-        """Return the map of unconfirmed membership changes, or None if this user lacks permission to use it.
+        """Return the map of unconfirmed group membership changes, or None if this user lacks permission to use it.
 
-        Releases up to 0.9 did not need that permission.
+        A missing permission is not an error, because releases up to 0.9 did not use the map, so it may never have been
+        granted.
         """
         absent = "", "", ""
         try:
@@ -252,8 +256,9 @@ class Router:
     def new_channel(self, prefix: str) -> str:
         """Create a channel that this process owns, and return its name.
 
-        A consumer's own channel is the first that its task creates. A long-running task may create any number of
-        further channels, for example for replies, so a task keeps only its first channel alive.
+        The first channel that an asyncio task creates is taken to be the channel of that task's consumer, and stays
+        alive while the task reads from it. Further channels of the same task can expire, because a long-running task
+        may create any number of them, for example for replies.
         """
         channel = f"{prefix}.{self.id}!{uuid4().hex[:20]}"
         task = asyncio.current_task()
@@ -334,7 +339,11 @@ class Router:
     # -- calls of the application, on Copycat's event loop -------------------------------------------------------------
 
     async def broadcast(self, group: str, message: Message) -> list[str]:
-        """Publish a message to a group's sockets. Return the group's queue-backed channels, which need a copy too."""
+        """Publish a message to the socket channels of a group, in all processes.
+
+        Returns:
+            The group's named channels, which are distributed queues. The caller must send the message to each of them.
+        """
         await self.topic.publish(message, key=("group", group))
         await self._wait_for_backlog()
         return sorted(self._queue_members.get(group, ()))
@@ -388,11 +397,14 @@ class Router:
             raise
 
     async def _request_change(self, changes: GroupChangeMap, owner: str, action: str, group: str, channel: str) -> None:
-        """Ask another process to add one of its channels to a group, or to remove it.
+        """Ask the process `owner` to add its `channel` to a group, or to remove the channel from the group.
 
-        An owner that has lost its session misses the event, so the change is also stored in `changes` until the owner
-        removes it. A discard takes effect in event order. An add takes effect only once the owner listens to the group,
-        so the caller waits for the confirmation.
+        The request is published as an event. It is also stored in the map `changes`, because an owner that has lost its
+        session misses events. The owner confirms the request by removing it from that map.
+
+        For "add", this method waits for the confirmation, because the owner receives no group messages until it has
+        subscribed to them. For "discard" it does not wait, because the owner handles the event before any later
+        message.
         """
         key = owner, group, channel
         token = uuid4().hex
@@ -641,4 +653,7 @@ def _close_listener(listening: "asyncio.Future[Listener[Message]]") -> None:
 
 
 def _ignore_gap() -> None:
-    """Ignore missed events: every listener of a resource is notified of a gap, and another listener handles it."""
+    """Do nothing. This is the `on_gap` callback of listeners that need not react to missed events.
+
+    All listeners of a resource are notified of missed events, and one other listener already handles the recovery.
+    """

@@ -237,10 +237,11 @@ def read_config_table(file: Path, command: str, settings: Sequence[Setting]) -> 
 
 
 def clean_value(given: object) -> str:
-    """Return a value as text, without a leading byte order mark or trailing line breaks.
+    """Return a setting's value as text, without a leading byte order mark or trailing line breaks.
 
-    Windows editors and scripts, and files that hold secrets, often add these characters. They are kept if a directory
-    with exactly that name exists, because earlier releases created such directories, and they hold a member's vote.
+    Windows editors and scripts, and files that hold secrets, often add these characters. The value is returned
+    unchanged if it is the name of an existing directory. Earlier releases created data directories with such names, and
+    a member must not lose the vote that is stored there.
     """
     text = str(given)
     cleaned = text.removeprefix(BYTE_ORDER_MARK).rstrip("\r\n")

@@ -87,9 +87,10 @@ EXIT_SIGNAL_BASE: Final = 128
 SESSION_TIMEOUT_FACTOR_MIN: Final = 3
 """The minimum ratio of --session-timeout to --kill-after.
 
-A client sends three keep-alives per session timeout. In normal operation, the session is therefore always guaranteed
-for another 0.6 of its timeout, or about twice --kill-after. Stopping the program takes up to --kill-after, and the
-remainder is the time that the cluster may take to elect a new leader.
+The program must be stopped before the session, and with it the lock, can expire. A client sends three keep-alives per
+session timeout, so a healthy session always has at least 0.6 of its timeout left. At this ratio, that is about twice
+--kill-after. Half of that time is for stopping the program, and half lets the cluster elect a new leader before the
+program has to be stopped.
 """
 
 EPILOG = """\

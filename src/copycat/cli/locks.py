@@ -148,7 +148,10 @@ def _request_as_dict(request: list[int], names: Mapping[int, str]) -> dict[str, 
 
 
 async def _list_locks(shell: ShellClient, options: Namespace) -> tuple[list[LockState], dict[int, str], str]:
-    """Return the state of each lock, the names of the sessions involved, and the qualifier for an empty listing."""
+    """Return the state of each lock, the names of the sessions involved, and a note to print if there are no locks.
+
+    The note says that permissions may hide some locks. It is "" if they cannot.
+    """
     listed = [each for each in await shell.list_resources(options.prefix) if each.type_name in LOCK_TYPE_NAMES]
     found: list[LockState] = []
     for start in range(0, len(listed), CONCURRENT_CALLS_MAX):

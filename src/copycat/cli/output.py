@@ -24,10 +24,10 @@ On overflow the oldest lines are dropped, because the newest lines explain why a
 
 DRAIN_TIMEOUT_SECONDS: Final = 0.9
 FINAL_DRAIN_BYTES: Final = 16 << 10
-"""The number of most recent bytes that are still written at exit if the whole buffer cannot be drained in time.
+"""The number of bytes of the newest output that an exiting process still tries to write to a slow reader.
 
-The reader gets `DRAIN_TIMEOUT_SECONDS` for the whole buffer, and as long again for these bytes. Both periods fit into
-the two seconds that a process has left after a disk failure.
+At exit, the process waits `DRAIN_TIMEOUT_SECONDS` for the whole buffer to be written. It then drops all but this many
+bytes, and waits as long again. The waits are short because a process must exit within two seconds of a disk failure.
 """
 
 

@@ -70,8 +70,9 @@ def replay(options: Namespace) -> int:
 
 
 class LogReplay:
-    """Applies a stored log with one release of the user's classes.
+    """Replays a stored Raft log through the user's state machine classes, as imported in this process.
 
+    `copycat replay` runs it with the old and with the new version of those classes, and compares the results.
     `state_digests` is filled in once `results` has been exhausted.
     """
 

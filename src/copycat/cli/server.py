@@ -91,10 +91,10 @@ _log = logging.getLogger(__name__)
 AWAKE_MAX_US = 10_000
 
 MEBIBYTES_MAX: Final = 64 << 20
-"""The largest value accepted for a size in MiB.
+"""The largest number that is accepted for a setting in MiB.
 
-This is more than any machine has. It also equals 64 MiB counted in bytes, so a larger size that is mistakenly given in
-bytes is rejected instead of disabling the limit.
+No machine has this much memory. The limit catches a size that was mistakenly given in bytes, if that size is above 64
+MiB. Such a value would otherwise disable the setting's limit unnoticed.
 """
 
 OPTION_RANGES: Final = {

@@ -140,7 +140,8 @@ class LockedCommand(BaseCommand):
     Attributes:
         lock: The name of the lock. None means the name of the command's module.
         lock_wait: The seconds to wait for the other process to finish. 0 means not to wait.
-        held: The held lock while `handle` runs. Check `self.held.lost`, or pass it as the guard of writes.
+        held: The held lock while `handle` runs. Check `self.held.lost`, or pass `guard=self.held` to a write so that
+            the write fails if the lock was lost.
     """
 
     lock: ClassVar[str | None] = None

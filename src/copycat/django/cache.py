@@ -68,9 +68,10 @@ DEFAULT_CACHE_PATH: Final = "django/cache"
 SINGLE_ENTRY_BYTES_MAX: Final = (1 << 20) - (8 << 10)
 """The largest value that is stored in a single entry. It leaves space for the key in the same command."""
 PARTS_REFERENCE_PREFIX: Final = pickle.dumps(None, 5) + b"!"
-"""The prefix by which the state machine recognises an entry that refers to the parts of a large value.
+"""The prefix of a stored value that is only a reference to a large value, which is stored in separate parts.
 
-Release 0.8 unpickles such an entry as None.
+The cache's state machine recognises this prefix too. It starts with a pickled None, so release 0.8 reads such an entry
+as None.
 """
 BATCH_BYTES: Final = 2 << 20
 """The approximate limit on the bytes that `set_many` has in flight, so that no command queues for long."""
@@ -717,9 +718,10 @@ class Cache(BaseCache):
 
 
 def _apply_size_limit(location: Location, path: str, limit: int) -> bool:
-    """Set the size limit of the cache. If the disk is full, the command takes effect later in the background.
+    """Set the size limit of the cache. If the cluster's disk is full, the limit is set later in the background.
 
-    It is called through `Location.once`, because Django creates a cache object for each thread.
+    Django creates a cache object for each thread, so this function is called through `Location.once` to run only once
+    per process.
     """
 
     async def update_limit(entries: CacheEntries) -> None:
@@ -743,10 +745,10 @@ def encode_value(value: Any) -> StoredValue:
 
 
 def _is_session_key(key: object) -> bool:
-    """Whether a key belongs to Django's session engine `cache`.
+    """Whether a key belongs to Django's `cache` session engine.
 
-    For these keys, `add` raises during an outage. The engine would interpret False as a key collision and try 10,000
-    other keys, which would block the request for minutes.
+    For these keys, `Cache.add` must raise during an outage instead of returning False. The engine would interpret False
+    as a key collision and try 10,000 other keys, which would block the request for minutes.
     """
     return isinstance(key, str) and key.startswith(SESSION_PREFIX)
 

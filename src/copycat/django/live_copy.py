@@ -19,7 +19,10 @@ StoredValue = int | bytes
 CacheEntries = DistributedCache[str, StoredValue]
 
 UNSYNCED_KEYS_MAX: Final = 1000
-"""The maximum number of written keys to track. Beyond it, all reads go to the cluster until the copy catches up."""
+"""The maximum number of recently written keys that are tracked until the local copy of the cache includes them.
+
+Beyond this number, all reads go to the cluster until the local copy has caught up.
+"""
 ALL_KEYS: Final = ""
 """A sentinel that marks all keys as written, for example after `clear`. No Django cache key is empty."""
 

@@ -67,9 +67,10 @@ class StaleKeys:
         return not self._is_empty and any(key in self for key in keys)
 
     def snapshot(self) -> list[str]:
-        """Return the keys to pass to `remove` in order to remove all stale entries.
+        """Return all stale keys, as an argument for `remove`.
 
-        After the memory limit was exceeded, `remove` clears the whole cache, so one dummy key is returned.
+        If there were too many stale keys to track, the result is a single dummy key. `remove` then clears
+        the whole cache.
         """
         with self._lock:
             return list(self._marks_by_key) if self._overflow_mark is None else [""]

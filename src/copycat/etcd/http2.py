@@ -73,7 +73,7 @@ CONNECTION_WINDOW_BYTES: Final = 16 << 20
 """The flow-control window of a connection. It is replenished each time the client has used half of it."""
 
 STREAM_RESETS_MAX: Final = 20_000
-"""The limit on streams that a client resets, minus those that complete. Beyond it, the connection is closed.
+"""A connection is closed once its client has reset this many more streams than it has completed.
 
 This protects against a client that floods the server with requests and cancels them.
 """
@@ -82,7 +82,10 @@ KEEP_ALIVE_INTERVAL_SECONDS: Final = 30.0
 """The idle time after which a client is pinged. After twice this time it is disconnected, and its watches end."""
 
 STALLED_READER_SECONDS: Final = 2.0
-"""How long a client may read nothing before further responses fail, if BUFFERED_BYTES_MAX are already waiting."""
+"""The time after which a client that reads no response data counts as stalled.
+
+New responses to a stalled client fail if `BUFFERED_BYTES_MAX` of responses are already waiting for that client.
+"""
 
 PARTIAL_FRAME_BYTES_MAX: Final = 2 << 20
 """The maximum size of an incomplete frame or header block. h2 checks a frame's size only once it is complete."""

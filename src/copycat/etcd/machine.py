@@ -493,9 +493,9 @@ class KeySpace:
         return [key for _, key, _, _ in self._pending_changes[start:]]
 
     def boundaries(self) -> list[bytes]:
-        """Return keys that split the key space into short runs.
+        """Return keys that split the key space into short runs of consecutive keys.
 
-        They differ between members, so they must not affect any result.
+        The split points differ between members, so they must not affect the result of any operation.
         """
         return self._sorted_keys.boundaries()
 

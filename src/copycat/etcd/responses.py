@@ -38,10 +38,17 @@ SMALL_RECORD_BYTES_MAX: Final = 4 << 10
 """The record size up to which encoding the record is the fastest way to find its encoded size."""
 
 SHORT_RANGE_KEYS_MAX: Final = 32
-"""The number of keys up to which reading a range directly is cheaper than computing prefix sums for its size."""
+"""A range with at most this many keys is measured by reading its records.
+
+The encoded size of a longer range is computed from prefix sums, which pays off only for many keys.
+"""
 
 CACHED_VIEWS_MAX: Final = 8
-"""The maximum number of views (range filters) whose prefix sums are cached. Each takes about 60 bytes per key."""
+"""The maximum number of distinct range filters for which prefix sums of record sizes are cached.
+
+A filter consists of a range request's options other than its keys, limit and order. The cache of each filter takes
+about 60 bytes per key.
+"""
 
 RangeReader = Callable[[RangeRequest], RangeResponse]
 
@@ -102,11 +109,11 @@ class _KeyBlock(NamedTuple):
 
 
 class _RangeSizeCalculator:
-    """Calculates the encoded sizes of one transaction's range responses from prefix sums.
+    """Calculates the encoded sizes of one transaction's range responses from prefix sums of record sizes.
 
     The keys are divided into blocks. The sums of a block are computed when a range first needs them, and again after a
-    write to the block. A *view* is a range request without its keys, limit and order. Ranges with the same view share
-    their blocks.
+    write to the block. Ranges share their blocks if they have the same *filter* (or view): the same options apart from
+    keys, limit and order.
     """
 
     def __init__(self, keys: KeySpaceReader) -> None:

@@ -41,7 +41,10 @@ STREAMING_RPCS: Final = ("watch", "lease/keepalive", "election/observe")
 """The streaming RPCs, which keep reading or writing for as long as the caller stays connected."""
 
 ADMISSION_VALID_SECONDS: Final = 0.1
-"""How long the permission check on a request's headers is valid. If the body arrives later, it is repeated."""
+"""How long the permission check that is made when a request's headers arrive stays valid.
+
+If the request's body arrives later than this, the check is repeated.
+"""
 
 RECHECK_INTERVAL_SECONDS: Final = 5.0
 RECHECK_RETRY_SECONDS: Final = 0.1

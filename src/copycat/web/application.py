@@ -85,7 +85,8 @@ class MemberApplication:
 class MetricsApplication:
     """The ASGI application for --metrics: serves metrics over TLS to callers who have the metrics right.
 
-    It also serves the runbooks without requiring a certificate, because alerts link to the port that they came from.
+    It also serves the runbooks, without requiring a certificate, because an alert links to its runbook on the port from
+    which the metrics were scraped.
     """
 
     def __init__(self, subject: RaftServer | SharedCopycat) -> None:
@@ -193,7 +194,8 @@ class ServerMonitor:
     async def metrics(self, is_trusted: bool) -> bytes:
         """Return the metrics in the Prometheus text format.
 
-        Queue paths are included only if the caller is trusted, or if the member's own port would reveal them to anyone.
+        The paths of queues appear as labels only if `is_trusted` is true, or if the member has neither TLS nor
+        permissions, so that any client could list the paths anyway.
         """
         server = self.server
 

@@ -76,9 +76,10 @@ class ConsoleBackend(Protocol):
         """
 
     async def fetch_own_quotas(self) -> list[QuotaUsageRow]:
-        """Return the quotas that apply to a user who may not see all quotas, as rows of `Quotas.usage`.
+        """Return the quotas that apply to the console's user, as rows of `Quotas.usage`.
 
-        The list is empty if the quotas cannot be queried at the moment.
+        This is for users who lack permission to see all quotas. The list is empty if the quotas cannot be queried at
+        the moment.
         """
 
     async def transfer_leadership(self, member: str) -> None:
