@@ -229,9 +229,9 @@ REQUIRED_FEATURE_LEVELS: Final = {
     AdminCommand.QUOTAS: Level.QUOTAS,
     AdminCommand.OPEN_ETCD: Level.ETCD_STAYS_CLOSED,
 }
-"""The feature levels that the client checks before it sends one of the newer admin commands.
+"""The feature level that each newer admin command requires, which the client checks before it sends the command.
 
-The first release with access control does not know these commands, and would close the connection.
+A server on the first release with access control does not know these commands, and would close the connection.
 """
 
 
@@ -265,10 +265,12 @@ async def _servers_below_level(
 ) -> dict[Address, str | None]:
     """Poll the servers for up to `seconds`, and return those that stay below feature level `level`.
 
-    Levels only rise, and a follower may lag. The result is therefore empty as soon as any server has the level.
+    The level applies to the whole cluster and never falls, so one server that reports it proves that the others merely
+    lag. The result is then empty.
 
     Returns:
-        The address of each such server, mapped to the reason why it is not ready, or to None if it is ready.
+        The address of each server below the level, mapped to the reason why that server is not ready to serve clients,
+        or to None if it is ready.
     """
     short: dict[Address, str | None] = {}
 
@@ -374,8 +376,9 @@ async def _retry_until_decided(
 StatusByMember = dict[str, StatusDocument]
 """The status of each member by id, or {"unreachable": reason} for a member that did not respond.
 
-The reason includes the address, unless the address is the member's name. An unreachable member may also have
-"reached_by", a list of the members that can reach it, perhaps at an address that is not reachable from here.
+The reason includes the member's address, unless the address also serves as its id. The entry of an unreachable member
+may also have the key "reached_by". This lists the other members that are in contact with it, perhaps at an address that
+the caller cannot reach.
 """
 
 

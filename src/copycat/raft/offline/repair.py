@@ -205,9 +205,9 @@ def _log_position(candidate: RepairCandidate) -> tuple[int, int]:
 
 
 def _has_lost_newer_snapshot(found: Inspection) -> bool:
-    """Return whether a corrupt snapshot covered more entries than the directory's valid data.
+    """Return whether the directory has a corrupt snapshot whose index is beyond the end of its readable data.
 
-    The member may have acknowledged those entries.
+    If so, the member has lost entries that it may have acknowledged.
     """
     names = [parse_snapshot_file_name("copycat", damage.path.rpartition("/")[2]) for damage in found.damages]
     return any(named is not None and named[0] > found.last_index for named in names)
@@ -234,7 +234,12 @@ def _find_log_end(disk: Disk, found: Inspection) -> LogBase:
 
 
 def _divergence_warnings(best: RepairCandidate, furthest: RepairCandidate) -> list[str]:
-    """Return warnings if state divergence makes the chosen directory suspect, or has excluded a longer log."""
+    """Return a warning if the `best` directory has a diverged state, or `furthest` was passed over for having one.
+
+    Args:
+        best: The directory that was chosen for the repair.
+        furthest: The directory with the most up-to-date log.
+    """
     if best.diverged_at:
         return [
             f"{best.inspection.path}: at index {best.diverged_at} the state of this member differed from the other "
@@ -338,7 +343,11 @@ def _simulate_hellos(inspections: Sequence[Inspection], candidates: Sequence[Rep
 
 
 def _why_predates_join(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
-    """Return why the candidate is a stale copy from when its member was the sole voter, or None if it is not."""
+    """Return why the candidate directory is an outdated copy, or None if there is no evidence of that.
+
+    This detects a copy that was made while its member was the only voter, before the sender of one of the `hellos`
+    (handshake messages) joined.
+    """
     if candidate.inspection.metadata is None:
         return None
     identity, _ = _load_as_server(candidate, candidate.inspection.metadata)

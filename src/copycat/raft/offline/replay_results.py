@@ -1,7 +1,7 @@
 """Replays a log and records each command's result, to compare two versions of a state machine class.
 
-A change to a class can pass every test and still alter results, because a year's log contains calls that the author has
-forgotten. The log itself therefore serves as the test: it is applied again, and every result and the final state are
+A change to a class can pass every test and still alter results, because a production log contains calls that no test
+covers. The log itself therefore serves as the test: it is applied again, and every result and the final state are
 compared.
 """
 

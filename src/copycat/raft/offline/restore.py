@@ -1,15 +1,15 @@
 """Restores a backup as the initial state of a new cluster, which shares only that state with the old cluster.
 
-Every identifier that could be confused is different: the cluster id, which is computed when the cluster forms, the
-incarnations of the members, and the log indices, which also serve as fencing tokens, versions and session ids. The
-indices continue above every index that the old cluster can have used: see `IndexGap`.
+The new cluster gets its own cluster id, and its own incarnations (the random ids of data directories). Log indices also
+serve as fencing tokens, versions and session ids, so the new cluster leaves a gap: it continues above every index that
+the old cluster can have used. See `IndexGap`.
 
-The first release restored members without that gap. Such members could elect a leader in an early term, and commit
-entries that the logs of the others would overwrite. Their state is at a different index, so members that were restored
-by the two releases do not form a cluster.
+Copycat's first release restored members without that gap. In a mixed cluster, such members could elect a leader in an
+early term, and commit entries that the other members would later overwrite. This cannot happen, because the two
+releases place the restored state at different indices, and their members then refuse to form a cluster.
 
-Restoring the same backup with the same classes gives a byte-identical state on every member. The members compare its
-digest before they form a cluster.
+Restoring the same backup with the same classes gives a byte-identical state on every member. The members compare the
+digest of that state before they form a cluster.
 
 Source: protocol §8.8.
 """
@@ -287,7 +287,12 @@ def make_index_gap(base: LogBase, now_ms: int) -> IndexGap:
 
 
 def _gap_blocks(passed_ms: int) -> Iterator[tuple[int, int]]:
-    """Split the elapsed time into blocks, and yield each block's milliseconds and its offset from the backup's term."""
+    """Split the index gap for `passed_ms` of elapsed time into log blocks, as `IndexGap` describes.
+
+    Yields:
+        For each block, the milliseconds that it stands for, and the number to add to the backup's term to get the
+        block's term.
+    """
     blocks, rest = divmod(passed_ms, GAP_UNITS_MS[0])
     yield from [(GAP_UNITS_MS[0], 0)] * blocks
     term = 0

@@ -124,7 +124,7 @@ ADMIN_COMMAND_BYTES_MAX = 4096
 REQUESTABLE_COMMANDS = frozenset(AdminCommand) - {AdminCommand.MEMBERS, AdminCommand.BACKUP}
 """The admin commands that a client may send directly.
 
-The leader logs the others itself, when it handles a membership change or a backup request.
+The leader itself appends MEMBERS and BACKUP to the log, when it handles a membership change or a backup request.
 """
 
 
@@ -205,9 +205,10 @@ class Administration:
             self._pending_revocations.append(certificate)
 
     def _check_revocation_conflict(self, certificate: Caller, *, is_admin: bool) -> AccessOutcome | None:
-        """Refuse a revocation that could overwrite another revocation with the same serial number.
+        """Refuse to revoke a certificate if its serial number is, or may soon be, revoked for another user.
 
-        This is needed only below the feature level `REVOCATIONS_KEPT`.
+        Below the feature level `REVOCATIONS_KEPT`, the state stores one user per serial number, so the second
+        revocation would overwrite the first.
 
         Args:
             certificate: The certificate to revoke.
@@ -232,9 +233,9 @@ class Administration:
         return AccessOutcome(error=escape_unprintable(why), is_final=True)
 
     def _send_quota_usage(self, admission: Admission, origin: Origin, request: int) -> None:
-        """Send the caller the limits and usage of the quotas that it may see.
+        """Send the caller the limits and the usage of each quota that the caller is permitted to see.
 
-        Any team may send this request, so it is not written to the log.
+        Unlike other admin commands, this request is not written to the log, because any user may send it.
         """
         executor = self._state.executor
         rights = executor.access.rights_of(origin.caller)

@@ -71,9 +71,9 @@ class Peers:
         on_handshake: Called with each new link. It may raise `HandshakeError` to reject the peer.
         post: Receives the events for the Raft core: a link is up, a link is down, or a large frame is still arriving.
         dial_timeout: Seconds to wait for a response, both when dialling and on an established link.
-        heartbeat: The maximum number of seconds between dials of a member that is down, and that may restart from a
-            rolled-back directory without dialling this member. The handshake then happens before that member votes
-            (protocol §2.8).
+        heartbeat: The maximum number of seconds between dials of a peer that is down and may not know this member's
+            address. Such a peer may restart from an old copy of its directory. Frequent dials ensure that the handshake
+            reveals the rollback before the peer votes (protocol §2.8).
     """
 
     def __init__(
@@ -190,7 +190,7 @@ class Peers:
         return True
 
     def supports_held_index(self, member: str) -> bool:
-        """Return whether `member` can decode appends that carry the leader's own durable index (`held_index`)."""
+        """Return whether `member` can decode append messages that also carry the leader's durable index."""
         return self._identity.supports_held_index.get(member, False)
 
     def send_now(self, member: str, frame: bytes) -> None:
@@ -392,7 +392,7 @@ class LinkMonitor(Struct, kw_only=True):
 
         Args:
             received: The total number of bytes received from the member on its current connections.
-            advance: Whether a frame was sent to the member since the last check.
+            has_sent: Whether a frame was sent to the member since the last check.
             is_receiving: Whether a frame from the member has partly arrived.
         """
         self.reconnect_window_left = max(0, self.reconnect_window_left - 1)
@@ -530,11 +530,11 @@ class MemberConnections:
         }
 
     def reject_duplicate_process(self, hello: Hello, latest: MemberStart | None, now_ms: int) -> None:
-        """Reject a hello from a second process that claims the id of a member that is already connected.
+        """Reject a handshake from a second process that claims the id of a member that is already connected.
 
         Args:
-            latest: The member's latest start that is known locally. The process with that start does not have to wait
-                for the other process to reconnect.
+            latest: The record of the member's most recent process start that this server knows. If the caller is that
+                process, it does not have to wait and see whether the other process reconnects.
 
         Raises:
             HandshakeError: When another process with this member id is alive, or may still reconnect.
@@ -566,9 +566,9 @@ class MemberConnections:
             connection.close()
 
     def disconnect_superseded(self, starts: dict[str, MemberStart]) -> None:
-        """Close the connections of member processes that a later start of the same member has superseded.
+        """Close each connection that comes from an earlier run of a member than the run that `starts` records.
 
-        A process that is still alive reconnects, and learns of the later start in the handshake.
+        If the earlier process is still alive, it reconnects, and the handshake tells it that it has been replaced.
         """
         for connection, (hello, _) in list(self._hello_by_connection.items()):
             if hello.member_id in starts and _is_other_process(hello, starts[hello.member_id]):
@@ -614,7 +614,11 @@ class Origin(Protocol):
 
 
 UNREAD_BYTES_MAX = 16 << 20
-"""The maximum number of bytes queued for one client, or for one connection, before responses are dropped."""
+"""The limit on the response bytes that wait to be sent on a client connection.
+
+Above it, clients with more than their share are told to retry later. If a single client's queue exceeds it, that
+client's responses are dropped.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -697,9 +701,11 @@ class ClientConnection:
         self.connection.flush()
 
     def record_query(self, frame: bytes) -> None:
-        """Record which client sent a QUERY frame, so that its response and its session share one send queue.
+        """Learn from a QUERY frame which of the clients that share this connection owns the query's session.
 
-        The response carries only the request id, whose high bits are the client's number.
+        Each client has its own send queue. Query responses are assigned to a queue by the client number in the high
+        bits of their request id, and other frames by their session id. The recorded owner makes both go to the same
+        queue.
         """
         if len(frame) > _REQUEST_AND_SESSION.size:  # a shorter frame is rejected during decoding
             request, session_id = _REQUEST_AND_SESSION.unpack_from(frame, 1)
@@ -719,10 +725,11 @@ class ClientConnection:
         self.queue.remove_sender(self._queue_key_for_session(session_id))
 
     def _queue_key_for_frame(self, frame: bytes) -> int | None:
-        """Return the key of the per-client send queue for `frame`, or None if it belongs in no such queue.
+        """Return the key of the per-client send queue for `frame`, or None if the frame bypasses those queues.
 
-        None applies to frames for several clients, and for a client that has no session yet. Frames for one client must
-        stay in order, because the client ignores responses that are older than data it has already seen.
+        A frame bypasses them if it is for several clients, or for a client that has no session yet. All other frames
+        for a client share one queue to stay in order, because the client ignores responses that are older than data it
+        has already seen.
         """
         if frame[0] in _TAGS_WITH_SESSION_ID:
             return self._queue_key_for_session(_UINT64.unpack_from(frame, 1)[0])

@@ -35,7 +35,7 @@ FRAME_BYTES_MAX = 64 << 10
 
 WINDOW_EVENTS = 8192
 WINDOW_BYTES = 1 << 20
-"""The size of a flow-control window for events, which also ends after `WINDOW_EVENTS` events.
+"""The number of event bytes that fills one flow-control window. A window is also limited in its number of events.
 
 Clients acknowledge immediately after each full window. At most two windows are in flight.
 """
@@ -77,7 +77,7 @@ class Cursor(Struct):
             self.window_events = self.window_bytes = 0
 
     def advance(self, batches: list[EventBatch]) -> None:
-        """Advance the cursor past `batches`, which are now sent completely, and start a new window if needed."""
+        """Move the cursor past the fully sent `batches`. If that fills the flow-control window, start a new one."""
         self.sent_index = batches[-1].index
         self.partial_count = 0
         for batch in batches:
@@ -130,10 +130,11 @@ class EventDelivery:
         return clients
 
     def resend_after(self, session_id: int, client: ClientConnection, index: int, count: int = 0) -> None:
-        """Resend the events that a client is missing: those after `index` and `count` events of the next batch.
+        """Resend the events that a client is missing.
 
-        The request is ignored while frames for the session are still queued, because on a slow link the events may be
-        in flight. If they are not, the client repeats its request.
+        The client has received the event batches up to log index `index`, and the first `count` events of the next
+        batch. The request is ignored while frames for the session are still queued, because on a slow link the missing
+        events may be in flight. If they never arrive, the client repeats its request.
         """
         cursor = self._cursors.get(session_id)
         if cursor is not None and cursor.client is client and not client.has_queued_frames(session_id):

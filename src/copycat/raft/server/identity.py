@@ -37,19 +37,22 @@ from copycat.raft.protocol.members import (
 
 
 class MemberAddresses:
-    """Chooses the address at which to dial each member: the announced, configured or recorded one, in that order.
+    """Chooses the address at which to dial each member.
 
-    The configured addresses are the startup arguments. They may contain an address that works only from this member, so
-    they take precedence over the log, unless the log shows that the peer has left that address. A peer that announces a
-    different address than the log records has moved. It may have moved back since, so the other addresses are tried if
-    it does not respond.
+    There are three sources, in order of preference: the address that the peer announced in its handshake, if that
+    differs from the log's; the address configured in this member's startup arguments; and the address recorded in the
+    log.
+
+    A configured address beats the log because it may be the only one that works from this member. It is skipped if the
+    log shows that the peer has left that address. If a peer does not respond at its announced address, it may have
+    moved back, so the other addresses are tried too.
 
     Source: protocol §2.4.
 
     Attributes:
-        announced: The addresses that members have announced in their hellos since this process started.
+        announced: The addresses that members have announced in their handshakes since this process started.
         recorded: The addresses in the log's configuration, which members announced earlier. For a newly formed cluster,
-            they come from the hellos.
+            they come from the handshakes.
     """
 
     def __init__(self, recorded: Iterable[Member] = ()) -> None:
@@ -96,7 +99,7 @@ class MemberAddresses:
         return list(dict.fromkeys([dialled, *known]))
 
     def has_moved(self, member: Member) -> bool:
-        """Return whether the log records a different address for `member`, now or in the past."""
+        """Return whether `member` has a different address than the log records, or has had one before."""
         return member != self.recorded.get(member.id) or bool(self._former_addresses.get(member.id))
 
     def _preferred_address(self, recorded: Member) -> Member:
@@ -195,9 +198,9 @@ class Identity(Struct, kw_only=True):
 
     @property
     def may_be_unknown_to_peers(self) -> bool:
-        """Whether a peer with a rolled-back data directory might not know this member's address.
+        """Whether a peer that restarts from an old copy of its data directory might not know this member's address.
 
-        That is possible once the configuration or this member's address has changed since the cluster formed.
+        That is possible if the member list or this member's address has changed since the cluster formed.
         """
         is_as_formed = self.cluster_id == cluster_id_of(self.incarnations) and not self.addresses.has_moved(self.member)
         return self.is_formed and not is_as_formed
@@ -308,15 +311,15 @@ class Identity(Struct, kw_only=True):
         return False
 
     def restarted_members(self, hello: Hello) -> list[str]:
-        """Return the ids of the other members for which `hello` reports a later start than this member knows.
+        """Return the ids of the members that, according to `hello`, have restarted without this member knowing.
 
-        The sender itself is excluded.
+        This member and the sender of `hello` are excluded.
         """
         known = self.starts.keys() - {hello.member_id, self.member.id}
         return [name for name, start in hello.lives.items() if name in known and start.supersedes(self.starts[name])]
 
     def merge_starts(self, hello: Hello) -> bool:
-        """Adopt the later member starts that `hello` reports, and forget the starts that are no longer needed.
+        """Update the records of the members' process starts from a peer's `hello`, and drop the obsolete records.
 
         Returns:
             Whether anything has changed that must be saved.
@@ -341,7 +344,10 @@ class Identity(Struct, kw_only=True):
         return bool(later) or self.earlier_starts != before
 
     def _forget_compared_starts(self, hello: Hello) -> None:
-        """Forget the earlier starts of the sender and of this member that can no longer reveal a rollback."""
+        """Drop the records of earlier process starts that can no longer reveal a rolled-back data directory.
+
+        This covers the records of this member and of the sender of `hello`.
+        """
         own = self.member.id
         sender = hello.member_id
         history = hello.earlier_starts.get(sender, ())
@@ -361,9 +367,9 @@ class Identity(Struct, kw_only=True):
             self.earlier_starts.pop(own, None)
 
     def find_conflicting_start(self, hello: Hello) -> MemberStart | None:
-        """Return a start of this member that the sender knows but this directory's history lacks, or None.
+        """Return the record of a run of this member that a peer remembers, but this directory does not, or else None.
 
-        Such a start shows that this data directory was rolled back or copied.
+        Such a record in the peer's `hello` shows that this data directory was rolled back or copied.
         """
         own = self.member.id
         known = [*hello.earlier_starts.get(own, ()), *([hello.lives[own]] if own in hello.lives else [])]
@@ -371,9 +377,10 @@ class Identity(Struct, kw_only=True):
         return next((start for start in known if start.conflicts_with(history)), None)
 
     def record_address(self, hello: Hello) -> bool:
-        """Record the address in `hello`, and return whether it is new.
+        """Record the address that a peer announces in `hello`, and return whether the address is new.
 
-        The address is ignored unless the sender has the known incarnation and the latest known start of its member id.
+        The address is ignored if the peer runs on a different data directory than the one known for its member id, or
+        is not the latest known run of that member.
         """
         name = hello.member_id
         is_known = self.incarnations.get(name) == hello.incarnation and self.starts.get(name) == hello.lives.get(name)
@@ -460,7 +467,7 @@ class Identity(Struct, kw_only=True):
         return True
 
     def _known_incarnations(self) -> dict[str, bytes]:
-        """Return the incarnations of this member and of the connected members, before the cluster has formed."""
+        """Return the incarnations (data directory ids) of this member and its connected peers, before formation."""
         known = {**announced_incarnations(self.formation_hellos), self.member.id: self.incarnation}
         return {name: known[name] for name in sorted(known)}
 
@@ -503,10 +510,10 @@ class Identity(Struct, kw_only=True):
 
         A member that runs on such a copy may have acted as leader under its old configuration.
 
-        A member becomes a voter only after its addition is committed. A sole voter therefore knows every other voter,
-        as a current or a removed member, and so does a leader whose term is at least as high as the sender's. The only
-        member of a cluster also accepts a learner as evidence. It keeps no history of its starts, so nothing else would
-        reveal the copy.
+        The evidence is a voter that this member has never heard of. A member becomes a voter only after its addition is
+        committed, so two kinds of member must know every voter: a sole voter, and a leader whose term is at least the
+        sender's. In a single-member cluster, an unknown learner counts as evidence too, because that member stores no
+        history of its process starts that could reveal the copy.
 
         Raises:
             ForeignDirectoryError: When the directory is such a copy.
@@ -574,9 +581,9 @@ def cluster_id_of(incarnations: Incarnations) -> bytes:
 
 
 def announced_incarnations(hellos: Iterable[Hello]) -> Incarnations:
-    """Return the incarnation that each member announces in `hellos`.
+    """Return the incarnation (data directory id) that each member announces in the handshake messages `hellos`.
 
-    A member that appears with two incarnations is omitted, because either process may be dead.
+    A member that appears with two incarnations is omitted, because it is not known which of its two processes is alive.
     """
     announced: dict[str, set[bytes]] = {}
     for hello in hellos:

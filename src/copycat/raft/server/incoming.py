@@ -64,10 +64,10 @@ if TYPE_CHECKING:
 
 RULES_RESPONSE_TIMEOUT_SECONDS = 0.5
 RULES_APPLY_TIMEOUT_SECONDS = 0.2
-"""How long a status or metrics request waits for access rule changes to be applied.
+"""How long a status or metrics request waits for this member to apply the latest changes of the access rules.
 
-Before that, the request waits up to `RULES_RESPONSE_TIMEOUT_SECONDS` for the leader. The sum stays below 1 s, when
-health checks time out.
+Before that, the request waits for the leader to report the index of those changes. Both waits together stay below 1 s,
+the timeout of external health checks.
 """
 
 
@@ -136,7 +136,10 @@ class Authorizer:
         return await driver.requests.rules.confirm(wait_seconds, answer_seconds)
 
     async def refresh_rules(self) -> None:
-        """Try briefly to update `knows_rules`, by querying the leader or, without one, by searching the log."""
+        """Try briefly to establish that this member's access rules are current.
+
+        This queries the leader. If there is no leader, it searches the local log for unapplied rule changes.
+        """
         driver = self._server.driver
         if driver is None or not self.should_refresh_rules:
             return
@@ -148,7 +151,7 @@ class Authorizer:
 
     @property
     def should_refresh_rules(self) -> bool:
-        """Whether this member's access rules may be stale, and it has a leader to query or a log to search."""
+        """Whether this member's access rules may be stale, and `refresh_rules` has a way to find out."""
         driver = self._server.driver
         if driver is None or self.is_current:
             return False
@@ -265,9 +268,9 @@ class IncomingFrames:
         return self._accept(hello_bytes, connection, caller_of(principal_of(connection)))
 
     def accept_local(self, hello_bytes: bytes, connection: Connection) -> bytes:
-        """Like `accept`, but for the extra listeners of a program that embeds this member or shares its directory.
+        """Like `accept`, but for connections from a program that embeds this member or shares its data directory.
 
-        Such a caller has this member's permissions, unless its connection names another principal.
+        Such a caller gets this member's permissions, unless the connection is authenticated as someone else.
         """
         principal = principal_of(connection)
         own = Caller(MEMBER_PREFIX + self._server.identity.member.id)
@@ -348,10 +351,10 @@ class IncomingFrames:
         server.health.clocks.record_peer_time(hello.member_id, hello.wall_ms)
 
     def register_member_connection(self, hello: Hello, connection: Connection) -> None:
-        """Attribute all further frames on `connection` to the member that sent `hello`.
+        """Attribute all further frames on `connection` to the peer that sent the handshake message `hello`.
 
-        If the sender lacks the address of another connected member, this member broadcasts an IDENTITY frame, which
-        prompts that other member to dial the sender.
+        The new peer may lack the current address of a third member, and so be unable to dial it. In that case this
+        server broadcasts its own hello, which prompts the third member to dial the new peer.
         """
         connection.on_close.append(self._on_member_disconnected)
         if any(lacks_address_of(hello, each) for each in self._member_connections.open_connections.values()):
@@ -496,7 +499,10 @@ class IncomingFrames:
         client.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, request) + encode_msgpack(response))
 
     def _read_stale(self, client: ClientConnection, details: StatusDetailsRequest | None) -> StaleAnswer | None:
-        """Answer the stale reads attached to a status request. Return None without queries or without a state."""
+        """Answer the queries attached to a status request from the local, possibly stale state.
+
+        Returns None if the request has no queries, or if the cluster has not formed yet.
+        """
         driver = self._server.driver
         if driver is None or details is None or details.queries is None:
             return None
@@ -580,16 +586,22 @@ def principal_of(connection: Connection) -> Principal | None:
 
 
 def lacks_address_of(hello: Hello, other: Hello) -> bool:
-    """Return whether the sender of `hello` is in a cluster, but lacks the address of the sender of `other`."""
+    """Return whether one peer lacks the current address of another peer, judging by their handshake messages.
+
+    Args:
+        hello: The handshake of the peer that may lack the address. The result is false if this peer has no cluster yet.
+        other: The handshake of the peer whose address is needed.
+    """
     address = other.places.get(other.member_id)
     return bool(hello.cluster_id and hello.places and address) and hello.places.get(other.member_id) != address
 
 
 def find_rollback_evidence(identity: Identity, raft: Raft, hello: Hello) -> str | None:
-    """Check whether a peer's hello shows that this member's data directory was rolled back.
+    """Check whether a peer's handshake message shows that this member's data directory was rolled back.
 
     Returns:
-        A description of the evidence, such as a later start or a lost acknowledgement, or None if there is none.
+        A description of the evidence, or None if there is none. For example, the peer may remember a later run of this
+        member, or an acknowledgement of entries that this member no longer has.
     """
     name = identity.member.id
     latest = hello.lives.get(name)

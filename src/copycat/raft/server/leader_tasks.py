@@ -35,10 +35,10 @@ BUILTIN_TYPE_PREFIX = "copycat."
 QUIET_MS = 600_000
 TICK_INTERVAL_MS_MIN = 500
 TICK_INTERVAL_DIVISOR = 100
-"""Sets how often the leader logs the time while a timer is pending.
+"""The time until the next timer is due, divided by this number, is the interval between the leader's TICK entries.
 
-The leader logs the time every `TICK_INTERVAL_MS_MIN`, or after 1 % of the remaining delay if that is longer. If the
-whole cluster stops, the timer fires late by at most that interval plus the downtime.
+A TICK entry records the current time in the log. The interval is at least `TICK_INTERVAL_MS_MIN`. If the whole cluster
+stops, the timer fires late by at most one interval plus the downtime.
 """
 
 
@@ -149,10 +149,10 @@ class FeatureLevelRaiser:
 
 
 HEARTBEATS_BEFORE_EXPIRY = 4
-"""The number of heartbeat intervals before a session expires at which a single-member leader stops sleeping.
+"""How many heartbeat intervals before a session's expiry the idle leader of a single-member cluster wakes up.
 
-From then on, the leader runs its tasks on every heartbeat. If its own process stalled, the session's keep-alives may
-still have to be read and batched.
+From then on, the leader runs its tasks on every heartbeat. This margin lets it notice a stall of its own process, and
+read the session's waiting keep-alives before it expires the session.
 """
 
 

@@ -109,9 +109,9 @@ class OwnMembership:
     async def require_same_cluster(self) -> None:
         """Check that a member started with `join` does not already belong to a different cluster.
 
-        Startup arguments tend to stay the same while the membership changes. All members that they list may therefore
-        have left, and another cluster may now use their addresses. For that reason, the listed servers are queried only
-        if none of them has ever been a member of this cluster.
+        This queries the servers that the startup arguments list, but only if none of them has ever been a member of
+        this member's cluster. Otherwise the arguments may simply be outdated: the listed members may have left, and
+        another cluster may now use their addresses.
 
         Raises:
             ForeignDirectoryError: When a listed server belongs to a different cluster than this data directory.
@@ -131,10 +131,10 @@ class OwnMembership:
                 )
 
     async def require_no_unknown_joiners(self) -> None:
-        """Check that the cluster has not gained members that this sole voter's data directory does not know.
+        """If this member is the only voter, check that its data directory is not a copy from before others joined.
 
-        This runs before any client is served. It queries the servers that the startup arguments list but the log does
-        not, because they may have joined after the directory was copied.
+        This runs before any client is served. It queries the servers that appear in the startup arguments but not in
+        the log, because those servers may have joined after the directory was copied.
 
         Raises:
             ForeignDirectoryError: When the directory is a stale copy from before such a server joined.
@@ -159,8 +159,9 @@ class OwnMembership:
     async def request_promotion(self) -> None:
         """Ask the leader to promote this learner to a voter, and retry until it is promoted.
 
-        A permanent refusal means that the leader knows of this member's removal. That removal may still be overwritten,
-        so the request is retried. Once it is committed, the other members report it in the handshake.
+        Even a permanent refusal is retried. It means that the leader's log contains this member's removal, but that
+        entry may be uncommitted and may still be overwritten. If the removal is committed, this member learns of it in
+        a handshake.
         """
         pauses = Backoff(1.0)
         while self._identity.awaits_promotion:
@@ -324,11 +325,12 @@ def committed_removals(raft: Raft) -> tuple[str, ...]:
 
 
 def check_is_member(raft: Raft, hello: Hello) -> None:
-    """Check that `hello` comes from a member, or from a server that may have joined without this member knowing.
+    """Reject the sender of the handshake message `hello` if it is certainly not a member.
 
-    The sender is rejected if a committed configuration lacks it, and its own configuration is no newer. This detects a
-    removed member even after its id has dropped off the list of removals. A member that has just joined and has no log
-    yet may be rejected too, but only until the change reaches this member's log.
+    That is the case if this server's committed and latest configurations both lack the sender, and the sender's
+    configuration is no newer than the committed one. This detects a removed member even after its id has dropped off
+    the list of removals. A member that has just joined and has no log yet may be rejected too, but only until its
+    addition reaches this server's log.
 
     Raises:
         HandshakeError: When the sender is not a member.

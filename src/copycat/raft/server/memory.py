@@ -1,16 +1,19 @@
 """Enforces a member's memory limit: above it, the leader accepts only commands that free memory.
 
-Every member holds the whole state in memory, and the operating system kills a process that runs out of it. All members
-would thus be killed at the same entry, and again after every restart. To prevent that, commands are refused before they
-reach the log once a lower limit is exceeded. Everything that shrinks the state continues: commands that remove data,
-session expiry, and timers. Keep-alives continue too.
+Every member holds the whole state in memory. If the state outgrew the memory, the operating system would kill all
+members at the same entry, and again after every restart. The leader therefore refuses commands before that point.
+Commands that remove data, session expiry, timers and keep-alives all continue.
 
-The limit applies to the private pages of the process, because file-backed pages can be evicted. Python's allocator
-releases a page only when it is completely unused, which may never happen, but it reuses the free parts. Querying the
-allocator for its free space would block the process for more than a second. Above the limit, the number of objects
-therefore decides: commands are accepted again once it is an eighth below its peak. That is only an estimate, because
-objects differ in size, so it applies only up to a hard limit slightly above the first. At the hard limit, the C library
-is asked to release the free memory that it retains from large values.
+The limit applies to the private pages of the process, because file-backed pages can be evicted.
+
+Removing data may not lower that measurement, because Python's allocator reuses freed memory but releases only
+completely unused pages. Querying the allocator for its free space would block the process for more than a second. The
+monitor therefore counts Python objects instead, and accepts commands again once their number is an eighth below its
+peak.
+
+Objects differ in size, so their number is only an estimate. It is not trusted above a second, hard limit, slightly
+higher than the configured one. At the hard limit, the C library is asked to release the free memory that it retains
+from large values.
 
 Source: protocol §5.3.
 """
@@ -29,8 +32,8 @@ MEBIBYTE = 1 << 20
 DEFAULT_LIMIT_FRACTION = 0.8
 """The default memory limit of a dedicated server process, as a fraction of the available memory.
 
-The hard limit is an eighth higher, at 90 %. The rest is for data in flight: 64 MiB of commands, as much again for each
-slow connection, and the growth between two measurements.
+Usage may exceed the limit by an eighth, which makes 90 %. The last 10 % is for data in flight: 64 MiB of commands,
+another 64 MiB for each slow connection, and the growth between two measurements.
 """
 
 # At 1/8 below the limit, commands are accepted again. At 1/8 above it, only releasing pages helps.

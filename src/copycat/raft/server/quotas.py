@@ -37,18 +37,19 @@ REFUSAL_REPORTED_MS: Final = 10_000
 """How long a quota refusal is reported as a health problem."""
 
 IMMEDIATE_REFUSALS_BURST, IMMEDIATE_REFUSALS_PER_SECOND = 100, 2
-"""The burst size and the rate of the quota refusals that each team receives without a delay."""
+"""The burst size and the rate up to which quota refusals are sent without a delay, for each quota."""
 
 REFUSAL_DELAY_MS: Final = 250
-"""The delay for quota refusals that exceed a team's allowance of immediate refusals.
+"""How long the leader delays a refusal when one quota causes refusals at a high rate.
 
-Each refusal makes an aggressive client retry, which costs the leader as much as a write.
+The delay slows down a client that retries in a loop, because each retry costs the leader as much as a write.
 """
 
 COUNT_MS_PER_PASS: Final = 3
-"""The time that one pass of the driver may spend on counting quota usage.
+"""The time that the leader may spend on measuring quota usage before it returns to its other work.
 
-The remaining counts wait for the next pass. The limit matters for a new leader, which has to count every quota.
+The remaining measurements continue in the driver's next pass. The limit matters for a new leader, which has to measure
+the usage of every quota.
 """
 
 CACHED_PATHS_MAX: Final = 10_000  # the cache also holds paths without a quota
@@ -57,14 +58,16 @@ REMOVAL_HINT: Final = "removing still works"
 
 
 class TokenBucket:
-    """A token bucket that limits a team's rate, and counts the tokens consumed in the last full second.
+    """A token bucket that limits a rate, and counts the tokens consumed in the last full second.
+
+    The balance may become negative (an overdraft), so that a large batch can be admitted whole.
 
     Args:
         capacity: The maximum number of tokens, and also the maximum overdraft.
 
     Attributes:
-        may_overfill: Whether the bucket may fill beyond its capacity. This is set while commands that arrived at an
-            allowed rate are deferred, because they will be charged all at once.
+        may_exceed_capacity: Whether the bucket may fill beyond its capacity. This is set while commands that arrived at
+            an allowed rate are deferred, because they will be charged all at once.
     """
 
     def __init__(self, rate_per_second: int, capacity: int, now_ms: int) -> None:
@@ -78,14 +81,18 @@ class TokenBucket:
         self._previous_second_count = 0
 
     def can_consume(self, count: int, now_ms: int) -> bool:
-        """Refill the bucket, and return whether it has a token and `count` stays within the overdraft limit."""
+        """Refill the bucket, and return whether `count` tokens may be taken.
+
+        The bucket must hold at least one token. Taking `count` may make the balance negative, but not by more than the
+        bucket's capacity.
+        """
         filled = self._tokens + (now_ms - self._refilled_at_ms) * self._rate_per_second / 1000
         self._tokens = filled if self.may_overfill else min(self._capacity, filled)
         self._refilled_at_ms = now_ms
         return self._tokens >= 1 and self._tokens - count >= -self._capacity
 
     def consume(self, count: int, now_ms: int) -> None:
-        """Take `count` tokens from the bucket, down to the overdraft limit."""
+        """Take `count` tokens from the bucket. The balance may become negative, but stops at minus the capacity."""
         self._tokens = max(self._tokens - count, -self._capacity)
         self._roll_over_second(now_ms)
         self._current_second_count += count
@@ -116,7 +123,11 @@ class QuotaRefusal(NamedTuple):
 
 
 class Deferred(NamedTuple):
-    """The verdict for a batch that must wait for a usage count. The batch is retried with the same `ticket`."""
+    """The result of a quota check for a batch that must wait until the quota's usage has been measured again.
+
+    Attributes:
+        ticket: The batch's position in the order of arrival. Pass it again when the batch is retried.
+    """
 
     ticket: int
 
@@ -136,7 +147,10 @@ class TeamQuota:
 
     @property
     def meters(self) -> list[UsageMeter]:
-        """The usage meters that this quota limits or reports. A path reports its entries even without a limit."""
+        """The usage meters (entries, bytes) that must be kept up to date for this quota.
+
+        A quota on a path always includes the meter for entries, because their number is reported even without a limit.
+        """
         entries = [self.usage.entries] if self.name.startswith(f"{PATH_QUOTA}/") else []
         return [*entries, self.usage.size] if self.quota.size_bytes else entries
 
@@ -146,8 +160,9 @@ class TeamQuota:
         """Check whether a batch of commands fits within this quota.
 
         Returns:
-            A description of the limit that the batch exceeds, or "" if it exceeds none; and the meters that need a new
-            count before they can decide.
+            A pair. The first item describes the limit that the batch exceeds, or is "" if no limit is known to be
+            exceeded. The second lists the usage meters whose estimate is inconclusive, so that the usage must be
+            measured again.
         """
         quota = self.quota
         usage = self.usage
@@ -263,12 +278,13 @@ class Quotas:
         self.has_work = True
 
     def advance(self) -> bool:
-        """Start or continue the requested usage counts.
+        """Start or continue the requested measurements of quota usage.
 
-        Call this once in each pass of the driver, after entries were applied.
+        The driver calls this each time that it has applied entries.
 
         Returns:
-            Whether the caller must check the deferred batches again, oldest first.
+            Whether a measurement has finished or a limit has changed. The caller must then check the deferred batches
+            again, oldest first.
         """
         teams = self._current_teams()
         has_changed = self._advance_meters() or self._have_limits_changed
@@ -300,9 +316,10 @@ class Quotas:
 
     @contextmanager
     def resuming(self) -> Iterator[None]:
-        """Return a context manager in which the caller retries all deferred batches.
+        """Return a context manager inside which the caller retries all deferred batches.
 
-        On exit, the token bucket of each team without a newly deferred batch is limited to its capacity again.
+        A quota's token bucket may fill beyond its capacity while batches are deferred. On exit, this exception ends for
+        each quota that no longer has a deferred batch.
         """
         before = self._buckets_with_deferred_batches
         self._buckets_with_deferred_batches = set()
@@ -354,7 +371,8 @@ class Quotas:
     def _new_usage(self, path: str) -> PathUsage:
         """Create the usage meters for a new quota on `path`.
 
-        Their first count waits for all batches in flight, because it is not known which paths those batches affect.
+        The first measurement waits until all batches that are already admitted have been applied, because any of them
+        may affect `path`.
         """
         usage = PathUsage(path, self._executor, self._scanner)
         for session_id, last_sequence in self.last_admitted_sequence.items():
@@ -362,10 +380,10 @@ class Quotas:
         return usage
 
     def request_background_counts(self) -> None:
-        """Request the usage counts that no client is waiting for yet. Call this a few times a second.
+        """Request measurements of quota usage that no client is waiting for. Call this a few times a second.
 
-        These are the first counts of new quotas, and recounts of entries. The estimate assumes one entry per command,
-        but a transaction or a user-defined command may add many.
+        This measures new quotas for the first time, and recounts the entries under paths that were written to. Between
+        counts, the leader assumes one new entry per command, but a transaction or a user-defined command may add many.
         """
         now = self._now_ms()
         for team in self._current_teams().values():
@@ -392,7 +410,7 @@ class Quotas:
             answer()
 
     def _request_outdated_counts(self, ticket: int) -> bool:
-        """Request a new count for each meter whose count is too old to report, and return whether there was any."""
+        """Request a recount of each quota usage that is too old to report, and return whether there was any."""
         now = self._now_ms()
         meters = [meter for team in self._current_teams().values() for meter in team.meters]
         outdated = [meter for meter in meters if meter.needs_count_to_report(ticket, now)]

@@ -34,7 +34,10 @@ from copycat.raft.server.identity import Identity
 from copycat.raft.server.membership import committed_removals
 
 RULES_QUERY_ROUTE: Final = 0
-"""The route number with which a member forwards its own query for the access rules. Client routes are higher."""
+"""The route number that marks a forwarded query as the member's own query for the access rules.
+
+A route number normally identifies the client connection that a forwarded frame came from. Those numbers are higher.
+"""
 
 RETRY_SECONDS: Final = 0.2
 """The interval for resending the rules query, which is lost when the leader or the connection to it changes."""
@@ -78,9 +81,10 @@ class AccessRulesTracker:
         self._searched_up_to: tuple[int, int | None] = (0, None)
 
     def check_current(self) -> bool:
-        """Return whether the member's state is up to date, and if so, remember that it has had the current rules.
+        """Return whether the member's replicated state is up to date.
 
-        This may be called from any thread.
+        If it is, this also records that the member has had current access rules at least once. It may be called from
+        any thread.
         """
         if not self._is_current():
             return False
@@ -90,7 +94,7 @@ class AccessRulesTracker:
 
     @property
     def are_known(self) -> bool:
-        """Whether the member has had the current rules since it started, and knows of no unapplied rule change."""
+        """Whether this member has had current access rules since startup, and knows of no unapplied change."""
         if self.check_current():
             return True
         return (
@@ -99,9 +103,10 @@ class AccessRulesTracker:
 
     @property
     def relies_on_log(self) -> bool:
-        """Whether the member must derive the access rules from its own log, because nothing has confirmed them yet.
+        """Whether the member should search its own log to find out if its access rules are current.
 
-        This requires that the member was caught up before it restarted, and that it has lost no data.
+        This is true after a restart, until the member is up to date or a leader has confirmed the rules. It is false if
+        the log cannot be trusted, because the member had not caught up before the restart or has lost data.
         """
         return (
             self._was_caught_up
@@ -111,7 +116,7 @@ class AccessRulesTracker:
 
     @property
     def has_applied_logged_rules(self) -> bool:
-        """Whether `search_log` has shown that the member has applied every access restriction in its log."""
+        """Whether `search_log` has shown that the log contains no unapplied entry that takes permissions away."""
         raft = self._driver.raft
         if not self.relies_on_log or self._search_position < raft.log.last_index:
             return False

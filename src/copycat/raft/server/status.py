@@ -426,10 +426,11 @@ class ProblemList:
         return [self._current[name] for name in KINDS if name in self._current]
 
     def report(self, name: str, text: str | None, *, resolved_message: str = "") -> None:
-        """Report the current condition for the problem `name`. It holds until the next report.
+        """Record whether the problem `name` is currently present. The report stays in effect until the next one.
 
         Args:
-            text: A human-readable description of the problem, None if the problem is absent, or `NOT_OBSERVABLE`.
+            text: A human-readable description of the problem, None if the problem is absent, or `CHECK_RESULT_UNKNOWN`
+                if this member cannot tell.
             resolved_message: Overrides the message that is logged when the problem is resolved.
         """
         case = self._states[name]
@@ -607,10 +608,10 @@ It is more than the delay of a slow connection, and less than the error of a wro
 class ClockComparison:
     """Detects whether this member's wall clock differs from the clocks of the other members.
 
-    Correctness does not depend on the wall clock. But certificate validity does, and operators compare timestamps
-    between members. Each member sends its wall-clock time in its hello. Its peers can extrapolate from that until the
-    clock is set, and then the member sends a new hello. Each member assesses only its own clock, on the assumption that
-    most of the others are correct.
+    Raft's correctness does not depend on the wall clock. But certificate validity does, and operators compare
+    timestamps between members. Each member sends its wall-clock time in the handshake, and its peers extrapolate from
+    that. A member whose clock jumps sends its time again. Each member assesses only its own clock, on the assumption
+    that most of the other clocks are correct.
 
     Use this class only on the member's event loop.
     """

@@ -28,18 +28,23 @@ from copycat.raft.server.identity import Identity
 _log = logging.getLogger(__name__)
 
 CALLER_RETENTION_MS: Final = 10_000
-"""How long a suspected stray is remembered after its latest hello. A rejected member redials within a second."""
+"""How long a peer that is suspected of being left over from another cluster is remembered after its last handshake.
+
+A rejected peer that is still running redials within a second.
+"""
 
 OUTAGE_MS_MAX: Final = 30_000
-"""How long a known stray is still rejected after this member has lost contact with a quorum.
+"""How long after losing contact with a quorum this member still rejects a peer that contradicts its configuration.
 
-After that, the supposed stray may be the leader that this member needs.
+After a longer outage, this member's configuration may be the outdated one, and the peer may be the leader that it
+needs.
 """
 
 DISPROOF_ELECTION_TIMEOUTS: Final = 2
 """The number of election timeouts after which a peer's claim of a membership change counts as disproved.
 
-The claim is false if a quorum still follows this member's log this long after the peer's first hello.
+The time counts from the peer's first handshake. If this member is then still up to date with a working quorum, and its
+log lacks the change, the change was never committed.
 """
 
 
@@ -96,7 +101,10 @@ class StrayMemberFilter:
         )
 
     def _screen_own_cluster(self, identity: Identity, hello: Hello) -> None:
-        """Reject a peer that claims a membership change of which this member's working quorum knows nothing."""
+        """Reject a peer whose handshake implies a membership change that never happened in this cluster.
+
+        The change counts as false only if this member is up to date with a working quorum and has not seen the change.
+        """
         raft = identity.raft
         name = identity.member.id
         if raft is None or len(raft.voters) == 1:
@@ -144,7 +152,10 @@ class StrayMemberFilter:
         return caller
 
     def _has_quorum(self, hello: Hello) -> bool:
-        """Return whether a quorum of the sender's voters, and at least two of them, have connected recently."""
+        """Return whether a quorum of the voters that `hello` lists have recently connected to this member.
+
+        At least two voters must have connected.
+        """
         voters = set(hello.members) - set(hello.learners)
         calling = sum((hello.cluster_id, name) in self._callers for name in voters)
         return calling > 1 and calling >= quorum_size(len(voters))
@@ -159,11 +170,12 @@ def _stray_error(caller: _Caller, why: str) -> HandshakeError:
 
 
 def _is_from_former_cluster(identity: Identity, hello: Hello) -> bool:
-    """Return whether all members of this cluster belonged to the sender's cluster, with other data directories.
+    """Return whether `hello` comes from an older cluster that this member's cluster has replaced by accident.
 
-    The founding members of a cluster that has grown may be restarted with arguments that list none of the later
-    members. If their disks were wiped, they then form a separate cluster by accident. A restore from a backup does not
-    count, because the operator intended a new cluster.
+    This happens when the founding members of a cluster lose their disks, and restart with arguments that list none of
+    the members that joined later. The founders then form a separate cluster. The evidence is that the sender lists
+    every member of this cluster, each with a different data directory. A restore from a backup does not count, because
+    the operator intended a new cluster.
     """
     former = hello.incarnations
     return (

@@ -23,20 +23,21 @@ from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import Steps
 
 COUNT_BYTES_PER_PASS: Final = 1 << 20
-"""The number of state bytes that a usage count adds up in one pass of the driver, which takes a few milliseconds."""
+"""How many bytes of state a quota measurement adds up before it yields to other work, after a few milliseconds."""
 
 BYTES_PER_VALIDITY_MS: Final = 5_000
 RESOURCES_PER_VALIDITY_MS: Final = 50
-"""A usage count stays valid for 1 ms per this many counted resources, plus 1 ms per `BYTES_PER_VALIDITY_MS` bytes.
+"""A quota measurement stays valid for 1 ms per this many resources, plus 1 ms per `BYTES_PER_VALIDITY_MS` bytes.
 
-Admitting a batch for the path invalidates the count earlier. Recounting a path that is at its quota thus takes only a
-few percent of the leader's time, however often its commands are refused.
+An expensive measurement is thus reused for longer, unless a newly admitted batch invalidates it. Measuring a path that
+is at its quota therefore takes only a few percent of the leader's time, however often commands for that path are
+refused.
 """
 
 COOLDOWN_DIVISOR: Final = 16
-"""The minimum delay between two usage counts is the previous count's validity period divided by this number.
+"""The time for which a quota measurement stays valid, divided by this number, is the minimum delay before the next.
 
-The delay applies even if a batch is waiting.
+The delay applies even if a batch of commands is waiting for the next measurement.
 """
 
 RECOUNT_COOLDOWN_MS: Final = 10
@@ -46,7 +47,7 @@ Such a provisional count is repeated until timers have removed those entries.
 """
 
 REPORT_VALIDITY_MS_MIN: Final = 1000
-"""A usage report triggers a recount unless the latest count stays valid for longer than this."""
+"""A report of quota usage reuses an outdated measurement if its validity period has more than this time left."""
 
 
 class Scanner(Protocol):
@@ -155,19 +156,34 @@ class UsageMeter:
         return Fit.UNKNOWN
 
     def _is_valid_for(self, ticket: int, now_ms: int) -> bool:
-        """Return whether the latest count is recent enough for the batch or request that arrived with `ticket`."""
+        """Return whether the latest usage count is recent enough to decide on a batch or to answer a usage request.
+
+        Args:
+            ticket: The position of the batch or request in the order of arrival.
+        """
         if ticket < self._first_uncounted_ticket:
             return True
         # Entries also expire without any batch, so a count of an idle path is trusted only for a while.
         return self._last_admitted_ticket < self._first_uncounted_ticket and now_ms < self._valid_until_ms
 
     def defer(self, ticket: int) -> None:
-        """Record that a batch waits for a count. If a count has already failed to decide it, block later batches."""
+        """Record that a batch of commands is waiting for a new usage count.
+
+        If an earlier count was already inconclusive for this batch, later batches must wait too, so that they cannot
+        starve it.
+
+        Args:
+            ticket: The batch's position in the order of arrival.
+        """
         if ticket < self._first_uncounted_ticket:
             self.is_reserved = True
 
     def needs_count_to_report(self, ticket: int, now_ms: int) -> bool:
-        """Return whether the usage report that was requested with `ticket` should wait for a new count."""
+        """Return whether the usage must be counted again before it is reported.
+
+        Args:
+            ticket: The position of the report request in the order of arrival.
+        """
         return not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REPORT_VALIDITY_MS_MIN
 
     def is_outdated(self, now_ms: int) -> bool:
@@ -175,7 +191,12 @@ class UsageMeter:
         return self._last_admitted_ticket >= self._first_uncounted_ticket and now_ms >= self._valid_until_ms
 
     def request_count(self, ticket: int, now_ms: int) -> None:
-        """Request a count that includes all batches admitted before `ticket`, unless a count is already pending."""
+        """Request a new usage count, unless one is already pending.
+
+        Args:
+            ticket: A position in the order of admission. The count will include all batches that were admitted before
+                it.
+        """
         if self._requested_ticket is not None or self._running_count is not None:
             return
         self._requested_ticket = ticket
@@ -187,10 +208,10 @@ class UsageMeter:
             self._scanner.wake()
 
     def advance(self, ticket: int, now_ms: int) -> bool:
-        """Start or continue the requested count, and return whether it is complete.
+        """Start or continue the requested usage count, and return whether it is complete.
 
         Args:
-            ticket: A newly drawn ticket, which marks the start of the count.
+            ticket: The next number in the sequence that orders batches and counts. It marks when the count starts.
         """
         if self._running_count is None:
             self._start_if_ready(ticket, now_ms)
@@ -229,7 +250,11 @@ class UsageMeter:
 
 
 class _RunningCount:
-    """A usage count in progress. It scans the state first, and adds up the amounts after applying has resumed."""
+    """A measurement of quota usage in progress.
+
+    It first scans the state, while no log entry is applied. It adds up the scanned amounts later, while entries are
+    applied again.
+    """
 
     def __init__(self, first_uncounted_ticket: int, added: int) -> None:
         self.first_uncounted_ticket = first_uncounted_ticket
