@@ -90,7 +90,10 @@ def _draw_partition(picker: FaultPicker[FaultTarget]) -> Arguments:
 
 
 def _draw_bridge(picker: FaultPicker[FaultTarget]) -> Arguments | None:
-    """Draw a partition into two halves, both of which can still reach one middle member and all clients."""
+    """Draw a partition of the members into two halves, with one remaining member that both halves can reach.
+
+    Clients can reach all members.
+    """
     names = picker.cluster.there()
     if len(names) < 3:
         return None
@@ -125,12 +128,13 @@ def _draw_old_leader(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
 def _reconnect_old_leader(
     cluster: SimulatedCluster, side: tuple[str, ...], other: tuple[str, ...], seconds: float, down: float, anew: float
 ) -> None:
-    """Partition a leader with some clients, then reconnect it at the moment when the new leader crashes.
+    """Partition the leader away, and later reconnect it just as its successor crashes.
 
     The old leader's uncommitted entries then compete in the next election with the entries that were committed
     meanwhile.
 
     Args:
+        side: The old leader, followed by the clients that are partitioned with it.
         seconds: The duration of the partition.
         down: How long the new leader stays down, in seconds.
         anew: 1 to restart the old leader when it is reconnected.
@@ -151,9 +155,10 @@ def _reconnect_old_leader(
 
 
 def _draw_leader_stall(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
-    """Draw the arguments of a leader stall, or return None if a member is already paused.
+    """Draw random arguments for `_stall_leader`, or return None if a member is already paused.
 
-    The fault needs a working quorum. If it includes a `visit`, it lasts long enough for sessions to expire.
+    The other members must be running, so that they can elect a new leader. If the leader's clients get to reach the
+    other members (`visit` is not 0), the pause is made long enough for their sessions to expire.
     """
     if any(node.host is not None and node.host.is_paused for node in picker.cluster.nodes.values()):
         return None
@@ -300,8 +305,8 @@ def _draw_late_snapshot(picker: FaultPicker[SimulatedCluster]) -> Arguments | No
 def _delay_snapshot(cluster: SimulatedCluster, member: str, seconds: float, cut: float) -> None:
     """Partition a member while it takes a snapshot on a slow disk.
 
-    After the partition, the member may have to install the leader's snapshot, and then finishes its own snapshot of a
-    state that is obsolete.
+    When the partition ends, the member may have to install a newer snapshot from the leader. Its own snapshot then
+    completes afterwards, and is already obsolete.
 
     Args:
         seconds: The maximum duration of each disk job. The disk stays slow for SLOW_SNAPSHOT_JOBS such jobs.
@@ -340,9 +345,9 @@ LEADER_DOWNTIME_SECONDS = 2.0  # for a leader that is crashed after another memb
 
 
 def _draw_data_loss(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
-    """Draw the arguments of a data loss on one member or on two followers.
+    """Draw random arguments for a fault in which one member, or two followers, lose acknowledged data.
 
-    Two members must both be followers, because only their leader can detect which entries they lost.
+    If two members lose data, neither may be the leader, because only the leader can detect which entries they lost.
     """
     rng = picker.rng
     leader = picker.cluster.leader()
@@ -471,7 +476,11 @@ def _draw_removal(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
 
 
 def _remove(cluster: SimulatedCluster, member: str, kind: str) -> None:
-    """Remove a member, at its own request if `kind` is "leave", or by an administrator if it is "removed"."""
+    """Remove a member from the cluster.
+
+    Args:
+        kind: "leave" makes the member request its own removal. "removed" makes an administrator request it.
+    """
     if kind == "leave":
         cluster.membership.let_leave(member)
     else:
@@ -613,8 +622,8 @@ def _transfer_to_silent_member(cluster: SimulatedCluster, member: str, kind: str
 def _draw_upgrade(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
     """Draw a member to upgrade.
 
-    The order of preference is voters on an earlier release, other members on an earlier release, members that hold
-    feature levels back, and then any member.
+    Voters on an earlier release are preferred. Next come other members on an earlier release, then members that were
+    upgraded with `level_max=1`, and then any member.
     """
     releases = picker.cluster.releases
     hindered = picker.cluster.hindrances.members
@@ -629,7 +638,12 @@ def _draw_upgrade(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
 
 
 def _upgrade(cluster: SimulatedCluster, member: str, kind: str) -> None:
-    """Upgrade a member to the latest release, with `level_max=1` if `kind` is "held-back" rather than "free"."""
+    """Upgrade a member to the latest release.
+
+    Args:
+        kind: "held-back" starts the member with `level_max=1`, so that feature levels cannot rise. "free" sets no
+            limit.
+    """
     latest = cluster.releases.latest
     cluster.releases.upgrade(member, replace(latest, options={"level_max": 1}) if kind == "held-back" else None)
 
@@ -646,7 +660,7 @@ def _reset_directory(cluster: SimulatedCluster, member: str) -> EndFault | None:
 
 
 def _draw_minority(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
-    """Draw one voter, or the largest minority of voters, that the cluster can work without."""
+    """Draw a minority of the voters, either one or as many as possible, whose loss leaves a healthy quorum."""
     voters = [member.id for member in picker.cluster.membership.voters]
     most = (len(voters) - 1) // 2
     if not most:

@@ -165,8 +165,8 @@ def random_fault_names(rng: Random, kinds: Sequence[str]) -> Iterator[str]:
 class Nemesis:
     """Injects random or scripted faults into a cluster until `stop` is called.
 
-    Faults that are still active then are ended by healing the cluster. Random and scripted faults make the same calls
-    at the same times, so replaying the recorded `actions` produces the same trace.
+    `stop` does not end the active faults, so the caller must then heal the cluster. Passing the recorded `actions` of a
+    random run to `replay` reproduces that run exactly.
 
     Args:
         faults: The available faults, by name.
@@ -296,4 +296,4 @@ class Nemesis:
 
 
 VICTIM_ARGUMENTS = ("member", "members", "host", "client")
-"""The arguments that name the hosts which a fault hits directly, as opposed to the sides of a partition."""
+"""The names of the fault arguments that identify the affected hosts. The sides of a partition are not included."""

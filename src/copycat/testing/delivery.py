@@ -36,7 +36,7 @@ Node = int | tuple[Hashable]
 
 @dataclass(slots=True)
 class _Message:
-    """The history positions of a message's `publish` operation, and whether it is known to have taken effect."""
+    """The progress of the `publish` operation of one message. The `_at` fields are positions in the history."""
 
     invoked_at: int
     acknowledged_at: int | None = None
@@ -46,7 +46,13 @@ class _Message:
 
 @dataclass(slots=True)
 class _Listener:
-    """The history positions between which a process listened, and the (message, position, index) that it received."""
+    """One process's subscription to a topic, as recorded in a history.
+
+    Attributes:
+        opened_at: The position in the history at which the process started listening.
+        closed_at: The position at which the process stopped listening.
+        received: A (message, position in the history, log index) tuple for each received message.
+    """
 
     opened_at: int | None = None
     closed_at: int | None = None
@@ -149,7 +155,11 @@ class _Topic:
     def _missing_deliveries(
         self, listener: _Listener, predecessors: dict[Node, set[Node]], settled: bool
     ) -> Iterator[str]:
-        """Yield a violation for each message that `listener` skipped, or never received in a settled history."""
+        """Yield a violation for each message that `listener` should have received, but did not.
+
+        Args:
+            settled: Whether the listener had time to receive all messages. If false, only skipped messages count.
+        """
         if listener.opened_at is None:
             return
         received = {value for value, _, _ in listener.received}
@@ -165,9 +175,10 @@ class _Topic:
     def _predecessors(self) -> dict[Node, set[Node]]:
         """Return the happens-before graph, as a mapping from each node to its direct predecessors.
 
-        Each history position precedes the next. A message follows its invocation. It precedes its acknowledgement, each
-        of its deliveries, and the next message that the same listener received. A total order exists unless the graph
-        has a cycle.
+        The nodes are messages and positions in the history. Each position precedes the next position. A message comes
+        after the invocation of its `publish`. A message comes before its acknowledgement, before each of its
+        deliveries, and before the next message that the same listener received. The messages have a valid total order
+        unless the graph has a cycle.
         """
         graph: dict[Node, set[Node]] = {}
         for value, message in self._messages.items():

@@ -176,7 +176,10 @@ class History:
         return replace(self, events=kept)
 
     def counts(self) -> dict[str, int]:
-        """Count the operations that ended in `ok`, `fail` and `info`. A history with few `ok` proves little."""
+        """Return the number of operations of each outcome: `ok`, `fail` and `info` (unknown).
+
+        A history with few successful operations proves little.
+        """
         ends = Counter(event.type for event in self.events if event.process != NEMESIS)
         begun = ends.pop(INVOKE, 0)
         return {OK: ends[OK], FAIL: ends[FAIL], INFO: begun - ends[OK] - ends[FAIL]}
@@ -251,7 +254,8 @@ def parse(data: bytes) -> History:
 def join(*histories: History) -> History:
     """Merge histories that were recorded concurrently on one machine, ordered by time.
 
-    If events have the same timestamp, invocations come first, so that the operations overlap.
+    Among events with the same timestamp, invocations are placed before completions, so that their operations count as
+    concurrent.
 
     Raises:
         HistoryError: If a process number appears in more than one history.

@@ -48,13 +48,16 @@ MoveChain: TypeAlias = "tuple[int, MoveChain] | None"  # a linked list of the or
 
 
 class Whole(enum.Enum):
-    """The type of WHOLE."""
+    """The type of the WHOLE constant, a partition key that stands for all keys of a resource."""
 
     WHOLE = "whole"
 
 
 WHOLE: Final = Whole.WHOLE
-"""The partition key of an operation that affects all keys. A resource with such an operation is checked unsplit."""
+"""The partition key of an operation that affects all keys of a resource, such as a map's `clear`.
+
+If a resource has such an operation, all its operations are checked together, instead of key by key.
+"""
 
 
 class Model(Generic[S]):
@@ -241,9 +244,10 @@ def _partition_operations(operations: list[Operation], model: Model[S]) -> dict[
 class _Search(Generic[S]):
     """A depth-first search for a linearization of `operations`, which must be sorted by invocation.
 
-    Completed operations are numbered, and those not yet ordered form a doubly linked list. The ordered operations are
-    those below `low`, plus those with a bit in `mask`, which counts from `low`. Operations with an unknown outcome have
-    their own bitmask, `extra`.
+    Completed operations are numbered, and those not yet ordered form a doubly linked list. Three local variables of
+    `run` record which operations have been ordered. All completed operations with a number below `low` are ordered. Bit
+    `n` of `mask` is set if operation `low + n` is ordered. `extra` is a separate bitmask for the operations with an
+    unknown outcome.
     """
 
     def __init__(self, operations: list[Operation], model: Model[S], steps_max: int) -> None:
@@ -316,9 +320,9 @@ class _Search(Generic[S]):
         return Conclusion.LINEARIZABLE
 
     def _candidate_moves(self, extra: int) -> list[int]:
-        """Return the candidates for the next operation, with those of unknown outcome last.
+        """Return the numbers of the operations that may be ordered next, with those of unknown outcome last.
 
-        A candidate must have been invoked before the earliest completion among the unordered operations.
+        An operation is a candidate only if no other unordered operation completed before it was invoked.
         """
         known = self._completed
         moves = []
@@ -348,7 +352,10 @@ class _Search(Generic[S]):
         self._next_links[self._previous_links[move]] = self._previous_links[self._next_links[move]] = move
 
     def _record_dead_end(self, state: S, extra: int, line: MoveChain, length: int) -> None:
-        """Record this dead end if it is the furthest so far, by completions passed and then by length."""
+        """Record the current partial order, which cannot be extended, if it is the best so far.
+
+        The best order is the one that reaches furthest into the history. Among equals, the longest order wins.
+        """
         moves = self._candidate_moves(extra)
         end = min(self._completion_positions[move] for move in moves if move < len(self._completed))
         if (end, length) > self._furthest_progress:
@@ -381,9 +388,10 @@ class _Search(Generic[S]):
 
 
 def _find_previous_equivalents(operations: list[Operation]) -> list[int | None]:
-    """Return, for each operation, the index of the nearest earlier identical operation, or None.
+    """Return, for each operation, the index of the nearest earlier operation with the same name, key and argument.
 
-    The earlier operation can always be used in place of the later one.
+    The index is None if there is no such operation. All `operations` have an unknown outcome, so the search can always
+    use the earlier operation in place of the later one.
     """
     last: dict[Hashable, int] = {}
     twins = []

@@ -193,13 +193,14 @@ class LockModel(Model[LockState]):
     It also models a leader election, with epochs as tokens. The operations are:
 
     - `lock` and `try_lock` return the token. `try_lock` returns None if the lock is held.
-    - `unlock` takes a token, and returns whether that token held the lock. None counts as true.
+    - `unlock` takes a token, and returns whether that token held the lock. A result of None is treated as True.
     - `is_locked` returns whether the lock is held.
-    - `lost` takes a token whose hold ended with its session, and has no result. Record its invocation when the loss
-      becomes possible, and its completion when the loss is certain. For a killed holder, record only the invocation.
+    - `lost` records that a holder lost the lock because its session ended. It takes the holder's token, and has no
+      result. Record its invocation when the loss becomes possible, and its completion when the loss is certain. For a
+      killed holder, record only the invocation.
 
-    A grant that no client observed may have ended silently with its session. After such a grant, the lock may be either
-    held or free.
+    If the result of a `lock` call is unknown, the lock may have been granted and then released when the caller's
+    session ended. After such a call, the model allows the lock to be either held or free.
     """
 
     reads = frozenset({"is_locked"})
@@ -261,9 +262,10 @@ SemaphoreState = tuple[frozenset[tuple[int, int]], int]  # each holder's token a
 class SemaphoreModel(Model[SemaphoreState]):
     """A model of DistributedSemaphore and DistributedReadWriteLock, with increasing fencing tokens.
 
-    `lock` takes a list of the permit count and the limit, and returns the token. `unlock` and `lost` are as in
-    LockModel. A grant that no client observed may have ended silently with its session, so it never blocks another
-    grant.
+    `lock` takes `[permits, limit]`, and returns the token. `unlock` and `lost` are as in LockModel.
+
+    A `lock` call with an unknown result never blocks another call, because its permits may have been released when the
+    caller's session ended.
     """
 
     def initial(self) -> SemaphoreState:
@@ -312,15 +314,14 @@ class QueueModel(Model[QueueState]):
 
     The operations are:
 
-    - `put` takes an item.
-    - `take` returns a list of a token and an item.
-    - `done` removes a token's item, and `back` requeues it. Both return whether the token held an item. None counts as
-      true.
-    - `hand_on` takes a list of a token and a list of items, and performs `done` and `put` atomically.
-    - `lost` is as in LockModel, and means that the item was requeued automatically.
+    - `put` adds its argument to the queue.
+    - `take` returns `[token, item]`. The token identifies this delivery of the item.
+    - `done` takes a token and removes its item. `back` takes a token and requeues its item. Both return whether the
+      token still held an item. A result of None is treated as True.
+    - `hand_on` takes `[token, new_items]`, and performs `done` and `put` atomically.
+    - `lost` takes a token whose item was requeued automatically. It is recorded as in LockModel.
 
-    A `take` whose result no client observed is ignored, because its item is requeued when the session ends, if not
-    earlier.
+    A `take` with an unknown result is ignored, because its item is requeued at the latest when the session ends.
     """
 
     def initial(self) -> QueueState:
@@ -376,14 +377,14 @@ class EtcdModel(Model[EtcdState]):
 
     The operations are:
 
-    - `get` returns a list of the revision and the sorted records. Each record is a list of key, value, modification
-      revision and lease.
-    - `put` takes a list of the value and the lease.
-    - `cas` takes a list of the expected modification revision (0 if the key must be absent), the value and the lease.
+    - `get` returns `[revision, sorted_records]`. Each record is `[key, value, mod_revision, lease]`.
+    - `put` takes `[value, lease]`.
+    - `cas` takes `[expected_mod_revision, value, lease]`. An expected revision of 0 means that the key must be absent.
     - `remove` deletes the key, and `clear` deletes all keys from the given key on.
-    - `lapse` takes a lease whose keys were deleted when it ended. Record its invocation when the lease is granted.
+    - `lapse` represents the expiry of a lease. It takes the lease's id, and deletes the lease's keys. Record its
+      invocation when the lease is granted, because the lease may expire at any later time.
 
-    Each write returns a list of the resulting revision and whether anything changed.
+    Each write returns `[new_revision, has_changed]`.
     """
 
     reads = frozenset({"get"})
@@ -420,10 +421,11 @@ class EtcdModel(Model[EtcdState]):
 
 
 class GroupModel(Model[frozenset[Hashable]]):
-    """A model of DistributedGroup, in which each process has a unique info value.
+    """A model of DistributedGroup, in which each member is identified by a unique value that it supplies on joining.
 
-    `join` and `leave` take the info. `members` returns the infos of the current members. A member that lost its session
-    is temporarily absent, so the result may omit members. It never includes a process that has not joined or has left.
+    `join` and `leave` take that value. `members` returns the values of the current members. A member that lost its
+    session is temporarily absent, so the result may omit members. The result never includes a member that has not
+    joined or has left.
     """
 
     reads = frozenset({"members"})

@@ -194,7 +194,10 @@ def _port_range_for_process(_process_id: int) -> "_ReservedPortRange":
 
 
 class _ReservedPortRange:
-    """A range within PORTS that one process reserves by binding the range's first port number for UDP."""
+    """A range of TCP ports within PORTS that is reserved for one process.
+
+    The reservation is a UDP socket bound to the range's first port number, which no other process can then bind.
+    """
 
     def __init__(self) -> None:
         self._reservation_socket = socket.socket(type=socket.SOCK_DGRAM)

@@ -128,9 +128,10 @@ class Recorder:
 
 
 class Caller:
-    """Records the operations of one sequential client, which is one process of a history.
+    """Records the operations of one client that makes one call at a time.
 
-    Create it with `Recorder.caller`. After an operation with an unknown outcome, it switches to a new process number.
+    Create a Caller with `Recorder.caller`. Its operations share a process number in the history. After an operation
+    with an unknown outcome, the Caller switches to a new process number, because that operation may still take effect.
     """
 
     def __init__(self, recorder: Recorder, resource: str) -> None:

@@ -23,7 +23,7 @@ SESSION_TIMEOUT_MS = 5_000
 
 @dataclass(slots=True)
 class Block:
-    """A block of the in-memory log, with the fields that the executor reads."""
+    """A batch of entries in the in-memory log, with only the fields that LogExecutor reads."""
 
     first_index: int
     count: int
@@ -52,9 +52,11 @@ class Replica:
 
 
 class ReplicatedLog(Generic[R]):
-    """An in-memory log, stored in `blocks`, that is applied to `count` replicas.
+    """An in-memory log that applies every appended item to a set of replicas, and checks that they agree.
 
     Args:
+        make: A function that creates a replica.
+        count: The number of replicas.
         on_published: Called with the ids of the sessions that have new events.
     """
 
@@ -103,7 +105,7 @@ class ReplicatedLog(Generic[R]):
             self.tick()
 
     def tick(self) -> None:
-        """Append a tick, which records the current log time, as a leader does."""
+        """Append an empty entry that carries the current log time, as a leader does to fire timers."""
         self.append(ItemKind.TICK, 0, 0, 0, 1, b"")
 
     def register(self) -> int:

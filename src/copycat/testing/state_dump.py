@@ -34,14 +34,14 @@ _CODE_TYPES = (FunctionType, MethodType, BuiltinMethodType, type)
 SHARED_OBJECT_HINT: Final = "(an object that is also referenced elsewhere: freeze its class, or store it only once)"
 
 Dump = tuple[Any, ...]
-"""The comparable form of an object: a tag that names its kind and class, followed by its value or its parts' dumps."""
+"""The comparable form of an object: a tuple of a type tag, followed by the value or by the dumps of its parts."""
 
 _Dumper = Callable[[Any, "_VisitedObjects"], Dump]
 """A function that dumps the instances of one class."""
 
 
 def dump(value: Any) -> Dump:
-    """Return a nested tuple that is equal for any two objects with the same types and contents."""
+    """Return a nested tuple that represents `value`. Objects with the same types and contents have equal dumps."""
     return _dump(value, _VisitedObjects())
 
 
@@ -208,7 +208,10 @@ def _fields(value: Any) -> list[tuple[str, Any]] | None:
 
 
 def _class_defaults(cls: type) -> dict[str, int | float | str | bytes | None]:
-    """Return the class-level attribute defaults of a state machine, which an instance may not have overridden."""
+    """Return the scalar class attributes of a state machine class, or an empty dict for any other class.
+
+    These attributes are part of an instance's state, but are missing from its `__dict__` until they are assigned.
+    """
     if not issubclass(cls, StateMachine):
         return {}
     classes = cls.__mro__[cls.__mro__.index(StateMachine) - 1 :: -1]

@@ -48,8 +48,9 @@ READ_INTERVAL_SECONDS = 2.0  # the mean interval between one reader's requests
 READER_SESSION_SECONDS = 30.0
 """The session timeout of the clients that read from a single server.
 
-A client that waits a second for a response abandons the connection, and so misses the stale response that a paused
-server sends when it resumes. These readers therefore send few requests, and need few keep-alives.
+These clients exist to catch a stale response from a server that resumes after a pause. But a client abandons its
+connection if a request or keep-alive is unanswered for a second. A long session timeout needs few keep-alives, which
+makes it more likely that the connection outlasts the pause.
 """
 
 R = TypeVar("R")
@@ -87,7 +88,10 @@ class ChaosClientJob:
 
 
 def create_client(members: str, **options: Any) -> Copycat:
-    """Create a client that uses only these addresses, because discovered addresses would bypass the proxies."""
+    """Create a client that connects only to the addresses in `members`.
+
+    Discovery is disabled, because the servers' real addresses would bypass the fault-injecting proxies.
+    """
     return Copycat(RaftClient(parse_members(members), discover=False, **options), timeout=CALL_TIMEOUT_SECONDS)
 
 
@@ -135,7 +139,7 @@ class ProcessEnvironment:
 def create_workload_context(
     job: ChaosClientJob, environment: ProcessEnvironment, recorder: Recorder
 ) -> WorkloadContext:
-    """Create the context for a chaos run's workloads, with the job's pace and era."""
+    """Create the WorkloadContext for a client process, with the timing settings of `job`."""
     return WorkloadContext(environment, recorder, pace=job.pace, hold_interval=LOCK_INTERVAL_SECONDS, era=job.era)
 
 

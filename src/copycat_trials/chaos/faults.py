@@ -295,7 +295,7 @@ def _draw_leader(picker: FaultPicker[ProcessFaultTarget]) -> Arguments:
 def _draw_leader_apart_from_members(picker: FaultPicker[ProcessFaultTarget]) -> Arguments:
     """Draw a partition that separates the leader from the other members, but not from the clients.
 
-    Any write that the leader acknowledged without a quorum would then be lost.
+    This exposes a leader that acknowledges writes without a quorum, because such writes would be lost.
     """
     leader = picker.cluster.leader()
     return {"side": (leader,), "other": tuple(name for name in picker.cluster.there() if name != leader)}

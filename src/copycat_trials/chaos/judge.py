@@ -19,7 +19,10 @@ from copycat_trials.workload.reads import ReadAnalysis, ReadsWorkload
 from copycat_trials.workload.work import CheckResult, is_client_operation
 
 READ_OPERATIONS = frozenset({"get", "read", "look", "receive", "listen", "close"})
-"""The operations that do not count as writes. `listen` and `close` do write, but are rare."""
+"""The operations that are ignored when write throughput and write outages are measured.
+
+`listen` and `close` are really writes, but they are too rare to matter.
+"""
 
 
 def check_history(history: History) -> list[CheckResult]:

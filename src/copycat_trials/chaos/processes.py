@@ -148,7 +148,7 @@ class ClientProcesses:
         return lines[-1] if lines else "nothing was logged"
 
     def histories(self) -> list[History]:
-        """Read the history of each client process. The listeners of a killed process count as closed."""
+        """Read the history of each client process. A killed process's subscriptions end at the time of the kill."""
         found = []
         for client in self.all_processes:
             if Path(client.job.file).exists():
@@ -158,7 +158,13 @@ class ClientProcesses:
 
 
 def close_killed_listeners(history: History, at: int) -> History:
-    """Return a killed process's history with its listeners closed at the time of the kill, `at`, in nanoseconds."""
+    """Return a killed client's history, with added events that end each of its subscriptions.
+
+    Without these events, the checkers would report the messages that the client missed after it was killed.
+
+    Args:
+        at: The time of the kill, in nanoseconds.
+    """
     at = max([at, *(event.time for event in history.events[-1:])])
     latest: dict[int | str, Event] = {}  # the latest event of each process that has listened
     for event in history.events:

@@ -168,7 +168,10 @@ class _ChaosRun:
     # -- the run -----------------------------------------------------------------------------------------------------
 
     async def execute(self) -> None:
-        """Run the test until the members are ready to be compared. Record any failure in `verdict.problems`."""
+        """Start the cluster, inject the faults, recover, and wait until all members have applied the same log.
+
+        Failures are recorded in `verdict.problems` instead of being raised.
+        """
         settings = self._settings
         self.verdict.impossible = find_unsupported_faults(settings.kinds, self._clock_unavailable_reason)
         try:
@@ -294,7 +297,10 @@ class _ChaosRun:
 
 
 def find_coverage_problems(verdict: Verdict, settings: Settings) -> list[str]:
-    """Return the reasons why a run proves little: too few acknowledged operations, or a fault category never ran."""
+    """Return the reasons why a chaos run tested too little to count as a pass.
+
+    Either too few operations were acknowledged, or a requested category of faults was never injected.
+    """
     counts = verdict.operations
     every = sum(counts.values())
     ok = counts.get("ok", 0)
@@ -310,7 +316,11 @@ def find_coverage_problems(verdict: Verdict, settings: Settings) -> list[str]:
 
 
 def _try_build_clock_library(directory: Path, settings: Settings) -> tuple[Path | None, str | None]:
-    """Build the clock-shifting library if it is needed, and return (path, None), or else (None, reason)."""
+    """Build the clock-shifting library if the run includes clock faults.
+
+    Returns:
+        `(path, None)` if the library was built, and otherwise `(None, reason)`.
+    """
     if "clock" not in settings.kinds:
         return None, "it was not requested"
     try:

@@ -140,8 +140,8 @@ class ChaosServers(LocalCluster):
     async def wait_until_busy(self, name: str) -> None:
         """Wait briefly until the named server's process is not sleeping. This can be detected only on Linux.
 
-        A server that is paused while it is idle checks the clock first when it resumes. A server that is paused while
-        it is busy first handles the messages that have arrived since.
+        Pausing a busy server is a harder test than pausing an idle one. On resuming, an idle server first checks the
+        clock, and notices the pause. A busy server first handles the messages that arrived during the pause.
         """
         for _ in range(BUSY_POLLS_MAX):
             if self._is_busy(name):
@@ -165,10 +165,12 @@ class ChaosServers(LocalCluster):
             self._processes[name].send_signal(number)
 
     def expect_disk_exit(self, name: str, *, is_over: bool = False) -> None:
-        """Record that a disk fault has started, or ended if `is_over`, so that the server may exit because of it.
+        """Record the start or end of a disk fault, so that the server's exit is not reported as unexpected.
 
-        The exit is also accepted after the fault has ended, because the server may have been paused or the machine may
-        be busy.
+        An exit is still accepted after the fault has ended, because a paused or slow server may react late.
+
+        Args:
+            is_over: Whether the fault has ended rather than started.
         """
         self.disk_fault_counts[name] += -1 if is_over else 1
         if name in self._processes:

@@ -80,14 +80,17 @@ KNOBS: Final = {
 }
 
 LOWERING_PROBABILITIES: Final = (0.0, 0.4, 0.8, 1.0)
-"""The possible probabilities with which a seed lowers each knob. Each seed picks one of them."""
+"""The candidates for the probability that a simulation lowers any given limit. Each seed picks one candidate."""
 
 SKEW_EXPONENT: Final = 4
-"""Biases knob values towards their minimum, because most of a knob's range is larger than any simulated state."""
+"""The exponent that biases a randomly lowered limit towards its minimum.
+
+A simulated state is so small that it would never reach a limit from the upper part of the range.
+"""
 
 
 def draw_knobs(rng: Random) -> tuple[str, ...]:
-    """Choose random knobs to lower, and return each as a `name=value` string."""
+    """Choose which of the limits in KNOBS to lower, and return each with its new value as a `name=value` string."""
     share = rng.choice(LOWERING_PROBABILITIES)
     drawn = []
     for name, knob in KNOBS.items():
@@ -122,7 +125,7 @@ def parse_knobs(settings: Iterable[str]) -> dict[str, float]:
 
 @contextmanager
 def override_knobs(settings: Iterable[str]) -> Iterator[None]:
-    """Override the given knobs in the whole process, and restore their defaults on exit."""
+    """Set the module constants that the `name=value` strings in `settings` name, and restore them on exit."""
     with ExitStack() as restore:
         for name, value in parse_knobs(settings).items():
             knob = KNOBS[name]

@@ -213,10 +213,10 @@ async def _bootstrap_with_faults(
 
 
 def _draw_upgrades(cluster: SimulatedCluster, nemesis: Nemesis, settings: Settings, seconds: float) -> None:
-    """Schedule one change of a member's vote, and a rolling upgrade.
+    """Schedule a rolling upgrade at random times, and one promotion or demotion of a member.
 
-    The number of upgrades is within one of the number of members. A member may thus stay behind, or a member that held
-    feature levels back may be upgraded again.
+    The number of upgrades may be one less or one more than the number of members. With one less, a member stays on the
+    earlier release. With one more, a member that was upgraded with `level_max=1` may have that limit removed.
     """
     rng = cluster.streams["upgrade"]
     length = settings.fault_length
@@ -407,16 +407,16 @@ FULL_DISK_EXTRA_WRITES = 30  # to reveal unbounded growth while a member's disk 
 WRITE_BYTES = 8000
 SHORT_PAUSE_SECONDS = 0.2
 WRITE_TIMEOUT_SECONDS = 12.0
-"""The timeout of a write, which allows for several elections, or for a few megabytes on a slow link.
+"""The timeout of a write in the final liveness checks.
 
-It is far shorter than the client's remaining lifetime.
+It allows for several elections, or for a few megabytes on a slow link, but is far shorter than the client lives.
 """
 
 LEADER_LOG_FACTOR_MAX = 3
 LEADER_LOG_SLACK_BYTES = 64 << 10
-"""The allowance for followers that are catching up, in the limit on a leader's log size.
+"""The number of bytes by which a leader's log may exceed its normal limit, for followers that are catching up.
 
-The limit is LEADER_LOG_FACTOR_MAX times the log size of a healthy follower, plus this many bytes.
+The normal limit is LEADER_LOG_FACTOR_MAX times the log size of a healthy follower.
 """
 
 
@@ -476,7 +476,7 @@ async def check_all_clients_served(cluster: SimulatedCluster, seconds: float) ->
 
 
 def find_excess_backlog(cluster: SimulatedCluster) -> Iterator[str]:
-    """Yield a message for each excess of log entries or in-flight bytes that the leader holds for lagging members."""
+    """Yield a violation message if the leader retains too much log, or has too many bytes in flight to a member."""
     name = cluster.leader()
     rafts = {
         name: node.server.driver.raft

@@ -20,8 +20,10 @@ In a mix with other faults, that situation rarely arises.
 LEADER_STALL_FAULTS = ("standstill",)
 DATA_LOSS_FAULTS = ("forget", "forget", "forget", "join", "remove", "reinforce")
 LEADER_STALL_FRACTION, DATA_LOSS_FRACTION = 0.08, 0.12
-"""The fractions of seeds that use only leader stalls, or only data loss.
-Stalls need clients that hold locks. Data loss is detectable only by members that are reachable and have not restarted.
+"""The fraction of seeds whose only faults are leader stalls, and the fraction that concentrate on data loss.
+
+Both need dedicated seeds. A stall is a useful test only if clients hold locks. Data loss can be detected only by
+members that are reachable and have not restarted, which other faults would prevent.
 """
 
 MEMBERSHIP_CHANGE_FAULTS = (
@@ -62,13 +64,13 @@ FINAL_FAULT_SEQUENCES = (
     ("cut-for-good",),
     ("cut-for-good", "unwise-change"),
 )
-"""The possible sequences of faults at the end of a run, which begin with a fault that lasts through the checks."""
+"""The fault sequences that may end a run. Each starts with a permanent fault, which is active during the checks."""
 FINAL_FAULT_FRACTION = 0.8
 
 SLOW_NETWORK_FRACTION = 0.16
-"""The fraction of seeds with high latency, and also the fraction with low bandwidth and bulk writes.
+"""The probability that a seed has high latency. With the same probability, it has low bandwidth and bulk writes.
 
-Seeds that concentrate on dual leaders are excluded.
+Seeds that use DUAL_LEADER_FAULTS never get a slow network.
 """
 BANDWIDTH = 800_000  # bytes per election timeout
 
@@ -81,7 +83,10 @@ added after the first release.
 OPTIONAL_WORKLOAD_FRACTION = 0.15  # the probability of each optional workload
 
 UPGRADE_FRACTION = 0.29
-"""The fraction of seeds without data loss that start with an earlier release. That is a quarter of all seeds."""
+"""The probability that a seed includes a rolling upgrade from an earlier release.
+
+Seeds with data loss are never upgraded, so about a quarter of all seeds include an upgrade.
+"""
 QUIET_SECONDS = (0.1, 0.5, 2.0)
 
 LISTING_KNOBS = ("page-keys=", "page-bytes=", "page-scanned-keys=")
@@ -101,10 +106,10 @@ SEED_CONDITIONS: dict[str, Callable[["Settings"], bool]] = {
     "answers that take longer than a heartbeat": lambda settings: 2000 * settings.latency[0] > settings.heartbeat_ms,
     "narrow links that carry much": lambda settings: settings.bandwidth > 0 and "bulk" in settings.work,
 }
-"""The conditions that apply throughout the runs of some seeds, each with a predicate on the settings."""
+"""Special conditions under which some seeds run, by description. Each predicate tests a seed's settings for one."""
 
 RARELY_POSSIBLE_FAULTS = ("rot", "wipe", "join", "remove", "change-vote")
-"""The faults that are enabled in twice as many seeds, because the cluster's state seldom allows them."""
+"""The faults that the cluster's state seldom allows. To compensate, they are enabled in twice as many seeds."""
 
 WORKLOADS_PER_SEED = 4
 """The number of standard workloads in a seed. Running all of them would take twice as long and find fewer bugs."""
@@ -229,7 +234,7 @@ class Settings:
         )
 
     def _with_membership_changes(self) -> "Settings":
-        """Return a copy with constant membership changes, tuned to expose a member that ignores a change."""
+        """Return a copy of the settings with frequent membership changes, to expose a member that ignores a change."""
         return replace(
             self,
             members=3,
@@ -246,7 +251,10 @@ class Settings:
         )
 
     def with_leader_stalls(self, rng: Random) -> "Settings":
-        """Return a copy in which stalled, deposed leaders respond to clients that hold locks or reconnect."""
+        """Return a copy of the settings whose only fault pauses the leader until it is deposed.
+
+        The resumed leader then gets requests from clients that hold locks or are reconnecting.
+        """
         return replace(
             self,
             members=3,
@@ -328,7 +336,10 @@ class Settings:
         return replace(self, work=(*self.work, *more))
 
     def with_incremental_work(self, rng: Random) -> "Settings":
-        """Return a copy with random knobs and intervals, so that incremental background jobs overlap."""
+        """Return a copy with randomly lowered size limits and random intervals for snapshots, state checks and backups.
+
+        These background jobs then take several steps each, and overlap with one another.
+        """
         # A listing is atomic only within one page, and the group checker expects `members` to be atomic.
         knobs = tuple(
             knob for knob in draw_knobs(rng) if "group" not in self.work or not knob.startswith(LISTING_KNOBS)
@@ -344,9 +355,10 @@ class Settings:
         )
 
     def with_upgrade(self, rng: Random) -> "Settings":
-        """Return a copy that randomly includes a rolling upgrade.
+        """Return a copy of the settings that, with some probability, includes a rolling upgrade.
 
-        Seeds with data loss never upgrade, because only a leader that has not restarted can detect the loss.
+        Seeds with data loss never upgrade. An upgrade restarts the leader, and a restarted leader cannot detect the
+        loss.
         """
         is_upgraded = rng.random() < UPGRADE_FRACTION and self.faults != DATA_LOSS_FAULTS
         return replace(self, upgrade=rng.choice(QUIET_SECONDS) if is_upgraded else 0.0)
@@ -367,7 +379,7 @@ class Settings:
 
     @property
     def late_members(self) -> tuple[str, ...]:
-        """The members whose late start delays bootstrap: either the last member or none."""
+        """The members that start later than the others, which delays bootstrap. This is the last member, or nobody."""
         return (MEMBER_NAMES[self.members - 1],) if self.forming else ()
 
     @property
@@ -376,9 +388,9 @@ class Settings:
         return STABLE_LEADER_SECONDS * (3 if "bulk" in self.work else 2 if "slow-commands" in self.work else 1)
 
     def configs(self) -> dict[str, RaftConfig]:
-        """Return each member's RaftConfig if `mixed` is set, and otherwise an empty dict.
+        """Return a different RaftConfig for each member if `mixed` is set, and otherwise an empty dict.
 
-        The size limits differ freely. The timeouts differ only so much that no member wrongly suspects another.
+        The timeouts differ little enough that no member mistakes a healthy member for a failed one.
         """
         config = self.config()
         patient = replace(config, election_timeout_ms=2 * self.election_timeout_ms, notice_ms=0, append_bytes_max=4000)

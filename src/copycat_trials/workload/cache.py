@@ -102,7 +102,7 @@ class CacheWorkload(ResourceWorkload):
         await self.repeat(rng, lambda _: self.call_and_count(run_step))
 
     async def read_final_state(self, client: Copycat) -> None:
-        """Write four entries to a cache that holds three, and check the eviction in the cache and in a mirror."""
+        """Check that a full cache evicts its least recently used entry, and that a mirror sees the eviction."""
         if not self.is_resource_created:
             return
         cache: DistributedCache[str, str] = await client.create(f"{self.path}/last", DistributedCache[str, str])

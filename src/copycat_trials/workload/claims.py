@@ -104,7 +104,9 @@ class ExclusionWorkload(ResourceWorkload, Generic[Claimant, Request]):
         """Acquire, use and release the resource once.
 
         Args:
-            loss: Records a "lost" operation, which stays open for as long as the grant could end by itself.
+            caller: Records the "lock" and "unlock" operations.
+            loss_caller: Records a "lost" operation, which tells the model that the client may lose the resource at any
+                time while it holds it.
         """
         record = partial(caller.record, resource=claimant.path)
         try:
@@ -129,7 +131,11 @@ class ExclusionWorkload(ResourceWorkload, Generic[Claimant, Request]):
             pass
 
     async def hold(self, name: str, claimant: Claimant, grant: Grant, ask: Request, rng: Random) -> None:
-        """Verify and record a random number of times that the grant is still held. Raise if it has been lost."""
+        """Hold the resource for a random time, and repeatedly record that it is still held.
+
+        Raises:
+            LostError: If the client has lost the resource.
+        """
         share, limit = self.permits_and_limit(ask)
         use = partial(self.hold_recorder.record_use, name, grant, thing=claimant.path, share=share, limit=limit)
         self.hold_recorder.record_grant(name, grant.token, thing=claimant.path)
@@ -140,7 +146,7 @@ class ExclusionWorkload(ResourceWorkload, Generic[Claimant, Request]):
         use()
 
     async def read_final_state(self, client: Copycat) -> None:
-        """Acquire each era's resource, to check that no departed client still holds it (invariant 20)."""
+        """Acquire every resource that the run used, to check that no departed client still holds it (invariant 20)."""
         for path in self.era_paths(self.path):
             scope = self.hold_scope(
                 await client.create(path, self.resource_class), FINAL_ACQUIRE_TIMEOUT_SECONDS, self.largest_request

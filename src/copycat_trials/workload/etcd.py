@@ -1,8 +1,8 @@
 """A workload in which all clients write, read and watch the etcd-compatible store.
 
-Each response includes its revision, so at most one order fits the recorded calls, which `EtcdModel` checks. Each
-watcher must see every change once, in that order. A lease must last as long as promised, and its keys must be deleted
-when it ends.
+`EtcdModel` checks that the calls are linearizable. Each response includes the store's revision, so at most one order of
+the calls is valid. Each watcher must see every change once, in that order. A lease must not expire early, and its keys
+must be deleted when it expires.
 """
 
 import asyncio
@@ -154,11 +154,14 @@ class EtcdWorkload(ResourceWorkload):
             end.info("it ends by itself")
 
     def _earliest_lease_expiry(self) -> float:
-        """Return the earliest true time at which a lease that starts now may expire, allowing for clock drift."""
+        """Return the earliest time at which a lease that is granted now may expire, allowing for clock drift."""
         return self.environment.now + LEASE_SECONDS * SESSION_TIMEOUT_FRACTION_MIN
 
     async def _watch_changes(self, name: str, store: EtcdStore) -> None:
-        """Record every change to the store until the final key, resuming from the last revision after errors."""
+        """Watch the store and record every change, until FINAL_KEY is written at the end of the run.
+
+        After an error, the watch resumes from the last revision that it saw.
+        """
         latest: KeyEvent | None = None
         while True:
             try:

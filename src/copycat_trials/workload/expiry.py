@@ -1,4 +1,7 @@
-"""A workload in which many queue items and map entries expire at once, while clients take the items behind them."""
+"""A workload in which many queue items and map entries expire at once.
+
+Meanwhile, clients take items from the queue, which must skip the expired items to reach the unexpired ones.
+"""
 
 import asyncio
 from collections import Counter
@@ -26,9 +29,10 @@ BACKLOG_SIZES = (8, 24)
 TTL_SECONDS = 0.2
 FRESH_ITEMS = 2
 TAKES_PER_ROUND = 2 * FRESH_ITEMS
-"""The number of items that a client takes in each round, which is more than the lasting items that it puts.
+"""The number of items that a client tries to take in each round.
 
-Otherwise a take would find a leftover item before it reached an expired backlog.
+It exceeds the number of non-expiring items that the client puts, so that none are left over. A leftover item would stay
+at the head of the queue, and the next take would return it without having to skip any expired items.
 """
 
 SETTLE_SECONDS = 2.0  # lets log time pass the last expiry

@@ -1,8 +1,8 @@
-"""A workload in which all clients join a group, under their own names or under one contested name.
+"""A workload in which all clients join a group, under their own names or under one name that they all share.
 
-All members must see the same team at the same version. `GroupModel` searches for an order of the recorded calls in
-which no client is listed before it joins or after it leaves. A member that stays must reappear after each lost session.
-At the end, all clients have left, and the group must be empty.
+All members must see the same member list at the same version. `GroupModel` searches for an order of the recorded calls
+in which no client is listed before it joins or after it leaves. A member whose session expires must reappear with its
+next session. At the end, all clients have left, and the group must be empty.
 """
 
 import asyncio
@@ -71,7 +71,10 @@ class GroupWorkload(ResourceWorkload):
         await team.wait_for(lambda team: team.name in team)
 
     async def _leave(self, scope: AsyncExitStack, client: Copycat) -> None:
-        """Leave the group, and await a further command, which proves that the leave was applied before it."""
+        """Leave the group, and wait until the cluster has applied the departure.
+
+        A client's commands are applied in order, so this method waits for a no-op command that it sends afterwards.
+        """
         await scope.aclose()
         await client.delete("nothing", timeout=CALL_TIMEOUT_SECONDS)
 

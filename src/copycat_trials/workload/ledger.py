@@ -123,7 +123,7 @@ class LedgerListener:
     async def listen(self) -> None:
         """Subscribe to new entries in the current session, unless already subscribed.
 
-        A failure is not raised, and leaves `notify_ready` false.
+        If the subscription fails, no error is raised, and `is_listening` stays false.
         """
         if self.is_listening:
             return
@@ -152,7 +152,12 @@ class LedgerListener:
             self._workload.listener_recorders[self._name].close()
 
     def check_events_received(self, count: int, what: str) -> None:
-        """Report a violation if a response reflects `count` entries whose events have not all arrived before it."""
+        """Report a violation if a response arrived before the events that must precede it.
+
+        Args:
+            count: The number of ledger entries that the response shows to exist.
+            what: A description of the response, for the message.
+        """
         latest = self._last_position if self.is_listening and not self._ledger.session.is_lost else None
         if latest is not None and latest + 1 < count:
             self._workload.report_violation(
@@ -308,7 +313,7 @@ def _entry_violations(
 
 
 def check_events(history: History, path: str) -> CheckResult:
-    """Check that each listener received every entry, in order, from its subscription until it was closed or failed."""
+    """Check that each listener received every ledger entry in order, for as long as it was subscribed."""
     ledger = filter_by_path(history, path)
     heard = sum(event.f == "receive" and event.type == OK for event in ledger.events)
     violations = [*reported_violations(history, path), *_event_violations(final_entries(ledger) or (), ledger)]
@@ -348,9 +353,9 @@ BURST_PAUSE_SECONDS = 0.01  # between calls, so that the burst lasts a while
 
 
 class BurstWorkload(LedgerWorkload):
-    """A workload in which every client sends a rapid burst of appends whenever the `rush` event is set.
+    """A workload in which every client sends a rapid burst of appends whenever `environment.rush` is set.
 
-    A fault can set the event to make sure that commands are in flight when the fault strikes.
+    Fault injectors set that event just before a fault, so that commands are in flight when the fault occurs.
     """
 
     path = "rush"

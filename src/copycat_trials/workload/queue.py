@@ -97,7 +97,8 @@ class QueueWorkload(ResourceWorkload):
         """Take one item, and complete or requeue it.
 
         Args:
-            loss: Records a "lost" operation, which stays open for as long as the item could be requeued automatically.
+            loss_caller: Records a "lost" operation, which tells the model that the item may be requeued automatically
+                at any time while the client holds it.
         """
         lease = rng.choice((None, None, 1.0))
         timeout = rng.uniform(0.5, 5)
@@ -148,9 +149,10 @@ class QueueWorkload(ResourceWorkload):
         return await caller.record("done", partial(finish, job, has_failed=False), value=job.token)
 
     async def read_final_state(self, client: Copycat) -> None:
-        """Record the counts, and drain the queue and its dead-lettered items.
+        """Record how often each item was completed by a transaction, and record all items that remain.
 
-        Departed clients must hold no items, so every uncompleted item is either available or dead-lettered.
+        The remaining items are found by draining the queue and listing its dead-lettered items. That must find every
+        uncompleted item, because clients that have closed or died must not hold any.
         """
         if not self.is_resource_created:
             return
@@ -192,7 +194,11 @@ class QueueWorkload(ResourceWorkload):
 
 
 def _items_removed_by(history: History, *names: str, is_certain: bool) -> set[str]:
-    """Return the items that the named operations removed, either certainly or, unless `is_certain`, possibly."""
+    """Return the items that were removed from the queue by operations with one of the given names.
+
+    Args:
+        is_certain: Whether to ignore operations whose outcome is unknown.
+    """
     operations = history.operations()
     items = {each.result[0]: each.result[1] for each in operations if each.f == "take" and each.result is not UNSTATED}
     return {

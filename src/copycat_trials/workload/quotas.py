@@ -1,4 +1,8 @@
-"""Quota workloads: one must never exceed its entry quota, and one within its byte quota must never be refused."""
+"""Two workloads that test quotas.
+
+The first checks that a map never exceeds its entry quota. The second checks that writes within a byte quota are never
+refused.
+"""
 
 from collections.abc import Iterator
 from functools import partial
@@ -26,9 +30,9 @@ PUT_REFUSED = "put refused"
 REMOVAL_REFUSED = "removal refused"
 
 ATTEMPTS_MAX = 3
-"""The number of refusals after which a write counts as wrongly refused.
+"""The number of consecutive refusals after which a write that fits the quota is reported as a violation.
 
-A single attempt can be refused together with other calls, if they were resent as one batch after a lost connection.
+One refusal proves nothing. After a lost connection, calls are resent as one batch, and may be refused together.
 """
 
 PUT_PROBABILITY = 0.7
@@ -110,9 +114,10 @@ OVERWRITTEN_MAP_COUNT = 3
 USED_BYTES_MAX = BALLAST_BYTES + OVERWRITTEN_MAP_COUNT * VALUE_BYTES + 500  # including the snapshot's overhead
 
 USAGE_QUERY_PROBABILITY = 0.15
-"""The probability that a client queries the quota usage.
+"""The probability that a client queries the quota usage after a burst of writes.
 
-It is low, because a query makes the leader count the usage before its estimate reaches the quota.
+Each query makes the leader recount the usage. The probability is low, so that the leader's running estimate has time to
+reach the quota between queries.
 """
 
 OVERWRITE_REFUSED = "overwrite refused"
@@ -122,7 +127,8 @@ USED_BYTES_NOTE = "used"
 class ByteQuotasWorkload(ResourceWorkload):
     """A workload in which clients overwrite a few entries, well within a byte quota, and query the usage.
 
-    The leader's estimate soon exceeds the quota, so it recounts repeatedly. No client may notice that.
+    The overwrites soon push the leader's estimate of the usage above the quota, so the leader repeatedly recounts the
+    real usage. A recount must neither refuse a write nor expose a partial count.
     """
 
     path = "metered"

@@ -1,7 +1,8 @@
 """A workload that grants and revokes the rights to read a topic and to take backups.
 
-Each client publishes numbered messages in sequence, and its guest user listens. A guest must receive every acknowledged
-message, or be notified of a gap. No guest may take a backup without the right to do so.
+Each client publishes numbered messages in sequence, and also listens to them as an unprivileged user, called its guest.
+A guest must receive every acknowledged message, or be notified of a gap. No guest may take a backup without the right
+to do so.
 """
 
 from collections.abc import Iterable, Iterator
@@ -48,7 +49,8 @@ BACKUP_TIMEOUT_SECONDS = 2.0
 class BackupRejectingDisk(OsDisk):
     """A fake disk that aborts a backup after the server has authorized it, so that nothing is written.
 
-    The backup's path appears to be free at the first check, and taken when the data arrives.
+    `exists` reports that the backup file is absent on the first call, so the request is sent. On later calls it reports
+    that the file exists, so the client refuses to overwrite it.
     """
 
     def __init__(self) -> None:
@@ -65,7 +67,7 @@ BACKUP_PATH = str(Path("simulated") / "backup")
 
 
 class ReadersWorkload(ResourceWorkload):
-    """A workload in which guest users listen to topics while their read right is revoked and granted again."""
+    """A workload in which unprivileged users listen to topics while their read right is revoked and granted again."""
 
     path = "news"
 
@@ -169,10 +171,10 @@ class ReadersWorkload(ResourceWorkload):
 
 
 def _unreported_gap_violations(seen: Iterable[tuple[str, str, int]]) -> Iterator[str]:
-    """Yield a violation for each guest that missed or reordered messages without being notified of a gap.
+    """Yield a violation for each listener that missed or reordered messages without being notified of a gap.
 
     Args:
-        seen: The (note type, guest, message number) of each note, in order.
+        message_notes: A (kind, user name, message number) tuple for each publication, receipt and gap, in order.
     """
     published: dict[str, set[int]] = {}
     spans: dict[str, list[list[int]]] = {}  # by guest: the messages received between two gaps

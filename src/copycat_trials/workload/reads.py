@@ -45,17 +45,17 @@ READ_TIMEOUT_SECONDS = 5.0
 UNKNOWN_POSITION = -1  # for an append that was not acknowledged
 INDICES_NOTE: Final = "indices"
 STALENESS_FACT: Final = "staleness_seconds"
-"""The history metadata key for the allowed staleness of SERIALIZABLE reads.
+"""The key in a history's header that gives the allowed staleness of SERIALIZABLE reads, in seconds.
 
-If a history lacks this key, the staleness follows from the default timeouts.
+If a history lacks this key, the allowed staleness is computed from the default Raft timeouts.
 """
 
 
 def staleness_seconds(config: RaftConfig) -> float:
-    """Return the maximum staleness of a SERIALIZABLE read at the moment of its invocation.
+    """Return how stale the result of a SERIALIZABLE read may be, measured at the read's invocation.
 
-    A leader without a quorum steps down after one election timeout, and its followers consider their state fresh for
-    two more heartbeats.
+    A leader that has lost its quorum steps down after one election timeout. Its followers may serve reads for two more
+    heartbeat intervals after that.
 
     Source: protocol §3.6.
     """
@@ -159,7 +159,7 @@ class ReadResult:
 
 
 class ReadAnalysis:
-    """Reconstructs from a history which ledger state the clients had observed at each read, to check the reads."""
+    """Checks the ledger reads in a history against the states that clients had already observed before each read."""
 
     def __init__(self, history: History) -> None:
         self.reads: list[ReadResult] = []
@@ -238,7 +238,11 @@ class ReadAnalysis:
             self._newest_seen_history.append((time, told))
 
     def staleness_of(self, answer: ReadResult) -> float:
-        """Return for how many seconds a newer state had been observed when the read was invoked."""
+        """Return how stale a read was, in seconds.
+
+        This is the time from the first observation of a newer state, by any client, to the invocation of the read. It
+        is 0 if no newer state had been observed by then.
+        """
         at = bisect_right(self._newest_seen_history, False, key=lambda known: _is_older(answer.summary, known[1]))
         return (
             max(0, answer.invoked_at - self._newest_seen_history[at][0]) / 1e9
@@ -247,7 +251,13 @@ class ReadAnalysis:
         )
 
     def find_stale_reads(self, staleness: float) -> Iterator[str]:
-        """Yield a violation for each read that is too stale for its level, or older than its client has seen."""
+        """Yield a violation for each read that is staler than its consistency level allows.
+
+        A read is also a violation if it returns an older state than the same client had already seen.
+
+        Args:
+            staleness: The allowed staleness of a SERIALIZABLE read, in seconds.
+        """
         for answer in self.reads:
             told = answer.seen_by_any_client
             shown = answer.seen_by_this_client

@@ -1,7 +1,8 @@
 """A workload that changes users' rights while they write, and checks that no unauthorized write is applied.
 
-Each client is an administrator, and has a guest user that appends to a dedicated ledger. The admin log shows the
-indices at which a guest gained and lost the write right, and the ledger shows the index of each entry.
+Each client is an administrator. It also connects as an unprivileged user, called its guest, which appends to a ledger.
+The admin log shows the log indices at which a guest gained and lost the write right, and the ledger shows the log index
+of each entry.
 """
 
 import asyncio
@@ -45,7 +46,7 @@ RIGHT_CHANGE_PROBABILITY = 0.3
 
 
 class RightsWorkload(ResourceWorkload):
-    """A workload in which guest users append to a ledger while their write right is granted and revoked."""
+    """A workload in which unprivileged users append to a ledger while their write right is granted and revoked."""
 
     path = PATH
 

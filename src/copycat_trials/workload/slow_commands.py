@@ -1,7 +1,6 @@
-"""A workload of slow commands, which block each member while it applies them. Each must be applied once.
+"""A workload of slow commands, which block each member while it applies them. Each must be applied exactly once.
 
-The clients send only one such command at a time. The delays of consecutive commands would add up, and exceed any time
-limit.
+All clients together have at most one slow command in flight. Otherwise the delays would add up, and exceed any timeout.
 """
 
 from asyncio import Future

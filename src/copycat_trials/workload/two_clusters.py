@@ -34,7 +34,10 @@ TextMap = DistributedMap[str, str]
 
 
 class TwoClustersWorkload(ResourceWorkload):
-    """A workload in which clients use handles and guards of the wrong cluster, and transactions that have ended."""
+    """A workload in which clients deliberately make invalid calls, which must be refused locally.
+
+    The calls use a resource or a held lock that belongs to another cluster, or a transaction that has already ended.
+    """
 
     path = "two-clusters"
 

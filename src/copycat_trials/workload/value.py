@@ -1,4 +1,7 @@
-"""A linearizability workload for an atomic value, and for a counter built on one, whose increments count once."""
+"""A linearizability workload for an atomic value, and for a counter that is stored in another atomic value.
+
+Each increment of the counter must be applied exactly once.
+"""
 
 from collections.abc import Iterator
 from functools import partial

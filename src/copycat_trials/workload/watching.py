@@ -1,9 +1,9 @@
-"""A workload in which every client watches and mirrors one map.
+"""A workload in which every client watches one map, and also keeps a local mirror of it.
 
-The reference sequence of changes is the union of all watchers' observations. Each watcher must have seen every change
-from its first change on. Each change's old value must equal the previous change's new value. Each mirror, which starts
-from a read, must equal the map at the mirror's version. If all watchers died before new ones started, only the later
-watchers' changes are compared.
+The checker merges the changes that all watchers saw into one reference sequence. Each watcher must have seen that
+sequence without gaps, from the point at which it started. Each change's old value must equal the previous change's new
+value. Each mirror must equal the map at the mirror's version. If there was a period without any live watcher, values
+are compared only after that period.
 """
 
 import asyncio
@@ -80,7 +80,11 @@ class WatchWorkload(ResourceWorkload):
         await self.repeat(rng, run_step, bursts=BURST_SIZES)
 
     async def _watch(self, name: str, flags: DistributedMap[str, str], rng: Random) -> None:
-        """Record the map's changes, occasionally lagging or resuming from the last version like a restarted program."""
+        """Watch the map, and record its changes.
+
+        The watcher occasionally sleeps to fall behind, or starts a new watch from its last version, as a restarted
+        program would.
+        """
         latest: VersionChanges | None = None
         while latest is None or not _is_last(latest):
             try:
@@ -160,7 +164,11 @@ def _gap_violations(seen: Mapping[str, Sequence[VersionChanges]]) -> Iterator[st
 def _consistency_violations(
     seen: Mapping[str, Sequence[VersionChanges]], copies: Iterable[tuple[str, int, Iterable[tuple[str, str]]]]
 ) -> Iterator[str]:
-    """Yield a violation for each change that does not continue the previous change, and for each incorrect mirror."""
+    """Yield a violation for each inconsistency among the observed changes and mirrors of the map.
+
+    The old value in each change of a key must be the new value of the key's previous change. Each mirror must equal the
+    map at the mirror's version.
+    """
     whole = dict(step for steps in seen.values() for step in steps)
     versions = sorted(whole)
     # Find the last version whose predecessor is unknown, because no watcher saw both it and an earlier version.

@@ -79,7 +79,10 @@ CALL_TIMEOUT_SECONDS = 20.0
 HOLD_INTERVAL_SECONDS = 0.5
 FINAL_READER = "judge"  # the name of the client that reads the final state
 LINEARIZABLE_LEVELS = (ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE)
-"""The consistency levels whose reads are linearizable, given that clock drift here stays within the lease's bound."""
+"""The consistency levels whose reads must be linearizable.
+
+Lease reads are included, because the clock drift that these tests inject is within what a leader lease tolerates.
+"""
 RETRY_SECONDS = 0.5
 STOP_POLL_SECONDS = 5.0  # a sleeping client notices within this time that the run has stopped
 
@@ -123,12 +126,20 @@ class WorkloadContext:
 
     @property
     def era(self) -> int:
-        """The number of the current era, a period in which clients use the same keys and resources."""
+        """The number of the current era, counted from 0.
+
+        A long run is divided into periods called eras. Clients switch to new keys and resources in each era, which
+        keeps each history short enough to check.
+        """
         return int(self.environment.now / self._era_seconds) if self._era_seconds else 0
 
 
 NOTES_SUFFIX: Final = "/notes"
-"""The suffix of the resource path under which clients record observations, which models therefore never see."""
+"""The suffix that is added to a resource's path to record notes about the resource in the history.
+
+A note is any fact that a checker needs and that is not an operation. The separate path hides notes from the
+linearizability checker.
+"""
 
 VIOLATION_NOTE: Final = "breach"  # a violation that a client detected itself
 
@@ -163,7 +174,7 @@ class ResourceWorkload:
         """Read and record the resource's final state through a new client."""
 
     def is_settled(self) -> bool:
-        """Return whether all listeners have received all the events that they should."""
+        """Return whether every listener has received all the events that were published to it."""
         return True
 
     @classmethod
@@ -174,7 +185,11 @@ class ResourceWorkload:
     # -- helpers for subclasses ----------------------------------------------------------------------------------------
 
     def record_note(self, f: str, value: Any, *, key: Hashable = None) -> None:
-        """Record a client's observation in the history, under the name `f`. Checkers read it with `find_notes`."""
+        """Record a fact that is not an operation in the history, for a checker to read with `find_notes`.
+
+        Args:
+            f: The name of the note.
+        """
         self._note_caller.invoke(f, key=key)
         self._note_caller.ok(value)
 
@@ -189,11 +204,17 @@ class ResourceWorkload:
                 listener_recorder.close()
 
     def era_paths(self, path: str) -> list[str]:
-        """Return the paths of a resource that is recreated in each era, for all eras so far."""
+        """Return all paths that a resource has had so far: `path`, `path-1`, `path-2`, and so on.
+
+        A long run switches to a new resource at regular intervals, called eras, to keep each history short.
+        """
         return [f"{path}-{era}" if era else path for era in range(self.context.era + 1)]
 
     def era_resource_getter(self, client: Copycat, path: str, kind: type[H]) -> Callable[[], Awaitable[Any]]:
-        """Return an async function that returns the current era's resource, creating it if necessary."""
+        """Return an async function that returns the resource that clients should currently use.
+
+        A long run switches to a new resource at regular intervals, called eras. The function creates each new resource.
+        """
         current = ""
         found: H | None = None
 
@@ -211,9 +232,10 @@ class ResourceWorkload:
         return await self.retry_until_success(lambda: client.create(path, kind))
 
     async def create_when_supported(self, client: Copycat, path: str, kind: type[H]) -> H | None:
-        """Create a resource of a type that the first release lacks, retrying until all members support it.
+        """Create a resource of a type that older releases lack, retrying until all members support the type.
 
-        Return None if the run stops first.
+        Returns:
+            The resource, or None if the run stops first.
         """
         while not self.context.is_stopped:
             try:
@@ -241,13 +263,14 @@ class ResourceWorkload:
         bursts: Sequence[int] = (1,),
         share: float = 1.0,
     ) -> None:
-        """Call `act` repeatedly, ignoring CopycatError, until the run is stopped.
+        """Call `act` repeatedly, with random pauses, until the run is stopped. CopycatError is ignored.
 
         Args:
             act: Called with the number of concurrent calls that it should make.
             bursts: The values from which that number is drawn. A larger burst is followed by a longer pause, so the
-                mean call rate depends only on the pace.
-            share: The factor by which this loop's call rate differs from the pace, for workloads with several loops.
+                mean call rate stays the same.
+            share: A multiplier for the call rate, which is otherwise one call every `context.pace` seconds. A workload
+                with several loops uses it to divide the rate among them.
         """
         while not self.context.is_stopped:
             calls = rng.choice(bursts)
@@ -332,12 +355,12 @@ _ERA_SUFFIX: Final = re.compile(r"-\d+(?=/|$)")
 
 @lru_cache(maxsize=1024)  # called for every event
 def strip_era(resource: str) -> str:
-    """Remove the era suffix from a resource path, so that `value-3` becomes `value`."""
+    """Remove the sequence number from the path of a periodically replaced resource: `value-3` becomes `value`."""
     return _ERA_SUFFIX.sub("", resource)
 
 
 def filter_by_path(history: History, path: str) -> History:
-    """Return the part of `history` that concerns the resource at `path`, in any era."""
+    """Return the events of `history` on the resource at `path` and on its successors `path-1`, `path-2`, and so on."""
     return replace(history, events=tuple(each for each in history.events if strip_era(each.resource) == path))
 
 
@@ -360,7 +383,7 @@ def check_linearizable(history: History, path: str, model: Model[S], invariant: 
 
 
 def find_notes(history: History, path: str, f: str) -> Iterator[Event]:
-    """Return the observations named `f` that clients recorded about the resource at `path`."""
+    """Return the events that `record_note` recorded under the name `f` for the resource at `path`."""
     place = f"{path}{NOTES_SUFFIX}"
     return (each for each in history.events if each.f == f and each.type == OK and strip_era(each.resource) == place)
 
@@ -371,7 +394,7 @@ def reported_violations(history: History, path: str) -> Iterator[str]:
 
 
 def is_client_operation(event: Event) -> bool:
-    """Return whether `event` belongs to a client operation, as opposed to a fault or a recorded observation."""
+    """Return whether `event` belongs to a client operation, as opposed to a fault or a note from `record_note`."""
     return event.process != NEMESIS and not event.resource.endswith(NOTES_SUFFIX)
 
 
@@ -396,11 +419,11 @@ class FencedGrant(Protocol):
 class HoldRecorder:
     """Records in the history which clients hold a lock, a permit or a queue item.
 
-    A client records a grant when it learns of it, and a use whenever it has verified that it still holds the grant.
-    News of a grant may arrive late, so a grant alone does not show when the resource was held. A client has certainly
-    held the resource for the whole time between two uses.
+    A client records a "grant" when it learns that it has acquired the resource. It records a "use" whenever it has
+    verified that it still holds the resource. The response to an acquisition may arrive late, so a grant alone does not
+    show when the resource was held. Between two uses, however, the client certainly held the resource.
 
-    The `thing` argument of the methods identifies the held part of the resource, if it has parts.
+    The `thing` argument of the methods identifies the held part of the resource, such as one item of a queue.
     """
 
     def __init__(self, recorder: Recorder, path: str) -> None:
@@ -416,7 +439,12 @@ class HoldRecorder:
     def record_use(
         self, who: str, held: FencedGrant, *, thing: Hashable = None, share: int = 1, limit: int = 1
     ) -> bool:
-        """Record and return whether the client `who` still holds its grant, which is for `share` of `limit` permits."""
+        """Record whether the client `who` still holds its grant, and return True if it does.
+
+        Args:
+            share: The number of permits that the grant holds.
+            limit: The total number of permits.
+        """
         self._caller.invoke(USE_NOTE, key=thing, value=[who, held.token, share, limit])
         if held.lost:
             self._caller.fail("it was lost")
@@ -427,7 +455,7 @@ class HoldRecorder:
 
 @dataclass(slots=True)
 class _HoldHistory:
-    """The grants and uses of one lock, semaphore or queue item that the checker has seen so far."""
+    """The checker's record of who acquired one lock, semaphore or queue item, and when each holder used it."""
 
     owners: dict[int, str] = field(default_factory=dict)  # by token
     latest_token_by_client: dict[str, int] = field(default_factory=dict)
@@ -439,11 +467,15 @@ class _HoldHistory:
 
 
 def check_mutual_exclusion(history: History, path: str, invariant: str, *, is_shared: bool = False) -> CheckResult:
-    """Check that no client uses a grant after a later grant was issued, or that no permit limit is exceeded.
+    """Check that the resource at `path` never had more holders than it allows.
+
+    For an exclusive resource, no client may use its grant after a later grant was issued. For a shared resource, the
+    permits that are held at one time must not exceed the limit.
 
     Source: reliability §1 (21, 22).
 
     Args:
+        invariant: The invariant number with which violation messages start.
         is_shared: Whether several clients may hold permits at once, as with a semaphore.
     """
     things: dict[Hashable, _HoldHistory] = defaultdict(_HoldHistory)

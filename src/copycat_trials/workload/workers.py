@@ -152,9 +152,10 @@ class WorkersWorkload(ResourceWorkload):
                 working.cancel()
 
     async def read_final_state(self, client: Copycat) -> None:
-        """Record the counts, and drain the queues and their dead-lettered items.
+        """Record how often each item was processed, and record all items that remain.
 
-        Departed clients must hold no items, so every unprocessed item is either available or dead-lettered.
+        The remaining items are found by draining the queues and listing their dead-lettered items. That must find every
+        unprocessed item, because clients that have closed or died must not hold any.
         """
         if not self.is_resource_created:
             return

@@ -81,7 +81,7 @@ WORKLOADS: dict[str, type[ResourceWorkload]] = {
 
 BURST_WORKLOAD = "rush"
 ALL_WORKLOADS: dict[str, type[ResourceWorkload]] = {**WORKLOADS, BURST_WORKLOAD: BurstWorkload}
-"""WORKLOADS plus the burst workload, which runs in every simulation and is triggered by the `rush` event."""
+"""All workloads by name: WORKLOADS, plus the burst workload that runs in every simulation."""
 
 MACHINES = (LedgerMachine, SlowMachine)
 """The state machines that servers must allow for these workloads, in addition to the built-in types."""

@@ -317,7 +317,7 @@ class SimulatedCluster:
         return self.hosts[name].start(work, name=f"{name}-work")
 
     def stranded(self) -> list[str]:
-        """Return the live clients that cannot reach the cluster, because every member that they know of is gone."""
+        """Return the live clients that cannot reach the cluster, because they know only permanently stopped members."""
         there = {str(node.member.address) for node in self.nodes.values() if node.may_start}
         engines = {name: engine_of(each) for name, each in self.clients.items()}
         return [
@@ -327,7 +327,7 @@ class SimulatedCluster:
         ]
 
     def forsaken(self) -> list[str]:
-        """Return the running members that cannot learn of their removal, because all their known peers are gone."""
+        """Return the removed members that are still running, and have no peer left to notify them of their removal."""
         return [
             name
             for name, node in self.nodes.items()
@@ -542,7 +542,10 @@ class SimulatedCluster:
             self._host(name).resume()
 
     def suspend(self, name: str, seconds: float) -> None:
-        """Suspend a host for `seconds`, like a virtual machine. Its timers stop, and it wakes to a later wall time."""
+        """Suspend a host for `seconds`, like a virtual machine.
+
+        The host's timers stop during the suspension, but its wall clock has advanced when it resumes.
+        """
         self.note("machine suspended", name)
         self._host(name).suspend(seconds)
 
@@ -717,7 +720,10 @@ def _summarize_status(node: Node) -> str:
 
 
 def check_reported_session_expiry(cluster: SimulatedCluster, name: str) -> None:
-    """Check invariant 18 from now on: the named client reports its session expired only after a member applied that."""
+    """Start checking that the named client reports its session as expired only if the cluster has ended the session.
+
+    This is invariant 18. A violation is added to `cluster.problems`.
+    """
     client, sessions = cluster.clients[name], list[int]()
 
     def on_state(state: ClientState) -> None:

@@ -359,7 +359,10 @@ class SimulatedWorker:
         self._is_closed = True
 
     def interrupt_job(self, rng: random.Random) -> None:
-        """Simulate a crash: execute a random prefix of the current job, report no result, and drop the queue."""
+        """Simulate a crash in the middle of the current job, and discard all queued jobs.
+
+        The current job performs a random number of its disk operations, and its result is never reported.
+        """
         if self._jobs:
             self._disk.stop_after = rng.randrange(INTERRUPTED_JOB_OPERATIONS_MAX)
             try:
@@ -448,9 +451,10 @@ def damage(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
 
 
 def provably_durable_end(data: bytes) -> int:
-    """Return the end offset of the last record that the segment's header or a later record declares durable.
+    """Return the offset up to which a log segment's own contents prove that it was synced to disk.
 
-    Return 0 if the segment is already corrupt.
+    The segment's header and each record store the last log index that had been synced. The result is the end offset of
+    the last record that such an index covers, or 0 if the segment is already corrupt.
     """
     try:
         header = decode_segment_header(data, "")

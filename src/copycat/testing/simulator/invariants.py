@@ -63,7 +63,10 @@ STATE_COMPARISON_INTERVAL_BLOCKS = 128
 """The number of blocks between the expensive comparisons of full states. Outcomes are compared for every block."""
 
 REPLAYED_BLOCKS = 32
-"""The number of blocks that are applied to a restored snapshot, to compare it with the member that took it."""
+"""The number of log blocks for which a restored copy of a snapshot runs alongside the member that took it.
+
+Both must produce the same outcomes for these blocks.
+"""
 
 
 class Invariants:
@@ -72,9 +75,10 @@ class Invariants:
     A violation raises InvariantError inside the offending member, which stops that member.
 
     Attributes:
-        replays_snapshots: Whether each snapshot is restored immediately, and must then apply the next blocks exactly as
-            its member does. Otherwise only the few snapshots from which a member happens to restart are tested.
-        marks: The rare situations that the simulation has reached.
+        replays_snapshots: Whether to test every snapshot by restoring it immediately, applying the next blocks to it,
+            and comparing the outcomes with the member's. Otherwise a snapshot is tested only if a member restarts from
+            it.
+        marks: Counters of the rare situations that the simulation has reached.
     """
 
     def __init__(self) -> None:
@@ -105,7 +109,7 @@ class Invariants:
         return self.cluster.leaders
 
     def observer(self, disk: FaultyDisk) -> "MemberObserver":
-        """Create the observer for one run of a member that uses `disk`."""
+        """Create the observer that checks a member from its start until its next crash. `disk` is the member's disk."""
         return MemberObserver(self, disk)
 
     def promises_of(self, member: str) -> "DurablePromises":
@@ -113,7 +117,10 @@ class Invariants:
         return self._promises_by_member.setdefault(member, DurablePromises())
 
     def forget_promises(self, member: str) -> None:
-        """Discard a member's recorded promises, because its data directory was rolled back or corrupted."""
+        """Stop requiring a member to retain the term, vote and log entries that it has acknowledged.
+
+        Call this when a fault rolls back or corrupts the member's data directory.
+        """
         self._promises_by_member.pop(member, None)
 
     def check_snapshot(self, member: str, snapshot: SnapshotId, disk: FaultyDisk) -> None:
@@ -181,7 +188,7 @@ class Invariants:
 
 
 class MemberObserver(Observer):
-    """The server observer that checks the invariants during one run of a member."""
+    """A server observer that checks the invariants on one member, from its start until its process ends."""
 
     def __init__(self, invariants: Invariants, disk: FaultyDisk) -> None:
         self._invariants = invariants
@@ -206,7 +213,7 @@ class MemberObserver(Observer):
             self._invariants.compare_state(raft.member_id, driver.executor)
 
     def stepping(self, driver: Driver, events: Sequence[Event]) -> None:
-        """Record the member's role and term, and inspect the events, before a step of the Raft core."""
+        """Record the member's role and term before a Raft step, and pass the step's events to the checks."""
         raft = driver.raft
         self._role_and_term_before_step = (raft.role, raft.term)
         self._invariants.marks.before_step(raft, events)
@@ -264,7 +271,7 @@ class MemberObserver(Observer):
         self._invariants.check_applied_block(f"a snapshot of {member}", restored, block, outcomes)
 
     def captured(self, driver: Driver) -> None:
-        """Record the state that a snapshot captured, for comparison with members that later restore the snapshot."""
+        """Record the member's state when it takes a snapshot, to compare it with members that restore the snapshot."""
         self._invariants.compare_state(driver.raft.member_id, driver.executor)
         if self._invariants.replays_snapshots:
             self._restored_executor = driver.snapshots.receiver._make_executor()
@@ -418,9 +425,11 @@ class ClusterChecker:
         check(known_position == position, "6: two members committed different entries", end)
 
     def _check_completeness(self, raft: Raft, since: int) -> None:
-        """Check that the leader's log contains the committed entries, skipping the first `since` of them.
+        """Check that the leader's log contains all committed entries.
 
-        The skipped entries were verified earlier, and a leader's log is append-only.
+        Args:
+            verified_count: The number of committed entries that were already found in this leader's log. They are
+                skipped, because a leader's log is append-only.
         """
         for index in self.committed_indices[since:]:
             if index < raft.log.base_index:
@@ -435,7 +444,8 @@ class ClusterChecker:
 class MembershipChecker:
     """Checks membership changes by recording every configuration that was ever appended to a log.
 
-    It must see the cluster from its first step on, and `cluster` must check each step before it does.
+    This checker must be given every Raft step since the cluster was created. It relies on the votes that the
+    ClusterChecker in `cluster` records, so that checker must be given each step first.
     """
 
     cluster: ClusterChecker
@@ -495,9 +505,9 @@ class MembershipChecker:
 class ReadChecker:
     """Checks that reads are linearizable, by tracking the highest committed and applied indices of the cluster.
 
-    A linearizable read must reflect every entry that was committed on any member when the read arrived. The server may
-    not know about those entries, and must find out before it responds. Its read index shows whether it did. Any read
-    therefore exposes a deposed leader, even if nothing has been written since.
+    A linearizable read must reflect every entry that was committed on any member when the read arrived. The checker
+    therefore requires the server's read index to be at least the cluster's highest commit index at that time. This
+    detects a read on a deposed leader even if no client has written anything since the new election.
     """
 
     def __init__(self) -> None:
@@ -564,7 +574,7 @@ class DurablePromises:
     match_index: int = 0
 
     def record_effects(self, raft: Raft, effects: Iterable[Effect]) -> None:
-        """Update the promises from the messages that the member sends in one step."""
+        """Record the term, vote and log index that the member reports in the messages of one Raft step."""
         for effect in effects:
             if isinstance(effect, Truncate):
                 self.match_index = min(self.match_index, effect.index)

@@ -119,7 +119,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_at_true(
         self, when: float, callback: Callable[[Unpack[Ts]], object], *args: *Ts, on: "Host | None" = None
     ) -> asyncio.TimerHandle:
-        """Schedule a callback for the true time `when`, regardless of any host's clock.
+        """Schedule a callback for the time `when` on the loop's own clock, which no host's clock faults affect.
 
         Args:
             on: The host that runs the callback, as soon as that host is running. With None, the callback belongs to no
@@ -306,7 +306,7 @@ class Host:
     """A simulated computer or process on a VirtualLoop.
 
     Work that is started with `call` or `start` belongs to this host, and so does every callback and task that the work
-    creates. The `clock` may outlive the host.
+    creates. A restarted process gets a new Host, which may reuse the old host's `clock`.
     """
 
     def __init__(self, loop: VirtualLoop, name: str, clock: "SimulatedClock | None" = None) -> None:
@@ -458,12 +458,13 @@ EPOCH_MS = 1_767_225_600_000  # 2026-01-01, the true wall time at which every si
 
 
 class SimulatedClock:
-    """An implementation of `copycat.util.clock.Clock` that is driven by a VirtualLoop.
+    """A simulated host's clock, which is derived from the time of a VirtualLoop and can jump or drift.
 
-    Changes of the offset or the rate take effect from that moment on. Only the wall clock can go backwards.
+    It implements `copycat.util.clock.Clock`. Changes of the offset or the rate take effect from that moment on. Only
+    the wall clock can go backwards.
 
     Args:
-        time: A function that returns the loop's true time, in seconds.
+        time: A function that returns the loop's own time, in seconds. This is the true time of the simulation.
         offset: How far the wall clock is ahead, in seconds.
         rate: The speed of the clock relative to true time. An accurate clock has 1.0.
     """
@@ -513,7 +514,10 @@ class SimulatedClock:
         self._suspended_seconds += asleep
 
     def add_busy_time(self, seconds: float) -> None:
-        """Advance this clock by the duration of a blocking call. The loop's time catches up after the call returns."""
+        """Advance this clock by `seconds` immediately, to simulate a blocking call on its host.
+
+        The loop's time cannot advance during a callback, so this clock runs ahead until the loop's time catches up.
+        """
         self._busy_until = max(self._time(), self._busy_until) + seconds
 
     def restart(self) -> None:
@@ -539,7 +543,7 @@ class SimulatedClock:
         return EPOCH_MS + self.boottime_ms() + round(self.offset * 1000)
 
     def to_loop_time(self, monotonic: float) -> float:
-        """Return the true time at which this clock will read `monotonic`, assuming that its rate stays the same."""
+        """Return the loop's time at which this clock will read `monotonic`, assuming that its rate stays the same."""
         # Add a nanosecond to offset rounding. Otherwise a timer could fire just before its deadline.
         return self._rate_set_at + (monotonic - self._monotonic_at_rate_change) / self._rate + 1e-9
 

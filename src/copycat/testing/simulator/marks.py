@@ -112,7 +112,7 @@ MARK_BY_EFFECT_TYPE: Final[dict[type[Effect], str]] = {
     ReadRefused: "a read was refused by who no longer leads",
     ProposalRefused: "a proposal was refused by who no longer leads",
 }
-"""The coverage mark that each of these effect types reaches, regardless of the effect's fields."""
+"""The coverage mark (a rare situation that tests must reach) to count for each of these Raft effect types."""
 
 MARK_BY_SESSION_END: Final = {
     SessionEndReason.EXPIRED: "a session expired",
@@ -121,7 +121,7 @@ MARK_BY_SESSION_END: Final = {
 
 
 class Marks:
-    """Counts how often one simulation reached each coverage mark in MARKS."""
+    """Counts how often one simulation reached each of the rare situations in MARKS, called coverage marks."""
 
     def __init__(self) -> None:
         self.reached: Counter[str] = Counter()
@@ -135,11 +135,11 @@ class Marks:
         self.is_member_down: Callable[[str], bool] = lambda _member: False
 
     def reach(self, mark: str) -> None:
-        """Count one occurrence of a coverage mark, which must be in MARKS."""
+        """Count one occurrence of a rare situation. `mark` is its description, and must be in MARKS."""
         self.reached[mark] += 1
 
     def before_step(self, raft: Raft, events: Iterable[Event]) -> None:
-        """Count the messages and coverage marks in the events that a member is about to process."""
+        """Count the received messages, and any rare situations, in the events that a member is about to process."""
         for event in events:
             if isinstance(event, Received):
                 self.messages[type(event.message).__name__] += 1
@@ -150,7 +150,7 @@ class Marks:
                 self.reach("a hole was refilled")
 
     def after_step(self, raft: Raft, previous_role: object, term: int, effects: Sequence[Effect]) -> None:
-        """Count the coverage marks in the effects of a member's Raft step.
+        """Count the rare situations that the effects of a member's Raft step reveal.
 
         Args:
             previous_role: The member's role before the step.
@@ -182,7 +182,7 @@ class Marks:
                     return
 
     def _mark_abandoned_transfer(self, raft: Raft) -> None:
-        """Count a coverage mark if the member has abandoned a leadership transfer and is still the leader."""
+        """Count an abandoned leadership transfer, if the member has given one up and is still the leader."""
         transferee = raft.role.transferee if isinstance(raft.role, Leader) else None
         before = self._transferee_by_leader.get(raft.member_id)
         if before is not None and transferee is None and raft.is_leader:
@@ -224,7 +224,7 @@ class Marks:
                 self.reach("an election was won early, on evidence")
 
     def on_member_started(self, raft: Raft, torn_path: str | None) -> None:
-        """Count the coverage marks in the state that a starting member has recovered from its disk."""
+        """Count the rare situations in a starting member's recovered state, such as a torn log or a snapshot."""
         self._first_member_config = self._first_member_config if self._first_member_config is not None else raft.config
         if raft.config != self._first_member_config:
             self.reach("members had settings unlike one another's")
@@ -236,7 +236,7 @@ class Marks:
             self.reach("a member began with a snapshot")
 
     def on_client_data(self, client: str, server: str) -> None:
-        """Record that a client's data reached `server`, and count a coverage mark if the client switched servers."""
+        """Record that a client's data reached `server`, and count the occurrence if the client has switched servers."""
         before = self._last_server_by_client.get(client)
         if before != server:
             self._last_server_by_client[client] = server
@@ -244,7 +244,7 @@ class Marks:
                 self.reach("a client changed servers")
 
     def on_client_state(self, client: str, state: ClientState, *, shares: bool) -> None:
-        """Count the coverage marks for a change of a client's session state.
+        """Count the rare situations that a change of a client's session state reveals, such as a lost session.
 
         Args:
             shares: Whether the client shares its connection with another client.
@@ -261,7 +261,7 @@ class Marks:
             self._expired_clients.discard(client)
 
     def on_block_applied(self, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
-        """Count the coverage marks in the outcomes of an applied block."""
+        """Count the rare situations in the outcomes of an applied log block, such as an expired session."""
         kinds = {type(outcome) for outcome in outcomes}
         if LevelsRaised in kinds and kinds & {Results, KeepAlivesApplied}:
             self.reach("a level rose amid what clients sent")

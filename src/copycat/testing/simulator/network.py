@@ -169,7 +169,7 @@ class SimulatedNetwork:
         self.link(source, target).block_count += 1
 
     def unblock(self, source: str, target: str) -> None:
-        """Undo one `block`. Held-back data is sent in order, at the next retransmission of its connection."""
+        """Undo one `block`. When no block remains, each connection resends its undelivered data at its next retry."""
         link = self.link(source, target)
         link.block_count = max(0, link.block_count - 1)
         if not link.block_count:
@@ -281,7 +281,7 @@ class SimulatedNetwork:
                 self.transmit(wire, wire.other._on_end, ConnectionResetError("the process ended"))
 
     def on_host_up(self, host: Host) -> None:
-        """Record that a host is powered on again. It resets its former connections when a peer writes to them."""
+        """Record that a host is powered on again. A peer that writes to a connection from before then gets a reset."""
         self._powered_off_hosts.pop(host.name, None)
 
     # -- traffic -----------------------------------------------------------------------------------------------------
@@ -323,7 +323,7 @@ class SimulatedNetwork:
         self.loop.call_at_true(self.loop.now + delay, callback, *arguments, on=host)
 
     def connect(self, near: "Wire", far: "Wire") -> None:
-        """Join two wires into one connection, of which `near` is the initiating end."""
+        """Join two connection endpoints into one connection. `near` is the end that initiated it."""
         self._connection_count += 1
         for wire in (near, far):
             wire.connection_id = self._connection_count
@@ -331,7 +331,7 @@ class SimulatedNetwork:
         near.other, far.other, near.is_initiator = far, near, True
 
     def remove_wire(self, wire: "Wire") -> None:
-        """Stop tracking a wire that has been closed."""
+        """Stop tracking a connection endpoint that has been closed."""
         self._wires.get(wire.host, {}).pop(wire, None)
 
     def transmit(self, wire: "Wire", callback: Callable[..., object], *arguments: object) -> None:
@@ -526,7 +526,11 @@ class Wire(Pipe):
             self._network.transmit(self, callback, *arguments)
 
     def _report_consumed(self, size: int) -> None:
-        """Report consumed bytes to the sender, in batches that are too small to trigger its flow control."""
+        """Report to the sender how many bytes this end has read.
+
+        Reports are batched. The unreported amount stays small enough that it does not trigger the sender's flow
+        control.
+        """
         self._unreported_read_bytes += size
         if self._unreported_read_bytes > ACK_BATCH_BYTES:
             self._tell(self.other._on_consumed, self._unreported_read_bytes)

@@ -109,7 +109,7 @@ class Releases:
         return [status.levels.get(name, Level.FIRST) for status in states if status is not None]
 
     def are_level(self) -> bool:
-        """Return whether every running member has reached the highest feature levels of the latest release."""
+        """Return whether all running members use the highest feature levels that the latest release supports."""
         return all(set(self.in_force(name)) == {level} for name, level in self.latest.max_levels.items())
 
     def check(self, levels: Mapping[str, int]) -> None:

@@ -1,4 +1,4 @@
-"""A schedule that partitions the leader with a writing client, and sends stale reads to both sides.
+"""A fault scenario that isolates the leader with one writing client, and reads single members on both sides.
 
 That client's writes enter the leader's log but are never committed, so no read may show them. The leader must also
 report how long it has been isolated, even after a restart.

@@ -1,7 +1,7 @@
-"""A schedule that rolls a member's data directory back while its leader is partitioned, returns or crashes.
+"""A fault scenario that restores a member's data directory from an old copy, around a failure of the leader.
 
-The member may lose log entries, a vote, or a term in which another member was the leader. After its restart, it can
-reach a leader that detects the loss, but that may not know about later terms.
+The member may thus lose log entries, a vote, or its knowledge of a later term. After its restart, it reaches a leader
+that detects the loss, but that leader may itself be deposed and unaware of later terms.
 """
 
 import asyncio
@@ -29,10 +29,10 @@ async def play(context: ScheduleContext) -> None:
 
 
 async def _roll_back_across_election(context: ScheduleContext) -> None:
-    """Roll a member back to before an election in which it took part.
+    """Restore a member's data directory to a state from before an election in which the member voted.
 
-    The leader is partitioned and usually paused, and the other two members elect a new leader. One of them is then
-    rolled back, and the other is usually partitioned when the old leader returns.
+    The leader is partitioned and usually paused, and the other two members elect a new leader. One of these two is then
+    rolled back. The other is usually partitioned when the old leader returns.
     """
     cluster = context.cluster
     old = await cluster.elected()

@@ -20,8 +20,8 @@ VALUE_BYTES = (200_000, 900_000)
 STEP_DOWN_TIMEOUTS_MAX = 5
 """The number of election timeouts within which a partitioned leader must step down.
 
-This allows one timeout without a response, plus the time that the data in flight could take on a slow link. A leader
-assumes that a link is slow until it has measured otherwise.
+The leader waits for one timeout without a response. It also waits for as long as its in-flight data could take on a
+slow link, because it assumes that a link is slow until it has measured the link's speed.
 """
 WRITE_TIMEOUT_SECONDS = 5.0
 """The time within which a client that can reach all members must get its response, including a new election."""

@@ -110,16 +110,18 @@ IDLE_SCHEDULE = Schedule(description="nothing is written for a minute, and leade
 
 MASS_EXPIRY_ENTRIES = 8_000
 LINES_PER_CALLBACK_MAX = 150_000
-"""The maximum number of Python lines in one event-loop iteration of the leader, which is about 10 ms.
+"""The maximum number of Python lines that the leader may execute in one event-loop callback (about 10 ms).
 
-Three blocks with all their timers take fewer lines, and expiring all entries at once takes more.
+The limit is enough to apply three log blocks that each fire the maximum number of timers. It is exceeded if the leader
+expires all entries at once.
 """
 
 
 async def run_mass_expiry(context: ScheduleContext) -> None:
-    """Check that mass removals are atomic to clients and incremental on the leader (invariant 47).
+    """Check that mass removals are atomic to clients, but spread over many steps on the leader (invariant 47).
 
-    The removals are entries that expire together, ephemeral entries of a crashed client, and a cleared map.
+    Three kinds of removal are tested: entries that expire together, the ephemeral entries of a crashed client, and
+    `clear` on a large map.
     """
     cluster = context.cluster
     owner, user = [await cluster.client(name, session_timeout=context.seconds(1, 2)) for name in ("owner", USER)]

@@ -1,7 +1,7 @@
-"""A schedule that crashes leaders while a quorum is healthy, and checks that a new leader is elected quickly.
+"""A fault scenario that crashes leaders while a quorum is healthy, and checks that a new leader is elected quickly.
 
-That must hold even if a member missed several elections, is still catching up, or the largest possible minority is
-down.
+The election must be quick even in three hard cases: a member has missed several elections, a member is still catching
+up, or the largest possible minority is down.
 """
 
 import asyncio

@@ -59,7 +59,7 @@ async def play(context: ScheduleContext) -> None:
 
 
 async def _partition_region(context: ScheduleContext, region: list[str]) -> None:
-    """Partition a region, and check that the other members elect a leader that survives the region's return."""
+    """Partition a region, and check that the other members elect a leader that stays in office after healing."""
     cluster = context.cluster
     others = context.other_members(*region)
     heal = cluster.partition(region, others)

@@ -1,7 +1,8 @@
-"""A schedule that restarts members with shorter timeouts, with a lower uptime, or as the only remaining voter.
+"""A fault scenario that restarts members with shorter timeouts, with a lower uptime, or as the only voter.
 
-The leader lease that such a member granted, and the leader's knowledge of its clock, date from before the restart.
-Reads that do not contact a quorum could therefore be stale: lease reads, and reads that a follower serves.
+Such a restart can invalidate assumptions about time: the lease that the member granted to the leader, and the leader's
+knowledge of the member's clock. The scenario checks the reads that rely on time instead of contacting a quorum: lease
+reads, and reads that a follower serves.
 """
 
 import asyncio
@@ -89,7 +90,10 @@ SECONDS_PER_DAY = 86_400.0
 
 
 def settings(rng: Random) -> Settings:
-    """Draw either default timeouts, to test clocks, or leases long enough to outlast a new election by half."""
+    """Draw the settings, which also determine the scenario that runs.
+
+    Default timeouts are used to test clock changes. Otherwise the lease is 50 % longer than a new election takes.
+    """
     if rng.random() < 0.4:
         return settings_for_timeout(work=("map",))
     return settings_for_timeout(
@@ -114,7 +118,10 @@ async def play(context: ScheduleContext) -> None:
 async def _start_probe(
     context: ScheduleContext, near: str, level: ConsistencyLevel, limit: float = 0.0
 ) -> StalenessProbe:
-    """Start a StalenessProbe whose reader can reach only the member `near`, and whose writer only the others."""
+    """Start measuring the staleness of reads from the member `read_member`.
+
+    The reading client can reach only that member, and the writing client can reach only the other members.
+    """
     context.cluster.partition([READER], context.other_members(near), refusing=True)
     context.cluster.partition([WRITER], [near], refusing=True)
     number = StalenessProbe(context.cluster, level, limit)
@@ -124,7 +131,7 @@ async def _start_probe(
 
 
 async def _restart_with_shorter_timeouts(context: ScheduleContext) -> None:
-    """Partition the leader, and restart its followers with timeouts far shorter than the lease they granted."""
+    """Partition the leader, and restart its followers with election timeouts far shorter than the leader's lease."""
     cluster = context.cluster
     leader = await cluster.elected()
     others = context.other_members(leader)
@@ -161,7 +168,7 @@ async def _restart_with_lower_uptime(context: ScheduleContext) -> None:
 async def _restart_as_sole_voter(context: ScheduleContext) -> None:
     """Remove the leader of a two-member cluster, and restart the follower before it acknowledges the change.
 
-    The old leader then still holds the follower's lease, while the follower restarts as the only voter.
+    The follower restarts as the only voter, and could elect itself while the old leader's lease is still valid.
     """
     cluster = context.cluster
     leader = await cluster.elected()

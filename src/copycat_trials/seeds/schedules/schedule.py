@@ -1,4 +1,4 @@
-"""The building blocks of directed schedules: fault sequences that random testing would seldom produce."""
+"""The types that define a schedule: a scripted sequence of faults that random testing would seldom produce."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from copycat_trials.workload.workload import WorkloadRunner
 
 @dataclass(frozen=True, slots=True)
 class ScheduleContext:
-    """The state of one run of a schedule: its cluster, workload, random generator and measurements."""
+    """The state of one run of a scripted fault scenario: its cluster, workload, random generator and measurements."""
 
     cluster: SimulatedCluster
     workload: WorkloadRunner
