@@ -1,7 +1,7 @@
-"""Scopes that hold several grants for one body: either all of them, or none.
+"""Context managers that hold several locks for one `async with` block: either all of the locks, or none.
 
 `hold_all` acquires locks in a global order. Two programs that need the same locks therefore never deadlock, regardless
-of the order in which they list them. All grants are released together.
+of the order in which they list them. All locks are released together.
 """
 
 import asyncio
@@ -28,16 +28,16 @@ E = TypeVar("E", bound=Grant)
 
 
 EnteredScopes = list[HeldScope[Any]]
-"""The scopes that have been entered so far, in order. Their grants may have different types."""
+"""The lock context managers that have been entered so far, in order. They may hold different kinds of lock."""
 
 
 @formerly(stand_in="_proxy_for_body", leave="_release_all")
 class HeldTogether(AsyncScope, Generic[R]):
-    """An `async with` scope that combines several scopes around a single body.
+    """An async context manager that holds several locks or queue items for a single `async with` block.
 
     Args:
-        enter: Enters the inner scopes one by one, and appends each to the given list as soon as it has been entered.
-            Its result is the value of the `as` clause.
+        enter: Enters the inner context managers one by one, and appends each to the given list as soon as it has been
+            entered. Its result is the value of the `as` clause.
     """
 
     def __init__(self, enter: Callable[[EnteredScopes], Awaitable[R]]) -> None:
@@ -64,14 +64,18 @@ class HeldTogether(AsyncScope, Generic[R]):
         await self._release_all(body_exit_error(error))
 
     def _proxy_for_body(self, is_caller: Callable[[], bool]) -> list[Grant]:
-        """Make the entering task a proxy for a body that runs elsewhere, and return the grants of all scopes."""
+        """Declare that the code holding these locks runs outside the entering task, and return the grants.
+
+        Args:
+            is_caller: Returns whether the current call comes from that code, which may run in another thread.
+        """
         return [scope._proxy_for_body(is_caller) for scope in self._scopes]
 
     async def _release_all(self, error: BaseException | None) -> None:
-        """Release all grants together after the body has finished or raised `error`.
+        """Release all grants together, after the `async with` block has finished or raised `error`.
 
         Raises:
-            LostError: If any grant was lost, unless the body raised an unrelated error.
+            LostError: If any grant was lost, unless the block raised an unrelated error.
         """
         losses: list[LostError] = []
         ended: list[tuple[HeldScope[Grant], Future[bool] | None, BaseException | None]] = []

@@ -1,8 +1,9 @@
 """The server-side wait queue of resources with several holders, such as the permits of a semaphore.
 
-Requests wait in log order. The first request is granted as soon as enough is available for it, and no request overtakes
-it, so small requests cannot starve a large one. A request returns its grant to the pool when it is released or
-withdrawn, or when its session ends. Requests that can then be satisfied are granted at that same log index.
+Requests wait in log order. The first request is granted as soon as the pool has enough free permits or items. No later
+request overtakes it, so small requests cannot starve a large one. Permits return to the pool when their request is
+released or withdrawn, or when the holder's session ends. Waiting requests that can then be satisfied are granted at
+that same log index.
 
 Source: protocol §4.3, §6.
 """
@@ -44,8 +45,8 @@ from copycat.resource.state import FlatRows, Row, Section
 TOKENS_PER_INDEX: Final = 1 << 16
 """The number of fencing tokens that are reserved for each log index.
 
-A whole wait queue may be granted at one index. With this spacing, a resource that is deleted and recreated soon
-afterwards still starts above all those tokens.
+Tokens start at the log index times this number, and many requests may be granted at one index. The spacing keeps tokens
+increasing even if the resource is deleted and recreated just after such a burst of grants.
 """
 
 
@@ -72,13 +73,13 @@ class _GrantsBySession(dict[int, dict[RequestKey, PoolRequest]], Derived):
 
 
 class PoolMachine(WaitQueueMachine[PoolRequest]):
-    """The base class of state machines that grant shares of a pool to several holders, in queue order.
+    """The base class of state machines that grant permits, keyed locks or queue items to several holders in order.
 
     A subclass gives the type a name, and defines what the pool contains.
 
     Attributes:
-        frees: Whether granted items are eventually removed, so that members that are short of memory still accept
-            requests.
+        acquire_frees_memory: Whether acquiring leads to data being removed, as when a queue item is processed. Members
+            that are short of memory then still accept acquire commands.
     """
 
     frees: ClassVar[bool] = False
@@ -104,7 +105,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         raise NotImplementedError
 
     def _can_satisfy(self, claim: PoolRequest) -> bool:
-        """Return whether the pool currently has enough available to grant the request."""
+        """Return whether the permits, lock or item that the request asks for are available now."""
         raise NotImplementedError
 
     def _can_grant_immediately(self, claim: PoolRequest) -> bool:
@@ -112,11 +113,11 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         return not self._wait_queue and self._can_satisfy(claim)
 
     def _take_from_pool(self, claim: PoolRequest) -> list[GrantField]:
-        """Take a granted request's share out of the pool, and return the values to send along with its token."""
+        """Allocate the permits, lock or item for a granted request, and return any extra values for its holder."""
         raise NotImplementedError
 
     def _return_to_pool(self, claim: PoolRequest) -> None:
-        """Return the share of a request that has ended to the pool."""
+        """Make the permits, lock or item of an ended request available again."""
         raise NotImplementedError
 
     def _holders(self) -> Mapping[int, PoolRequest]:
@@ -172,7 +173,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         return True
 
     def _check_token(self, _commit: Commit, token: int) -> int | None:
-        """Return None if `token` is the fencing token of a current holder, and otherwise 0 as the refusal.
+        """Return None if `token` is the fencing token of a current holder, or 0 to refuse the command that carries it.
 
         Any session may use the token, because a holder may pass it to another process.
         """
@@ -183,7 +184,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         self._serve_waiters()  # the next request may need less
 
     def _serve_waiters(self) -> None:
-        """Grant waiting requests in order, until the pool does not have enough for the first one."""
+        """Grant waiting requests in queue order, and stop at the first request that cannot be satisfied."""
         while self._wait_queue:
             claim = next(iter(self._wait_queue.values()))
             if not self._can_satisfy(claim):

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 from copycat.resource import Derived, Executor
 
 STALE_HEAP_ENTRIES_ALLOWED: Final = 64
-"""The number of stale entries, beyond one per valid entry, that a heap may contain before it is rebuilt."""
+"""The slack before a heap with stale entries is rebuilt: it may have twice its valid entries, plus this many."""
 
 T = TypeVar("T", int, tuple[int, int])
 
@@ -27,9 +27,10 @@ class DeadIds(list[int], Derived):
 class ExpiringItems(Derived):
     """The ids of the ready items that have a time to live, grouped by the log time at which they expire.
 
-    Expired items stay in the queue until their timers fire, which may take many log blocks. A search skips a whole
-    expired group in one step, and only once. It therefore takes at most one step per elapsed millisecond of log time,
-    however many items have expired. It needs no work limit, which would make its result depend on earlier searches.
+    An expired item stays in the queue until its timer fires, which may be much later if many items expire together.
+    Grouping lets a search for the next item skip all items with the same expiry time in one step. A search therefore
+    takes at most one step per elapsed millisecond of log time. This avoids a limit on the work per search, which would
+    make the result depend on earlier searches.
     """
 
     def __init__(self) -> None:

@@ -75,13 +75,16 @@ which that key stays reserved after the item is done.
 
 PAGE_ITEMS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 256 << 10
-"""The limits on a page of items, which ends when it reaches either."""
+"""The total size of item values at which a page of a listing ends, unless it reaches PAGE_ITEMS_MAX items first."""
 
 STALE_HEAP_ENTRIES_ALLOWED: Final = 64
-"""The number of removed items, beyond one per item in the queue, that the ready heap may contain before pruning."""
+"""The slack before removed ids are pruned from the ready heap: it may have two ids per item, plus this many."""
 
 EXPIRED_SKIPS_MAX: Final = 1000
-"""Before version 5, a request skips at most this many expired items, and then waits until more are removed."""
+"""The most expired items that one request for an item may skip, before version 5 of the state machine.
+
+A request that reaches this limit waits until timers have removed more of the expired items.
+"""
 
 REASON_CHARS_MAX: Final = 500
 """The maximum number of characters in the failure reason that is stored with an item."""
@@ -108,13 +111,13 @@ class QueueItem(Struct, gc=False):
 class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     """The state machine of DistributedQueue.
 
-    A request's parameters are a lease in milliseconds, where 0 means no lease, and the maximum number of attempts. Once
-    the request is granted, the item's id is appended to them.
+    A request for an item has two parameters: a lease in milliseconds, where 0 means no lease, and the maximum number of
+    attempts. Once the request is granted, the item's id becomes a third parameter.
 
-    Version 2 lets a worker return an item with a delay and a reason. Version 3 adds deduplication keys and times to
-    live. In version 4, an item that was taken before its time to live elapsed no longer expires, several items can be
-    completed at once, and programs can list items and listen for events. In version 5, a request finds the next item
-    behind any number of expired items, and snapshots include the ages of requests.
+    Version 2 lets a worker put an item back with a delay and a reason. Version 3 adds deduplication keys and times to
+    live. Version 4 adds completing several items at once, listings and events, and an item that has been taken no
+    longer expires. Version 5 removes the limit on how many expired items a request can skip, and stores the ages of
+    requests in snapshots.
     """
 
     frees = True
@@ -298,7 +301,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
                 self._remove_expired(holder)
 
     def _is_duplicate(self, key: bytes | None) -> bool:
-        """Return whether a deduplication key blocks a new item. The key of a dead item does not, to allow a retry."""
+        """Return whether a new item must be skipped because its deduplication key is in use.
+
+        The key of a dead-lettered item does not count as in use, so that the item can be submitted again.
+        """
         holder = None if key is None else self._item_metadata.key_owner(key)
         return holder is not None and holder not in self._dead_items
 
@@ -336,7 +342,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._notify_if_empty()
 
     def _item_timestamp(self) -> int:
-        """Return the value for `QueueItem.since`: the log time, or UNKNOWN_AGE before version 4."""
+        """Return the value for `QueueItem.state_changed_at`: the log time, or UNKNOWN_AGE before version 4."""
         return self._executor.time if self._executor.version >= 4 else UNKNOWN_AGE
 
     def _add(self, value: bytes, delay_ms: int, expires_at: int = 0) -> None:
@@ -640,7 +646,11 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return [item.attempts, lease_ms, item.value]
 
     def _withdraw(self, commit: Commit, request: int) -> None:
-        """Withdraw a request. If it was already granted, the worker never used the item, so undo the attempt."""
+        """Withdraw a request for an item.
+
+        If an item was already granted, the worker has not processed it, so the item's attempt count is decremented
+        again.
+        """
         claim = self._grants_by_session.get(commit.session.id, {}).get((commit.session.id, commit.instance, request))
         if claim is not None:
             item = self._items[claim.terms[2]]
@@ -721,9 +731,9 @@ class _ItemIdsByKey(dict[bytes, int], Derived):
 class ItemMetadataTable:
     """Tracks the deduplication keys and the times to live of a queue's items.
 
-    A deduplication key belongs to one item at a time, and blocks other items with the same key. It stays reserved while
-    its item is waiting or held, and for the item's `keep_ms` after it is done. An expiry timer runs only while the item
-    is waiting, so an item never expires while a worker holds it.
+    A deduplication key belongs to one item at a time, and blocks other items with the same key. The key stays reserved
+    while its item is waiting or held, and for `ItemMetadata.keep_ms` after the item is done. An expiry timer runs only
+    while the item is waiting, so an item never expires while a worker holds it.
 
     Args:
         on_item_expired: A state machine method, called with an item's id when its time to live has elapsed. It should
@@ -799,7 +809,7 @@ class ItemMetadataTable:
             self._by_item_id[item_id] = mark._replace(expires_at=0)
 
     def remove(self, executor: Executor, item_id: int, *, is_done: bool = False) -> None:
-        """Stop tracking a removed item. If the item is done, its key stays reserved for its `keep_ms`."""
+        """Stop tracking a removed item. If the item is done, its deduplication key stays reserved for the set time."""
         mark = self._by_item_id.pop(item_id, None)
         if mark is None:
             return

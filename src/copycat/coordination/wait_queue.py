@@ -92,8 +92,8 @@ class _WaitersBySession(dict[int, dict[RequestKey, None]], Derived):
 class _RequestTimes(dict[RequestKey, int], Derived):
     """The log time at which each request started to wait, or was granted.
 
-    Only the LIST_REQUESTS query reads it. Members may disagree about it until version `WaitQueueMachine._ages_version`
-    includes it in snapshots.
+    Only the LIST_REQUESTS query reads these times. Older versions of the state machine omit them from snapshots, so
+    members that run such a version may disagree about them.
     """
 
 
@@ -123,7 +123,7 @@ class WaitQueueMachine(StateMachine, Generic[C]):
         return section("ages", iter_parts((*key, since) for key, since in self._executor.copy(known)))
 
     def _restore_ages(self, parts: list[FlatRows]) -> None:
-        """Load the times from `_snapshot_ages`, replacing the times that were recorded while restoring requests."""
+        """Load the request times from a snapshot, replacing the provisional times of the restored requests."""
         self._request_times = _RequestTimes((row[:3], row[3]) for part in parts for row in rows(part, 4))
 
     def _holders(self) -> Mapping[int, C]:
@@ -133,9 +133,11 @@ class WaitQueueMachine(StateMachine, Generic[C]):
     def _list_requests(self, _commit: Commit, limit: int) -> RequestListing:
         """Return the number of holders, the number of waiters, and up to `limit` rows for each group.
 
-        A row is [session id, instance, age in ms, token], and a waiter's token is 0. The age of a request from before
-        `_ages_version` may be UNKNOWN_AGE: on every member once that version is active, and until then on members that
-        restored the request from a snapshot.
+        A row is [session id, instance, age in ms, token], and a waiter's token is 0.
+
+        Older versions of the state machine omit ages from snapshots, so a request that was loaded from such a snapshot
+        has the age UNKNOWN_AGE. After the upgrade to a version that stores ages, all members report UNKNOWN_AGE for
+        earlier requests.
         """
         now, since, limit = self._executor.time, self._request_times, min(limit, LISTED_REQUESTS_MAX)
 
@@ -277,9 +279,10 @@ class ExclusiveLockMachine(WaitQueueMachine[AcquireRequest]):
         return True
 
     def _check_token(self, commit: Commit, token: int) -> int | None:
-        """Return None if `token` is the holder's fencing token, and otherwise the holder's token as the refusal.
+        """Return None if `token` is the holder's fencing token, so that the command that carries it may run.
 
-        Any session may use the token, because a holder may pass it to another process.
+        Otherwise return the current holder's token, or 0, which refuses the command. Any session may use the token,
+        because a holder may pass it to another process.
         """
         current = self._holder_token(commit)
         return None if current and token == current else current

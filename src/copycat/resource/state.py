@@ -137,15 +137,18 @@ LATEST_INDEX: Final = -1
 
 HISTORY_CHANGES_MAX: Final = 10_000
 HISTORY_BYTES_MAX: Final = 8 << 20
-"""The default limits on the number and total size of the changes that a ChangeHistory retains.
+"""The maximum total size of the changes that a ChangeHistory retains by default.
 
-They also limit the changes at a single log index, which must fit in one response. These numbers are part of the
-replicated behaviour.
+HISTORY_CHANGES_MAX limits their number. Both limits also apply to the changes at a single log index, which must fit in
+one response. All members must use the same values.
 """
 
 PAGE_CHANGES_MAX: Final = 1000
 PAGE_BYTES: Final = 256 << 10
-"""The limits on a page of changes. A page ends after the log index at which it reaches either limit."""
+"""The size in bytes at which a page of changes ends. PAGE_CHANGES_MAX limits the number of changes likewise.
+
+The changes at one log index are never split across pages, so a page may exceed these limits.
+"""
 
 Change = tuple[int, bytes, bytes | None, bytes | None]
 """A change as (log index, key, old value, new value). None means that the key had, or has, no value."""
@@ -162,14 +165,15 @@ class ChangeHistory:
     """The recent changes of a state machine, retained on the servers so that watchers miss none.
 
     Events only announce that there are new changes, and clients then query this history for them. A client that was
-    disconnected or is slow therefore catches up with the same queries as any other client, and unread changes cannot
-    end a session.
+    disconnected or is slow therefore catches up with the same queries as any other client. Unread changes never fill a
+    session's event queue, which could end the session.
 
     The history contains exactly the changes after the log index `start`. The changes at one index are retained or
     discarded together.
 
     Args:
-        is_requested: Whether a watcher has requested the history since this flag was last cleared.
+        is_requested: The initial value of `was_recently_watched`, which the owner sets when a watch starts, and clears
+            periodically.
         is_limited: Whether changes beyond HISTORY_CHANGES_MAX and HISTORY_BYTES_MAX are discarded automatically. If
             not, the owner calls `discard_through`.
     """
@@ -250,7 +254,10 @@ class ChangeHistory:
         return page
 
     def snapshot(self) -> Iterator[Section]:
-        """Return snapshot parts: "history" has the constructor's arguments, and "changes" parts go to `restore`."""
+        """Return the history as snapshot parts.
+
+        The part named "history" has the arguments for the constructor. Pass the parts named "changes" to `restore`.
+        """
         return chain(
             section("history", [[self.start, self.is_requested]]), section("changes", iter_parts(self._changes.copy()))
         )
@@ -336,10 +343,10 @@ class Audience(StatePart):
         return len(handles)
 
     def miss(self, executor: Executor) -> bool:
-        """Send each handle a single gap event in place of a very large number of individual events.
+        """Tell each listening handle that it has missed events, instead of sending it a very large number of them.
 
         Returns:
-            Whether the gap event was sent. Nothing is sent if any listening client is too old to support gap events.
+            Whether the notification was sent. Nothing is sent if any listening client is too old to support it.
         """
         handles = {handle: session for each in self.by_topic.values() for handle, session in each.items()}
         if not all(session.hears_gaps for session in handles.values()):
