@@ -74,10 +74,10 @@ def format_inline(value: JsonValue) -> str:
 
 
 def format_standalone(value: JsonValue) -> str:
-    """Format a value that is a command's entire output.
+    """Format a value that is the entire output of a CLI command.
 
-    Text is returned unchanged, so that a file or pipe receives every character. Control characters are escaped only if
-    stdout is a terminal.
+    A string is returned unchanged, so that a file or pipe receives every character. Control characters are escaped only
+    if stdout is a terminal.
     """
     if not isinstance(value, str):
         return format_inline(value)
@@ -102,8 +102,12 @@ def parse_json_or_text(given: str) -> Any:
 async def infer_key(text: str, keys: AsyncIterator[JsonValue]) -> JsonValue:
     """Convert a key from the command line to the type that the user most likely intended.
 
-    A quoted JSON string is unquoted. Other JSON, such as a number, is parsed only if the first of the resource's
-    existing `keys` is not a string. Otherwise the key is the text as typed.
+    A quoted JSON string is unquoted. Text such as `42` could mean a string or a number, so the resource's first
+    existing key decides: the text is parsed as JSON only if that key exists and is not a string.
+
+    Args:
+        text: The key as the user typed it.
+        keys: The resource's existing keys.
     """
     other: JsonValue = parse_json_or_text(text)
     if isinstance(other, str):
@@ -116,10 +120,10 @@ async def infer_key(text: str, keys: AsyncIterator[JsonValue]) -> JsonValue:
 
 
 DecodedSnapshot = list[Any]
-"""The decoded parts of one resource's snapshot. For most types, each part is a section name and a `FlatRows`."""
+"""One resource's snapshot as a list of decoded chunks. For most types, each is a (section name, `FlatRows`) pair."""
 
 FlatRows = list[Any]
-"""The contents of one part of a snapshot section: the fields of all its rows, concatenated."""
+"""A table from a snapshot as one flat list of field values, such as `[key1, value1, key2, value2]`."""
 
 SnapshotTables = dict[str, list[JsonObject]]
 """The rows of each section of a snapshot, by section name. Each row maps field names to JSON values."""
@@ -204,14 +208,23 @@ class PageReader:
         return unwrap_result(found)
 
     async def query_key_page(self, *query: *QuerySpec) -> list[Any]:
-        """Query one page of keys, retrying while the server is still sorting a large collection and returns none."""
+        """Query one page of keys, and return the page's cursor followed by its contents.
+
+        While the server is still sorting a large collection, it returns a cursor but no keys. The query is then
+        repeated.
+        """
         page: list[Any] = [b""]
         while page[0] is not None and len(page) == 1:
             page = await self.run_query(*query)
         return page
 
     def next_page_cursor(self, last: bytes | None, keys: Sequence[bytes]) -> str | None:
-        """Return the cursor for the next page, which is a key in hexadecimal, or None if this is the last page."""
+        """Return the cursor for the console's next page, as a key in hexadecimal, or None on the last page.
+
+        Args:
+            last: The server's own cursor, or None if the server has no more keys.
+            keys: The keys that the server returned, which may be more than the console shows on a page.
+        """
         if len(keys) > self.rows_per_page:
             return keys[self.rows_per_page - 1].hex()
         return None if last is None else last.hex()
@@ -234,7 +247,10 @@ def is_error(result: object) -> bool:
 
 
 def page_key_range(prefix: str, after: str) -> tuple[bytes, bytes]:
-    """Convert a page's key prefix and cursor to the encoded prefix and the key after which the page starts.
+    """Convert the key prefix and page cursor from a console request to bytes for a query.
+
+    Returns:
+        The encoded prefix, and the encoded key after which the page starts.
 
     Raises:
         CopycatError: If the prefix or the cursor is invalid.
@@ -269,7 +285,10 @@ def value_preview(data: bytes) -> dict[str, JsonValue]:
 
 
 def truncated_preview(data: bytes, show: Callable[[bytes], str]) -> dict[str, JsonValue]:
-    """Return a preview of `data` for the console, with the possibly truncated `text` from `show` and the `size`."""
+    """Return a preview of `data` for the console: a dict with the display `text`, and the `size` in bytes.
+
+    The function `show` converts the data to text. Long text is truncated, and `text` is None for very large data.
+    """
     text = show(data) if len(data) <= PREVIEW_VALUE_BYTES_MAX else None
     if text is not None and len(text) > PREVIEW_TEXT_LENGTH_MAX:
         text = text[:PREVIEW_TEXT_LENGTH_MAX] + "…"
@@ -286,15 +305,17 @@ SnapshotEntry = tuple[bytes, bytes | None, int]
 """An entry in a snapshot: its key, its value, and the log time at which it becomes available (0 if it has no delay)."""
 
 ExistingEntry = bytes | bool | None
-"""The result of looking up an entry: its encoded value (None if it is absent), or for a set, whether it exists."""
+"""The result of looking up a key: the encoded value, or None if the key is absent. For a set, the result is a bool."""
 
 
 class ImportEntry(NamedTuple):
-    """An entry that is being imported, with its key and value as canonical bytes, or None if its type has none.
+    """One entry of a resource, read from an export file and ready to be imported.
 
     Attributes:
+        key: The encoded key, or None if the resource type has no keys.
+        value: The encoded value, or None if the resource type has no values, as with a set.
         ttl_ms: The time to live, or 0 for no limit. For a queue item, this is the delay instead.
-        extras: The values of the adapter's `optional_fields` that the entry's line contains.
+        optional_field_values: The values of the optional JSON fields on the entry's line, by field name.
     """
 
     path: str
@@ -307,12 +328,12 @@ class ImportEntry(NamedTuple):
 class ResourceAdapter(Generic[H]):
     """The base class that adapts a built-in resource type to export and import, the CLI and the web console.
 
-    The type parameter is the class of the handles that the methods receive. The CLI's handles use export notation, so
-    their keys and values are JSON values.
+    The type parameter is the resource's client-side class, such as `DistributedMap`. The methods receive an instance of
+    it as `handle`. In the CLI, a handle's keys and values are JSON values, in the same notation as in an export file.
 
     Attributes:
         name: The type's name in messages, such as "map".
-        handle: The class through which applications use the resource.
+        handle_class: The class through which applications use the resource.
     """
 
     name: ClassVar[str]
@@ -322,7 +343,7 @@ class ResourceAdapter(Generic[H]):
     """Whether resources of this type hold only state that belongs to sessions, and so are not exported."""
 
     has_wait_queue: ClassVar[bool] = False
-    """Whether sessions acquire and wait for something in resources of this type, as with a lock or a queue."""
+    """Whether clients can wait in line at resources of this type, for example for a lock or for a queue's next item."""
 
     expects_long_waits: ClassVar[bool] = False
     """Whether long waits are normal for resources of this type, as for an election or a queue."""
@@ -330,10 +351,10 @@ class ResourceAdapter(Generic[H]):
     # -- export and import -------------------------------------------------------------------------------------------
 
     required_fields: ClassVar[tuple[str, ...]] = ("value",)
-    """The required JSON fields of an entry's line in an export, not including the time field."""
+    """The JSON fields that every entry of this resource type must have in an export file, such as "key" and "value"."""
 
     time_field: ClassVar[str | None] = "ttl_ms"
-    """The export field that holds an entry's time: `ttl_ms`, `delay_ms`, or None if entries have no time."""
+    """The JSON field for an exported entry's time to live ("ttl_ms") or delay ("delay_ms"), or None for neither."""
 
     optional_fields: ClassVar[tuple[str, ...]] = ()
     """The additional JSON fields that an entry's line in an export may have."""
@@ -345,9 +366,11 @@ class ResourceAdapter(Generic[H]):
     """Whether entries expire through the state machine's timers."""
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry | None] | None:
-        """Return the entries in one part of a snapshot, or None if `section` does not contain entries.
+        """Return the entries in `part`, a chunk of the snapshot section named `section`.
 
-        An ephemeral entry, which is not exported, is represented by None.
+        Returns:
+            The entries, with None in place of each ephemeral entry, because those are not exported. If the section
+            holds something other than entries, the whole result is None.
         """
         raise NotImplementedError
 
@@ -408,7 +431,7 @@ class ResourceAdapter(Generic[H]):
     # -- the console -------------------------------------------------------------------------------------------------
 
     summary_query: ClassVar[tuple[int, *tuple[QueryArgument, ...]] | None] = None
-    """The query and arguments whose result summarizes a resource in the console's list, such as its size."""
+    """The query that fetches a summary, such as the size, for the console's resource list: `(operation id, *args)`."""
 
     async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         """Query one page of the resource's contents for the console.

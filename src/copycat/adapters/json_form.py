@@ -51,7 +51,7 @@ from copycat.util.typedefs import JsonValue
 _Encodable: TypeAlias = (
     JsonValue | bytes | msgspec.msgpack.Ext | msgspec.Raw | Sequence["_Encodable"] | Mapping[str, "_Encodable"]
 )
-"""An object that msgspec encodes as MessagePack without a hook."""
+"""An object that msgspec can encode as MessagePack directly, without an `enc_hook`."""
 
 TAG_PREFIX: Final = "$"
 
@@ -86,7 +86,10 @@ _decode: Final = msgspec.msgpack.Decoder(ext_hook=lambda code, data: _Extension(
 
 
 def value_to_json(data: bytes) -> JsonValue:
-    """Convert an encoded value to its JSON form, or to `{"$raw": ...}` if that would not preserve the exact bytes."""
+    """Convert an encoded value to its JSON form.
+
+    If that form would not convert back to exactly the same bytes, return `{"$raw": base64}` instead.
+    """
     try:
         value = _decode(data)
         shown = value if _needs_no_conversion(value) else _to_json(value)
@@ -98,7 +101,11 @@ def value_to_json(data: bytes) -> JsonValue:
 
 
 def state_part_to_json(data: bytes) -> JsonValue:
-    """Convert one part of a state machine's snapshot to JSON, also decoding a separately encoded attribute in it."""
+    """Convert one chunk of a user-defined state machine's snapshot to JSON.
+
+    A chunk may be a pair of an attribute's name and its encoded value. That value is then converted to JSON as well,
+    and tagged as `$encoded`.
+    """
     shown = value_to_json(data)
     match shown:
         case [str(name), {"$bytes": str(inner)}]:

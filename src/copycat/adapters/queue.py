@@ -30,7 +30,11 @@ JsonQueue = DistributedQueue[JsonValue]
 
 
 class QueueAdapter(ResourceAdapter[JsonQueue]):
-    """The adapter for `DistributedQueue`. A queue may hold equal items, and each item stores its own due time."""
+    """The adapter for `DistributedQueue`.
+
+    Unlike map entries, queue items need not be unique, and a delayed item stores the time at which it becomes
+    available.
+    """
 
     name = "queue"
     has_wait_queue = expects_long_waits = True

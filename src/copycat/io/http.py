@@ -32,10 +32,10 @@ The limit is generous because browsers send the cookies of every application on 
 
 REQUEST_TIMEOUT_SECONDS = 30.0
 REQUEST_PROGRESS_BYTES = 16 << 10
-"""The number of body bytes after which the timeout for receiving a request restarts.
+"""The timeout for receiving a request restarts each time this many bytes of the body have arrived.
 
-A large value can therefore arrive over a slow link, but a request that stalls or trickles in cannot hold its connection
-open.
+A large body can therefore arrive over a slow link, but a client that stalls or sends only a trickle cannot hold its
+connection open.
 """
 
 SEND_TIMEOUT_SECONDS = 60.0
@@ -136,7 +136,7 @@ async def stream_response(
     content_type: str = TEXT_CONTENT_TYPE,
     headers: Headers = (),
 ) -> None:
-    """Stream a response, sending each chunk of `parts` as it arrives, until they end or the client disconnects.
+    """Send each chunk of `parts` as it arrives, until the iterable is exhausted or the client disconnects.
 
     Read the request body, if there is one, before calling this. An exception from `parts` propagates to the caller.
     """
@@ -174,9 +174,9 @@ def response_start_message(status: int, content_type: str, headers: Headers = ()
 def is_direct_local_request(scope: Scope) -> bool:
     """Return whether the request comes from a program on this host, rather than via a proxy or a foreign web page.
 
-    Checking the client's address is not enough. A proxy on this host forwards requests for other hosts, and adds a
-    header that shows it. A browser sends requests for any page whose domain resolves to this host (DNS rebinding), and
-    then the `Host` header contains that domain.
+    A loopback client address does not prove this. A local proxy may forward requests from other hosts, so a request
+    with proxy headers is not local. A local browser may run a foreign page whose domain resolves to this host (DNS
+    rebinding), so the `Host` header must name a loopback address too.
     """
     names = [name.decode("latin-1") for name, _ in scope["headers"]]
     if any(name in PROXY_HEADERS or name.startswith("x-forwarded-") for name in names):

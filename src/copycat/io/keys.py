@@ -60,10 +60,10 @@ def decode_key(data: bytes, registry: TypeRegistry) -> Key:
 
 
 def key_sort_order(data: bytes) -> bytes:
-    """Convert an encoded key to bytes that sort in natural order: numbers by value, and tuples element by element.
+    """Return a sort key for an encoded map key, so that numbers sort by value, and tuples element by element.
 
     Keys are grouped by type, and Enum members sort by name. If `data` already sorts correctly, it is returned
-    unchanged. This never raises, because servers store any bytes that clients send as a key.
+    unchanged. Malformed `data` raises no error, because servers store any bytes that clients send as a key.
     """
     return _key_sort_order(data, KEY_DEPTH_MAX)
 

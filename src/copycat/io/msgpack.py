@@ -229,7 +229,8 @@ def _scan_nesting(data: bytes, depth: int) -> bool:
 def is_from_signal_handler(error: BaseException) -> bool:
     """Return whether `error` was raised by a signal handler, such as a timeout, rather than by the interrupted code.
 
-    The exception's class cannot show this, because user-defined types may raise any exception on invalid bytes.
+    Decoders use this to avoid reporting such an error as invalid data. The traceback is searched for a handler's frame.
+    The exception's class proves nothing, because a user's deserializer may raise any exception on invalid bytes.
     """
     handlers = [getattr(each, "func", each) for each in map(signal.getsignal, signal.valid_signals()) if callable(each)]
     codes = {getattr(getattr(each, "__call__", None), "__code__", None) for each in handlers}  # noqa: B004  # objects

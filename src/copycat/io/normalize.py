@@ -53,11 +53,11 @@ def key_text(key: object) -> str:
 
 
 def stored_key(key: object, limit_bytes: int = KEY_BYTES_MAX) -> str:
-    """Return the text under which a key or name is stored.
+    """Convert an application's key or name to a string that Copycat can store as a key.
 
-    Valid text that fits is stored unchanged, so a stored key maps to itself. Text that is too long, or has lone
-    surrogates, is stored as a prefix that fits, followed by the SHA-256 digest of the whole text. Call this on the
-    complete key, after you have added prefixes and suffixes.
+    Valid text within the size limit is returned unchanged, so converting a result again has no effect. Text that is too
+    long, or has lone surrogates, is truncated to fit, and the SHA-256 digest of the whole text is appended. Call this
+    on the complete key, after you have added prefixes and suffixes.
 
     Args:
         key: Any value that `key_text` accepts.
@@ -99,9 +99,10 @@ def original_key(stored: str) -> OriginalKey:
 
 
 def stored_prefix(prefix: str) -> str:
-    """Return a prefix of the stored form of every key that begins with `prefix`, for `keys(prefix)` of a map.
+    """Convert an application's key prefix to the prefix to search for in a map, with `keys(prefix)`.
 
-    The result may be shorter than `prefix`, so filter the keys that it selects with `original_key`.
+    `stored_key` shortens long keys and escapes some characters, so the prefix is cut off before any part that may have
+    been changed. The search may therefore find extra keys. Filter those out by checking `original_key`.
     """
     return _truncate(_NEEDS_ESCAPE.split(key_text(prefix), maxsplit=1)[0], KEY_BYTES_MAX - _DIGEST_SUFFIX_BYTES)
 
@@ -162,16 +163,16 @@ def _to_builtin_types(value: Any, keep: Callable[[type], bool] | None) -> Any:
 
 
 def stored_ttl(timeout: Any) -> float:
-    """Return a timeout as seconds from 0 to a century, the longest `ttl` that resources accept.
+    """Convert a timeout to seconds, clamped between 0 and 100 years, which is the longest `ttl` that resources accept.
 
-    A longer or infinite timeout becomes a century. A negative one becomes 0, which is not a valid `ttl`: the caller
-    removes the entry, or does not write it.
+    A negative timeout becomes 0. Resources do not accept a `ttl` of 0, so the caller must then remove the entry, or not
+    write it.
 
     Args:
-        timeout: A `timedelta`, or seconds as anything that `float` accepts. The caller decides what None means.
+        timeout: A `timedelta`, or seconds as anything that `float` accepts. The caller must handle None itself.
 
     Raises:
-        ConfigurationError: The timeout is not a number.
+        ConfigurationError: If the timeout is not a number.
     """
     try:
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout)

@@ -97,7 +97,10 @@ class TypeRegistry:
         return self._by_type.get(cls)
 
     def find_for_encoding(self, cls: type) -> Registration | None:
-        """Return the registration of a class, or else of its nearest base class with a custom serializer."""
+        """Return the registration to use for encoding instances of `cls`, or None if there is none.
+
+        If `cls` itself is not registered, its nearest base class that has a custom serializer is used.
+        """
         found = self._by_type.get(cls)
         if found is not None or cls in self._inherited_lookup_cache:
             return found or self._inherited_lookup_cache[cls]

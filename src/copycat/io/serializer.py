@@ -70,15 +70,15 @@ STRING_HEADER_BYTES_MAX: Final = 5  # the longest MessagePack header of a string
 _ROUND_TRIP_TYPES: Final = (
     str, int, bytes, float, bool, dict, list, tuple, set, frozenset, datetime, date, time, timedelta, Decimal, UUID,
 )  # fmt: skip
-"""Classes whose instances always decode to the same class, whatever they contain. This does not apply to subclasses."""
+"""The built-in classes whose instances are always decoded as the same class. Instances of their subclasses are not."""
 
 CHUNK_ITEMS_INITIAL: Final = 64
 CHUNK_ITEMS_MAX: Final = 4096
 CHUNK_TARGET_BYTES: Final = 256 << 10
 """The target size of a chunk when a large state machine attribute is encoded incrementally.
 
-The first chunk has CHUNK_ITEMS_INITIAL items, and later chunks have at most CHUNK_ITEMS_MAX. All three values affect
-the encoding by which members compare their states.
+The first chunk has CHUNK_ITEMS_INITIAL items, and later chunks have at most CHUNK_ITEMS_MAX. Members compare their
+states by this encoding, so changing any of the three constants changes the bytes that are compared.
 """
 
 SNAPSHOT_CHUNK_ITEMS_MAX: Final = 1024
@@ -94,7 +94,7 @@ _Chunkable = dict[Any, Any] | list[Any]
 
 
 def cached_per_type(method: Callable[["Serializer", TypeHint], T]) -> Callable[["Serializer", TypeHint], T]:
-    """Decorate a `Serializer` method to cache its result for each type argument, so that handles share the result."""
+    """Decorate a `Serializer` method that takes a type, so that its result is computed once per serializer and type."""
 
     @wraps(method)
     def cached_method(serializer: "Serializer", type: TypeHint) -> T:
@@ -329,7 +329,9 @@ class Serializer:
         return decode
 
     def encode_by_type(self, value: object, type: TypeHint) -> bytes | None:
-        """Encode a value that contains unregistered Enums, which the reader restores by decoding it as `type`.
+        """Encode a value that contains members of unregistered Enums, by writing each member's value instead.
+
+        The reader gets the Enum members back by decoding the data as `type`.
 
         Returns:
             The encoding, or None if decoding it as `type` would not restore the value.
@@ -350,10 +352,10 @@ class Serializer:
 
     @cached_per_type
     def value_encoder(self, type: TypeHint) -> Encoder:
-        """Return a function like `encode_value` that also checks that any process can decode each value as `type`.
+        """Return a function like `encode_value` that also checks that each value can be decoded as `type`.
 
-        The function raises SerializationError for a value that `decode_value(data, type)` would refuse. It checks this
-        by decoding the value, unless the value's class is a built-in type that appears in `type`.
+        The function raises SerializationError for a value that `decode_value(data, type)` would refuse in any process.
+        It checks this by decoding the value, unless the value's class is a built-in type that appears in `type`.
         """
         return self._make_value_encoder(type, "")
 
@@ -405,12 +407,14 @@ class Serializer:
         return clone
 
     def _with_unknown_fields(self, type: TypeHint, stored: bytes | None, value: T) -> T:
-        """Prepare a modified value to be written back, preserving any stored fields that this program's classes lack.
+        """Prepare a modified value to be written back without losing stored fields that this program does not know.
+
+        A newer version of the program may have stored dataclass or Struct fields that this version's classes lack.
 
         Args:
             type: The type that `stored` was decoded as.
             stored: The encoded value that the program read, or None if there was none.
-            value: The new value that the program derived from it.
+            value: The new value that the program derived from the stored value.
 
         Returns:
             The object to pass to a `stored_encoder`: either `value` itself, or its encoding with the unknown fields
@@ -542,11 +546,12 @@ class Serializer:
         return b"".join(pieces)
 
     def copy_attribute(self, value: object) -> Generator[None, None, Iterator[bytes]]:
-        """Capture a state machine attribute incrementally, and return an iterator over the chunks of its encoding.
+        """Copy a state machine attribute for a snapshot, in steps, and return an iterator over its encoded chunks.
 
-        The chunks add up to the result of `encode_attribute`. `value` may change after this generator finishes.
-        Immutable values, and records whose fields are immutable, are therefore copied now and encoded when the iterator
-        reaches them. All other items are encoded immediately.
+        Once this generator has finished, changes to `value` no longer affect the result. To finish sooner, the
+        generator only copies scalars, and dataclasses and Structs with immutable fields, and leaves their encoding to
+        the iterator. It encodes all other items immediately. Joined together, the chunks equal the result of
+        `encode_attribute`.
         """
         if not _needs_chunking(value):
             return iter([self._enums_by_value_encoding.encode(value)])
@@ -578,12 +583,13 @@ class Serializer:
         return self._comparison_encoding.encode(value)
 
     def encode_lasting(self, value: object, type: TypeHint) -> bytes:
-        """Encode a value that will be decoded as `type`, omitting fields that have their default value.
+        """Encode a value for a state machine to store, omitting fields that have their default value.
 
-        All members then store the same bytes, even if some of them run a version of the class with an additional field.
+        All cluster members then store the same bytes, even if some run a version of the value's class with an
+        additional field.
 
         Raises:
-            SerializationError: If the value cannot be encoded, or `decode_value(data, type)` would refuse it.
+            SerializationError: If the value cannot be encoded, or cannot be decoded again as `type`.
             TooLargeError: If the encoding is larger than `max_size` bytes.
         """
         if may_exceed_size(value, self.max_size):

@@ -1,8 +1,10 @@
-"""Encodes a value only if it is small enough, and otherwise calculates its size.
+"""Calculates the encoded size of a value that may be too large to encode.
 
 A value that refers to one large object many times takes little memory, but its encoding has a copy for each reference.
-The functions here never allocate that encoding. The sizes are exact and the errors are those of the encoder, because
-members store both in their sessions and must agree with members that encode the whole value.
+The functions here never allocate that encoding.
+
+The sizes and error messages must be exactly those that the real encoder would produce. They become part of a command's
+replicated result, which must be the same on members that do encode the whole value.
 """
 
 import dataclasses
@@ -24,7 +26,7 @@ CACHED_SIZE_BYTES_MIN: Final = 256
 """The encoded size above which an object's size is cached, so that repeated references to it are measured only once."""
 
 _SizeCache: TypeAlias = dict[tuple[int, int], tuple[int, Any]]
-"""Maps an object's id and remaining depth to its encoded size and the object itself.
+"""A cache of encoded sizes, which maps `(id(object), nesting levels left)` to `(size, object)`.
 
 Each entry keeps its object alive, so that no other object can get the same id.
 """
@@ -118,8 +120,8 @@ class PlainSizeCalculator:
     def _measure_struct(self, value: msgspec.Struct, depth: int) -> int:
         """Return the encoded size of a Struct.
 
-        This encodes a copy without the large fields, so that msgspec applies the class's encoding options, and then
-        adds the sizes of those fields.
+        The Struct is copied, its large fields are replaced with nil, and msgspec encodes the copy, which accounts for
+        the class's encoding options. The sizes of the large fields are measured separately and added.
         """
         shell = copy(value)
         defaults = set(map(id, value.__struct_defaults__))  # which msgspec may omit
@@ -151,9 +153,10 @@ def _split_container(value: Any) -> tuple[bytes, Iterable[Any]] | None:
 
 
 def may_exceed_size(value: Any, size_max: int) -> bool:
-    """Estimate quickly whether a `ValueEncoding` of `value` would be larger than `size_max` bytes.
+    """Estimate quickly whether `value` would be larger than `size_max` bytes when encoded by a `ValueEncoding`.
 
-    If this returns False, the encoding may still be larger, but only by the headers of its extensions.
+    The estimate ignores the headers of MessagePack extensions. After a result of False, the real size may therefore
+    still exceed the limit by the size of those headers.
     """
     buffer = bytearray(INITIAL_BUFFER_BYTES)
     # Prevent resizing, as in `encode_if_fits`. This is that function's first attempt, without copying the result.
@@ -169,13 +172,13 @@ def may_exceed_size(value: Any, size_max: int) -> bool:
 
 
 class ValueSizeCalculator:
-    """Calculates the size of a value in a `ValueEncoding`, without building the encoded bytes.
+    """Calculates how many bytes `ValueEncoding.encode` would produce for a value, without building those bytes.
 
-    A copy of the encoding traverses the value. Each part is counted and then replaced with an empty placeholder, so the
-    containers that the encoding builds stay small.
+    It runs a patched copy of the encoder, which counts each item's bytes and then emits an empty placeholder instead of
+    the item. Memory use therefore stays small.
 
     Attributes:
-        size: The number of bytes counted so far. After `measure`, it is the length of the encoding.
+        size: The number of bytes counted so far. After `measure`, it is the encoded size of the value.
     """
 
     def __init__(self, encoding: ValueEncoding) -> None:

@@ -85,7 +85,7 @@ _VALUE_TYPES_TEXT: Final = (
 )
 
 BULK_ITEMS_MIN: Final = 16
-"""The minimum number of items for which a container is inspected in bulk rather than item by item."""
+"""The container length from which the encoder checks all items together, which is faster than one at a time."""
 
 NON_FLOAT_SCALAR_TYPES: Final = SCALAR_OR_NONE_TYPES - {float}
 """The scalar types that never need conversion before encoding. `float` is excluded because NaN must be normalized."""
@@ -256,14 +256,14 @@ class ValueEncoding:
         )
 
     def _records_to_columns(self, members: Items, depth: int, use_fast_path: bool) -> dict[str, _Encodable] | None:
-        """Convert records of a single class to one list per field, for comparing the states of cluster members.
+        """Convert a list of dataclasses or Structs of one class to columns: one list of values per field.
 
-        A field is omitted if it has its default value in every record. The result must depend only on the records'
-        values, never on which path is faster, because other cluster members may run a version of the class with another
-        field.
+        This form is used only to compare the states of cluster members. A field is omitted if it has its default value
+        in every object, because other members may run a version of the class without that field. For the same reason,
+        the result must depend only on the values, never on which code path is faster.
 
         Returns:
-            The lists by field name, or None if the items are not unregistered records of a single class.
+            The lists by field name, or None if the items are not all of one unregistered dataclass or Struct class.
         """
         classes = set(map(type, members))
         cls = classes.pop()
@@ -358,16 +358,20 @@ class ValueEncoding:
     # --- preserving unknown fields ------------------------------------------------------------------------------------
 
     def preserve_unknown_fields(self, value: Any, data: bytes, old_value: Any, stored: bytes) -> bytes:
-        """Return the encoding of a modified value, with the stored fields that this program's classes lack added back.
+        """Copy unknown fields from a stored value into the encoding of the value that replaces it.
 
-        An unknown field is copied, without being decoded, to the record at the same location in the new value, provided
-        that the record has the same class.
+        Unknown fields are those that this program's classes do not define, and that a newer version of the program may
+        have written. Each is copied as raw bytes to the dataclass or Struct at the same location in the new value,
+        provided that the old and new objects there have the same class.
 
         Args:
             value: The new value.
             data: The encoding of `value`.
             old_value: The result of decoding `stored`, which lacks the unknown fields.
             stored: The encoding of the previous value.
+
+        Returns:
+            `data` with the unknown fields added.
         """
         cls = value.__class__
         if cls is not old_value.__class__ or data == stored or not self._is_ordered_container(cls):
@@ -387,14 +391,14 @@ class ValueEncoding:
         return encode_plain(msgspec.msgpack.Ext(code, body)) if start else body
 
     def _is_ordered_container(self, cls: type) -> bool:
-        """Return whether a class is a list, tuple, dict or record that is encoded item by item, in order."""
+        """Return whether `cls` is a list, tuple, dict, dataclass or Struct, and has no custom serializer."""
         registration = self._registry.find_for_encoding(cls)
         if registration is not None and (registration.serializer is not None or is_serializable(cls)):
             return False
         return cls in (list, tuple, dict) or is_record(cls)
 
     def _unwrap_extension(self, data: bytes) -> bytes:
-        """Return the array or map inside an encoded tuple or registered record. Return other data unchanged."""
+        """Return the array or map inside the MessagePack extension for a tuple or registered class, or else `data`."""
         start, _, code = parse_extension_header(data)
         return (
             data[start:] if code == TUPLE else self._split_array(data[start:])[1] if code == REGISTERED_TYPE else data
@@ -467,8 +471,8 @@ class ValueEncoding:
     def copy_for_encoding(self, members: Any) -> Any:
         """Copy the items of a dict or list, so that they can be encoded later even if the originals change.
 
-        Only immutable values, and records whose fields are annotated as immutable, can be copied quickly. The caller
-        must own the container, because it may be returned without being copied.
+        This works only for scalars, and for dataclasses and Structs whose fields are annotated as immutable. A
+        container of scalars is returned as it is, so the caller must pass a container that no other code will modify.
 
         Returns:
             The copy, or None if the items must be encoded immediately.
@@ -643,11 +647,12 @@ class ValueEncoding:
 def _as_bytes(data: Any) -> bytes:
     """Return `bytes(data)`, but refuse an int instead of allocating that many zero bytes.
 
-    A client can put an int into the log in place of a command's arguments, and a MemoryError would halt every member.
-    The error message is the same as decoding those zero bytes would produce, so all releases return the same result.
+    A client can send a huge int in place of a command's encoded arguments. The MemoryError from `bytes(n)` would then
+    halt every member that applies the command. The error message is the same as for decoding `n` zero bytes, so that
+    members on releases without this check return the same result.
 
     Raises:
-        DecodeError: If `data` is an int, and that many zero bytes would not be a valid value.
+        DecodeError: If `data` is an int greater than 1 that `bytes` would try to allocate.
     """
     if data.__class__ is int and 1 < data <= sys.maxsize - sys.getsizeof(b""):
         raise DecodeError(f"{data} bytes are not a value: MessagePack data is malformed: trailing characters (byte 1)")
@@ -685,9 +690,10 @@ class PreEncodedValue:
 
 
 class StoredEncoding(ValueEncoding):
-    """Encodes the values that a handle stores, and warns about classes that would be lost when they are read as `type`.
+    """A `ValueEncoding` for application data, which warns about objects that would not be read back as their own class.
 
-    One warning is logged for each class whose objects would be decoded as a base class or a dict.
+    An unregistered dataclass or Struct that does not appear in `type` is decoded as a base class or a dict. One warning
+    is logged for each such class.
     """
 
     def __init__(self, serializer: "Serializer", registry: TypeRegistry, type: TypeHint) -> None:
@@ -818,9 +824,10 @@ def _build_record_layout(cls: Any, defaults: dict[str, Any]) -> _RecordLayout:
 
 @lru_cache(maxsize=1024)
 def _bulk_copy_type(cls: type) -> TypeHint | None:
-    """Return a type `list[S]` for copying records of a class in bulk, where S is a new Struct with the same fields.
+    """Return the type to pass to `msgspec.convert` to copy many instances of a dataclass or Struct in one call.
 
-    Return None if the class has a field that may be mutable, or if msgspec would encode it differently from Copycat.
+    The type is `list[S]`, where S is a new Struct with the same fields as `cls`. Return None if `cls` has a field that
+    may be mutable, or if msgspec would encode it differently from Copycat.
     """
     shape = _build_record_layout(cls, {})
     if not shape.is_native or any(attribute != name for attribute, name in shape.fields):

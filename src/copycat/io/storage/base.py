@@ -81,7 +81,10 @@ class RecordCache:
         )
 
     def _find_position(self, index: int) -> int:
-        """Return the list position of the record that contains `index`, or `_head - 1` if it was evicted."""
+        """Return the list position of the record that contains log index `index`.
+
+        If that record was evicted, return the position just before the oldest cached record.
+        """
         return bisect_right(self._first_indices, index, lo=self._first_live_position) - 1
 
     def evict(self, durable_index: int) -> None:
@@ -146,7 +149,7 @@ class IndexRangeMap:
         self._numbers.append(number)
 
     def value_at(self, index: int, since: int = 0) -> int:
-        """Return the number that applies at `index`, or 0 if no entry starts between `since` and `index`."""
+        """Return the number for the range that contains `index`, or 0 if there is none or it starts before `since`."""
         position = bisect_right(self._first_indices, index) - 1
         return self._numbers[position] if position >= 0 and self._first_indices[position] >= since else 0
 
@@ -169,9 +172,9 @@ BlockInfo = tuple[int, int, int, int, int, int, int]
 
 
 class LogBase(msgspec.Struct, frozen=True):
-    """A position from which a log can continue: the end of a committed block, such as the last block in a snapshot.
+    """The log position just before a log's first entry: the end of a committed block, usually where a snapshot ends.
 
-    All fields are 0 at the very start of a log.
+    All fields are 0 for a log that starts at index 1.
 
     Attributes:
         index: The last index of the block.
@@ -271,7 +274,7 @@ class BaseLog:
 
     @property
     def needs_flush(self) -> bool:
-        """Whether there are changes that no flush has taken yet."""
+        """Whether the log has changes that have not yet been passed to a flush job."""
         return self._must_flush or self.pending_bytes > 0
 
     def append(self, block: Block) -> None:
@@ -334,10 +337,12 @@ class BaseLog:
             )
 
     def term_at(self, index: int) -> int:
-        """Return the term of the entry at `index`, which must be in the log or be its base. Index 0 has term 0.
+        """Return the term of the entry at `index`, which may range from `first_index - 1` to `last_index`.
+
+        Index 0 has term 0.
 
         Raises:
-            LogError: If `index` is outside the log.
+            LogError: If `index` is outside that range.
         """
         if index == self.base.index:
             return self.base.term
@@ -363,11 +368,11 @@ class BaseLog:
         self._truncation_floor = max(self._truncation_floor, index)
 
     def truncate_after(self, index: int) -> None:
-        """Remove all blocks after `index`, which must be the last index of a block or the log's base.
+        """Remove all entries after `index`, which must be the last index of a block, or `first_index - 1`.
 
         Raises:
             LogError: If `index` is in the middle of a block.
-            InvariantError: If `index` is below the base, or below an index passed to `mark_committed`.
+            InvariantError: If `index` is below `first_index - 1`, or below an index passed to `mark_committed`.
         """
         if index >= self.last_index:
             return
@@ -384,14 +389,16 @@ class BaseLog:
         self._plan_truncation(index)
 
     def roll_segment(self) -> None:
-        """Start a new segment with the next record, so that the entries covered by a new snapshot can be discarded."""
+        """Make the next record start a new segment file, so that the current file can be deleted after a snapshot."""
 
     def discard_before(self, index: int) -> None:
-        """Compact the log by discarding whole segments (in memory, whole blocks) before `index`, and advance the base.
+        """Compact the log by discarding the segment files that lie entirely before `index`.
 
-        The caller guarantees that both retained snapshots are durable and cover every index below `index`, so that the
-        older snapshot can be used if the newer one is corrupt. Blocks that are not durable and the end of the log are
-        never discarded. Nothing is discarded from a faulty log, because a repair may need it.
+        An in-memory log discards whole blocks instead. Blocks that are not durable, and the end of the log, are never
+        discarded. Nothing is discarded while `is_faulty` is true, because a repair may need the old entries.
+
+        The caller guarantees that both retained snapshots are durable and cover every index below `index`. The older
+        snapshot can then still be used if the newer snapshot is corrupt.
         """
         index = min(index, self.durable_index + 1)
         if self.is_faulty or index <= self.first_index:
@@ -410,12 +417,12 @@ class BaseLog:
         next flush. If the member restarts before then, recovery finds the snapshot and resets the log again. A flush
         that is in flight no longer advances `durable_index`.
 
-        A faulty log stays faulty, from `base` or a later index. The snapshot restores the entries that were lost below
-        it, but the member may have acknowledged an unknown number of later entries. `clear_fault` is called once the
-        member has caught up with its leader.
+        If the log has lost durable entries, `is_faulty` stays true: the snapshot restores only the entries up to
+        `base`, and the member may have acknowledged later entries too. `clear_fault` is called once the member has
+        caught up with its leader.
 
         Raises:
-            InvariantError: If `base` is below the current base, or below an index passed to `mark_committed`.
+            InvariantError: If `base` is before the start of the log, or below an index passed to `mark_committed`.
         """
         check(
             base.index >= self._truncation_floor,
@@ -500,7 +507,9 @@ class BaseLog:
         yield from self._cache.records_from(index)
 
     def _block_ending_at(self, index: int) -> Header:
-        """Return the header of the block that ends at `index`, or a synthetic header if `index` is the log's base.
+        """Return the header of the block that ends at `index`.
+
+        The block just before `first_index` is not in the log, so a header for it is built from `base`.
 
         Raises:
             LogError: If no block in the log ends at `index`.
@@ -528,7 +537,7 @@ class BaseLog:
         """Plan the file changes for a truncation after `index`. The base implementation does nothing."""
 
     def _discard_storage_before(self, index: int) -> LogBase:
-        """Discard as much storage before `index` as possible, and return the log's new base."""
+        """Discard as much of the log before `index` as possible, and return the position just before what remains."""
         raise NotImplementedError
 
     def _plan_reset(self) -> None:

@@ -174,7 +174,8 @@ class OsFile:
 class OsDisk:
     """A `Disk` backed by the real file system. Files get mode 0600 and directories 0700, because logs hold user data.
 
-    It can pin one directory, and then accesses that directory by descriptor even if it is moved. See `PinnedDirectory`.
+    One directory can be *pinned*: it is held open and accessed by file descriptor, so that it stays usable even if it
+    is moved. See `PinnedDirectory`.
 
     Args:
         group: The name or number of a Unix group to share the pinned directory with. Files in that directory then get
@@ -214,7 +215,9 @@ class OsDisk:
 
     @property
     def is_at_original_path(self) -> bool:
-        """Whether the pinned directory, if there is one, and its data are still at their original path.
+        """Whether the directory opened by `pin_directory` is still at its path, and its data has not been replaced.
+
+        This is True if no directory is pinned.
 
         Raises:
             OSError: If that cannot be determined.

@@ -376,10 +376,11 @@ def _inspect_segment(disk: Disk, segment: SegmentFileInfo, stop: int | None, pro
 
 
 def _allow_gap_before_corrupt_header(disk: Disk, report: SegmentReport, problems: dict[str, str]) -> None:
-    """Mark a segment as undamaged if its only problem is an index gap before a segment with a corrupt header.
+    """Mark a segment as undamaged if it merely ends early, and the next segment's header is corrupt.
 
-    The later segment may have restarted the log after a snapshot, which only its header could show. The gap still
-    counts as damage if the earlier segment has data after its valid records, or shows that later entries were durable.
+    A gap between two segments is normal if the second restarted the log after a snapshot. Only the second segment's
+    header records that, so with a corrupt header the gap does not prove a loss. The first segment stays marked as
+    damaged if it has data after its valid records, or shows that later entries were durable.
     """
     data = read_entire_file(disk, report.path)
     if (
@@ -392,7 +393,7 @@ def _allow_gap_before_corrupt_header(disk: Disk, report: SegmentReport, problems
 
 
 def _inspect_log_tail(disk: Disk, report: SegmentReport, found: Inspection, problems: dict[str, str]) -> None:
-    """Determine whether the bytes after the last segment's valid records are a torn write or lost durable data."""
+    """Classify any invalid bytes at the end of the log as a harmless torn write, or as the loss of durable entries."""
     data = read_entire_file(disk, report.path)
     rest = strip_preallocated_zeros(data, report.end)
     watermark = max(

@@ -39,10 +39,13 @@ from copycat.util.open_files import (
 
 LOCK_FILE = "lock"
 FIRST_METADATA_FILE = "metadata-a"
-"""The file whose inode identifies a directory's data. It is created when a member first starts, and never replaced."""
+"""The name of the first of the two metadata files, which is created when a member first starts.
+
+The file is never replaced, so a change of its inode shows that the directory's data was swapped for a copy.
+"""
 
 TEMPORARY_NAME_PREFIX = "copycat-new-"
-"""The temporary name prefix of a new group-shared file or directory, used until its permissions are set."""
+"""The name prefix that a new file or directory has until its permissions for a Unix group have been set."""
 TEMPORARY_FILE_EXPIRY_SECONDS = 600.0
 """The age after which a temporary file is assumed to have been left by a killed process, and is removed."""
 
@@ -143,8 +146,9 @@ class PinnedDirectory:
     def _create_owned_file(self, name: str, dir_fd: int, flags: int, owner: Owner) -> int:
         """Create a file that belongs to `owner`, and return its descriptor.
 
-        A group-shared file is created under a temporary name, and linked to its final name once its permissions are
-        set. Otherwise a process that was killed in between would leave a file that no other user could take over.
+        A file that is shared with a Unix group is created under a temporary name, and linked to its final name once its
+        permissions are set. Otherwise, a process killed before setting the permissions would leave a file that the
+        group's other users cannot open.
         """
         if not owner.is_group:
             return _set_owner_or_close(os.open(name, flags, 0o600, dir_fd=dir_fd), owner)
@@ -243,10 +247,10 @@ def _make_directory(name: str, dir_fd: int, mode: int = 0o700) -> None:
 
 
 def _make_group_directory(name: str, dir_fd: int, owner: Owner, *, is_marked: bool = False) -> None:
-    """Create a group-shared directory under a temporary name, and rename it once its permissions are set.
+    """Create a directory that is shared with a Unix group, under a temporary name until its permissions are set.
 
-    This is safe if another user creates the same directory concurrently. With `is_marked`, the directory contains the
-    group's marker file, so the other user's rename cannot replace it.
+    Another user may create the same directory concurrently. With `is_marked`, the group's marker file is written into
+    the directory before the rename. The directory is then not empty, so the other user's rename cannot replace it.
     """
     with contextlib.suppress(FileNotFoundError):
         os.stat(name, dir_fd=dir_fd, follow_symlinks=False)
@@ -349,19 +353,21 @@ def _set_owner_or_close(descriptor: int, owner: Owner) -> int:
 
 LOCK_FILE_BYTES_MAX = 4096
 CHECKS_TO_CONFIRM_LOCK = 3
-"""The number of lock-file checks that a new process must pass before it may use the directory.
+"""How many times a new lock holder must find its own text still in the lock file before it uses the directory.
 
-An existing lock holder checks at the same rate, so it has this many chances to object.
+On file systems with unreliable locks, another process may hold the lock too. That process checks the file at the same
+rate, so it has this many chances to object by overwriting the text.
 """
 LOCK_CHECK_INTERVAL_SECONDS = 0.5
-"""The interval between checks of the lock file, on file systems whose locks may not exclude other processes.
+"""The interval between reads of the lock file, on file systems that may grant a lock to two processes.
 
-Releases up to 0.9 check once a second, so all the checks of a new process together must take longer than that.
+Releases up to 0.9 read the file only once a second. This interval times CHECKS_TO_CONFIRM_LOCK must exceed a second, so
+that such a release has time to object to a new lock holder.
 """
 CONFLICT_MEMORY_CHECKS = 6
-"""The number of checks for which another process's lock-file text is remembered after it has been overwritten.
+"""For how many lock-file checks the lock holder remembers a competing process whose text it has overwritten.
 
-If the same text reappears within that time, the other process has refused to release the directory.
+If the same text reappears within that time, the competing process has refused to release the directory.
 """
 LOCK_ATTEMPTS_MAX = 100
 LOCK_RETRY_DELAY_SECONDS = 0.002
@@ -378,8 +384,8 @@ RELIABLE_LOCK_FILE_SYSTEMS = frozenset(
 class FileLock:
     """An exclusive `flock` lock on a file or directory.
 
-    The lock is released when this process unlocks it, or when the descriptor has been closed both in this process and
-    in every child that a C library has forked.
+    `close` releases the lock. If this process dies instead, the kernel releases the lock once any children that
+    inherited the descriptor, by a fork in C code, have closed it too.
 
     Args:
         open_file: A function that opens the file and returns its descriptor.
@@ -435,7 +441,7 @@ class FileLock:
         return True
 
     def hide_from_children(self) -> None:
-        """Prevent children that C libraries fork from inheriting the acquired lock, where the system supports this.
+        """Prevent child processes that are forked by C code from inheriting the lock, where the system supports this.
 
         The locked descriptor is moved to a dedicated thread that has its own descriptor table.
         """
@@ -552,10 +558,11 @@ class OsDirectoryLock:
             raise
 
     def _start_watcher(self) -> None:
-        """Start a thread that checks the lock file, if this file system's locks may not exclude other processes.
+        """Start a thread that polls the lock file, if this file system may grant the same lock to two processes.
 
-        The thread overwrites the text of any new process for as long as the lock is held, even while the server loads
-        its state, waits for its cluster to form, or has halted.
+        If a newer process writes its own text to the file, the thread objects by restoring this process's text. A
+        separate thread can do so even while the server is loading its state, is waiting for its cluster to form, or has
+        halted.
         """
         if self._unreliable_file_system is None:
             self._confirmation_done.open()
@@ -674,17 +681,22 @@ class OsDirectoryLock:
             file.close()
 
     def _is_same_file(self, file: FileLock, text: str) -> bool:
-        """Return whether the lock file, from which `text` was just read, is still the open `file` and was not replaced.
+        """Return whether the lock file at its path is still the open `file`, rather than a replacement.
 
-        The two texts also differ if another process wrote between the two reads. A third read detects that case.
+        `text` was just read by path, and is compared with the contents of `file`. A mismatch may also mean that another
+        process wrote to the file between the two reads, so the path is then read again to rule that out.
         """
         return text == file.read() or self._read_lock_file() not in (text, None)
 
     def _handle_lock_conflict(self, file: FileLock, text: str) -> None:
-        """Handle another process that has locked the same file: overwrite its text, or raise DirectoryInUseError.
+        """Resolve a conflict with another process that also holds the lock and has written `text` to the lock file.
 
-        This process yields if it acquired the lock only recently, or if the other process has written the same text
-        again. Each lock has a unique text, so a series of new processes never displaces the process that came first.
+        Normally this process keeps the directory, and overwrites `text` with its own. Each lock holder writes a unique
+        text, so a series of different newcomers never displaces the process that came first.
+
+        Raises:
+            DirectoryInUseError: If this process must give way, because it acquired the lock only recently, or because
+                the other process has written the same text a second time.
         """
         remembered = CONFLICT_MEMORY_CHECKS if self._unreliable_file_system is not None else 0
         is_repeated = (
@@ -735,9 +747,9 @@ def _first_line(text: str) -> str:
 def find_lock_holder(lock_file: str) -> str | None:
     """Return the description of the process that holds a lock file, or None if no holder is visible from this host.
 
-    The description is the file's first line. The lock is looked up in `/proc/locks` rather than tested, because a
-    server of an earlier release that starts at the same moment must not find it taken. It is tested only if the system
-    lists no locks.
+    The description is the file's first line. Whether the file is locked is read from `/proc/locks`. Only if that lists
+    no locks does this function probe by briefly taking the lock, because a probe can make a server of an earlier
+    release fail if it starts at the same moment.
 
     Raises:
         OSError: If the file exists but cannot be read.

@@ -39,9 +39,11 @@ class Levels(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         in_force: The active levels.
-        tried: The levels that the member supported at its latest start, if it is the cluster's only member.
-        tried_since_ms: The wall-clock time since which every start has supported the levels in `tried`. It is 0 if all
-            starts have, and None if the time is unknown, for example after an earlier release has dropped this field.
+        tried: The levels that this member's code supported when it last started. Only a single-member cluster records
+            them.
+        tried_since_ms: The wall-clock time since which the member has only run code that supports the levels in
+            `tried`. It is 0 if that has always been so, and None if the time is unknown, for example after an earlier
+            release has dropped this field.
     """
 
     in_force: dict[str, int] = {}
@@ -61,7 +63,8 @@ class Metadata(msgspec.Struct, frozen=True):
         begins_with: The digest of the state that the member was restored from, or b"" if it started empty.
         passive: The learners (non-voting members).
         diverged_at: The index at which the member's state was found to differ from the other members' state, or 0.
-        lives: The start counter and the mark of each member's latest known start, including this member's.
+        lives: For each member, including this member: the restart counter and the random token that identify the latest
+            known run of its process. See `MemberStart`.
         outdated: Whether the data directory was rolled back. The member then does not vote until it has caught up.
         awaits_vote: Whether the member has joined as a learner and is waiting to be promoted to a voter.
         levels: The feature levels. Unset, and not written, if there are none to record.
@@ -69,8 +72,8 @@ class Metadata(msgspec.Struct, frozen=True):
             default setting.
         acknowledged: For each other member: a term, the index that the member reported as durable in that term, and
             whether it voted for this member. The values may be out of date. Unset if there are none.
-        earlier_starts: For each member, its starts before the start in `lives`. Unset if there are none. Releases up to
-            0.9 drop this field when they save.
+        earlier_starts: For each member, the same pairs as in `lives`, for its earlier runs. Unset if there are none.
+            Releases up to 0.9 drop this field when they save.
     """
 
     term: int
@@ -114,8 +117,8 @@ class MetadataStore:
     def load(self) -> Metadata | None:
         """Return the newest valid copy of the metadata, or None if none was ever saved.
 
-        The copy is also rewritten to both files. After a failed sync, a restarted process can read data from the page
-        cache that no later sync would write to disk, and a vote must not depend on such data.
+        That copy is also written and synced to both files again. If the previous process failed to sync, the data just
+        read may exist only in the page cache, and the member must not rely on a vote that is not on disk.
 
         Raises:
             CorruptionError: If metadata files exist but none is valid.

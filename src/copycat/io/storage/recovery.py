@@ -311,7 +311,7 @@ class _SegmentScanner:
 def read_sealed_segment(
     disk: Disk, segment: SegmentFileInfo, position: ScanPosition, stop_index: int, accept: RecordCallback
 ) -> bool:
-    """Read a sealed segment (any but the last) up to `stop_index`, and return whether it is complete and valid."""
+    """Read a segment other than the log's last, and return whether all its records up to `stop_index` are valid."""
     if not _segment_follows(segment.header, position):
         return False
     data = read_entire_file(disk, segment.path)
@@ -329,9 +329,14 @@ def read_sealed_segment(
 
 
 def read_last_segment(disk: Disk, segment: SegmentFileInfo, position: ScanPosition, accept: RecordCallback) -> LogTail:
-    """Read the last segment: pass the records known to be durable to `accept`, and return the rest as a `LogTail`.
+    """Read the last segment of a log, which may end with a torn write.
 
-    If the segment has lost a durable record, all valid records before it were durable too, and go to `accept`.
+    Each valid record that is known to be durable is passed to `accept`.
+
+    Returns:
+        The remaining valid records, any invalid bytes after them, and the first lost index if a durable record is
+        corrupt. In that case there are no remaining records, because all records before a durable record are durable
+        too.
     """
     if segment.header is None or not _segment_follows(segment.header, position):
         return LogTail(synced_index=0, records=[], torn_bytes=b"", faulty_from=position.last_index + 1)
@@ -402,9 +407,10 @@ def _next_record(data: bytes, offset: int, position: ScanPosition) -> Header | N
 
 
 def scan_highest_synced_index(data: bytes, offset: int, end: int, last_index: int) -> int:
-    """Search the bytes after an invalid record for valid headers, and return their highest `synced_index`.
+    """Return the highest index that any record header after a corrupt record reports as durable, or 0.
 
-    The body after a valid header is skipped, so that a user's value that looks like a record is not mistaken for one.
+    The bytes from `offset` to `end` are searched for valid headers. The body after each valid header is skipped, so
+    that a user's value that looks like a record is not mistaken for a header.
     """
     highest = 0
     while (offset := data.find(MAGIC_BYTES, offset, end)) >= 0:

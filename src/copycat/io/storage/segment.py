@@ -167,7 +167,10 @@ class Segment:
         self.is_created = True
 
     def write(self, offset: int, data: bytes) -> None:
-        """Write records at `offset`. This waits for a running prewrite only if they extend past the existing zeros.
+        """Write encoded records to the file at `offset`.
+
+        A write that fits into the preallocated space needs no lock. A longer write waits for any concurrent
+        preallocation.
 
         Raises:
             OSError: If the disk is full, which is transient, or has failed.
@@ -192,7 +195,8 @@ class Segment:
         """Make the written records durable.
 
         Raises:
-            OSError: If the sync fails. This always counts as a disk failure, because the write had been accepted.
+            OSError: If the sync fails. Whatever the cause, the error is EIO, so that it is treated as a disk failure
+                and never retried: the kernel had already accepted the write.
         """
         file = self._file
         if file is None:
@@ -203,7 +207,7 @@ class Segment:
             raise disk_failure_error(error, "a sync", self.path) from error
 
     def preallocated_bytes_left(self) -> int | None:
-        """Return the number of preallocated zero bytes after `end`, or None if the file is not open."""
+        """Return the number of preallocated zero bytes after `end_offset`, or None if the file is not open."""
         return None if self._file is None else self._written_end_offset - self.end_offset
 
     def prewrite(self, target: int) -> None:

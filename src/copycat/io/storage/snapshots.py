@@ -98,7 +98,10 @@ class Snapshots:
 
     @property
     def discardable_index(self) -> int:
-        """The index up to which two snapshots cover the log, so that it may be discarded, or 0 until there are two."""
+        """The index up to which the log may be discarded: the last index of the second-newest snapshot.
+
+        This is 0 while there are fewer than two snapshots.
+        """
         kept = self._retained_files
         return kept[SNAPSHOTS_RETAINED - 1].header.index if len(kept) >= SNAPSHOTS_RETAINED else 0
 
@@ -136,7 +139,10 @@ class Snapshots:
         return None
 
     def quarantine_all(self) -> None:
-        """Quarantine all snapshots when none is valid, so that a snapshot with a lower index can be accepted."""
+        """Rename all snapshot files to `*.bad`, after none has passed verification.
+
+        Otherwise a corrupt snapshot would cause a valid snapshot with a lower index to be refused as outdated.
+        """
         bad = {**{file.path: "it is corrupt" for file in self._retained_files}, **self._corrupt_files}
         self._quarantine_files(bad, None)
 
@@ -190,9 +196,10 @@ class Snapshots:
         return self._path(header.index, header.term) + DIVERGED_SUFFIX
 
     def save_diverged_state(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> None:
-        """Write a member's diverged state to a file for an operator to inspect. Recovery ignores this file.
+        """Save this member's state to a file after it was found to differ from the other members' state.
 
-        If writing fails or `chunks` raises an exception, no file is left behind.
+        The file is for an operator to inspect, and recovery ignores it. If writing fails or `chunks` raises an
+        exception, no file is left behind.
 
         Raises:
             OSError: If the file cannot be written.

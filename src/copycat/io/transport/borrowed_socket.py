@@ -47,9 +47,9 @@ class BorrowedSocket:
     """
 
     response_wait_seconds = 0.025
-    """How long a thread waits for a response on the socket itself, in seconds.
+    """How long a thread blocks on the socket for a response, before it lets the event loop finish the call.
 
-    A slower call is passed to the event loop, whose overhead is then negligible.
+    For a call that takes longer than this, the overhead of going through the event loop is negligible.
     """
 
     def __init__(self, connection: FramedConnection) -> None:
@@ -183,7 +183,7 @@ class BorrowedSocket:
             self._record_error(error)
 
     def wait_readable(self, seconds: float) -> bool:
-        """Wait until the socket is readable or the event loop reclaims it, and return False on timeout.
+        """Wait until the socket is readable or the event loop takes the socket back. Return False on timeout.
 
         This changes no state, so it may also be called after `reclaim`.
         """

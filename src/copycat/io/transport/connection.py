@@ -58,21 +58,26 @@ It is short compared with a session timeout, and long compared with an event-loo
 """
 
 LOW_LATENCY_DELAY_TARGET_SECONDS = 0.025
-"""The lower queueing-delay target that applies while small frames are overtaking large frames.
+"""The target queueing delay on a connection that carries small requests alongside a bulk transfer.
 
-Each small request waits this long. On a high-latency link, the target is a third of the link's own round-trip time.
+Each small request waits about this long behind the data in flight, so it is lower than QUEUE_DELAY_TARGET_SECONDS. On a
+high-latency link, the target rises to a third of the link's base round-trip time.
 """
 
 DRAIN_INTERVAL_ROUND_TRIPS, DRAIN_WINDOW_FRACTION = 10, 0.7
-"""While small frames are waiting, the send window is drained after this many round trips, and at most once per
-WINDOW_IDLE_RESET_SECONDS. For one round trip, it shrinks to this fraction of the amount that keeps the link busy."""
+"""How often, and how far, the send window is shrunk to empty the network's buffers and remeasure the round-trip time.
+
+This happens only while small frames compete with a bulk transfer: every DRAIN_INTERVAL_ROUND_TRIPS round trips, and at
+most once per WINDOW_IDLE_RESET_SECONDS. For one round trip, the window is DRAIN_WINDOW_FRACTION of the size that keeps
+the link busy.
+"""
 
 WINDOW_BYTES_MIN = 16 << 10
 WINDOW_BYTES_INITIAL = 64 << 10
 WINDOW_BYTES_MAX = 4 << 20
 
 MARK_INTERVAL_BYTES_MIN, MARK_INTERVAL_BYTES_MAX = 16 << 10, 64 << 10
-"""The bounds for the number of bytes between two marks (flow-control pings), which is an eighth of the send window."""
+"""The bounds on the number of bytes between two flow-control pings, which is otherwise an eighth of the send window."""
 
 WINDOW_IDLE_RESET_SECONDS = 1.0
 """The idle time after which the send window shrinks back to its initial size, as in TCP's slow start.
@@ -87,21 +92,21 @@ class CongestionWindow:
     """A congestion window that limits a connection's bytes in flight, so that an urgent frame is not delayed for long.
 
     Kernels, routers and load balancers all buffer data. On a slow link they can hold seconds of data, which nothing can
-    overtake, not even a session's keep-alive. The sender therefore inserts *marks* (numbered pings) between its frames,
-    and the peer echoes each mark as soon as it reads it. The round-trip time shows how fast the link is. The window
+    overtake, not even a session's keep-alive. The sender therefore inserts numbered pings between its frames, and the
+    peer responds with a pong as soon as it reads each ping. The round-trip time shows how fast the link is. The window
     then allows enough data to keep the link busy, plus as much as the link can carry within a short target delay.
 
-    The link's base round-trip time may have been measured while the reverse direction was congested, or the peer was
-    busy. A window that is always full would never reveal that. So while small frames are waiting, the window is
-    periodically shrunk to drain the buffers and measure again.
+    The link's base round-trip time may have been overestimated, because the reverse direction was congested or the peer
+    was busy. While the window stays full, no lower time can be measured. So while small frames are waiting, the window
+    is periodically shrunk to drain the buffers and measure again.
 
     Source: S. Shalunov and others, "Low Extra Delay Background Transport (LEDBAT)", RFC 6817, has the same aim.
 
     Attributes:
         size: The maximum number of bytes in flight.
         acknowledged_bytes: The total number of bytes that the peer is known to have read.
-        round_trip: The round-trip time of the latest mark, in seconds.
-        small_frame_overtook: Set by the sender when a small frame overtakes queued large frames.
+        round_trip_seconds: The round-trip time of the latest ping.
+        has_small_frame_bypassed_queue: Set by the sender when a small frame overtakes queued large frames.
     """
 
     __slots__ = (
@@ -126,12 +131,12 @@ class CongestionWindow:
         self.acknowledged_bytes = 0
         self.round_trip = 0.0
         self._written_bytes = 0
-        self._bytes_at_last_mark = 0  # `_written_bytes` when the last mark was sent
-        # For each mark without an echo: its number, the bytes written, the bytes in flight, and the send time.
+        self._bytes_at_last_mark = 0  # `_written_bytes` when the last ping was sent
+        # For each ping without a pong: its number, the bytes written, the bytes in flight, and the send time.
         self._marks_in_flight: deque[tuple[int, int, int, float]] = deque()
         self._last_mark_number = 0
         self._last_echo_at = -inf
-        # The round-trip time of a mark on an idle link, or any shorter time that was measured since.
+        # The round-trip time of a ping on an idle link, or any shorter time that was measured since.
         self._base_round_trip = inf
         self.small_frame_overtook = False
         self._low_latency_until = self._next_drain_at = -inf
@@ -144,14 +149,14 @@ class CongestionWindow:
 
     @property
     def is_awaiting_echo(self) -> bool:
-        """Whether the peer has yet to echo a mark (a flow-control ping) that was sent."""
+        """Whether a flow-control ping has been sent and its pong has not yet arrived."""
         return bool(self._marks_in_flight)
 
     @property
     def needs_mark(self) -> bool:
-        """Whether a mark (a flow-control ping) should be sent after the bytes written so far.
+        """Whether a flow-control ping should be sent after the bytes written so far.
 
-        A full window with no mark in flight always needs a mark, because only an echo can reopen it.
+        A full window with no ping in flight always needs a ping, because only a pong can free up the window.
         """
         unmarked = self._written_bytes - self._bytes_at_last_mark
         return unmarked >= self._mark_interval_bytes or (
@@ -162,7 +167,7 @@ class CongestionWindow:
         self._written_bytes += count
 
     def record_mark_sent(self, now: float) -> int:
-        """Record that a mark (a flow-control ping) is being sent now, and return its sequence number."""
+        """Record that a flow-control ping is being sent now, and return its sequence number."""
         if not self._marks_in_flight and now > self._last_echo_at + WINDOW_IDLE_RESET_SECONDS:
             self._resize(min(self.size, WINDOW_BYTES_INITIAL))
         self._last_mark_number = (self._last_mark_number + 1) % MARK_NUMBER_MODULUS
@@ -173,10 +178,10 @@ class CongestionWindow:
         return self._last_mark_number
 
     def on_echo(self, number: int, now: float) -> None:
-        """Handle the peer's echo of a mark: acknowledge the bytes before it, and resize the window from its RTT."""
+        """Handle a pong: count the bytes sent before its ping as acknowledged, and resize the window from the RTT."""
         marks = self._marks_in_flight
         if all(number != each for each, _, _, _ in marks):
-            return  # ignore an unknown mark
+            return  # ignore an unknown ping number
         each, written, in_flight, sent_at = marks.popleft()
         while each != number:
             each, written, in_flight, sent_at = marks.popleft()
@@ -199,7 +204,7 @@ class CongestionWindow:
         allowed = self._base_round_trip + delay
         carried = int(in_flight * allowed / rtt)  # bytes that the link carries in `allowed` seconds
         if written <= self._bytes_at_last_drain:
-            return  # the mark was sent before the last drain
+            return  # the ping was sent before the last drain
         if is_low_latency and now >= self._next_drain_at and self._base_round_trip > LOW_LATENCY_DELAY_TARGET_SECONDS:
             self._next_drain_at, self._bytes_at_last_drain = (
                 now + max(WINDOW_IDLE_RESET_SECONDS, DRAIN_INTERVAL_ROUND_TRIPS * allowed),
@@ -254,7 +259,7 @@ class FramedConnection(asyncio.Protocol):
         self.writable = True
         self._is_writing_paused = False  # the asyncio transport has paused writing
         self.received_bytes = 0  # includes incomplete frames
-        self.window: CongestionWindow | None = None  # set if the peer supports fragments and marks
+        self.window: CongestionWindow | None = None  # set if the peer supports fragments and pings
         self._group = group
         self._loop = group.loop
         self._handler = handler
@@ -281,13 +286,16 @@ class FramedConnection(asyncio.Protocol):
         return self._unsent_bytes + (self._transport.get_write_buffer_size() if self._transport else 0)
 
     def set_oversized_frame_handler(self, handler: OversizedFrameHandler) -> None:
-        """Deliver the result of `handler` in place of an incoming frame over `max_frame`, instead of disconnecting."""
+        """Set a callback that supplies a substitute for each incoming frame that is larger than `max_frame`.
+
+        Without a callback, such a frame closes the connection.
+        """
         self.decoder.on_oversized_frame = handler
 
     def enable_flow_control(self) -> None:
         """Start limiting the bytes in flight with a send window, so that urgent frames are not delayed for long.
 
-        Call this once the peer has announced that it supports fragmented frames and echoes marks (flow-control pings).
+        Call this once the peer has announced that it supports fragmented frames and responds to flow-control pings.
         """
         self.window = CongestionWindow()
 
@@ -297,7 +305,7 @@ class FramedConnection(asyncio.Protocol):
         return self.window.round_trip if self.window is not None else 0.0
 
     def send_ping(self) -> None:
-        """Send a mark (a ping that the peer echoes), if the peer supports marks."""
+        """Send a flow-control ping to measure the round-trip time, if flow control is enabled."""
         if self.window is not None and self._transport is not None and not self.is_closed:
             self._transport.write(encode_mark(self.window.record_mark_sent(self._loop.time())))
 
@@ -366,7 +374,7 @@ class FramedConnection(asyncio.Protocol):
         self._write_data(encode_frames(frames), len(frames))
 
     def _write_data(self, data: bytes, count: int) -> None:
-        """Write encoded `data` to the transport, and update the statistics and flow control. It has `count` frames."""
+        """Write `count` encoded frames in `data` to the transport, and update the statistics and send window."""
         if self._transport is None:
             return
         group = self._group
@@ -734,13 +742,13 @@ def _ignore_frames(_: Connection, frames: list[bytes]) -> None:
 
 
 SENDER_SHARE_BYTES = 256 * 1024
-"""The number of bytes that each sender may send per round of the fair queue.
+"""The number of bytes that each sender may send per round-robin round of a `FairQueue`.
 
-A larger frame is sent whole, and uses up the sender's share for as many rounds as its size requires.
+A larger frame is still sent whole. Its sender then skips rounds until it has made up for the excess.
 """
 
 BYPASS_BYTES_PER_SENDER = 16 * 1024
-"""The number of bytes that each sender may send past the fair queue while the connection is not writable."""
+"""The number of bytes that each sender may write without waiting in the `FairQueue` of a congested connection."""
 
 BYPASS_BUFFER_BYTES_MAX = 4 * 1024 * 1024
 """The size of the connection's write buffer above which no sender may bypass the fair queue."""

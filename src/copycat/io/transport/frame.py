@@ -11,9 +11,8 @@ reason as text. Later frames are opaque to this package.
 
 If the peer has announced support for it, a large frame may be sent in fragments, with other frames in between. The two
 highest bits of `length` indicate this: FRAGMENT_FLAG, and also LAST_FRAGMENT_FLAG on the last fragment. Only one frame
-is fragmented at a time, and an empty fragment cancels it. Such a peer also echoes *marks*, which are numbered pings for
-flow control. A mark has both bits set, no payload, and its number in place of the checksum. Its echo has only
-LAST_FRAGMENT_FLAG set.
+is fragmented at a time, and an empty fragment cancels it. Such a peer also responds to numbered flow-control pings. A
+ping has both bits set, no payload, and its number in place of the checksum. Its pong has only LAST_FRAGMENT_FLAG set.
 
 Incoming data is untrusted. Frame lengths are limited, and the limit is small until the handshake is complete. Memory
 use grows with the bytes received, never with the announced length. The first bytes from a foreign client are used to
@@ -56,9 +55,10 @@ _TLS_PREFIXES: Final = (b"\x16\x03", b"\x15\x03")  # handshake record (ClientHel
 
 
 UNFRAGMENTED_BYTES_MAX: Final = 64 * 1024
-"""The size above which a frame is sent in fragments, if the peer supports that. It takes 50 ms at 10 Mbit/s.
+"""The size above which a frame is sent in fragments, if the peer supports fragments.
 
-On such a connection, this is also each sender's share per round of the fair queue.
+Sending this many bytes takes 50 ms at 10 Mbit/s. On a connection with fragments, this is also how much each sender may
+send per round of a `FairQueue`.
 """
 
 FRAGMENT_BYTES_MAX: Final = 1 << 20  # keeps the wait short for frames behind a fragment
@@ -101,12 +101,15 @@ CANCEL_FRAGMENTS: Final = HEADER.pack(FRAGMENT_FLAG, 0)
 
 
 def encode_mark(number: int) -> bytes:
-    """Encode a mark: a numbered ping that the peer echoes once it has read all earlier data."""
+    """Encode a numbered flow-control ping, to which the peer responds once it has read all earlier data.
+
+    The protocol reference calls a ping a "mark", and its pong an "echo".
+    """
     return HEADER.pack(FRAGMENT_FLAG | LAST_FRAGMENT_FLAG, number)
 
 
 def encode_echo(number: int) -> bytes:
-    """Encode the reply to the peer's mark (flow-control ping) with this number."""
+    """Encode the response to the peer's flow-control ping with this number."""
     return HEADER.pack(LAST_FRAGMENT_FLAG, number)
 
 
@@ -143,8 +146,8 @@ class FrameDecoder:
     def __init__(self, max_frame: int = MAX_FRAME) -> None:
         self.peer_version: int | None = None  # set once the magic matches, even if the version is refused
         self.on_oversized_frame: OversizedFrameHandler | None = None
-        self.received_marks: list[int] = []  # received marks; the caller echoes and removes them
-        self.received_echoes: list[int] = []  # received echoes; the caller removes them
+        self.received_marks: list[int] = []  # the caller removes them and sends pongs
+        self.received_echoes: list[int] = []  # the caller removes them
         self._oversized_frame: _OversizedFrame | None = None  # the frame that is being skipped
         self._fragment_buffer = bytearray()  # the fragments so far; only the leading bytes of an oversized frame
         self._fragment_total_bytes = 0

@@ -25,7 +25,7 @@ WARNED_HOSTS_MAX = 1024
 
 FRAME_TIMEOUT_SECONDS = 30.0
 FRAME_PROGRESS_BYTES = 16 << 10
-"""The number of received bytes after which the timeout for completing a frame restarts."""
+"""The timeout for receiving a whole frame restarts each time this many bytes of the frame have arrived."""
 
 OUT_OF_FILES_MESSAGE = (
     "too many connections to all ports together: let the process that listens open more files (ulimit -n)"
@@ -77,7 +77,9 @@ class ConnectionGroup:
 
     Args:
         limits: The limits of the group and of each connection.
-        extra_descriptors: How many file descriptors the group may take from the reserve for data files and members.
+        extra_descriptors: How many reserved file descriptors this group may use. Connections are normally refused
+            before the process reaches its limit on open files, so that some descriptors remain for data files and for
+            connections between members.
     """
 
     def __init__(self, limits: Limits, extra_descriptors: int = 0) -> None:
@@ -113,7 +115,7 @@ class ConnectionGroup:
         )
 
     def capacity_refusal_reason(self, descriptor: int) -> str | None:
-        """Return the reason to refuse the connection that was just added with `descriptor`, or None to accept it."""
+        """Return an error message if a new connection exceeds the connection or open-file limit, or else None."""
         count = len(self.connections)
         if count > self.limits.max_connections:
             return self.too_many_connections_message
@@ -138,7 +140,10 @@ class ConnectionGroup:
             deadline[0].cancel()
 
     def count_unauthenticated(self, connection: Connection) -> None:
-        """Count a connection that has no certificate, which optional TLS allows, for as long as it stays open."""
+        """Include a connection that has no certificate in `unauthenticated_count` until the connection closes.
+
+        Such connections are allowed only while TLS is optional.
+        """
 
         def uncount(_connection: Connection, _error: Exception | None) -> None:
             self.unauthenticated_count -= 1

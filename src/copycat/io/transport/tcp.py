@@ -58,12 +58,15 @@ LISTEN_BACKLOG = 128
 ACCEPTS_PER_ITERATION_MAX = 8
 """The maximum number of connections that asyncio accepts per event-loop iteration.
 
-Closing a refused connection takes four iterations, so a larger number would let a burst of clients use up the file
-descriptors that are reserved for data files.
+Even a refused connection holds a file descriptor for the four iterations that closing it takes. With a larger number, a
+burst of clients could therefore use up the descriptors that are reserved for data files.
 """
 
 CONNECTIONS_RESERVED_FOR_MEMBERS = 64
-"""The connections that a TLS listener accepts from members beyond its limit, so that clients cannot lock them out."""
+"""The number of extra connections that a full TLS listener still accepts from cluster members.
+
+This prevents clients from locking members out by using up the connection limit.
+"""
 
 
 DNS_TIMEOUT_SECONDS = 30.0

@@ -44,7 +44,10 @@ DAY_SECONDS = 86_400
 EXPIRY_WARNING_DAYS = 30
 
 NO_CHECK_TIME = 0x200000
-"""The `verify_flags` bit that accepts expired certificates. Source: OpenSSL, x509_vfy.h, X509_V_FLAG_…."""
+"""The bit in `SSLContext.verify_flags` that makes OpenSSL accept expired certificates.
+
+Source: OpenSSL, x509_vfy.h.
+"""
 
 TLS_HANDSHAKE_FIRST_BYTE = b"\x16"
 """The first byte of a TLS handshake, which never starts a plaintext Copycat connection."""
@@ -291,7 +294,10 @@ class Credentials:
 
 
 _last_warning_ms_by_path: Final[dict[Path, int]] = {}
-"""The time of the last expiry warning for each certificate file, which many connections may load separately."""
+"""The time of the last expiry warning for each certificate file.
+
+It is global so that a file is warned about only once a day, even if many connections load it separately.
+"""
 
 
 def _warn_once_a_day(path: Path, advice: str, now_ms: int) -> None:
@@ -306,9 +312,10 @@ def expires_soon(expires_at: int, now_ms: int) -> bool:
 
 
 def _reload_contexts(path: Path, before: TlsContexts | None) -> TlsContexts:
-    """Load certificate files, and refuse them if they identify a different principal than the previous files.
+    """Load certificate files, and refuse them if they identify a different member or user than the previous files.
 
-    As at startup, a member that has rejoined as `c.2` may use the certificate of `c`.
+    As at startup, the certificate of a member `c` also counts as valid for the id `c.2`, under which `c` may have
+    rejoined.
     """
     found = load_tls_contexts(path)
     if before is None or before.principal is None or found.principal is None:
@@ -415,8 +422,8 @@ class ThirdPartyServerCredentials:
 def _server_certificate_expiry(listening: ssl.SSLContext) -> int | None:
     """Return the expiry time of a server context's certificate in seconds since 1970, or None if it is unknown.
 
-    Python parses only certificates that it has verified, so a second in-memory handshake trusts the certificate itself,
-    whoever issued it.
+    Python's `ssl` parses only certificates that it has verified. So one in-memory handshake fetches the raw
+    certificate, and a second handshake verifies and parses it, with the certificate itself as the trusted CA.
     """
     dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     dialling.check_hostname = False
@@ -635,7 +642,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._connection.close_with_error(self._to_transport_error(error))
 
     def _to_transport_error(self, error: ssl.SSLError) -> TransportError:
-        """Convert an SSL error to a transport error whose message is phrased to follow the peer's name."""
+        """Convert an SSL error to a TransportError, whose message callers append to the peer's address."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return ProtocolError(f"presented a certificate that was rejected: {error.verify_message}")
         if (words := _certificate_rejection_reason(error)) is not None:
@@ -669,7 +676,7 @@ class ClientTlsLayer(TlsLayer):
         self._advance_handshake()
 
     def abandon(self) -> None:
-        """Cancel the `secured` future, because the connection attempt has been abandoned."""
+        """Cancel the `handshake_done` future, because the connection attempt has been abandoned."""
         if self.handshake_done.done() and not self.handshake_done.cancelled():
             self.handshake_done.exception()  # so that asyncio does not report it as never retrieved
         self.handshake_done.cancel()
