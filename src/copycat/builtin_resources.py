@@ -1,6 +1,6 @@
 """The built-in resources that every server supports, and a factory for such a server.
 
-The keeper process uses this module, so it does not import the code that only client programs need.
+This module avoids importing client-only code, because the background server of a shared directory loads it.
 """
 
 from collections.abc import Iterable
@@ -60,6 +60,7 @@ def make_server(
 def _check_backups(health: HealthChecks, driver: Driver) -> str | None:
     """Return a description of a failing or overdue backup, or None.
 
-    Every member runs this health check. If only the leader did, a leader change would look like a new backup.
+    Every member runs this health check. If only the leader did, its warning would disappear when it loses the
+    leadership, as if a backup had succeeded.
     """
     return describe_backup_problem(driver.executor.machines, health.now_ms())

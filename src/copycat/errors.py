@@ -317,8 +317,8 @@ def application_error(kind: str, message: str, outcome: Outcome | None = None) -
     """Return the error to raise in the client for an exception named `kind` that the servers reported.
 
     Args:
-        outcome: Whether the operation took effect. None uses the error class's default. With APPLIED, the exception
-            came from the state machine itself, whatever its name.
+        outcome: Whether the operation took effect. None uses the error class's default. APPLIED means that the state
+            machine raised the exception, so the result is a plain `ApplicationError` regardless of `kind`.
     """
     if kind != UNKNOWN_OPERATION or outcome is Outcome.APPLIED:
         return ApplicationError(message, kind=kind, outcome=outcome)
@@ -334,7 +334,8 @@ def application_error(kind: str, message: str, outcome: Outcome | None = None) -
 class WatchGapError(CopycatError):
     """A watch missed some changes, because the cluster retains only the most recent ones.
 
-    Start a new watch, read the full state again inside its `async with` block, and continue with its changes.
+    To recover, start a new watch. Inside its `async with` block, read the full state again, and then apply the changes
+    that the new watch yields.
     """
 
 

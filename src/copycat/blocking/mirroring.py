@@ -58,7 +58,7 @@ class Mirror(Generic[A]):
             self.close()
 
     def close(self) -> None:
-        """Stop updating this copy, as leaving the `with` block does. It is safe to call this twice."""
+        """Stop updating the mirror, as leaving the `with` block does. It is safe to call this twice."""
         self._bridge.tell(self._awaited.close)
 
 
@@ -67,16 +67,16 @@ class EntriesMirror(Mirror[E]):
 
     @property
     def version(self) -> int:
-        """The log index up to which every change is in this copy."""
+        """The log index up to which the mirror includes every change."""
         return self._awaited.version
 
     def __len__(self) -> int:
         return len(self._checked_mirror())
 
     def reached(self, version: int | None = None, *, timeout: Timeout = ...) -> None:
-        """Wait until this copy includes every write that any client completed before this call.
+        """Wait until the mirror includes every write that any client completed before this call.
 
-        If the copy is no longer being updated, this raises the error that stopped it.
+        If an error has stopped the mirror's updates, that error is raised here.
 
         Args:
             version: Wait for this log index instead, for example the version of an entry or a change.
@@ -112,13 +112,13 @@ class MapMirror(EntriesMirror["collections.MapMirror[K, V]"], Mapping[K, V]):
         return self._checked_mirror().values()
 
     def wait_for(self, condition: Callable[[Mapping[K, V]], object], *, timeout: Timeout = ...) -> None:
-        """Wait until `condition(copy)` is true: `local.wait_for(lambda flags: len(flags) >= 3)`.
+        """Wait until `condition(mirror)` is true: `local.wait_for(lambda flags: len(flags) >= 3)`.
 
         The condition is checked now and after each log index that changes the map. It therefore sees even short-lived
-        states, except those skipped by a gap in the change history. It runs on the thread that updates the copy, so it
-        must be quick and use only its argument.
+        states, except those skipped by a gap in the change history. It runs on Copycat's background thread, so it must
+        be quick and use only its argument.
 
-        An exception from `condition`, or the error that stopped the copy, is raised here.
+        An exception from `condition`, or an error that stops the mirror's updates, is raised here.
 
         Args:
             timeout: Seconds to wait. 0 does not wait. The default, like None, means no limit.
@@ -146,7 +146,7 @@ class SetMirror(EntriesMirror["collections.SetMirror[K]"], Set[K]):
         return frozenset(members)
 
     def wait_for(self, condition: Callable[[Set[K]], object], *, timeout: Timeout = ...) -> None:
-        """Wait until `condition(copy)` is true, as with `MapMirror.wait_for`."""
+        """Wait until `condition(mirror)` is true, as with `MapMirror.wait_for`."""
         self._bridge.wait(self._awaited.wait_for, condition, timeout=timeout)
 
 
@@ -168,9 +168,9 @@ class ValueMirror(Mirror["atomic.ValueMirror[V]"], Generic[V]):
         return self._checked_mirror().value
 
     def reached(self, *, timeout: Timeout = ...) -> None:
-        """Wait until this copy includes every write that any client completed before this call.
+        """Wait until the mirror includes every write that any client completed before this call.
 
-        If the copy is no longer being updated, this raises the error that stopped it.
+        If an error has stopped the mirror's updates, that error is raised here.
 
         Raises:
             QueryTimeoutError: If the timeout expires.
@@ -180,8 +180,8 @@ class ValueMirror(Mirror["atomic.ValueMirror[V]"], Generic[V]):
     def wait_for(self, condition: Callable[[V | None], object], *, timeout: Timeout = ...) -> None:
         """Wait until `condition(value)` is true: `local.wait_for(lambda price: price == 3)`.
 
-        The condition is checked now and for every new value of this copy. It runs on the thread that updates the copy,
-        so it must be quick. An exception from `condition`, or from reading the value, is raised here.
+        The condition is checked now and for every new value that the mirror receives. It runs on Copycat's background
+        thread, so it must be quick. An exception from `condition`, or from reading the value, is raised here.
 
         Args:
             timeout: Seconds to wait. 0 does not wait. The default, like None, means no limit.

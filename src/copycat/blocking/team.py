@@ -33,8 +33,8 @@ class Team(SyncOnlyScope, MapMirror[str, V]):
     def owner(self, thing: object) -> str | None:
         """Return the name of the member that is responsible for `thing`, or None if the group is empty.
 
-        All processes that see the same members get the same name. When a member joins or leaves, only its own share
-        moves.
+        All processes that see the same members get the same name. When a member joins or leaves, only the keys that
+        this member gains or loses change their owner.
 
         Args:
             thing: Any value that can be a map key, such as "shard-7".
@@ -43,15 +43,18 @@ class Team(SyncOnlyScope, MapMirror[str, V]):
         return self._team.owner(thing)
 
     def reached(self, version: int | None = None, *, timeout: Timeout = ...) -> None:
-        """Wait until this copy includes every member that joined before this call. See `MapMirror.reached`."""
+        """Wait until this local member list includes every member that joined before this call.
+
+        See `MapMirror.reached`.
+        """
         super().reached(version, timeout=timeout)
 
     def wait_for(self, condition: Callable[[group.Team[V]], object], *, timeout: Timeout = ...) -> None:
         """Wait until `condition(team)` is true: `team.wait_for(lambda team: len(team) >= 3)`.
 
-        The condition is checked now and whenever a member joins or leaves. It runs on the thread that updates the copy,
-        so it must be quick and use only its argument. An exception from `condition`, or the error that stopped the
-        copy, is raised here.
+        The condition is checked now and whenever a member joins or leaves. It runs on Copycat's background thread, so
+        it must be quick and use only its argument. An exception from `condition`, or an error that stops the updates of
+        the member list, is raised here.
 
         Args:
             timeout: Seconds to wait. The default, like None, means no limit.

@@ -10,10 +10,13 @@ from contextlib import closing, suppress
 from typing import Any
 
 READY_LINE = "ready"
-"""The last line that the keeper writes to the worker that started it. After that, it logs to its own file."""
+"""The line that the keeper process writes to its standard error to tell its parent that it has started.
+
+After that, the keeper logs only to its own file.
+"""
 
 PROCESS_NAME = "copycat-keeper"
-"""The keeper's process name on Linux, which identifies the keeper even after it has exited."""
+"""The keeper's process name on Linux. A parent uses it to recognise an exited keeper that has to be reaped."""
 
 LOG_FILE = "keeper.log"
 LOG_BYTES_MAX = 1 << 20
@@ -118,7 +121,7 @@ def _set_up_logging(directory: str) -> None:
     """Send warnings to the keeper's log file in `directory`.
 
     Raises:
-        OSError: If the file cannot be opened. A keeper that could not log why it exits does not start.
+        OSError: If the file cannot be opened. The keeper then does not start, because it could not report failures.
     """
     import logging
 

@@ -44,9 +44,9 @@ from copycat.util.address import Address
 _log = logging.getLogger(__name__)
 
 COALESCE_BYTES_MAX = 16 * 1024
-"""The frames of one event-loop iteration are coalesced into one write, up to this many bytes.
+"""The maximum number of bytes that are combined into one write during an event-loop iteration.
 
-Beyond that, the connection is flushed to find out whether it can accept more.
+With more buffered bytes, the connection is flushed early, which shows whether the socket can accept more.
 """
 
 SESSIONS_PER_KEEP_ALIVE_MAX = 1000
@@ -82,7 +82,7 @@ class TrafficCounters(Struct, frozen=True):
         acknowledged_bytes: A counter that grows as the peer acknowledges sent bytes.
         is_receiving: Whether a frame has partly arrived.
         is_sending: Whether the peer has yet to acknowledge some sent data.
-        round_trip: An upper bound on the time that an acknowledgement takes, in seconds, or 0 if it is unknown.
+        round_trip_seconds: An upper bound on the time that an acknowledgement takes, or 0 if it is unknown.
     """
 
     received_bytes: int = 0
@@ -131,7 +131,7 @@ class Channel(Struct, eq=False):
 
     @property
     def writable(self) -> bool:
-        """False while this channel's frames are queued for buffer space. Only keep-alives should be sent then."""
+        """Whether all frames of this channel have fit into the send buffer. While False, send only keep-alives."""
         return self not in self.shared.queue.sender_queues
 
     @property
@@ -142,8 +142,8 @@ class Channel(Struct, eq=False):
     def send(self, frames: list[bytes]) -> None:
         """Send frames in order: immediately, or at the end of this loop iteration if the connection is shared.
 
-        Frames that do not fit in the send buffer are queued. A leader notice drops the queue, because each client then
-        resends its unanswered requests.
+        Frames that do not fit in the send buffer are queued. When the server announces a leader, the queued frames are
+        dropped, because each client then resends its unanswered requests anyway.
         """
         if not self.is_closed:
             self.shared.send(self, frames)
@@ -154,13 +154,13 @@ class Channel(Struct, eq=False):
             self.shared.send_deferred_keep_alive(self, keep_alive)
 
     def close(self) -> None:
-        """Close the channel. When its last channel is closed, the connection is closed cleanly."""
+        """Close the channel. If the underlying connection has no other channel, close the connection too."""
         if not self.is_closed:
             self.is_closed = True
             self.shared.remove_channel(self)
 
     def abandon(self) -> None:
-        """Close the channel, and stop new clients from using the connection, which the server may have lost."""
+        """Close the channel, and mark the connection as possibly dead, so that no new client uses it."""
         self.shared.is_suspect = True
         self.close()
 
@@ -220,7 +220,7 @@ class SharedConnection:
         return not (self.is_suspect or self.connection.is_closed or self._next_number == CHANNELS_MAX)
 
     def borrow_socket(self) -> BorrowedSocket | None:
-        """Return the object through which other threads can use the socket directly.
+        """Return a wrapper of the socket through which other threads can make calls, bypassing the event loop.
 
         Return None unless the connection is idle, has a real socket, and serves only one client.
         """
@@ -385,7 +385,7 @@ class SharedConnection:
         return next(iter(self._channels.values()), None)
 
     def _split_keep_alive_response(self, frame: bytes, frames_by_channel: dict[Channel, list[bytes]]) -> None:
-        """Split a KEPT frame that confirms several sessions into one frame for each session's channel."""
+        """Split a keep-alive response that confirms several sessions into one frame for each session's channel."""
         body = frame[HEADER_KEEP_ALIVE_ACK.size :]
         for at in range(0, len(body), KEEP_ALIVE_ACK_ENTRY.size):
             one = _SINGLE_KEPT_HEADER + body[at : at + KEEP_ALIVE_ACK_ENTRY.size]
@@ -535,9 +535,9 @@ class IterationEndScheduler:
             self._loop.call_soon(self._run)
 
     def hold(self) -> None:
-        """Postpone the callbacks until `release`, while responses are dispatched to several clients.
+        """Postpone the scheduled callbacks while responses are being dispatched to several clients.
 
-        Otherwise, the calls that follow the first client's response would be sent separately from the rest.
+        The callbacks send new calls. Postponing them lets the follow-up calls of all those clients share one write.
         """
         self._is_held = True
 
@@ -571,13 +571,13 @@ PING_TIMEOUT_SECONDS = 2.0
 class Heartbeat:
     """Detects that an idle connection is dead, by pinging the server. It runs until `stop` is called.
 
-    A client that waits for a lock only listens, and if its session timeout is long, its keep-alives are rare. So
-    whenever the server has been silent for a while, one ping is sent on behalf of all clients of the connection.
-    Sessions with the usual timeout send enough keep-alives that this never happens. The server must be recent enough to
-    respond to pings.
+    A client that waits for a lock sends only keep-alives, which are rare if its session timeout is long. So whenever
+    the server has been silent for a while, one ping is sent on behalf of all clients of the connection. With the usual
+    session timeout, keep-alives are so frequent that no ping is needed. The server must be recent enough to respond to
+    pings.
 
     Args:
-        reclaim_socket: Takes the socket back from threads that use it in direct mode.
+        reclaim_socket: Takes the socket back from threads that are using it without the event loop.
     """
 
     def __init__(self, connection: FramedConnection, reclaim_socket: Callable[[], object]) -> None:

@@ -32,7 +32,10 @@ from copycat.util.fail_fast import FailFast
 from copycat.util.loop_thread import unpatched
 
 DIRECT_OPERATION_BYTES_MAX: Final = UNFRAGMENTED_BYTES_MAX - HEADER_BYTES_MAX
-"""The size limit of an operation in direct mode. A larger operation has to be sent in parts, by the event loop."""
+"""The largest operation that a calling thread may write to the socket itself.
+
+A larger operation has to be sent in parts, which only the event loop does.
+"""
 
 
 class PreparedCall:
@@ -44,7 +47,7 @@ class PreparedCall:
 
     Attributes:
         started_at: When the call was made, on the monotonic clock.
-        future: The future under which the event loop continues the call, if direct mode ended after the call was sent.
+        future: The call's asyncio future, if the calling thread sent the call and the event loop then took it over.
     """
 
     __slots__ = ("consistency", "decode", "error", "future", "operation", "seconds", "started_at", "value", "what")
@@ -76,7 +79,7 @@ class PreparedCall:
         return self.seconds.with_remaining(left) if isinstance(self.seconds, FailFast) else left
 
     def done(self) -> bool:
-        """Return False: only the calling thread sets the result, and it does so only once."""
+        """Return False, so that code written for futures always stores the result. It is stored only once."""
         return False
 
     def set_result(self, value: Any) -> None:
@@ -106,9 +109,9 @@ class DirectMode:
     """One period in which calling threads use a client's session and socket directly, bypassing the event loop.
 
     Args:
-        seconds: How long the session is guaranteed to stay alive. Later calls are left to the event loop, which will
-            have ended direct mode long before unless the process was paused. The wall clock is checked too, because
-            only it reveals a pause of the whole machine.
+        seconds: How long the session is guaranteed to stay alive. After that time, `try_call` declines all calls. The
+            event loop normally ends the period much earlier, so this limit matters only if the process was paused. It
+            is measured on the wall clock too, because the monotonic clock misses a pause of the whole machine.
 
     Attributes:
         was_connection_aborted: Whether `end` had to abort the connection.
@@ -153,7 +156,7 @@ class DirectMode:
 
     @property
     def is_free(self) -> bool:
-        """Whether no thread is currently making a direct call."""
+        """Whether no thread is currently using the socket for a call."""
         return not self._current_caller
 
     def try_call(self, call: PreparedCall) -> bool:
@@ -231,9 +234,11 @@ class DirectMode:
         return None
 
     def before_waiting_for_loop(self) -> None:
-        """Record that this thread is about to wait for the event loop, so that the loop does not wait for it in turn.
+        """Prevent a deadlock by recording that the current thread is about to wait for the event loop.
 
-        This matters only if a signal handler has interrupted the same thread in the middle of a direct call.
+        A signal handler may interrupt a thread that is reading or writing the socket, and then wait for the event loop.
+        The interrupted I/O cannot finish until the handler returns, so `end` must not wait for that I/O. In all other
+        situations, this method does nothing.
         """
         user = self._current_caller.get(None)
         if user is not None and user[0] == threading.get_ident() and self._lock.locked():

@@ -123,8 +123,8 @@ class CommandsRefused(Struct):
 
     Attributes:
         detail: The reason for the refusal.
-        operations: The encoded commands, if they may have stopped waiting only to unblock other calls. They can then be
-            submitted again.
+        operations: The encoded commands, so that the receiver can submit them again. Empty if the refusal is final, and
+            waiting longer for disk space would not have helped.
     """
 
     tokens: list[Token]
@@ -426,17 +426,20 @@ def _decode_failure_to_error(what: str, error: Exception, is_command: bool) -> E
 # -- events ------------------------------------------------------------------------------------------------------------
 
 EVENT_TIMEOUT_SECONDS = 0.1
-"""How long to wait for an event that a response refers to, before requesting it again. About one heartbeat."""
+"""How long to wait for a missing event before asking the server to resend it. About one heartbeat interval.
+
+An event counts as missing when a response has arrived that comes after the event in the log.
+"""
 
 EVENT_PART_TIMEOUT_SECONDS = 1.0
 """How long to wait for the next part of a partly received event batch. On a slow link, each part takes a while."""
 
 UNACKNOWLEDGED_EVENTS_MAX = 8192
 UNACKNOWLEDGED_BYTES_MAX = 1 << 20
-"""The size of unacknowledged events that triggers an immediate keep-alive, which acknowledges them.
+"""The total size of received events at which the client acknowledges them immediately, with an early keep-alive.
 
-`UNACKNOWLEDGED_EVENTS_MAX` is the same limit for their number. Servers retain events until they are acknowledged, but
-at most 32 MiB of them.
+`UNACKNOWLEDGED_EVENTS_MAX` is the corresponding limit on the number of events. Servers retain unacknowledged events,
+but only up to 32 MiB.
 """
 
 
@@ -547,10 +550,10 @@ RESULT_BYTES_LARGE = 4 << 10
 # The assumed size of each result after a server has refused a group because its results are too large.
 ASSUMED_LARGE_RESULT_BYTES = 256 << 10
 QUERY_RESPONSES_BYTES_TARGET = 4 << 20
-"""While query results are large, the approximate limit on the total expected size of the responses in flight.
+"""The approximate limit on the expected total size of the responses to all queries in flight.
 
-A server drops responses that do not fit in the connection's buffer, so further queries would only be executed
-repeatedly.
+It applies only while recent results have been large. A server drops a response that does not fit in the connection's
+buffer, and the client then resends the query. Without the limit, servers would execute the same queries repeatedly.
 """
 
 
@@ -562,7 +565,7 @@ class QueryGroup(Struct, eq=False):
     Attributes:
         sequence: The sequence number of the last command that was submitted before the group's last query. Earlier
             queries in the group may therefore observe more commands than they have to.
-        blob: The joined operations. Empty until the group is sent.
+        joined_operations: The payload of the request. Empty until the group is sent.
         request: The request number under which the group was last sent, or 0 before it is sent.
         was_overtaken_by_events: Whether the group was resent only because newer events arrived before its response.
         response: The log index, the event index and the results, once they have arrived.
@@ -581,17 +584,17 @@ class QueryGroup(Struct, eq=False):
 class PendingQueries:
     """Tracks a client's queries until their results are released to the caller.
 
-    Queries are sent in groups. Responses may arrive in any order, but are released in call order.
+    Queries are sent in groups. Responses may arrive in any order, and two rules keep the client's reads monotonic:
 
-    Two rules make a client's reads monotonic. First, a response is released only after the responses of all earlier
-    queries. Second, a response from below the floor (the highest log index that this client has seen) is dropped, and
-    the query is resent.
+    - A response is released only after the responses of all earlier queries.
+    - A response is stale if its log index is below the highest index that the client has seen in a result or event. A
+      stale response is dropped, and the query is resent.
 
-    The resent query is LINEARIZABLE. Otherwise, the results of a steady stream of commands could stay ahead of a
-    follower's responses forever, whereas the leader's responses arrive in index order. Events raise the floor too, and
-    they come from the connected server, so a steady stream of events could stay ahead of every response. Events
-    therefore cause a query to be resent only once: the second attempt observes all events that had been delivered by
-    then.
+    The query is resent as LINEARIZABLE, so that the leader answers it. A follower could lag behind the client's own
+    command results forever, whereas the leader's responses arrive in index order.
+
+    Events cause at most one resend, because a steady stream of events could make every response stale. The second
+    attempt observes all events that were delivered before it was sent.
 
     Args:
         bytes_max: The maximum size of the operations in one frame.
@@ -711,14 +714,14 @@ class PendingQueries:
     def release_results(
         self, floor: int, events: EventInbox, now: float, held_from: float = inf
     ) -> tuple[list[ResultsReady], int]:
-        """Return the query results that can now be passed to the caller, and the new floor.
+        """Return the query results that can now be passed to the caller, and the updated value of `floor`.
 
-        A result waits for the events that precede it.
+        A result is held back until all events that precede it in the log have been delivered.
 
         Args:
             floor: The highest log index that the client has seen in a result, not counting events.
-            held_from: The first sequence number that may still be reassigned. Queries that follow that command are held
-                back.
+            held_from: The sequence number of the first command that may still be renumbered. Queries that were
+                submitted after that command are held back.
         """
         released = []
         while self.groups and self.groups[0].response is not None and self.groups[0].sequence < held_from:
@@ -786,7 +789,11 @@ class PendingQueries:
         self.resend_unanswered()
 
     def shift_sequences(self, first: float, shift: int) -> None:
-        """Add `shift` to command sequence numbers from `first` on, and resend the queries that follow them."""
+        """Update the queries after the commands from sequence number `first` on were renumbered by adding `shift`.
+
+        Each query names the last command that it must observe. If that command was renumbered, the query gets the new
+        number, and any response to it is discarded. All unanswered queries are then resent.
+        """
         for group in self.groups:
             if group.sequence >= first:
                 group.sequence += shift
@@ -794,9 +801,10 @@ class PendingQueries:
         self.resend_unanswered()
 
     def remove_sequences(self, sequences: list[int]) -> None:
-        """Adjust the queries after commands were withdrawn, because later commands take over their sequence numbers.
+        """Update the queries after some commands were withdrawn, and later commands were renumbered to close the gaps.
 
-        A query in flight is resent if its server may be waiting for a withdrawn command.
+        Each query names the last command that it must observe. A query in flight is resent if that number changes,
+        because its server may be waiting for a withdrawn command.
 
         Args:
             sequences: The sequence numbers of the withdrawn commands, in ascending order.
@@ -809,7 +817,7 @@ class PendingQueries:
                 self.to_send.append(group)
 
     def pending_tokens(self) -> Iterator[list[Token]]:
-        """Return the token list of each pending query group, in call order."""
+        """Return the tokens (in practice, futures) of the pending queries, as one list per group, in call order."""
         return (group.tokens for group in self.groups)
 
     def operations(self) -> Iterator[bytes]:
@@ -817,7 +825,10 @@ class PendingQueries:
         return (operation for group in self.groups for operation in group.operations)
 
     def drop_done(self, is_done: Callable[[Token], bool]) -> None:
-        """Drop the groups whose tokens are all done, so that later groups need not wait for their responses."""
+        """Drop each group in which all queries have timed out or were cancelled, as reported by `is_done`.
+
+        Results are released in order, so such a group would otherwise delay later groups.
+        """
         gone = [group for group in self.groups if all(map(is_done, group.tokens))]
         for group in gone:
             self.groups.remove(group)
@@ -829,7 +840,7 @@ class PendingQueries:
                     waiting.remove(group)
 
     def take_all(self) -> list[Token]:
-        """Remove all pending queries, and return their tokens."""
+        """Remove all pending queries, and return their tokens (in practice, futures)."""
         tokens = [token for group in self.groups for token in group.tokens]
         self.groups.clear()
         self._open_group = None

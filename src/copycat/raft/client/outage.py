@@ -54,7 +54,7 @@ class OutageDetector:
         self._refused_at = -inf
 
     def record_activity(self, now: float) -> None:
-        """Record that the server to which the session is bound has sent data."""
+        """Record that data has arrived from the server that currently serves the session."""
         self._last_activity_at = now
         self._waiting_since = inf
 
@@ -66,7 +66,9 @@ class OutageDetector:
             self._refused_at = now
 
     def next_check_at(self, outage_timeout: float, started_at: float, now: float) -> float:
-        """Return when a fail-fast call should next be checked. A time that is not after `now` means that it must fail.
+        """Return when to check again whether an outage has lasted too long for a call.
+
+        A result that is not after `now` means that the call must fail now.
 
         Args:
             outage_timeout: How many seconds of outage the call tolerates.

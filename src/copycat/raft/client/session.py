@@ -287,18 +287,18 @@ class ClientSession:
 
     @property
     def _next_command_stops_waiting(self) -> bool:
-        """Whether the next unsent command would stop waiting for disk space if it were refused now.
+        """Whether the next unsent command would give up, rather than wait for disk space, if it were refused now.
 
-        If so, the calls behind it need not wait for the retry delay.
+        If so, the command is sent without the retry delay, so that the calls behind it are unblocked sooner.
         """
         return bool(self._unsent_tokens) and not self._in_flight and self.should_stop_waiting(self._unsent_tokens[0])
 
     def take_keep_alive(self, now: float) -> list[bytes]:
-        """Return a keep-alive frame if one is due. Keep-alives are sent even if the connection's send buffer is full.
+        """Return the frames of a keep-alive if one is due. They are sent even if the connection's send buffer is full.
 
-        While the leader refuses commands, the registration frame is resent with the keep-alive. That updates a session
-        that started before the cluster was upgraded: from then on, the leader reports immediately which commands it has
-        no capacity for, so that all other calls need not wait with them.
+        While the leader is refusing commands, the session's registration is resent too. This upgrades a session that
+        was registered before the cluster was upgraded. For an upgraded session, the leader reports immediately which
+        commands it has no capacity for, so those commands do not hold up the client's other calls.
         """
         is_ack_needed = (
             self.has_leader and self.events.needs_acknowledgement and not self.keep_alive.is_awaiting_response
@@ -413,8 +413,8 @@ class ClientSession:
     def _resend_batches(self) -> None:
         """Queue exactly one copy of each unanswered batch, replacing any copies that are already in the outbox.
 
-        The batches go after the keep-alive, because a leader accepts batches only from a session that is bound to its
-        connection. They go before the close-session frame.
+        The batches are placed after the keep-alive, because a leader accepts batches only after a keep-alive has tied
+        the session to the connection. They are placed before the close-session frame.
         """
         last = [frame for frame in self._outbox if frame[0] == Tag.UNREGISTER]
         first = [frame for frame in self._outbox if frame[0] not in (Tag.BATCH, Tag.UNREGISTER)]
@@ -586,7 +586,10 @@ class ClientSession:
         return released
 
     def _requeue_skipped(self) -> None:
-        """Requeue the commands that were replaced by no-ops, once it is certain that no later command was executed."""
+        """Queue commands again that were refused and replaced by no-ops, once no batch is in flight.
+
+        Only then is it certain that no later command was executed, so that call order is preserved.
+        """
         if self._skipped_batches and not self._in_flight:
             skipped, self._skipped_batches = self._skipped_batches, []
             self.queries.shift_sequences(skipped[0].first, self.last_sent + 1 - skipped[0].first)
@@ -654,15 +657,16 @@ class ClientSession:
             self._retry_at = now + self._backoff.next_delay()
 
     def _is_replaced_by_no_ops(self, first: int) -> bool:
-        """Whether the batch with this sequence number now contains no-ops, so that its old copies are irrelevant."""
+        """Return whether the commands of the batch that contains sequence number `first` were replaced by no-ops."""
         batch = self._find_batch(first)
         return batch is not None and bool(batch.no_op_reason)
 
     def _on_capacity_refusal(self, first: int, why: str, now: float, *, may_wait: bool) -> list[SessionReport]:
         """Handle a batch that the leader refused for lack of disk space or memory.
 
-        The first command may keep waiting for disk space. Otherwise, later commands get a chance, because they may free
-        some space: a batch of one command fails, and a larger batch is resent one command at a time, without delay.
+        If `may_wait` is true and the first command is willing to wait for disk space, the batch is retried after a
+        delay. Otherwise, later commands should run, because they may free some space. So a batch of one command fails,
+        and a larger batch is resent immediately, one command at a time.
         """
         was_alone = len(self._in_flight) == 1 and self.last_sent == first and not self._skipped_batches
         self._requeue_refused(first, why, now, may_wait=may_wait)
@@ -796,12 +800,15 @@ class ClientSession:
     # -- pending calls, for deadline checks ----------------------------------------------------------------------------
 
     def sent_tokens(self) -> Iterator[list[Token]]:
-        """Return the token list of each batch in flight. The caller may replace tokens in these lists."""
+        """Return the tokens (in practice, futures) of the sent commands, as one list per batch.
+
+        The caller may replace tokens in these lists.
+        """
         return (batch.tokens for batch in chain(self._skipped_batches, self._in_flight))
 
     @property
     def unsent_tokens(self) -> list[Token]:
-        """The tokens of the unsent commands, in call order."""
+        """The tokens (in practice, futures) of the unsent commands, in call order."""
         return self._unsent_tokens
 
     def waiting_operations(self) -> Iterator[bytes]:
@@ -821,7 +828,7 @@ class ClientSession:
         self._unsent_tokens = [each for each, is_kept in zip(self._unsent_tokens, kept, strict=True) if is_kept]
 
     def drop_queries(self, is_done: Callable[[Token], bool], now: float) -> list[ResultsReady]:
-        """Drop the queries whose tokens satisfy `is_done`, and return the results that were waiting behind them."""
+        """Drop the queries whose tokens satisfy `is_done`, and return the later results that this unblocks."""
         self.queries.drop_done(is_done)
         return self._release_queries(now)
 
@@ -856,14 +863,14 @@ class ClientSession:
         return DirectSessionState(self.id, self.last_sent, self.queries.last_request, self.floor, self.events.index)
 
     def leave_direct_mode(self, direct: DirectSessionState) -> None:
-        """Leave direct mode, and advance the session's counters past the calls that other threads completed."""
+        """Take the session back from threads that bypassed the event loop, and adopt their counters from `direct`."""
         self.is_in_direct_mode = False
         self.ack = self.last_sent = direct.sequence
         self.queries.last_request = direct.request
         self._floor = max(self._floor, direct.floor)
 
     def mark_call_as_sent(self, sent_at: float) -> None:
-        """Mark the only pending call as sent, because a thread already wrote the same frame in direct mode.
+        """Mark the only pending call as sent, because its calling thread has already written it to the socket.
 
         Args:
             sent_at: The earliest time at which the thread can have sent the frame.

@@ -83,7 +83,7 @@ class StaleClient(RaftClient):
     """A read-only client without a session, which queries the local state of one member.
 
     Attributes:
-        source: The id of the queried member. It is set by `open`.
+        source_member_id: The id of the queried member. It is set by `open`.
         last_response: That member's latest response, which shows how old its state is.
     """
 
