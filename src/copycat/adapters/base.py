@@ -329,11 +329,12 @@ class ResourceAdapter(Generic[H]):
     """The base class that adapts a built-in resource type to export and import, the CLI and the web console.
 
     The type parameter is the resource's client-side class, such as `DistributedMap`. The methods receive an instance of
-    it as `handle`. In the CLI, a handle's keys and values are JSON values, in the same notation as in an export file.
+    that class as their `handle` argument. In the CLI, a handle's keys and values are JSON values, in the same notation
+    as in an export file.
 
     Attributes:
         name: The type's name in messages, such as "map".
-        handle_class: The class through which applications use the resource.
+        handle: The class through which applications use the resource.
     """
 
     name: ClassVar[str]
