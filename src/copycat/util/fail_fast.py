@@ -4,13 +4,13 @@ from typing import Self
 
 
 class FailFast(float):
-    """A timeout that lets a call wait for a busy cluster, but fails it early during an outage.
+    """A timeout that lets a call wait for a busy cluster, but fails the call early during an outage.
 
-    A client applies the rule in `copycat.raft.client.outage` to a command or query that has this timeout. To all other
-    code it is a plain number: the part of `patience` that remained when the call started.
+    The client gives this timeout special treatment in commands and queries (see `copycat.raft.client.outage`). To all
+    other code it is a plain number: the part of `outage_seconds` that remained when the call started.
 
     Attributes:
-        patience: The seconds after the start of an outage at which the call fails.
+        outage_seconds: The seconds after the start of an outage at which the call fails.
         limit: The seconds after which the call fails in any case. It may be infinite.
     """
 
@@ -21,7 +21,11 @@ class FailFast(float):
 
     @classmethod
     def of(cls, patience: float, limit: float, *, left: float | None = None) -> Self:
-        """Create a timeout with `left` seconds remaining, which defaults to the whole `patience`."""
+        """Create a timeout that fails a call `outage_seconds` into an outage, and after `limit` seconds in any case.
+
+        Args:
+            remaining_seconds: The value of the timeout as a plain number. None means `outage_seconds`.
+        """
         timeout = cls(patience if left is None else left)
         timeout.patience = patience
         timeout.limit = limit

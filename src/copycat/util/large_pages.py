@@ -21,10 +21,16 @@ RESIDENT_BYTES_MIN: Final = 64 << 20
 
 GROWTH_FACTOR: Final = 1.25  # request again once the process has grown by this factor
 RESIDENT_FRACTION_MIN: Final = 0.95
-"""The fraction of a memory region that must be resident, because the unused part of a huge page also takes memory."""
+"""The fraction of a memory region that must be resident before huge pages are requested for the region.
+
+A huge page occupies memory in full, so converting a sparsely used region would waste memory.
+"""
 
 REQUEST_BYTES: Final = 32 << 20
-"""The size of one `madvise` request. It takes about 50 ms, so the thread can exit promptly."""
+"""The number of bytes that one `madvise` call converts to huge pages.
+
+A call of this size takes about 50 ms. The background thread checks between calls whether it should exit.
+"""
 
 HUGE_PAGE_SETTING_PATH = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 STATM_PATH = Path("/proc/self/statm")

@@ -62,9 +62,9 @@ HELPER_THREAD_TIMEOUT_SECONDS: Final = 5.0
 STANDARD_STREAMS: Final = (0, 1, 2)
 
 GROUP_MARKER_FILE: Final = "group-{}"
-"""The name pattern of the marker file that declares a directory shared by all users of a group, given its id.
+"""The name of the file that marks a directory as shared by all users of a Unix group. `{}` is the group's id.
 
-The directory's mode is not sufficient, because container volumes may be group-writable without anyone intending it.
+A marker is needed because the directory's mode proves nothing: container volumes may be group-writable by accident.
 """
 
 UNCHANGED: Final = -1
@@ -76,9 +76,10 @@ Source: setrlimit(2) of macOS.
 """
 
 RESERVED_DESCRIPTORS: Final = 256
-"""The number of descriptors reserved for files and outgoing connections, which incoming connections may not use.
+"""The number of file descriptors that are reserved for files and outgoing connections.
 
-A connection must be accepted before it can be refused, and a member that cannot open a file has to halt.
+Without a reserve, incoming connections could use up all descriptors, and a member that cannot open a file has to halt.
+Refusing an excess connection also needs a spare descriptor, because the connection must first be accepted.
 """
 
 IMPORT_WAIT_SECONDS: Final = 10.0
@@ -124,7 +125,7 @@ def unprotect_descriptor(descriptor: int) -> None:
 def stop_listening(descriptor: int) -> None:
     """Shut down a listening socket, so that its port is released even if a forked child has inherited the socket.
 
-    That can happen if the fork came just before `protect_from_forks`. Call this before closing the socket.
+    A child inherits the socket if the fork came just before `protect_from_forks`. Call this before closing the socket.
     """
     with suppress(OSError):  # in a child it is no longer a socket, and some systems cannot shut down a listener
         listener = socket.socket(fileno=descriptor)
@@ -201,7 +202,10 @@ def _wait_for_own_imports() -> None:
 
 
 def _own_imports() -> set[str]:
-    """Return the modules that other threads are importing for Copycat, either in its own threads or on demand."""
+    """Return the modules that other threads are currently importing on behalf of Copycat.
+
+    These are all imports in Copycat's own threads, and imports of LAZILY_IMPORTED_PACKAGES in any thread.
+    """
     # Only the locks of the import system tell which thread imports a module.
     locks: dict[str, Callable[[], object]] = getattr(_bootstrap, "_module_locks", {})
     owners = {name: getattr(lock(), "owner", None) for name, lock in locks.copy().items()}
@@ -303,10 +307,10 @@ def _close_range() -> Callable[[int, int, int], int]:
 
 
 class Owner(NamedTuple):
-    """The user id and group id that a file should have. Either may be UNCHANGED.
+    """The user id and group id that a file should have. Either may be -1, which leaves that id unchanged.
 
     Attributes:
-        is_group: Whether all users of the group get read and write access.
+        grants_group_access: Whether all users of the group get read and write access.
     """
 
     user: int
@@ -492,9 +496,11 @@ def descriptors_for_connections() -> float:
 def is_short_of_descriptors(descriptor: int, connections: int) -> bool:
     """Return whether a newly accepted connection would use one of the descriptors that are reserved for files.
 
-    The system assigns the lowest free number, so at least `descriptor` files are open. This limits all ports of a
-    process together, without a shared counter. An eighth of the reserved descriptors allows for the files that are
-    always open. Each port may always have that many connections, so that one busy port does not lock out the others.
+    The system assigns the lowest free number, so at least `descriptor` files are open. Checking that number limits all
+    ports of a process together, without a shared counter.
+
+    The limit is raised by a margin, an eighth of the reserve, to allow for the files that are always open. A port with
+    fewer connections than that margin is never refused, so that one busy port cannot lock out the others.
 
     Args:
         descriptor: The descriptor of the new connection.

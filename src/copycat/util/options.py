@@ -122,7 +122,10 @@ class Options:
             raise ConfigurationError(f"{name}= is {description}, not {value!r}", option=name)
 
     def parse_option(self, name: str, reader: Callable[[Any], object]) -> None:
-        """Replace the value of the option `name` with `reader(value)`, attributing any error to that option."""
+        """Replace the value of the option `name` with `reader(value)`.
+
+        A ConfigurationError from `reader` is marked as concerning that option.
+        """
         with attribute_errors_to(name):
             self.set_normalized(name, reader(getattr(self, name)))
 
@@ -137,7 +140,7 @@ class Options:
 
 @contextmanager
 def attribute_errors_to(option: str) -> Iterator[None]:
-    """Attribute a ConfigurationError raised inside the block to `option`, unless it already names an option."""
+    """Set the `option` attribute of any ConfigurationError raised inside the block, unless it is already set."""
     try:
         yield
     except ConfigurationError as error:

@@ -40,7 +40,8 @@ class DataDirectory(NamedTuple):
     """A location that is a local data directory.
 
     Attributes:
-        is_shared: Whether it was given as a URL, which means that all processes on this host share the directory.
+        is_shared: Whether the location was given as a `copycat:///` URL, which lets all processes on this host share
+            the directory.
     """
 
     path: str

@@ -58,8 +58,8 @@ def pid_namespace() -> str:
 def reap_children(name: str) -> bool:
     """Reap the exited child processes called `name`, and return whether any children of that name are still running.
 
-    An orphaned process becomes a child of the first process in its container. If that is an application rather than an
-    init, the orphan would remain a zombie. Only Linux has containers and the files that this function reads.
+    An orphaned process becomes a child of PID 1 in its container. If PID 1 is an application rather than an init
+    system, nothing would reap the orphan, and it would remain a zombie. This works only on Linux.
 
     Source: proc(5), "children" and "comm".
     """

@@ -1,8 +1,8 @@
-"""Helpful errors for calls that users guess from other libraries, and aliases for renamed attributes.
+"""Error messages that name the correct call when users guess a wrong one, and aliases for renamed attributes.
 
-A guess such as `counter.incr()` fails with an error that names the correct call. Former names, which were public by
-accident and now have an underscore, keep working. Neither kind of name is visible to `dir`, `help`, editors or type
-checkers.
+A guess from another library, such as `counter.incr()`, fails with an error that names the correct call. An attribute
+that was public by accident and now has an underscore still works under its former name. Guessed names and former names
+are invisible to `dir`, `help`, editors and type checkers.
 
 A documented name that has a better replacement stays visible, and is marked `deprecated` so that editors strike it
 through.
@@ -154,10 +154,10 @@ def _argument_hint(
 
 
 def _init_with_hint(make: Callable[Concatenate[S, P], None], call: str) -> Callable[..., None]:
-    """Wrap a handle's `__init__` so that calling the class directly raises a TypeError that suggests `call`.
+    """Wrap a resource class's `__init__` so that a call from user code raises a TypeError that suggests `call`.
 
-    A direct call is recognized by having no arguments, a string argument, or a first argument with a `create` method.
-    Copycat itself never passes those.
+    A call from user code is recognized by its arguments: there are none, one is a string, or the first has a `create`
+    method. Copycat itself never passes such arguments.
     """
 
     @wraps(make)

@@ -50,11 +50,11 @@ class ClearFaultMarker(Struct):
 
 
 class Persist(Struct):
-    """Write the term, the vote and the vote lockout durably, then report `Persisted`.
+    """Write the term, the vote and the lease duration durably, then report `Persisted`.
 
     Attributes:
-        lease_ms: The duration of the longest active vote lockout if it exceeds this member's own `RaftConfig.lease_ms`,
-            otherwise 0.
+        lease_ms: How long this member has promised a leader to refuse votes, so that it can keep the promise after a
+            restart. It is 0 unless that duration exceeds the member's own `RaftConfig.lease_ms`.
     """
 
     term: int
@@ -72,8 +72,8 @@ class Send(Struct):
 class Replicate(Struct, kw_only=True):
     """Send a member an `Append` with the blocks from `first_index` to `last_index`.
 
-    If `first_index` is greater than `last_index`, the append has no blocks and is a heartbeat. `log_index` is the last
-    index of the leader's log. The other fields are those of `Append`.
+    If `first_index` is greater than `last_index`, the append has no blocks and is a heartbeat. `leader_last_index` is
+    the last index of the leader's log. The other fields are those of `Append`.
     """
 
     member: str

@@ -44,14 +44,17 @@ class LeadershipTransferRequested(Struct):
 
 
 class Flushed(Struct):
-    """The log is now durable up to `index`. `term` is the term that this entry had when the flush started."""
+    """The log is now durable up to `index`.
+
+    `term` is the term that the entry at `index` had when the flush started.
+    """
 
     index: int
     term: int
 
 
 class Persisted(Struct):
-    """The term, the vote and the vote lockout of a `Persist` effect are now durable."""
+    """The term, the vote and the lease duration of a `Persist` effect are now durable."""
 
     term: int
     vote: str
@@ -75,7 +78,7 @@ class RollbackDetected(Struct):
 
 
 class LogAnnounced(Struct):
-    """An electable peer has reported the term and index of its last log entry in its handshake."""
+    """A peer that could become leader has reported the term and index of its last log entry in its handshake."""
 
     member: str
     last_term: int
@@ -166,8 +169,8 @@ class Unreachable(Struct):
     """The connection to a member has broken.
 
     Attributes:
-        refused: Whether an attempt to reconnect was refused, which shows that no process is listening at the member's
-            address (protocol §3.3).
+        is_connection_refused: Whether an attempt to reconnect was refused, which shows that no process is listening at
+            the member's address (protocol §3.3).
     """
 
     member: str

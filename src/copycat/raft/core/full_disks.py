@@ -42,7 +42,10 @@ def follows_dropped_entries(raft: Raft, role: Follower, request: Append) -> bool
 
 
 def full_disk_hint(raft: Raft) -> int:
-    """Return the `hint_index` for a successful response: the first unstored index if the disk is full, otherwise 0."""
+    """Return the `hint_index` with which a successful append response reports whether this member's disk is full.
+
+    It is the index after the end of the log if the disk is full, and otherwise 0.
+    """
     return raft.log.last_index + 1 if is_own_disk_full(raft) else 0
 
 

@@ -69,14 +69,17 @@ class FlowControl(Struct):
     _bandwidth_confirmed_ms: int = 0  # when a measurement last confirmed the bandwidth estimate
     _last_bytes_per_ms: float = 0.0  # the latest measurement, even if the link was not saturated
     _pending_confirmations: deque[tuple[int, int, int, int]] = field(default_factory=deque)
-    """One tuple for each append in flight that requested confirmation.
+    """One tuple for each append in flight that asked the follower to confirm its arrival immediately.
 
-    The tuple holds the append's round, the bytes sent since the previous such append, and the values of
+    The tuple holds the append's heartbeat round, the bytes sent since the previous such append, and the values of
     `_delivered_bytes` and `_delivered_at_ms` when the append was sent.
     """
 
     def needs_confirmation(self, size: int) -> bool:
-        """Return whether an append of `size` bytes should request confirmation, which is needed every half window."""
+        """Return whether an append of `size` bytes should ask the follower to confirm its arrival immediately.
+
+        The leader requests a confirmation each time that it has sent half of the flow-control window.
+        """
         return 2 * (self._bytes_since_confirm_request + size) >= self.window_bytes
 
     def record_append(self, size: int, round: int, now: int, *, confirm: bool) -> None:
@@ -99,7 +102,7 @@ class FlowControl(Struct):
     def record_other_traffic(self, size: int) -> None:
         """Record that `size` bytes of other traffic, such as a snapshot chunk, were sent on the same connection.
 
-        They count as delivered once a later append is confirmed.
+        The bytes count as delivered once the follower confirms the arrival of a later append.
         """
         self.in_transit_bytes += size
         self._bytes_since_confirm_request += size
@@ -285,7 +288,11 @@ def all_have_commit_index(raft: Raft, role: Leader) -> bool:
 
 
 def needs_append(raft: Raft, progress: Progress, commit_notice_due: bool) -> bool:
-    """Return whether blocks can be sent to a follower now, or a commit index that it has not been sent is due."""
+    """Return whether the leader should send a follower an append now.
+
+    An append is needed if there are new blocks and flow control allows them, or if a new commit index is due and has
+    not been sent to this follower.
+    """
     if progress.outgoing_snapshot is not None or (progress.probing and progress.probe_sent):
         return False
     if progress.next_index <= raft.log.last_index:

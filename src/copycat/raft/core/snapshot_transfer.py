@@ -206,10 +206,11 @@ class IncomingSnapshot(Struct, kw_only=True):
 
 
 def on_snapshot_taken(raft: Raft, role: Leader | None, event: SnapshotTaken) -> None:
-    """Record a new local snapshot, and compact the log except for entries needed after an ongoing snapshot transfer.
+    """Record a new local snapshot, and compact the log.
 
-    The snapshot is sent to lagging followers from now on, unless a newer snapshot arrived from a leader while it was
-    being taken.
+    A leader keeps the entries that a follower will need after the snapshot that it is currently receiving. From now on,
+    lagging followers are sent the new snapshot, unless this member has meanwhile received an even newer one from a
+    leader.
 
     Args:
         role: The leader's state, or None if this member is not the leader.
@@ -433,8 +434,8 @@ def on_snapshot_receive_failed(raft: Raft, role: Follower, event: SnapshotReceiv
 def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) -> None:
     """Install a fully received snapshot, or only commit up to its index if the log already contains its last entry.
 
-    This is done even if the leader has changed during the transfer. This member refuses snapshots older than its own
-    newest snapshot, and the new leader's snapshot may be older.
+    The snapshot is used even if the leader has changed during the transfer. Waiting for the new leader's snapshot might
+    not work: that snapshot may be older, and a member refuses a snapshot that is older than one it has already stored.
     """
     incoming = role.incoming_snapshot
     snapshot = event.snapshot

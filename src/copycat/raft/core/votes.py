@@ -1,7 +1,8 @@
 """Handling of vote and pre-vote requests, which is the same in every role.
 
-A pre-vote asks whether a member would grant its vote, and changes no term. The vote lockout that supports the leader
-lease also applies to requests from later terms: while it lasts, such a request does not make the member adopt its term.
+A pre-vote asks whether a member would grant its vote, and changes no term. While a leader's lease may be valid, a
+member refuses all votes (the vote lockout). During that time, the member does not even adopt the higher term of a vote
+request.
 
 Source: Raft dissertation §3.4, §3.6.1, §4.2.3, §9.6; protocol §3.1, §3.2, §3.3.
 """
@@ -61,10 +62,10 @@ def can_vote_for(raft: Raft, request: PreVoteRequest | VoteRequest) -> bool:
 def accepts_election(raft: Raft, candidate_id: str) -> bool:
     """Return whether this member accepts an election now, given what it knows about the current leader.
 
-    This keeps a disruptive candidate from deposing a live leader (Raft dissertation §4.2.3). During the vote lockout,
-    no election is accepted. After the lockout, and until the election timeout, a follower accepts an election only if
-    it has itself seen the leader die. A leader accepts an election once it has had no contact with a quorum for
-    `lease_ms`.
+    This keeps a disruptive candidate from deposing a live leader (Raft dissertation §4.2.3). No election is accepted
+    while the leader's lease may be valid. From then until the election timeout, a follower accepts an election only if
+    the follower knows that the leader is dead. A leader accepts an election once it has had no contact with a quorum
+    for `lease_ms`.
     """
     if raft.in_vote_lockout:
         return False

@@ -62,10 +62,16 @@ AuditRecord = list[Any]
 """An admin command in the audit log: `[index, time, user, serial number, command, arguments]`."""
 
 OperationKey = tuple[int, int, int]
-"""The (target, handle, operation id) prefix of an operation, by which permission checks are cached."""
+"""The first three fields of an operation: (state machine id, handle number, operation id).
+
+The results of permission checks are cached under this key.
+"""
 
 CACHED_KEYS_MAX: Final = 4096
-"""The maximum number of cached permission checks per user. A client may have any number of handles."""
+"""The maximum number of cached permission checks per user.
+
+The cache needs a limit because its keys include the handle number, and a client may open any number of handles.
+"""
 
 _PATH_RIGHTS_MASK: Final = int(~Right.METRICS)
 
@@ -103,7 +109,8 @@ class UserRights(Struct, eq=False):
     def rights_at(self, path: str) -> int:
         """Return the rights that apply at `path`, including those granted at its ancestors.
 
-        METRICS is never included, because it must not reveal which resources exist.
+        METRICS is never included. Any right at a path makes the resource there visible, and METRICS must not reveal
+        which resources exist.
         """
         grants = self.grants
         found = grants.get("", 0) | grants.get(path, 0)
@@ -140,7 +147,10 @@ class UserRights(Struct, eq=False):
         return bool(self.grants.get("", 0) & (Right.METRICS | Right.ADMINISTER)) or self.authorize(Right.METRICS, "")
 
     def can_see_quota(self, key: str) -> bool:
-        """Return whether this user may see a quota and its usage, as it may for any quota that can limit its calls."""
+        """Return whether this user may see a quota and its usage.
+
+        An administrator sees all quotas. Any other user sees the quotas that can limit that user's own calls.
+        """
         kind, _, place = key.partition("/")
         if self.has_rights(Right.ADMINISTER, ""):
             return True
@@ -154,8 +164,8 @@ class UserRights(Struct, eq=False):
     def allows_all(self, keys: Iterable[OperationKey]) -> bool:
         """Return whether the user may run operations with all of the given keys, and cache the allowed keys.
 
-        The result is False if a target does not exist yet. The caller then checks each operation just before running
-        it.
+        The result is also False if an addressed state machine does not exist yet. The caller then checks each operation
+        just before running the operation.
         """
         for kind in keys:
             target = self.targets.get(kind[0])
@@ -222,8 +232,8 @@ class RefusalRecord(NamedTuple):
 class Refusals(Derived):
     """A bounded record of the latest permission refusals, for administrators to inspect.
 
-    It includes the calls that would have been refused in WATCH mode. It is not replicated state: each member has its
-    own record, because it also serves queries.
+    The record includes calls that were allowed only because permissions are in WATCH mode. It is not replicated state:
+    queries are refused by the member that serves them, so each member's record differs.
 
     When the record is full, the oldest entry of the user with the most entries is dropped, so that no user can flush
     out the attempts of others.
@@ -270,9 +280,9 @@ def admin_refusal_record(caller: Caller, act: str, arguments: object) -> Refusal
 
 
 ACCESS_TARGET_ID: Final = -5
-"""The target id of the access state machine, which comes last in snapshots and state checks.
+"""The id of the state machine that stores permissions, which comes last in snapshots and in state comparisons.
 
-Client operations cannot address it.
+Client operations cannot address this state machine.
 """
 
 SET_SESSION_OWNER: Final = "own"
@@ -367,7 +377,11 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     @property
     def rules_index(self) -> int:
-        """A log index at or after the last change to the mode, grants or revocations, or 0 if there was no change."""
+        """The log index of the last change to the permission mode, grants or revocations, or 0 if there was none.
+
+        If that change is no longer in the bounded history of admin commands, this is the index of the oldest command in
+        the history, which is an upper bound.
+        """
         oldest = (
             self.admin_history[0][0] if len(self.admin_history) >= ADMIN_HISTORY_MAX else 0
         )  # older commands were dropped
@@ -384,7 +398,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     @property
     def is_etcd_closed(self) -> bool:
-        """Whether etcd clients need a right to their keys, as they do from the first grant there until `_open_etcd`."""
+        """Whether etcd clients need a right to access their keys.
+
+        They need one from the first grant on the etcd path until an administrator opens etcd to all callers again.
+        """
         return self.etcd_stays_closed or any(ETCD_PATH in granted for granted in self.grants.values())
 
     def is_owner(self, session_id: int, caller: Caller) -> bool:
@@ -403,10 +420,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
                 self.assign_rights(session)
 
     def assign_rights(self, session: ServerSession) -> None:
-        """Set a session's user and rights from its owner.
+        """Set a session's user and rights from the session's owner.
 
-        A session without an owner is unrestricted unless permissions are on, so no refusals are recorded for it in
-        WATCH mode.
+        A session without an owner is unrestricted unless the permission mode is ON. WATCH mode therefore records no
+        refusals for such a session.
         """
         owner = self.owners.get(session.id, UNKNOWN_CALLER)
         session.user = owner.name
@@ -427,9 +444,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.evicted_sessions.discard(session_id)
 
     def eviction_reason_lookup(self) -> Callable[[int], str]:
-        """Return a function that maps the id of an evicted session to the reason to report to its client.
+        """Return a function that takes the id of an evicted session, and returns a message that explains the eviction.
 
-        The function is valid until the next admin command.
+        A session is evicted if leaders no longer respond to its client. The function is valid until the next admin
+        command.
         """
         enders = {act[5][0]: act[2] for act in self.admin_history if act[4] == AdminCommand.END_SESSION and act[5]}
 
@@ -567,9 +585,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.refresh_session_rights()
 
     def _end_session(self, session_id: int) -> None:
-        """Evict a session so that it expires, which releases its locks only after its client has noticed.
+        """Evict a session: leaders stop responding to its client, so that the session expires.
 
-        A session that has already ended is not an error, because an administrator who got no response will retry.
+        The client thus notices the loss before the session's locks are released. Naming a session that has already
+        ended is not an error, because an administrator who got no response will retry.
         """
         if type(session_id) is not int:
             raise ConfigurationError(f"a session has a number, not {session_id!r:.50}")
@@ -604,7 +623,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return {"mode": self.mode, "acts": self.admin_history}
 
     def _audit_only(self, *_arguments: str | int) -> None:
-        """Do nothing: the command is logged only for auditing, and the server performs it once it is in the log."""
+        """Do nothing, for an admin command that the log records only for auditing.
+
+        The server performs such a command itself, outside the state machine, once the command is in the log.
+        """
 
     def turn_permissions_off(self) -> None:
         """Turn permissions off in the initial state of a new cluster, leaving grants and revocations in place."""

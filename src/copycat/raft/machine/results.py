@@ -1,7 +1,8 @@
 """Limits the memory that a batch's results occupy while the batch is executing.
 
-Once the batch is complete, the executor decides from the sizes alone which results are too large. Until then, a result
-that is certain to be too large is replaced by a placeholder with its size. This does not change any outcome.
+When a batch is complete, the executor replaces the results that are too large with failures, judging only by their
+sizes. A result that is certain to be too large can therefore be dropped early, and a placeholder that records its size
+is kept instead. Clients receive the same results either way.
 
 Source: protocol §5.2.
 """
@@ -26,9 +27,10 @@ class ResultBudget:
     A batch with a single operation does not need `start_batch` and `finish_batch`.
 
     Attributes:
-        measure: Returns the encoded size of a result. The executor sets it.
-        untracked_length_max: Results up to this length need not be added, because even a whole batch of them fits.
-        size_max: The size in bytes above which the next result is too large.
+        measure_result_bytes: Returns the encoded size of a result. The executor sets this function.
+        untracked_length_max: The length up to which a result need not be counted, because even a whole batch of such
+            results fits in a response.
+        next_result_bytes_max: The size in bytes above which the next result is too large.
     """
 
     __slots__ = ("_are_queries", "_count", "_size", "measure", "size_max", "untracked_length_max")
@@ -58,10 +60,15 @@ class ResultBudget:
         return size > RESULTS_BYTES_MAX
 
     def add(self, result: Any) -> Any:
-        """Add a result to the total. It must be a failure, or a value whose length no later operation can change.
+        """Add the size of a result to the batch's total.
+
+        Args:
+            result: An `OperationFailure`, or an immutable or already encoded value. The size is measured now, so later
+                operations must not be able to change it.
 
         Returns:
-            The result, or an `Oversized` if it is too large regardless of the batch's other results.
+            The result, or an `Oversized` placeholder if the result is too large regardless of the batch's other
+            results.
 
         Raises:
             AnswerTooLargeError: If the batch has several queries, and their results do not fit in one response.

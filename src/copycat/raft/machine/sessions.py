@@ -134,7 +134,8 @@ class ServerSession:
     def event_index(self) -> int:
         """The log index of the latest event published to this session, or 0 if there was none.
 
-        Dropped events count as well, so that the client waits for the GAP event that reports them.
+        Dropped events count as well. The client waits for events up to this index, and so also waits for the GAP event
+        that reports the dropped events.
         """
         return 0 if self.events is None else self.events.missed_index or self.events.index
 
@@ -144,7 +145,7 @@ class ServerSession:
         return self.events
 
     def raise_level(self, level: int) -> None:
-        """Raise the session's feature level to `level`, which was not yet active when the session started."""
+        """Raise the session's feature level to `level`, if that is higher than the level with which it registered."""
         if level > self.level:
             self.level = level
             if self.events is not None:
@@ -227,20 +228,23 @@ class Sessions:
 
 # -- events ------------------------------------------------------------------------------------------------------------
 
+# The limits on the number and total size of a session's unacknowledged events. A session that exceeds either limit
+# ends, at the same index on every server, so the values are part of the replicated behaviour. If the client supports
+# GAP events, droppable events are dropped instead, and the queue may hold twice as many other events.
 EVENTS_COUNT_MAX = 1 << 17
 EVENTS_BYTES_MAX = 32 << 20
 BATCH_BYTES_MAX = 15 << 20
-"""The maximum size of the events in one frame: a whole batch, or a single event if the client accepts split batches.
+"""The maximum size of the events in one frame.
 
-The two preceding constants limit the number and total size of a session's unacknowledged events. A session that exceeds
-any of the three limits ends, at the same index on every server, so the values are part of the replicated behaviour. If
-the client supports GAP, droppable events are dropped instead, and the queue may hold twice as many other events.
+The limit applies to all events of one log index together, or to each event if the client accepts them in several
+frames. A session that exceeds the limit ends on every server, unless the event can be dropped. All members must
+therefore use the same value.
 """
 
 GUARANTEED_BATCH_COUNT = 8
-"""The number of event batches that always fit in a queue, however large they are, if the client accepts split batches.
+"""The number of event batches that always fit in a session's queue, however large the batches are.
 
-This value is part of the replicated behaviour.
+The guarantee applies only to clients that accept a batch in several frames. All members must use the same value.
 """
 
 UNBOUNDED = 1 << 60
@@ -339,9 +343,10 @@ class EventQueue:
         return not self.supports_split_batches or len(self._batches[-1].events[-1]) > BATCH_BYTES_MAX
 
     def accepts_droppable(self, event: bytes) -> bool:
-        """Return whether the queue can accept a droppable event.
+        """Return whether the queue has room for an event that may be dropped for a slow client.
 
-        After an event has been dropped, the result is False until the GAP that reports it has been queued.
+        Once an event has been dropped, the result stays False until a GAP event, which reports the loss, has been
+        queued.
         """
         return (
             not self.gaps
@@ -351,7 +356,11 @@ class EventQueue:
         )
 
     def record_dropped(self, index: int, gap: bytes) -> None:
-        """Record that an event published at `index` was dropped. `gap` is the GAP event that will notify its handle."""
+        """Record that an event published at `index` was dropped.
+
+        Args:
+            gap: The encoded GAP event that will later notify the affected handle that it has missed events.
+        """
         self.gaps[gap] = None
         self.missed_index = index
         self.queue_gaps_if_space(index)  # queues the GAP immediately if the event was merely too large

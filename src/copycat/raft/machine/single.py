@@ -73,7 +73,7 @@ class SingleMachine:
         ]
 
     def _encode_at_end_of_batch(self, result: Any) -> Any:
-        """Encode a result at the end of its batch, as older feature levels require.
+        """Encode a result after its whole batch has run, as older feature levels require.
 
         A result that cannot be encoded is returned unchanged, so that the executor produces the failure message.
         """
@@ -81,7 +81,10 @@ class SingleMachine:
         return result if encoded.__class__ is OperationFailure else encoded
 
     def _count_if_immutable(self, result: Any) -> Any:
-        """Add an immutable result to the size budget now. A mutable result is left until the end of the batch."""
+        """Add the size of an immutable result to the batch's total now, and return the result or its placeholder.
+
+        A mutable result is returned unchanged, and is measured at the end of the batch.
+        """
         return self._context.budget.add(result) if result.__class__ in _IMMUTABLE_RESULT_TYPES else result
 
     def _encode_immediately(self, result: Any) -> Any:

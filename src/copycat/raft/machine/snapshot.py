@@ -131,8 +131,8 @@ def sections(executor: LogExecutor) -> Steps[Iterator[SectionView]]:
 def is_snapshot_exact(executor: LogExecutor) -> bool:
     """Return whether a member that restores a snapshot taken now would behave exactly like this member.
 
-    This is always true at the newest feature levels. Before version 5 of the queue, it is false while expired items are
-    waiting for timers that will fire with later blocks.
+    This is always true at the newest feature levels. It is false only while a queue state machine below version 5 holds
+    expired items whose timers have not fired yet.
     """
     context = executor.context
     hosts = executor.machines.hosts
@@ -141,7 +141,10 @@ def is_snapshot_exact(executor: LogExecutor) -> bool:
 
 
 def compares_without_defaults(executor: LogExecutor) -> bool:
-    """Return whether state comparisons omit fields with default values, as they do once all members support it."""
+    """Return whether members omit fields that have their default value when they compare their states.
+
+    Members do so once the log records that all of them support it.
+    """
     return COMMAND_RECORDING_MARKER in executor.machines.recorded_capabilities
 
 
@@ -190,7 +193,11 @@ def _capture_sections(
 def _iterate_sections(
     first: list[SectionView], targets: list[int], lazy_capture: "LazyCapture", running_snapshots: list[RunningSnapshot]
 ) -> Iterator[SectionView]:
-    """Yield all sections, with `lazy_capture` registered for change notifications until the generator is closed."""
+    """Yield the sections in `first`, and then one section for each state machine in `targets`.
+
+    Until the generator is closed, `lazy_capture` is in `running_snapshots`, and so captures each state machine before
+    the state machine changes.
+    """
     running_snapshots.append(lazy_capture)
     try:
         yield from first
@@ -201,16 +208,17 @@ def _iterate_sections(
 
 
 class LazyCapture:
-    """Captures each state machine of a running snapshot on demand: when it is written, or before it first changes.
+    """Captures each state machine for a snapshot in progress as late as possible.
 
-    Code that changes a state machine must first call `ReplicaContext.before_change`.
+    A state machine is captured when the snapshot writer reaches it, or just before it first changes. Code that changes
+    a state machine must therefore first call `ReplicaContext.before_change`.
 
     Args:
-        hosts: The state machines that existed when the snapshot started, by target.
+        hosts: The state machines that existed when the snapshot started, by id.
 
     Attributes:
-        large_targets: The targets that should be captured incrementally. Until `classify_by_size` has run, it contains
-            all targets.
+        large_targets: The ids of the state machines that should be captured incrementally. The set contains all ids
+            until `classify_by_size` has run.
     """
 
     def __init__(
@@ -372,8 +380,8 @@ def _part_records(parts: Iterator[Part], where: str) -> Iterator[SnapshotRecord]
 def _capture_error(error: Exception, where: str) -> SnapshotError:
     """Wrap `error` in a SnapshotError that names the resource whose state could not be captured.
 
-    Capturing changes no state, so no error in it halts the member. Otherwise a backup or a state check would halt all
-    members.
+    Capturing changes no state, so even a process-specific error need not halt the member. If it did, one backup or
+    state comparison could halt all members.
     """
     return SnapshotError(f"{where} cannot be put into a snapshot: {str(error) or repr(error)}")
 
@@ -427,7 +435,10 @@ def restore(executor: LogExecutor, records: Iterable[SnapshotRecord]) -> None:
 
 
 def _deduplicate_records(records: Iterator[SnapshotRecord]) -> Iterator[SnapshotRecord]:
-    """Yield `records` with identical results and events deduplicated in memory, as in the original executor."""
+    """Yield `records`, with equal results and events replaced by references to a single bytes object.
+
+    The member that wrote the snapshot shared those objects too, so restoring it should not need more memory.
+    """
     copies: dict[bytes, bytes] = {}
     for record in records:
         if record[:1] == [SnapshotRecordKind.RUN] and record[-1].__class__ is bytes:

@@ -95,15 +95,15 @@ class _MethodTimers:
 
 
 STALE_HEAP_ENTRIES_ALLOWED: Final = 64
-"""The number of stale entries that a timer heap may accumulate before a rebuild is considered."""
+"""The number of obsolete entries, such as cancelled timers, that a timer heap tolerates without being rebuilt."""
 
 
 class _Schedule:
     """The timers of one state machine.
 
     Attributes:
-        heap_key: This schedule's key in the heap of `Timers`. It belongs to the next timer, or to an earlier timer that
-            has since fired or been cancelled.
+        heap_key: The key that orders this state machine in the replica-wide heap. It is the key of the machine's next
+            timer, or of an earlier timer that has since fired or been cancelled.
     """
 
     __slots__ = ("count", "heap", "heap_key", "timers_by_method")
@@ -140,9 +140,9 @@ This value is part of the replicated behaviour.
 """
 
 FAIR_SHARE_TIMERS: Final = 10
-"""The number of due timers that each state machine may fire in a block before any state machine fires more.
+"""The number of due timers that each state machine may fire in one log block before the other machines get a turn.
 
-This value is part of the replicated behaviour.
+All members must use the same value.
 """
 
 
@@ -220,7 +220,10 @@ class Timers:
         return None if schedule is None or schedule.heap[0].due > time else self._pop(schedule)
 
     def pop_due_for_block(self, time: int) -> Iterator[Timer]:
-        """Remove and yield the due timers that one log block may fire, giving each state machine a fair share first."""
+        """Remove and yield the due timers that one log block may fire, up to TIMERS_PER_BLOCK_MAX.
+
+        Each state machine first gets up to FAIR_SHARE_TIMERS. The remainder goes to the earliest timers.
+        """
         left = TIMERS_PER_BLOCK_MAX
         for in_turn in (FAIR_SHARE_TIMERS, TIMERS_PER_BLOCK_MAX):
             fired: Counter[int] = Counter()  # by target

@@ -128,26 +128,27 @@ All replicas must use the same value, so it is not configurable.
 """
 
 RESULTS_BYTES_MAX = 15 << 20
-"""The maximum size of the results in one frame: all results of a batch, or one result if the batch is split.
+"""The maximum size of the results in one frame.
 
-All replicas must use the same value.
+The limit applies to all results of a batch together, or to each result if the batch is split across frames. All
+replicas must use the same value.
 """
 
 RESULTS_PART_BYTES = 64 << 10
 """The target size of each part when a batch's results are split. A larger result forms a part of its own."""
 
 SPLIT_RESULTS_BYTES_MAX = 32 << 20
-"""The maximum total size of a batch's results when they are split into parts.
+"""The maximum total size of a batch's results when they are split across several frames.
 
-Members retain the results until the client acknowledges them. The results may also be relayed through a follower, whose
-connection is dropped once 64 MiB are queued for it.
+The total is limited because members keep the results in memory until the client acknowledges them. In addition, a
+follower may relay the results, and its connection is dropped once 64 MiB are queued for it.
 """
 
 RESULT_BYTES_MAX: Final = SPLIT_RESULTS_BYTES_MAX // 2
-"""An upper bound on the size of any single result.
+"""An upper bound on the size of any single result, above which the result need not be encoded at all.
 
-It exceeds RESULTS_BYTES_MAX, because each result may take half of SPLIT_RESULTS_BYTES_MAX in a batch of two commands
-that exceeds that total.
+The bound is slightly above RESULTS_BYTES_MAX because of one case. If a batch's results exceed SPLIT_RESULTS_BYTES_MAX
+in total, each result may keep an equal share of that limit. With two commands, the share is one half.
 """
 
 TYPE_HEADER = Struct("<HH")  # version, length of the name; then the name
@@ -199,7 +200,7 @@ Source: protocol §4.3.
 """
 
 COMMAND_RECORDING_MARKER: Final = ("copycat 1: record()", 1)
-"""A pseudo-command that a member announces to show that it supports recording commands in the log."""
+"""A dummy capability by which a member announces that its release can record supported commands in the log."""
 
 _ARGUMENT_COUNT_PATTERN: Final = re.compile(r"(.*) \d+: .* with (\d+) arguments\(\)", re.DOTALL)
 
@@ -256,9 +257,9 @@ def capabilities_to_record(
 ) -> list[Capability]:
     """Return the sorted types and commands to record in the log, given those that each member has `announced`.
 
-    A type is recorded while all members support it. A command is first recorded when all members support it, and stays
-    recorded as long as any member does. A member that has lost the command then halts at its next call instead of
-    diverging.
+    A type is recorded while all members support the type. A command is first recorded when all members support the
+    command, and stays recorded as long as any member does. A member whose class has lost a recorded command then halts
+    when the log next calls that command, instead of diverging.
     """
     anywhere = set[Capability]().union(*announced)
     common = anywhere.intersection(*announced)
@@ -268,13 +269,13 @@ def capabilities_to_record(
 
 
 class MemberStart(NamedTuple):
-    """One start of a member's process, identified by a start counter from its data directory and a random mark.
+    """One run of a member's process, identified by a start counter from its data directory and a random `mark`.
 
-    Members exchange their starts in the handshake, in order to detect a rolled-back data directory.
+    Members exchange these records in the handshake, in order to detect a data directory that was rolled back.
 
-    A member that starts from a copy of its directory continues counting from the number in the copy. Its peers have
-    already seen that number, perhaps with a different mark. The member then switches to a number above the latest one
-    that they know, and keeps its mark.
+    A member that starts from an old copy of its directory reuses a counter value that its peers have already seen,
+    perhaps with a different mark. The member then switches to a value above the latest one that its peers know, and
+    keeps its mark.
 
     Source: protocol §2.8, §10.7.
     """
@@ -283,31 +284,34 @@ class MemberStart(NamedTuple):
     mark: bytes
 
     def supersedes(self, other: "MemberStart") -> bool:
-        """Return whether this start proves that `other` is not the member's latest start."""
+        """Return whether this run of a member's process proves that `other` is not the member's latest run."""
         return self.number >= other.number and self != other
 
     def conflicts_with(self, history: Iterable["MemberStart"]) -> bool:
-        """Return whether `history` has a different start with the same number.
+        """Return whether `history` has another run of the member's process with the same start counter.
 
-        A conflict proves that one of the two starts used a copy of the data directory. A number that is missing from
-        `history` proves nothing, so a history can always be shortened safely.
+        A conflict proves that one of the two runs used a copy of the data directory. A counter value that is missing
+        from `history` proves nothing, so a history can always be shortened safely.
         """
         return any(start.number == self.number and start.mark != self.mark for start in history)
 
 
 OWN_STARTS_MAX: Final = 512
-"""The maximum length of a member's own start history. Each start takes 13 bytes in its metadata and handshake."""
+"""The maximum number of its own process starts that a member remembers.
+
+Each record takes 13 bytes in the member's metadata and handshake.
+"""
 
 PEER_STARTS_MAX: Final = 32
-"""The maximum length of the start history that a member stores for each peer."""
+"""The maximum number of process starts that a member remembers for each peer."""
 
 
 def append_start(history: Sequence[MemberStart], start: MemberStart, limit: int) -> tuple[MemberStart, ...]:
-    """Return `history` with `start` appended, and with at most `limit` starts.
+    """Return a member's `history` of process starts with `start` appended, shortened to at most `limit` records.
 
-    A full history drops a start from the middle, because both ends are needed. The oldest starts expose a copied
-    directory that has been started many times since the copy. The newest starts expose a copy of a directory that had
-    been started many times before.
+    A full history drops a record from the middle, because both ends are needed to detect a copied data directory. The
+    oldest records expose a copy that was made early and has been started many times since. The newest records expose a
+    copy that was made recently, after many starts.
     """
     if len(history) < limit:
         return (*history, start)
@@ -315,14 +319,15 @@ def append_start(history: Sequence[MemberStart], start: MemberStart, limit: int)
 
 
 class Acknowledgement(NamedTuple):
-    """The latest acknowledgement that one member has received from another, used to detect rolled-back directories.
+    """The latest acknowledgement that one member has received from another.
 
-    Only the latest term is retained. A leader's appends count as acknowledgements of its own durable index.
+    If the sender later lacks what it acknowledged, its data directory was rolled back. Only the latest term is
+    retained. An append from a leader also counts, as an acknowledgement of the leader's own durable index.
 
     Attributes:
         term: The term of the acknowledgement.
-        match_index: The index up to which the acknowledging member's log was durable.
-        voted: Whether the acknowledging member voted for the receiver in `term`.
+        match_index: The index up to which the sender's log was durable.
+        voted: Whether the sender voted for the receiver in `term`.
     """
 
     term: int

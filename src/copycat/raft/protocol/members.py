@@ -234,14 +234,15 @@ def negotiate_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
 FORMER_ADDRESSES_MAX = 8
 """The maximum number of former addresses remembered for a member that has moved.
 
-It is more than outdated command-line arguments are likely to need.
+An outdated command line may still name a former address, but is unlikely to be more than this many moves behind.
 """
 
 REMOVED_IDS_MAX = 1000
 """The maximum number of ids of removed members that a configuration retains.
 
-They take at most 64 KiB of the 1 MiB that an entry may have. After this many removals, a removed member's
-acknowledgements no longer count. If that member returns, it is still refused, because its configuration is too old.
+The ids take at most 64 KiB of the 1 MiB that a log entry may have. Dropping an older id is safe: after this many
+further removals, that member's acknowledgements no longer count. If the member returns, it is still refused, because
+its configuration is too old.
 """
 
 
@@ -292,8 +293,12 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     def added(self, member: Member, incarnation: bytes) -> "Configuration":
         """Return the configuration with `member` added as a learner, or unchanged if it is already a member.
 
+        Args:
+            incarnation: The id of the member's data directory.
+
         Raises:
-            ConfigurationError: If the id was removed or belongs to another incarnation, or the address is taken.
+            ConfigurationError: If the member id was removed or belongs to another data directory, or the address is
+                taken.
         """
         known = {each.id: each for each in self.all_members}
         if member.id in self.removed:

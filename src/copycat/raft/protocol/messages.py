@@ -185,7 +185,7 @@ class InstallResponse(Struct):
 class TimeoutNow(Struct):
     """The message that completes a leadership transfer by making the receiver start an election immediately.
 
-    The receiver has the sender's whole log, and the sender no longer serves lease reads.
+    The leader sends it once the receiver has the whole log, and serves no lease reads afterwards.
     """
 
     term: int

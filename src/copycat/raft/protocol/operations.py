@@ -133,8 +133,9 @@ RESULT_TOO_LARGE = "ResultTooLargeError"
 RESULTS_TOO_LARGE = "ResultsTooLargeError"
 """The `OperationFailure.kind` that replaces all results in a frame that was too large.
 
-Some of those results may have been refusals, so the outcome is unknown. The name must differ from that of any refusal,
-or clients of earlier releases would conclude that nothing was applied.
+Some of the replaced results may have been refusals, so it is unknown which commands were applied. Clients of earlier
+releases recognize refusals by name and conclude that nothing was applied, so this name must differ from that of any
+refusal.
 """
 
 
@@ -243,7 +244,10 @@ class ResultDecoder:
         return ResultDecoder(decode, self._errors)
 
     def recreate_error(self, generic_error: CopycatError) -> Exception:
-        """Recreate the state machine's exception from `generic_error`, or return that if the class is undeclared."""
+        """Convert `generic_error` back into the exception that the state machine raised.
+
+        If the state machine has not declared that exception's class, `generic_error` is returned unchanged.
+        """
         return recreate_exception(generic_error, [self._errors])
 
 
@@ -338,10 +342,12 @@ class ValueCodec(Protocol):
         """
 
     def encode_by_type(self, value: Any, kind: TypeHint, /) -> bytes | None:
-        """Encode a value with unregistered Enums, which `encode_value` refuses, if the annotation `kind` names them.
+        """Encode a value that contains Enums which are not registered with the serializer, using the annotation `kind`.
+
+        `encode_value` refuses such a value.
 
         Returns:
-            The encoded value, or None if the annotation does not help.
+            The encoded value, or None if the annotation does not name those Enums.
         """
 
     def encode_state(self, value: Any) -> bytes:
@@ -458,7 +464,10 @@ class Method:
         return self._qualified_name
 
     def within(self, machine: type) -> Self:
-        """Return a copy of this method with the type variables bound by `machine`, such as `Users(Store[User])`."""
+        """Return a copy of this method whose annotations use the type arguments of the subclass `machine`.
+
+        For example, in `class Users(Store[User])`, the type variable of `Store` becomes `User`.
+        """
         own = object.__new__(type(self))
         vars(own).update((name, each) for name, each in vars(self).items() if name not in ANNOTATION_CACHE_ATTRIBUTES)
         own._type_arguments = type_arguments(machine).get(self._owner, {})
@@ -474,7 +483,10 @@ class Method:
 
     @property
     def log_name(self) -> str:
-        """The name that identifies this method in the log, which stays the same if the method is renamed."""
+        """The name that identifies this method in the log.
+
+        It is the explicit `id=` if the decorator was given one, and otherwise the method's name.
+        """
         return self.name if self._id is None else str(self._id)
 
     @cached_property
@@ -514,7 +526,10 @@ class Method:
 
     @cached_property
     def _parameter_classes(self) -> tuple[frozenset[TypeHint], ...]:
-        """For each parameter, the classes whose instances match its annotation regardless of their contents."""
+        """The classes in each parameter's annotation, with unions expanded.
+
+        An argument of exactly such a class matches the annotation without an inspection of its contents.
+        """
         unions = (Union, UnionType)
         return tuple(frozenset(get_args(kind) if get_origin(kind) in unions else [kind]) for kind in self.kinds)
 
@@ -553,7 +568,7 @@ class Method:
         return len(arguments) if arguments.__class__ is tuple else 0
 
     def reader(self, codec: ValueCodec) -> Callable[[bytes], CallArguments]:
-        """Return `read` bound to `codec`, with a fast path if all parameters are simple scalars."""
+        """Return a function that decodes the arguments of a call with `codec`, with a fast path for simple scalars."""
         kinds: Any = self.kinds
         read = partial(self.read, codec)
         return codec.row_decoder(tuple[kinds], read) if kinds and self._has_only_scalar_parameters else read
@@ -585,7 +600,8 @@ class Method:
         """Encode the method's return value for sending to the client.
 
         Args:
-            by_type: Whether all members support unregistered Enums that the return annotation names.
+            by_type: Whether an Enum that is not registered with the serializer may be encoded by means of the return
+                annotation. This requires that all members support that encoding.
         """
         try:
             return codec._encode_result(result)

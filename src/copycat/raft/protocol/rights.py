@@ -48,7 +48,10 @@ ETCD_PATH: Final = "etcd"
 """The path that holds the keys of etcd clients. The etcd port admits every caller until a right is granted here."""
 
 NO_RIGHT: Final = Right(0)
-"""The empty set of rights, required by an operation that only releases or ends something that its session owns."""
+"""The empty set of rights.
+
+An operation requires no right if it only releases or ends something that the caller's session owns.
+"""
 
 
 class Mode(enum.StrEnum):
@@ -100,7 +103,10 @@ UNKNOWN_CALLER: Final = Caller()
 MEMBER_PREFIX: Final = "member/"
 USER_PREFIX: Final = "user/"
 ADMINISTRATOR: Final = "user/admin"
-"""The built-in user that has every right, like a member, so that whoever issues certificates is never locked out."""
+"""The name of the built-in user that has every right.
+
+An operator who can issue certificates can issue one for this user, and so is never locked out.
+"""
 
 
 def is_superuser(name: str) -> bool:

@@ -259,8 +259,9 @@ class Executor(Protocol):
     def overdue(self, callback: Callable[..., None]) -> int:
         """Return the number of timers for `callback` that are due but will only fire with later log entries.
 
-        The number is nonzero only if very many timers are due at once. To hide this delay from its callers, a state
-        machine can compare `Scheduled.due` with `time`.
+        The number is nonzero only if very many timers are due at once. A state machine whose callers must not see this
+        delay can treat a timer as fired when its `Scheduled.due` is not after `time`, for example by hiding an entry
+        that the timer will remove.
         """
 
     def cancel_all(self, callback: Callable[..., None]) -> None:
@@ -313,7 +314,10 @@ class Executor(Protocol):
         """
 
     def all_have(self, operation_id: int) -> bool:
-        """Return whether the log records, at the current index, that every member's class has this command."""
+        """Return whether every member supports the command `operation_id` of this state machine.
+
+        The answer comes from the log, so it is the same on all members at the current index.
+        """
 
 
 Hook = TypeVar("Hook", bound=Callable[..., None])
@@ -330,11 +334,11 @@ def own_sessions(hook: Hook) -> Hook:
 
 
 def found_sessions(hook: Hook) -> Hook:
-    """Mark a hook like `own_sessions`, and declare that `restore` looks up every session that has state here.
+    """Mark an `expire` or `close` hook as needed only for sessions that have used the resource, even after a restore.
 
-    The state machine's `restore` must call `Executor.session` for each such session. Ending a session then stays cheap
-    even after a snapshot is restored, however many resources there are. Apply this decorator to every session hook of
-    the state machine.
+    This extends `own_sessions`. The state machine's `restore` must call `Executor.session` for every session about
+    which the snapshot holds state. Ending a session then stays cheap even after a snapshot is restored, however many
+    resources there are. Apply this decorator to every session hook of the state machine.
     """
     hook.__dict__["is_for_found_sessions"] = True
     return own_sessions(hook)
@@ -380,8 +384,8 @@ class StatePart:
     def leave(self, session: "Session") -> None:
         """Handle the end of a session.
 
-        This may be called only for sessions that have sent commands to the resource. If it is decorated with
-        `found_sessions`, that also applies after a snapshot is restored.
+        Copycat may skip this hook for a session that has sent no command to the resource. If the hook is decorated with
+        `found_sessions`, Copycat may do so even after a snapshot is restored.
         """
 
     def restored_from_backup(self, executor: "Executor") -> None:
@@ -547,8 +551,8 @@ class StateMachine:
     def restored_from_backup(self) -> None:
         """Handle the restore of the state from a backup into a new cluster.
 
-        All sessions of the old cluster have ended. Clients may have seen results there that came after the backup, and
-        so never happened in this cluster. See `copycat restore`.
+        All sessions of the old cluster have ended. Clients of the old cluster may have seen results of commands that
+        ran after the backup was taken, and those commands never happened in the new cluster. See `copycat restore`.
         """
 
     # -- snapshots -----------------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ Fields may be missing, because the member runs another release or withholds them
 """
 
 StatusView = Mapping[str, Any]
-"""A `StatusDocument` that is only read."""
+"""A member's status as a read-only mapping. See `StatusDocument`."""
 
 QuotaUsageRow = list[Any]
 """The limits and current usage of one quota, as sent in the details of a status. See `Quotas.usage`."""
@@ -84,7 +84,7 @@ def decode_details(data: bytes) -> StatusDetailsRequest | None:
 
 DIGEST_BYTES = 16
 NOT_HASHED = b""
-"""A placeholder digest for a section of the state that could not be encoded, and so is not compared."""
+"""A placeholder digest for a part of a member's state that could not be encoded, and so is not compared."""
 
 Hashes = list[tuple[int, bytes]]
 """The (section id, digest) pairs of a member's state, in snapshot order.

@@ -191,7 +191,11 @@ COMBINED_FRAME_BYTES_MAX = 256 * 1024  # the size of a combined frame, unless a 
 
 
 def encode_many(tag: Tag, frames: list[tuple[int, bytes]]) -> list[bytes]:
-    """Combine many (route, client frame) pairs into few frames between members, grouping frames of equal size."""
+    """Combine many client frames into a few frames for another member, grouping client frames of equal size.
+
+    Args:
+        frames: Pairs of a route, which is the number that identifies the client's connection, and a client frame.
+    """
     sizes: dict[int, list[bytes]] = {}
     for route, frame in frames:
         sizes.setdefault(len(frame), []).append(_ROUTE.pack(route) + frame)
@@ -359,7 +363,8 @@ def encode_results(results: BatchResults, with_outcomes: bool = False) -> bytes:
     """Encode all results of a batch in a single call, replacing any unencodable result with a failure.
 
     Args:
-        with_outcomes: Whether failures include their outcome. Stored results do so from Level.FAILURE_OUTCOMES on.
+        with_outcomes: Whether each failure states if its operation was applied. For results that sessions store, this
+            must be true only once Level.FAILURE_OUTCOMES is active.
     """
     encode = _encode_results_with_outcomes if with_outcomes else _encode_results
     try:
@@ -584,9 +589,9 @@ _BYTES_HEAD = re.compile(rb"\xc4.|\xc5..|\xc6....", re.DOTALL)
 class _RecordAssembler:
     """Reassembles a large snapshot record from its fragments.
 
-    A record of events is decoded as its fragments arrive. The snapshot has a copy of each event for every handle, and
-    together the copies may far exceed a member's memory. Events that differ only in their handle therefore share their
-    payload again.
+    A record of events is decoded as its fragments arrive. A snapshot stores a separate copy of an event for every
+    handle that receives it, and together the copies may far exceed a member's memory. Events that differ only in their
+    handle are therefore made to share one payload in memory.
 
     Args:
         arguments: The payloads of the large events seen so far in this snapshot, used for deduplication.
@@ -702,7 +707,7 @@ SEQUENCE_MAX = 2**64 - 1
 
 
 def oversized_frame_replacement(head: bytes, size: int, limit: int) -> bytes | None:
-    """Return an error frame to replace a frame to a client that exceeds the size limit, or None if there is none.
+    """Return a small error frame to send to a client in place of a frame that exceeds the size limit.
 
     Clients share connections, so an oversized frame must fail only its own call and not close the connection. The
     server that cannot send the frame, or the client that cannot receive it, uses the replacement instead.
@@ -716,6 +721,9 @@ def oversized_frame_replacement(head: bytes, size: int, limit: int) -> bytes | N
         head: The first bytes of the oversized frame.
         size: The size of the oversized frame.
         limit: The transport's maximum frame size.
+
+    Returns:
+        The replacement, or None if this type of frame has none.
     """
     why = f"{size} bytes in a frame exceed the limit of {limit}, which max_frame= of a transport sets"
     try:
