@@ -15,9 +15,9 @@ from copycat.cli.measuring import (
     Measurements,
     combine_client_results,
     cpu_seconds,
-    difference,
+    difference_or_none,
     do_nothing,
-    measure_each,
+    measure_each_client,
     server_cpu_costs,
     summarize_latencies,
 )
@@ -80,7 +80,7 @@ class RunningCluster:
         """
         leader = await self.leader()
         clients = [await spawn_client(replace(job, client=number)) for number, job in enumerate(jobs)]
-        found = await measure_each(clients, self.process_ids, on_start)
+        found = await measure_each_client(clients, self.process_ids, on_start)
         if await self.leader() != leader:
             raise BenchmarkError("the leader changed during the measurement; run it again on a less busy machine")
         return found
@@ -88,7 +88,7 @@ class RunningCluster:
 
 def cpu_used_since(before: CpuSecondsByMember, process_ids: Mapping[str, int]) -> CpuSecondsByMember:
     """Return the CPU seconds that each process has used since the reading `before`."""
-    return {name: difference(before[name], cpu_seconds(process_id)) for name, process_id in process_ids.items()}
+    return {name: difference_or_none(before[name], cpu_seconds(process_id)) for name, process_id in process_ids.items()}
 
 
 def cpu_usage(process_ids: Mapping[str, int]) -> CpuSecondsByMember:

@@ -31,7 +31,7 @@ from copycat.cli.measuring import (
     combine_client_results,
     kill_clients,
     measure,
-    measure_each,
+    measure_each_client,
     read_line,
     send_line,
     server_cpu_costs,
@@ -149,7 +149,7 @@ async def run_job_in_leader(processes: list[asyncio.subprocess.Process]) -> Meas
     at = roles.index(LEADER)
     send_line(processes[at], WORK_COMMAND)
     others = {str(number): process.pid for number, process in enumerate(processes) if number != at}
-    found, used = await measure_each([processes[at]], others)
+    found, used = await measure_each_client([processes[at]], others)
     used[LEADER] = found[0]["cpu_seconds"]
     figures = {**combine_client_results(found), **server_cpu_costs(used, LEADER, found[0]["count"])}
     return {**figures, "cpu_us_client": None}

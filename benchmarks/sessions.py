@@ -10,7 +10,15 @@ from pathlib import Path
 from benchmarks.benchmark import Benchmark, BenchmarkError, Case, ChartSpec, Options, Plan
 from benchmarks.cluster import RunningCluster, cpu_usage, cpu_used_since, log_bytes, max_resident_bytes, running_cluster
 from benchmarks.figures import Column
-from copycat.cli.measuring import READY_MESSAGE, Measurements, difference, expect_line, kill_clients, mean, spawn
+from copycat.cli.measuring import (
+    READY_MESSAGE,
+    Measurements,
+    difference_or_none,
+    expect_line,
+    kill_clients,
+    mean,
+    spawn,
+)
 from copycat.raft.inquiry import fetch_member_status
 
 ROOT = Path(__file__).parent.parent
@@ -114,7 +122,7 @@ async def measure(crowd: IdleSessions, count: int, seconds: float) -> Measuremen
     if status.get("sessions", 0) < count:
         raise BenchmarkError(f"only {status.get('sessions')} of {count} sessions are open: the others have expired")
     grown = log_bytes(servers.data_directories[0]) - written  # negative if a snapshot has compacted the log
-    memory = difference(crowd.memory_before, max_resident_bytes(servers.process_ids))
+    memory = difference_or_none(crowd.memory_before, max_resident_bytes(servers.process_ids))
     return {
         "percent_leader": cpu_percent(used[leader], took),
         "percent_follower": cpu_percent(mean([each for name, each in used.items() if name != leader]), took),

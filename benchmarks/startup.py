@@ -21,7 +21,7 @@ from copycat.collections import DistributedMap
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import LOCK_FILE
 from copycat.shared.files import read_notes
-from copycat.shared.holder import keeper_release
+from copycat.shared.holder import find_keeper_release
 from copycat.testing.processes import LocalCluster
 
 MILLISECONDS = Column("ms", "ms", 1)
@@ -145,7 +145,7 @@ def background_clients(directory: str, process_count: int) -> Iterator[None]:
 
 def is_served_by_keeper(directory: str) -> bool:
     """Return whether a keeper process serves the shared directory."""
-    return keeper_release(read_notes(OsDisk(), f"{directory}/{LOCK_FILE}")) is not None
+    return find_keeper_release(read_notes(OsDisk(), f"{directory}/{LOCK_FILE}")) is not None
 
 
 def program_case(options: Options, name: str, text: str, directory: Path) -> Case:

@@ -23,8 +23,10 @@ BLOCKS = 1_000
 def next_block(log: BaseLog, commands: int) -> Block:
     """Build a block of `commands` commands that follows the last block of `log`."""
     body = bytes(commands * COMMAND_BYTES)
-    chain = zlib.crc32(body, log.last_chain)
-    return Block(log.last_index + 1, commands, 1, COMMAND_BLOCK_KIND, log.last_time, 0, log.last_chain, chain, body)
+    chain = zlib.crc32(body, log.last_chain_checksum)
+    return Block(
+        log.last_index + 1, commands, 1, COMMAND_BLOCK_KIND, log.last_time, 0, log.last_chain_checksum, chain, body
+    )
 
 
 class TemporaryLog:
@@ -44,11 +46,11 @@ class TemporaryLog:
         """Append `count` blocks and flush them together, preallocating file space as a server does."""
         for _ in range(count):
             self.log.append(next_block(self.log, commands))
-        prewrite = self.log.take_prewrite()
+        prewrite = self.log.take_preallocation_job()
         if prewrite is not None:
             prewrite.run()
-            self.log.complete_prewrite(prewrite)
-        flush = self.log.take_flush()
+            self.log.complete_preallocation(prewrite)
+        flush = self.log.take_flush_job()
         if flush is not None:
             flush.run()
             self.log.complete_flush(flush)

@@ -48,7 +48,7 @@ MARKER = (
 CLUSTER_OPTIONS = ("members", "resources", "machines", "config", "rule")
 """The marker arguments that are passed to SimulatedCluster."""
 
-RUN_ATTRIBUTE = "_copycat_run"
+CLUSTER_RUN_ATTRIBUTE = "_copycat_run"
 """The attribute of a test item in which the fixture stores its ClusterRun. `item.stash` would need pytest 7."""
 
 
@@ -67,7 +67,7 @@ class NoRewriteFinder:
     """
 
     def __init__(self) -> None:
-        self._folder = os.path.join(os.path.dirname(os.path.abspath(__file__)), "copycat", "")
+        self._package_directory = os.path.join(os.path.dirname(os.path.abspath(__file__)), "copycat", "")
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -76,7 +76,7 @@ class NoRewriteFinder:
         if name.partition(".")[0] != "copycat":
             return None
         found = PathFinder.find_spec(name, path, target)
-        return found if found is not None and str(found.origin).startswith(self._folder) else None
+        return found if found is not None and str(found.origin).startswith(self._package_directory) else None
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
@@ -113,7 +113,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
                 f"{name} is marked with copycat and does not take {FIXTURE}, which the marker configures", pytrace=False
             )
         return
-    if _coroutine_function(metafunc.function) is None:
+    if _unwrap_async_test(metafunc.function) is None:
         pytest.fail(f"{name} takes {FIXTURE}, so it has to be an async def: that runs in virtual time", pytrace=False)
     seeds = _validate_seeds(name, _marker_options(metafunc.definition).pop("seeds", (0,)))
     count = metafunc.config.getoption("--copycat-seeds")
@@ -158,11 +158,11 @@ def copycat_cluster(request: pytest.FixtureRequest) -> Iterator[SimulatedCluster
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         cluster = runner.run(make())
-        vars(item)[RUN_ATTRIBUTE] = ClusterRun(runner, cluster)
+        vars(item)[CLUSTER_RUN_ATTRIBUTE] = ClusterRun(runner, cluster)
         yield cluster
 
 
-def _coroutine_function(function: Callable[..., object]) -> Callable[..., Awaitable[None]] | None:
+def _unwrap_async_test(function: Callable[..., object]) -> Callable[..., Awaitable[None]] | None:
     """Return the async function behind a test, which pytest-asyncio may have wrapped, or None if it is not async."""
     function = inspect.unwrap(function, stop=inspect.iscoroutinefunction)
     return function if inspect.iscoroutinefunction(function) else None
@@ -171,10 +171,10 @@ def _coroutine_function(function: Callable[..., object]) -> Callable[..., Awaita
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a test that uses `copycat_cluster` in virtual time. Return None to leave other tests to pytest."""
-    found: ClusterRun | None = vars(pyfuncitem).get(RUN_ATTRIBUTE)
+    found: ClusterRun | None = vars(pyfuncitem).get(CLUSTER_RUN_ATTRIBUTE)
     if found is None:
         return None
-    test: Any = _coroutine_function(pyfuncitem.obj)  # never None: `pytest_generate_tests` has checked that
+    test: Any = _unwrap_async_test(pyfuncitem.obj)  # never None: `pytest_generate_tests` has checked that
     arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
 
     async def run() -> None:
@@ -190,7 +190,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Result[pytes
     """Add the seed, and a command that reproduces the failure, to the report of a failed test."""
     outcome = yield
     report = outcome.get_result()
-    found: ClusterRun | None = vars(item).get(RUN_ATTRIBUTE)
+    found: ClusterRun | None = vars(item).get(CLUSTER_RUN_ATTRIBUTE)
     if found is not None and report.failed:
         cluster = found.cluster
         at = f"seed {cluster.streams.seed}, after {cluster.loop.now:.3f} simulated s"

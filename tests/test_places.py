@@ -67,7 +67,7 @@ def scheduled(text: str) -> Place:
 
 def in_django(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
     monkeypatch.setattr(django_settings, "settings", SimpleNamespace(COPYCAT=text))
-    return located(django_settings.shared_location())
+    return located(django_settings.sessions_and_locks_location())
 
 
 def set_for(setting: Setting, text: str, monkeypatch: pytest.MonkeyPatch, *, file: Path | None = None) -> Any:

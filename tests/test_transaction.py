@@ -619,9 +619,9 @@ async def test_cancelled_transaction_releases_its_contention_locks(way: str) -> 
 
         for _ in range(20):
             await asyncio.sleep(0)
-        assert not cc._transaction_locks.client_lock.locked()
-        assert cc._transaction_locks._has_tried_to_create == (
-            cc._transaction_locks._cluster_lock is not None
+        assert not cc._transaction_retry_locks.client_lock.locked()
+        assert cc._transaction_retry_locks._has_tried_to_create_cluster_lock == (
+            cc._transaction_retry_locks._cluster_lock is not None
         )  # or it would never line up again
         if await cc.exists("copycat/transactions"):
             assert not await (await others.create("copycat/transactions", DistributedLock)).is_locked()

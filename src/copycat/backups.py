@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 BACKUP_STATUS_PATH: Final = "copycat/backup"
 
-OVERDUE_INTERVALS: Final = 1.25
+OVERDUE_AFTER_INTERVALS: Final = 1.25
 """The number of backup intervals after which a backup counts as overdue.
 
 The margin allows for the time that a backup takes, and for retries.
@@ -62,7 +62,7 @@ def describe_backup_problem(machines: "Machines", now_ms: int) -> str | None:
     since = f"the last backup was taken at {note.last}" if note.last else "no backup has been taken yet"
     if note.problem is not None:
         return f"no backup: {note.problem}; {since}"
-    if last is None or now_ms / 1000 <= last + OVERDUE_INTERVALS * note.every_s:
+    if last is None or now_ms / 1000 <= last + OVERDUE_AFTER_INTERVALS * note.every_s:
         return None
     every = f"{note.every_s / 3600:g} h" if note.every_s >= 3600 else f"{note.every_s / 60:g} min"
     return f"no backup: a backup is due every {every}, and {since}"

@@ -18,11 +18,14 @@ from copycat.raft.server.driver import Driver
 from copycat.raft.server.health import HealthChecks
 from copycat.raft.server.machines import MakeMachines
 from copycat.raft.server.server import RaftServer
-from copycat.resource.loading import machines_of, resources_in
+from copycat.resource.loading import exported_resource_classes, state_machine_classes
 from copycat.resource.manager import ResourceManager
 from copycat.resource.resource import Resource
 
-BUILTIN_RESOURCES: tuple[type[Resource], ...] = (*resources_in(atomic, collections, coordination), EtcdStore)
+BUILTIN_RESOURCES: tuple[type[Resource], ...] = (
+    *exported_resource_classes(atomic, collections, coordination),
+    EtcdStore,
+)
 """The built-in resource classes, which every server allows."""
 
 
@@ -32,12 +35,12 @@ def machine_factory(resources: Iterable[type[Resource | StateMachine]] = ()) -> 
     Raises:
         ConfigurationError: If `resources` is invalid.
     """
-    allowed = machines_of([*BUILTIN_RESOURCES, *resources])
+    allowed = state_machine_classes([*BUILTIN_RESOURCES, *resources])
 
-    def machines(context: ReplicaContext, codec: ValueCodec) -> Machines:
+    def make_machines(context: ReplicaContext, codec: ValueCodec) -> Machines:
         return ResourceManager(context, codec, allowed)
 
-    return machines
+    return make_machines
 
 
 def make_server(

@@ -309,7 +309,7 @@ class NotYetSupportedError(ApplicationError):
     default_outcome = Outcome.NOT_APPLIED
 
 
-UNKNOWN_OPERATION = "UnknownOperation"
+UNKNOWN_OPERATION_ERROR_NAME = "UnknownOperation"
 """The `kind` of a failure that means that the state machine has no such operation."""
 
 
@@ -320,7 +320,7 @@ def application_error(kind: str, message: str, outcome: Outcome | None = None) -
         outcome: Whether the operation took effect. None uses the error class's default. APPLIED means that the state
             machine raised the exception, so the result is a plain `ApplicationError` regardless of `kind`.
     """
-    if kind != UNKNOWN_OPERATION or outcome is Outcome.APPLIED:
+    if kind != UNKNOWN_OPERATION_ERROR_NAME or outcome is Outcome.APPLIED:
         return ApplicationError(message, kind=kind, outcome=outcome)
     happened = "" if outcome is Outcome.UNKNOWN else ", and nothing happened"
     return NotYetSupportedError(
@@ -354,16 +354,16 @@ class HandshakeError(TransportError):
 class AuthenticationError(HandshakeError):
     """The peer does not accept this process's certificate, or has no valid certificate itself.
 
-    The message starts with NOT_ALLOWED. See docs/how-to/secure-a-cluster.md.
+    The message starts with NOT_ALLOWED_MESSAGE_PREFIX. See docs/how-to/secure-a-cluster.md.
     """
 
 
-NOT_ALLOWED = "not allowed: "
+NOT_ALLOWED_MESSAGE_PREFIX = "not allowed: "
 
 
 def refusal(text: str) -> HandshakeError:
     """Return the error for the text with which a server refused a handshake."""
-    return AuthenticationError(text) if text.startswith(NOT_ALLOWED) else HandshakeError(text)
+    return AuthenticationError(text) if text.startswith(NOT_ALLOWED_MESSAGE_PREFIX) else HandshakeError(text)
 
 
 class StorageError(CopycatError):

@@ -25,11 +25,11 @@ except ImportError:
     check_framework(limits, "4.1")
     raise
 
-HITS_PATH: Final = "limits/hits"
+HIT_COUNTERS_PATH: Final = "limits/hits"
 MOVING_WINDOWS_PATH: Final = "limits/windows"
 EXPIRY_KEY_SUFFIX: Final = " ends"
 """The suffix that turns the key of a fixed window's counter into the key that stores the window's expiry time."""
-EXPIRY_KEY_BASE_BYTES_MAX: Final = 4095 - len(EXPIRY_KEY_SUFFIX)
+KEY_BYTES_MAX_BEFORE_SUFFIX: Final = 4095 - len(EXPIRY_KEY_SUFFIX)
 """The maximum length of a key to which EXPIRY_KEY_SUFFIX can still be appended."""
 
 Hit = tuple[float, int]
@@ -75,7 +75,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
         For a fixed window, the map also stores the window's end time in Unix milliseconds, under `_expiry_key(key)`.
         """
-        return self._location.handle(HITS_PATH, HitCounterMap)
+        return self._location.handle(HIT_COUNTERS_PATH, HitCounterMap)
 
     @property
     def _moving_windows(self) -> DistributedMap[str, list[Hit]]:
@@ -222,7 +222,7 @@ def _to_stored_key(key: object) -> str:
 
 
 def _expiry_key(key: str) -> str:
-    return stored_key(key, EXPIRY_KEY_BASE_BYTES_MAX) + EXPIRY_KEY_SUFFIX
+    return stored_key(key, KEY_BYTES_MAX_BEFORE_SUFFIX) + EXPIRY_KEY_SUFFIX
 
 
 def _window_ttl(expiry: float) -> float:

@@ -22,7 +22,7 @@ STATE_MACHINE_FULLNAME = "copycat.raft.protocol.state_machine.StateMachine"
 RESOURCE_FULLNAME = "copycat.resource.resource.Resource"
 EVENT_STREAM_FULLNAME = "copycat.resource.event_stream.EventStream"
 
-SHARED_METHODS = frozenset({"with_consistency", "with_guard", "with_timeout"})
+UNCHECKED_HANDLE_METHODS = frozenset({"with_consistency", "with_guard", "with_timeout"})
 """The handle methods that `StateMachine` itself declares, so the plugin does not check them."""
 
 
@@ -53,7 +53,7 @@ class HandlePlugin(Plugin):
         Methods that all handles have get their signature from `Resource`.
         """
         owner, node = self._machine_and_member(fullname)
-        if owner is None or not isinstance(node, FuncDef) or node.name in SHARED_METHODS:
+        if owner is None or not isinstance(node, FuncDef) or node.name in UNCHECKED_HANDLE_METHODS:
             return None
         own = self.lookup_fully_qualified(f"{RESOURCE_FULLNAME}.{node.name}")
 

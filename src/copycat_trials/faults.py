@@ -16,28 +16,36 @@ from copycat.errors import CopycatError
 from copycat.raft.protocol.members import Change
 from copycat.testing.simulator.cluster import MEMBER_NAMES, SimulatedCluster
 from copycat.testing.simulator.hindrance import Hindrance
-from copycat_trials.nemesis import DECIMAL_PLACES, Arguments, ArgumentValue, EndFault, Fault, FaultPicker, FaultTarget
+from copycat_trials.nemesis import (
+    DECIMAL_PLACES,
+    Arguments,
+    ArgumentValue,
+    EndFaultCallback,
+    Fault,
+    FaultArgumentPicker,
+    FaultTarget,
+)
 
 # -- processes and machines --------------------------------------------------------------------------------------------
 
 
-def _kill(cluster: FaultTarget, members: tuple[str, ...]) -> EndFault:
+def _kill(cluster: FaultTarget, members: tuple[str, ...]) -> EndFaultCallback:
     cluster.crash(*members)
     return partial(cluster.revive, *members)
 
 
-def _cut_power(cluster: FaultTarget, members: tuple[str, ...]) -> EndFault:
+def _cut_power(cluster: FaultTarget, members: tuple[str, ...]) -> EndFaultCallback:
     cluster.crash(*members, power=True)
     return partial(cluster.revive, *members)
 
 
-def _stop(cluster: SimulatedCluster, member: str) -> EndFault:
+def _stop_member_gracefully(cluster: SimulatedCluster, member: str) -> EndFaultCallback:
     """Shut a member down gracefully, and return a function that restarts it."""
     cluster.stop(member)
     return partial(cluster.revive, member)
 
 
-def _draw_storm(picker: FaultPicker[SimulatedCluster]) -> Arguments:
+def _draw_restart_storm(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments:
     election = picker.cluster.config.election_timeout_ms / 1000
     return {
         "members": tuple(picker.cluster.there()),
@@ -64,12 +72,12 @@ def _restart_storm(
         cluster.later(number * pause, crash_and_restart, members[number % len(members)])
 
 
-def _draw_suspended_client(picker: FaultPicker[FaultTarget]) -> Arguments | None:
+def _draw_suspended_client(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
     name = picker.client()
     return {"host": name, "seconds": picker.seconds(0.1, 3 * picker.duration_max)} if name is not None else None
 
 
-def _draw_killed_client(picker: FaultPicker[FaultTarget]) -> Arguments | None:
+def _draw_killed_client(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
     name = picker.client(alive_min=3)
     return {"client": name, "power": float(picker.rng.random() < 0.5)} if name is not None else None
 
@@ -77,7 +85,7 @@ def _draw_killed_client(picker: FaultPicker[FaultTarget]) -> Arguments | None:
 # -- the network -------------------------------------------------------------------------------------------------------
 
 
-def _draw_partition(picker: FaultPicker[FaultTarget]) -> Arguments:
+def _draw_partition(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     names = picker.hosts()
     at = picker.rng.randrange(1, len(names))
     there = picker.cluster.there()
@@ -89,7 +97,7 @@ def _draw_partition(picker: FaultPicker[FaultTarget]) -> Arguments:
     return {"side": tuple(names[:at]), "other": tuple(names[at:])}
 
 
-def _draw_bridge(picker: FaultPicker[FaultTarget]) -> Arguments | None:
+def _draw_bridged_partition(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
     """Draw a partition of the members into two halves, with one remaining member that both halves can reach.
 
     Clients can reach all members.
@@ -102,7 +110,7 @@ def _draw_bridge(picker: FaultPicker[FaultTarget]) -> Arguments | None:
     return {"side": tuple(names[:middle]), "other": tuple(names[middle + 1 :])}
 
 
-def _draw_leader_partition(picker: FaultPicker[FaultTarget]) -> dict[str, tuple[str, ...]] | None:
+def _draw_leader_partition(picker: FaultArgumentPicker[FaultTarget]) -> dict[str, tuple[str, ...]] | None:
     """Draw a partition that separates one member, usually the leader, and some or all clients from the other hosts."""
     names = picker.cluster.there()
     clients = picker.cluster.living_clients()
@@ -114,7 +122,7 @@ def _draw_leader_partition(picker: FaultPicker[FaultTarget]) -> dict[str, tuple[
     return {"side": tuple(side), "other": tuple(name for name in (*names, *clients) if name not in side)}
 
 
-def _draw_old_leader(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_old_leader_reconnection(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     election = picker.cluster.config.election_timeout_ms / 1000
     sides = _draw_leader_partition(picker)
     return sides and {
@@ -154,7 +162,7 @@ def _reconnect_old_leader(
     cluster.later(seconds, reconnect)
 
 
-def _draw_leader_stall(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_leader_stall(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw random arguments for `_stall_leader`, or return None if a member is already paused.
 
     The other members must be running, so that they can elect a new leader. If the leader's clients get to reach the
@@ -225,7 +233,7 @@ def _stall_leader(
     cluster.later(awake / 4, pause_leader)
 
 
-def draw_link(picker: FaultPicker[FaultTarget]) -> dict[str, ArgumentValue]:
+def draw_link(picker: FaultArgumentPicker[FaultTarget]) -> dict[str, ArgumentValue]:
     """Draw the source and target of a link. At least one is a member, because clients do not connect to each other."""
     member = picker.rng.choice(picker.cluster.there())
     pair = [member, next(name for name in picker.hosts() if name != member)]
@@ -233,7 +241,7 @@ def draw_link(picker: FaultPicker[FaultTarget]) -> dict[str, ArgumentValue]:
     return {"source": pair[0], "target": pair[1]}
 
 
-def _draw_flap(picker: FaultPicker[FaultTarget]) -> Arguments:
+def _draw_flapping_link(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     down = picker.seconds(0.05, 1)
     up = picker.seconds(0.05, 1)
     return {**draw_link(picker), "down": down, "up": up, "times": float(picker.rng.randrange(2, 8))}
@@ -248,12 +256,12 @@ def _flap_link(cluster: SimulatedCluster, source: str, target: str, down: float,
         cluster.later(at + down, cluster.network.unblock, source, target)
 
 
-def _draw_slow_link(picker: FaultPicker[FaultTarget]) -> Arguments:
+def _draw_slow_link(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     rate = picker.rng.choice((0.0, 20_000.0, 200_000.0))
     return {**draw_link(picker), "latency": picker.seconds(0.02, 0.5), "rate": rate}
 
 
-def _degrade_network(cluster: SimulatedCluster, stall: float, cut: float) -> EndFault:
+def _degrade_network(cluster: SimulatedCluster, stall: float, cut: float) -> EndFaultCallback:
     """Simulate packet loss on all links, which delays writes and breaks connections."""
     network = cluster.network
     cluster.note("bad network")
@@ -264,23 +272,23 @@ def _degrade_network(cluster: SimulatedCluster, stall: float, cut: float) -> End
 # -- disks and clocks --------------------------------------------------------------------------------------------------
 
 # The disk stays slow for this many jobs. Taking a snapshot needs more jobs, and installing one needs fewer.
-SLOW_SNAPSHOT_JOBS = 6
-DRIFT_MAX = 0.01  # far below the clock drift that leases and session timeouts tolerate
+SLOW_DISK_JOB_COUNT = 6
+CLOCK_DRIFT_FRACTION_MAX = 0.01  # far below the clock drift that leases and session timeouts tolerate
 
 
-def _draw_expendable_member(picker: FaultPicker[SimulatedCluster]) -> dict[str, ArgumentValue] | None:
+def _draw_member_safe_to_wipe(picker: FaultArgumentPicker[SimulatedCluster]) -> dict[str, ArgumentValue] | None:
     """Draw a member whose disk can be lost without endangering the quorum, or return None."""
     name = picker.member()
     return {"member": name} if picker.cluster.membership.may_lose_disks(name) else None
 
 
-def _draw_corruption(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_corruption(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     kind = picker.rng.choice(("bit", "sector", "misdirected", "metadata", "snapshot"))
-    spare = _draw_expendable_member(picker)
+    spare = _draw_member_safe_to_wipe(picker)
     return spare and {**spare, "kind": kind, "place": picker.seconds(0, 1)}
 
 
-def _corrupt_disk(cluster: SimulatedCluster, member: str, kind: str, place: float) -> EndFault | None:
+def _corrupt_disk(cluster: SimulatedCluster, member: str, kind: str, place: float) -> EndFaultCallback | None:
     if not cluster.membership.may_lose_disks(member):
         return None
     cluster.rot(member, kind, place)
@@ -292,7 +300,7 @@ def _wipe(cluster: SimulatedCluster, member: str) -> None:
         cluster.wipe(member)
 
 
-def _draw_late_snapshot(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_delayed_snapshot(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw a follower to partition, for long enough that the other members can take two snapshots."""
     leader = picker.cluster.leader()
     names = [name for name in picker.cluster.there() if name != leader]
@@ -309,7 +317,7 @@ def _delay_snapshot(cluster: SimulatedCluster, member: str, seconds: float, cut:
     completes afterwards, and is already obsolete.
 
     Args:
-        seconds: The maximum duration of each disk job. The disk stays slow for SLOW_SNAPSHOT_JOBS such jobs.
+        seconds: The maximum duration of each disk job. The disk stays slow for SLOW_DISK_JOB_COUNT such jobs.
         cut: The duration of the partition, in seconds.
     """
 
@@ -319,7 +327,7 @@ def _delay_snapshot(cluster: SimulatedCluster, member: str, seconds: float, cut:
             node.host.start(_call_ignoring_errors(node.server.take_snapshot), name=f"{name}-snapshot")
 
     others = [name for name in cluster.nodes if name != member]
-    cluster.later(cut + SLOW_SNAPSHOT_JOBS * seconds, cluster.slow_disk(member, seconds))
+    cluster.later(cut + SLOW_DISK_JOB_COUNT * seconds, cluster.slow_disk(member, seconds))
     take_snapshot(member)
     cluster.later(cut, cluster.partition([member], others, refusing=True))
     for number in (1, 2):
@@ -335,7 +343,7 @@ async def _call_ignoring_errors(call: Callable[[], Awaitable[object]]) -> None:
         pass
 
 
-def _draw_clock_jump(picker: FaultPicker[FaultTarget]) -> Arguments:
+def _draw_clock_jump(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     seconds = picker.rng.choice((-1, 1)) * 10 ** picker.rng.uniform(-1, 8)
     return {"host": picker.member(), "seconds": round(seconds, DECIMAL_PLACES)}
 
@@ -344,7 +352,7 @@ RECONNECT_POLL_SECONDS = 0.1
 LEADER_DOWNTIME_SECONDS = 2.0  # for a leader that is crashed after another member lost data
 
 
-def _draw_data_loss(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_data_loss(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw random arguments for a fault in which one member, or two followers, lose acknowledged data.
 
     If two members lose data, neither may be the leader, because only the leader can detect which entries they lost.
@@ -426,15 +434,15 @@ MEMBERS_MAX = 5
 SMALL_CLUSTER_VOTERS = 3
 TRANSFER_WAIT_SECONDS = 1.0  # how long to watch for the election that a requested transfer causes
 TRANSFER_POLL_SECONDS = 0.0005
-FAILURE_DETECTION_TIMEOUTS = 4  # election timeouts after which a leader has noticed which members are down
-SILENT_TRANSFEREE_FAULT = "leadership was handed to silence"
-SILENT_TRANSFEREES_MAX = 2  # per simulation, because each costs a few hundred commands
-BURST_START_SECONDS = 0.1  # time for all clients to start their burst of requests
+ELECTION_TIMEOUTS_TO_DETECT_FAILURE = 4  # election timeouts after which a leader has noticed which members are down
+UNRESPONSIVE_TRANSFEREE_FAULT = "leadership was handed to silence"
+UNRESPONSIVE_TRANSFEREE_FAULTS_MAX = 2  # per simulation, because each costs a few hundred commands
+REQUEST_BURST_LEAD_SECONDS = 0.1  # time for all clients to start their burst of requests
 LEADER_PAUSE_SECONDS = 0.03
-HELD_BACK_FRACTION = 0.25  # the fraction of upgraded members that get `level_max=1`
+LEVEL_CAPPED_UPGRADE_FRACTION = 0.25  # the fraction of upgraded members that get `level_max=1`
 
 
-def _draw_join(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_join(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     nodes = picker.cluster.nodes
     if len(picker.cluster.there()) >= MEMBERS_MAX or len(nodes) == len(MEMBER_NAMES):
         return None
@@ -448,7 +456,7 @@ def _join(cluster: SimulatedCluster, member: str, vote: float) -> None:
         cluster.join(member, vote=bool(vote))
 
 
-def _draw_new_voter(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_new_voter(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw a learner to promote or a new member to add, if the cluster has few voters."""
     membership = picker.cluster.membership
     nodes = picker.cluster.nodes
@@ -469,25 +477,25 @@ def _add_voter(cluster: SimulatedCluster, member: str) -> None:
         cluster.join(member)
 
 
-def _draw_removal(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_removal(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     name = picker.member()
     kind = picker.rng.choice(("leave", "removed"))
     return {"member": name, "kind": kind} if picker.cluster.membership.may_change(Change.REMOVE, name) else None
 
 
-def _remove(cluster: SimulatedCluster, member: str, kind: str) -> None:
+def _remove_member(cluster: SimulatedCluster, member: str, kind: str) -> None:
     """Remove a member from the cluster.
 
     Args:
         kind: "leave" makes the member request its own removal. "removed" makes an administrator request it.
     """
     if kind == "leave":
-        cluster.membership.let_leave(member)
+        cluster.membership.leave_if_safe(member)
     else:
         cluster.membership.ask(Change.REMOVE, member)
 
 
-def _draw_vote_change(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_promotion_or_demotion(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     name = picker.rng.choice(picker.cluster.there())
     for change in (Change.PROMOTE, Change.DEMOTE):
         if picker.cluster.membership.may_change(change, name):
@@ -495,7 +503,7 @@ def _draw_vote_change(picker: FaultPicker[SimulatedCluster]) -> Arguments | None
     return None
 
 
-def _change_vote(cluster: SimulatedCluster, member: str, kind: str, cut: float) -> None:
+def _promote_or_demote(cluster: SimulatedCluster, member: str, kind: str, cut: float) -> None:
     """Promote or demote a member.
 
     Args:
@@ -507,7 +515,7 @@ def _change_vote(cluster: SimulatedCluster, member: str, kind: str, cut: float) 
         _isolate_from_members(cluster, cluster.leader(), cut)
 
 
-def _draw_isolation_seconds(picker: FaultPicker[SimulatedCluster], probability: float) -> float:
+def _draw_isolation_seconds(picker: FaultArgumentPicker[SimulatedCluster], probability: float) -> float:
     return picker.seconds(0.1, picker.duration_max) if picker.rng.random() < probability else 0.0
 
 
@@ -516,7 +524,7 @@ def _isolate_from_members(cluster: SimulatedCluster, leader: str, seconds: float
     cluster.later(seconds, cluster.partition([leader], [name for name in cluster.nodes if name != leader]))
 
 
-def _draw_transferee(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_transferee(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     if picker.cluster.membership.is_changing:
         return None
     return {"member": picker.rng.choice(picker.cluster.there()), "cut": _draw_isolation_seconds(picker, 0.8)}
@@ -544,7 +552,7 @@ def _transfer_leadership(cluster: SimulatedCluster, member: str, cut: float) -> 
         poll_for_election()
 
 
-def _draw_unsafe_change(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_unsafe_change(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw members to take down, and a removal or demotion that would leave the live voters without a quorum."""
     membership = picker.cluster.membership
     rng = picker.rng
@@ -562,27 +570,29 @@ def _draw_unsafe_change(picker: FaultPicker[SimulatedCluster]) -> Arguments | No
     }
 
 
-def _request_unsafe_change(cluster: SimulatedCluster, members: tuple[str, ...], member: str, kind: str) -> EndFault:
+def _request_unsafe_change(
+    cluster: SimulatedCluster, members: tuple[str, ...], member: str, kind: str
+) -> EndFaultCallback:
     """Crash `members`, wait until the leader has noticed, and then request a change that would lose the quorum."""
     cluster.crash(*(name for name in members if name not in cluster.hindrances.members))
 
     def request_change() -> None:
         if cluster.membership.unavailable_voters == frozenset(members) and not cluster.membership.is_changing:
-            cluster.membership.attempt(Change(kind), member)
+            cluster.membership.request_unchecked_change(Change(kind), member)
 
-    cluster.later(FAILURE_DETECTION_TIMEOUTS * cluster.config.election_timeout_ms / 1000, request_change)
+    cluster.later(ELECTION_TIMEOUTS_TO_DETECT_FAILURE * cluster.config.election_timeout_ms / 1000, request_change)
     return partial(cluster.revive, *members)
 
 
-def _draw_silent_transferee(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_unresponsive_transferee(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     leader = picker.cluster.leader()
     transferees = [member.id for member in picker.cluster.membership.voters if member.id != leader]
-    if not transferees or picker.cluster.faults[SILENT_TRANSFEREE_FAULT] >= SILENT_TRANSFEREES_MAX:
+    if not transferees or picker.cluster.faults[UNRESPONSIVE_TRANSFEREE_FAULT] >= UNRESPONSIVE_TRANSFEREE_FAULTS_MAX:
         return None
     return {"member": picker.rng.choice(transferees), "kind": picker.rng.choice(("paused", "dead"))}
 
 
-def _transfer_to_silent_member(cluster: SimulatedCluster, member: str, kind: str) -> EndFault:
+def _transfer_to_unresponsive_member(cluster: SimulatedCluster, member: str, kind: str) -> EndFaultCallback:
     """Transfer leadership to a member that stops responding at that moment, during a burst of client requests.
 
     The leader is also paused briefly, so that it handles the transfer and the queued requests in one event-loop
@@ -593,7 +603,7 @@ def _transfer_to_silent_member(cluster: SimulatedCluster, member: str, kind: str
     """
     node = cluster.nodes[cluster.leader()]
     silenced = cluster.nodes[member].host
-    cluster.note(SILENT_TRANSFEREE_FAULT, member, kind)
+    cluster.note(UNRESPONSIVE_TRANSFEREE_FAULT, member, kind)
     cluster.rush.set()
     cluster.rush.clear()
 
@@ -615,11 +625,11 @@ def _transfer_to_silent_member(cluster: SimulatedCluster, member: str, kind: str
         else:
             cluster.revive(member)
 
-    cluster.later(BURST_START_SECONDS, request_transfer)
+    cluster.later(REQUEST_BURST_LEAD_SECONDS, request_transfer)
     return end
 
 
-def _draw_upgrade(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_upgrade(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw a member to upgrade.
 
     Voters on an earlier release are preferred. Next come other members on an earlier release, then members that were
@@ -633,7 +643,7 @@ def _draw_upgrade(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
     if not names:
         return None
     name = picker.rng.choice(names)
-    is_held = name in earlier and picker.rng.random() < HELD_BACK_FRACTION
+    is_held = name in earlier and picker.rng.random() < LEVEL_CAPPED_UPGRADE_FRACTION
     return {"member": name, "kind": "held-back" if is_held else "free"}
 
 
@@ -651,15 +661,15 @@ def _upgrade(cluster: SimulatedCluster, member: str, kind: str) -> None:
 # -- faults during bootstrap, and permanent faults ---------------------------------------------------------------------
 
 
-def _reset_directory(cluster: SimulatedCluster, member: str) -> EndFault | None:
+def _erase_directory_during_bootstrap(cluster: SimulatedCluster, member: str) -> EndFaultCallback | None:
     """Erase a member's data directory during bootstrap, when that is harmless. Do nothing once the cluster exists."""
-    if cluster.membership.is_formed:
+    if cluster.membership.is_bootstrapped:
         return None
     cluster.renew(member)
     return partial(cluster.revive, member)
 
 
-def _draw_minority(picker: FaultPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_minority(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw a minority of the voters, either one or as many as possible, whose loss leaves a healthy quorum."""
     voters = [member.id for member in picker.cluster.membership.voters]
     most = (len(voters) - 1) // 2
@@ -677,20 +687,20 @@ def _apply_permanent_fault(hindrance: Hindrance, cluster: SimulatedCluster, memb
 # -- the table of faults -----------------------------------------------------------------------------------------------
 
 
-def _draw_member(picker: FaultPicker[FaultTarget]) -> Arguments:
+def _draw_member(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     return {"member": picker.member()}
 
 
-def _draw_member_host(picker: FaultPicker[FaultTarget]) -> Arguments:
+def _draw_member_host(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     return {"host": picker.member()}
 
 
-def _draw_client_host(picker: FaultPicker[FaultTarget]) -> Arguments | None:
+def _draw_client_host(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
     name = picker.client()
     return {"host": name} if name is not None else None
 
 
-def _draw_members(picker: FaultPicker[FaultTarget]) -> Arguments:
+def _draw_members(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     return {"members": picker.members()}
 
 
@@ -706,8 +716,8 @@ ISOLATE = Fault(draw=_draw_member_host, begin=lambda cluster, host: cluster.isol
 FAULTS: dict[str, Fault] = {
     "kill": Fault(draw=_draw_members, begin=_kill),
     "cut-power": Fault(draw=_draw_members, begin=_cut_power),
-    "stop": Fault(draw=_draw_member, begin=_stop),
-    "storm": Fault(draw=_draw_storm, begin=_restart_storm, has_duration=False),
+    "stop": Fault(draw=_draw_member, begin=_stop_member_gracefully),
+    "storm": Fault(draw=_draw_restart_storm, begin=_restart_storm, has_duration=False),
     "pause": PAUSE,
     "suspend": SUSPEND,
     "partition": PARTITION,
@@ -717,11 +727,11 @@ FAULTS: dict[str, Fault] = {
     "refusing-partition": Fault(
         draw=_draw_leader_partition, begin=lambda cluster, side, other: cluster.partition(side, other, refusing=True)
     ),
-    "old-leader": Fault(draw=_draw_old_leader, begin=_reconnect_old_leader, has_duration=False),
+    "old-leader": Fault(draw=_draw_old_leader_reconnection, begin=_reconnect_old_leader, has_duration=False),
     "standstill": Fault(draw=_draw_leader_stall, begin=_stall_leader, has_duration=False),
     "isolate": ISOLATE,
-    "bridge": replace(PARTITION, draw=_draw_bridge),
-    "flap": Fault(draw=_draw_flap, begin=_flap_link, has_duration=False),
+    "bridge": replace(PARTITION, draw=_draw_bridged_partition),
+    "flap": Fault(draw=_draw_flapping_link, begin=_flap_link, has_duration=False),
     "slow-link": Fault(
         draw=_draw_slow_link,
         begin=lambda cluster, source, target, latency, rate: cluster.slow_link(source, target, latency, rate),
@@ -746,15 +756,15 @@ FAULTS: dict[str, Fault] = {
     "drift-clock": Fault(
         draw=lambda picker: {
             "host": picker.hosts()[0],
-            "rate": round(1 + picker.rng.uniform(-DRIFT_MAX, DRIFT_MAX), 5),
+            "rate": round(1 + picker.rng.uniform(-CLOCK_DRIFT_FRACTION_MAX, CLOCK_DRIFT_FRACTION_MAX), 5),
         },
         begin=lambda cluster, host, rate: cluster.skew(host, rate=rate),
         has_duration=False,
     ),
-    "wipe": Fault(draw=_draw_expendable_member, begin=_wipe, has_duration=False, loses_disk=True),
+    "wipe": Fault(draw=_draw_member_safe_to_wipe, begin=_wipe, has_duration=False, loses_disk=True),
     "forget": Fault(draw=_draw_data_loss, begin=_lose_acknowledged_data, has_duration=False),
-    "late-snapshot": Fault(draw=_draw_late_snapshot, begin=_delay_snapshot, has_duration=False),
-    "renew": Fault(draw=_draw_member, begin=_reset_directory),
+    "late-snapshot": Fault(draw=_draw_delayed_snapshot, begin=_delay_snapshot, has_duration=False),
+    "renew": Fault(draw=_draw_member, begin=_erase_directory_during_bootstrap),
     **{
         f"{hindrance}-for-good": Fault(
             draw=_draw_minority, begin=partial(_apply_permanent_fault, hindrance), has_duration=False
@@ -763,12 +773,12 @@ FAULTS: dict[str, Fault] = {
     },
     "join": Fault(draw=_draw_join, begin=_join, has_duration=False, may_add_member=True),
     "reinforce": Fault(draw=_draw_new_voter, begin=_add_voter, has_duration=False, may_add_member=True),
-    "remove": Fault(draw=_draw_removal, begin=_remove, has_duration=False),
-    "change-vote": Fault(draw=_draw_vote_change, begin=_change_vote, has_duration=False),
+    "remove": Fault(draw=_draw_removal, begin=_remove_member, has_duration=False),
+    "change-vote": Fault(draw=_draw_promotion_or_demotion, begin=_promote_or_demote, has_duration=False),
     "hand-over": Fault(draw=_draw_transferee, begin=_transfer_leadership, has_duration=False),
     "unwise-change": Fault(draw=_draw_unsafe_change, begin=_request_unsafe_change),
     "upgrade": Fault(draw=_draw_upgrade, begin=_upgrade, has_duration=False),
-    "silent-heir": Fault(draw=_draw_silent_transferee, begin=_transfer_to_silent_member),
+    "silent-heir": Fault(draw=_draw_unresponsive_transferee, begin=_transfer_to_unresponsive_member),
     "pause-client": replace(PAUSE, draw=_draw_client_host),
     "suspend-client": replace(SUSPEND, draw=_draw_suspended_client),
     "isolate-client": replace(ISOLATE, draw=_draw_client_host),

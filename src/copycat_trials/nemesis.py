@@ -25,7 +25,7 @@ ORDERED_FAULT_INTERVAL_SECONDS = 0.5
 ArgumentValue = str | float | tuple[str, ...]
 """The value of a fault's argument: a host name, a number, or a tuple of host names."""
 Arguments = Mapping[str, ArgumentValue]
-EndFault = Callable[[], object]
+EndFaultCallback = Callable[[], object]
 
 
 class FaultTarget(Protocol):
@@ -59,7 +59,7 @@ class FaultTarget(Protocol):
     def revive(self, *names: str) -> None:
         """Restart the named members if they are down, unless they are permanently out of service."""
 
-    def pause(self, name: str) -> EndFault:
+    def pause(self, name: str) -> EndFaultCallback:
         """Pause the named process, and return a function that resumes it."""
 
 
@@ -88,7 +88,7 @@ class Action:
                 yield from ((key, name) for name in ((value,) if isinstance(value, str) else value))
 
 
-class FaultPicker(Generic[G_co]):
+class FaultArgumentPicker(Generic[G_co]):
     """Picks random members, clients and durations for a fault's arguments, based on the cluster's current state.
 
     Args:
@@ -140,8 +140,8 @@ class Fault:
         may_add_member: Whether its `member` argument may name a new member.
     """
 
-    draw: Callable[[FaultPicker[Any]], Arguments | None]
-    begin: Callable[..., EndFault | None]
+    draw: Callable[[FaultArgumentPicker[Any]], Arguments | None]
+    begin: Callable[..., EndFaultCallback | None]
     has_duration: bool = True
     duration_min: float = FAULT_SECONDS_MIN
     loses_disk: bool = False
@@ -208,7 +208,7 @@ class Nemesis:
             before: The time from which no further fault starts.
             times: The maximum number of faults.
         """
-        cluster, picker = self.cluster, FaultPicker(self.cluster, rng, length)
+        cluster, picker = self.cluster, FaultArgumentPicker(self.cluster, rng, length)
 
         def schedule_next(left: float, longest: float = math.inf) -> None:
             if left > 0 and (name := next(kinds, None)) is not None:
@@ -226,7 +226,7 @@ class Nemesis:
 
         If a fault is not possible, for example because members have left, a voter is added and the fault is retried.
         """
-        picker, left = FaultPicker(self.cluster, rng, length), list(kinds)
+        picker, left = FaultArgumentPicker(self.cluster, rng, length), list(kinds)
 
         def inject_next() -> None:
             if not self._is_stopped and left:
@@ -240,7 +240,7 @@ class Nemesis:
 
         self.cluster.call_at(round(at, DECIMAL_PLACES), inject_next)
 
-    def _try_inject(self, picker: FaultPicker[FaultTarget], name: str) -> bool:
+    def _try_inject(self, picker: FaultArgumentPicker[FaultTarget], name: str) -> bool:
         """Draw and inject the named fault, and return whether that was possible in the cluster's current state."""
         now = self.cluster.now
         fault = self._faults[name]
@@ -279,7 +279,7 @@ class Nemesis:
         fault = self._faults[action.fault]
         # A replayed action may name a member that joined in the original run, but not in this run.
         if not fault.may_add_member and not all(
-            self.cluster.knows(name) for key, name in action.hosts() if key in VICTIM_ARGUMENTS
+            self.cluster.knows(name) for key, name in action.hosts() if key in TARGET_HOST_ARGUMENT_NAMES
         ):
             return
         end = fault.begin(self.cluster, **action.arguments)
@@ -289,11 +289,11 @@ class Nemesis:
         else:
             self.cluster.call_at(action.until, self._end_fault, action, end)
 
-    def _end_fault(self, action: Action, end: EndFault) -> None:
+    def _end_fault(self, action: Action, end: EndFaultCallback) -> None:
         if not self._is_stopped:
             end()
             self._on_change(action, False)
 
 
-VICTIM_ARGUMENTS = ("member", "members", "host", "client")
+TARGET_HOST_ARGUMENT_NAMES = ("member", "members", "host", "client")
 """The names of the fault arguments that identify the affected hosts. The sides of a partition are not included."""

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from copycat.adapters.json_form import key_from_json, key_to_json, state_part_to_json, value_from_json, value_to_json
+from copycat.adapters.json_form import key_from_json, key_to_json, snapshot_part_to_json, value_from_json, value_to_json
 from copycat.errors import CopycatError, DecodeError
 from copycat.io.serializer import Serializer
 
@@ -150,8 +150,8 @@ def test_enum_key_is_shown_with_an_enum_tag() -> None:
 def test_encoded_state_machine_attribute_is_shown_decoded() -> None:
     part = SERIALIZER.encode_state(["balance", SERIALIZER.encode_state({"ann": (1,)})])
 
-    assert state_part_to_json(part) == ["balance", {"$encoded": {"ann": {"$tuple": [1]}}}]
-    assert value_from_json(state_part_to_json(part)) == part
+    assert snapshot_part_to_json(part) == ["balance", {"$encoded": {"ann": {"$tuple": [1]}}}]
+    assert value_from_json(snapshot_part_to_json(part)) == part
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ monkey.patch_all(thread=patched != "sockets", queue=patched != "sockets")
 from copycat import blocking  # noqa: E402  # after the patches
 from copycat.errors import ClosedError  # noqa: E402  # after gevent has patched
 from copycat.raft.client.direct_mode import DirectMode  # noqa: E402  # after gevent has patched
-from copycat.shared.holder import KEEPER_NOTE_PREFIX  # noqa: E402  # after gevent has patched
+from copycat.shared.holder import KEEPER_RELEASE_LINE_PREFIX  # noqa: E402  # after gevent has patched
 
 real_thread = monkey.get_original("_thread", "get_ident")
 MAIN = real_thread()
@@ -103,7 +103,9 @@ def kept(cc: blocking.Copycat) -> None:
     shared: Any = cc._awaited
     other = f"import sys; from copycat import blocking; cc = blocking.open({place!r}); sys.stdin.read()"
     with subprocess.Popen([sys.executable, "-c", other], stdin=subprocess.PIPE):
-        while not any(note.startswith(KEEPER_NOTE_PREFIX) for note in shared._replica_host._read_lock_notes()):
+        while not any(
+            note.startswith(KEEPER_RELEASE_LINE_PREFIX) for note in shared._replica_host._read_lock_file_lines()
+        ):
             assert cc.exists("counter")
             time.sleep(0.01)
 

@@ -441,7 +441,7 @@ def test_close_releases_file_descriptors_of_direct_mode(place: Place) -> None:
     tap = cc._bridge._engine.direct_mode._socket  # type: ignore[union-attr]  # it is lent
     cc.close()
 
-    assert not tap._close_files.alive
+    assert not tap._close_descriptors.alive
 
 
 def test_calls_fall_back_to_event_loop_when_file_descriptors_run_out(

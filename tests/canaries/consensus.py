@@ -65,16 +65,22 @@ CONSENSUS = (
     Canary(
         name="A follower acknowledges entries before they are on its disk",
         module="copycat.raft.core.follower",
-        before="match = raft.log.boundary_at_or_below(min(raft.durable_index, role.verified_index))",
-        after="match = raft.log.boundary_at_or_below(role.verified_index)",
+        before="match = raft.log.block_end_at_or_below(min(raft.durable_index, role.verified_index))",
+        after="match = raft.log.block_end_at_or_below(role.verified_index)",
         danger="a power cut takes acknowledged writes from a majority",
         judges=("5", "7"),
     ),
     Canary(
         name="A leader counts itself before its own disk has the entry",
         module="copycat.raft.core.leader",
-        before="voter_values(raft, raft.durable_index, [progress.match_index for progress in role.quorum_members])",
-        after="voter_values(raft, raft.log.last_index, [progress.match_index for progress in role.quorum_members])",
+        before=(
+            "with_own_value_if_voter(raft, raft.durable_index, [progress.match_index for progress in "
+            "role.quorum_members])"
+        ),
+        after=(
+            "with_own_value_if_voter(raft, raft.log.last_index, [progress.match_index for progress in "
+            "role.quorum_members])"
+        ),
         danger="a power cut takes acknowledged writes from a majority",
         judges=("5",),
     ),

@@ -5,7 +5,7 @@ from tests.canaries.canary import Canary
 HASTE = Canary(
     name="A member that has just started elects a shorter log than one that is there",
     module="copycat.raft.core.raft",
-    before="return max([own, *self.peer_log_ends.values()]) if self.now < self.startup_deferral_until_ms else own",
+    before="return max([own, *self.peer_log_ends.values()]) if self.now < self.defer_to_newer_logs_until_ms else own",
     after="return own",
     danger="a leader that lost its last write elects a member that lacks it, too",
     judges=("5",),

@@ -42,7 +42,9 @@ LASTING = (
     Canary(
         name="A member that stood still blames the others for their silence",
         module="copycat.raft.core.raft",
-        before="self.stall_grace_until_ms = self.now + timeout + min(late_ms, STALL_GRACE_TIMEOUTS_MAX * timeout)",
+        before=(
+            "self.stall_grace_until_ms = self.now + timeout + min(late_ms, STALL_GRACE_ELECTION_TIMEOUTS_MAX * timeout)"
+        ),
         after="pass",
         danger="a command that takes longer than an election timeout costs elections",
         judges=("34",),

@@ -78,8 +78,8 @@ LIFE = (
     Canary(
         name="A lease goes on while leadership is handed over",
         module="copycat.raft.core.leader",
-        before="if role.timeout_now_sent or role.lease_round == NEVER:",
-        after="if role.lease_round == NEVER:",
+        before="if role.timeout_now_sent or role.first_lease_round == NEVER:",
+        after="if role.first_lease_round == NEVER:",
         danger="the old leader answers reads by its lease while the new one writes",
         judges=("12",),
     ),

@@ -18,7 +18,7 @@ from copycat_trials.chaos.faults import (
     find_unsupported_faults,
 )
 from copycat_trials.chaos.servers import ChaosServers, TracingError, client_name
-from copycat_trials.nemesis import FaultPicker
+from copycat_trials.nemesis import FaultArgumentPicker
 
 MEMBERS = ["a", "b", "c"]
 CLIENTS = 2
@@ -151,7 +151,7 @@ async def test_faults_target_only_existing_members_and_clients(name: str, ground
     fault = FAULTS_BY_CATEGORY[kind][what]
     known = {*MEMBERS, *map(client_name, range(CLIENTS))}
     for seed in range(20):
-        arguments = fault.draw(FaultPicker(ground, Random(seed), 6.0))
+        arguments = fault.draw(FaultArgumentPicker(ground, Random(seed), 6.0))
         assert arguments is not None
         assert tuple(arguments) == fault.argument_names
         words = [value for value in arguments.values() if not isinstance(value, float)]
@@ -233,7 +233,7 @@ def held(servers: ChaosServers) -> set[str]:
     ways = set()
     for (near, far), link in servers.links.items():
         for direction, lane in link._directions.items():
-            if lane.hold_count:
+            if lane.active_block_count:
                 ways.add(f"{near}→{far}" if direction.value == "forward" else f"{far}→{near}")
     return ways
 

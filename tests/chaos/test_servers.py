@@ -44,7 +44,7 @@ def test_member_exit_during_a_disk_fault_is_expected(tmp_path: Path, status: int
     servers.expect_disk_exit("a")
     servers.end()
 
-    assert (servers.reap_exited(), servers.unexpected_exits, servers.stopped_by_disk) == (["a"], [], 1)
+    assert (servers.reap_exited(), servers.unexpected_exits, servers.disk_fault_exit_count) == (["a"], [], 1)
 
 
 def test_delayed_member_exit_after_a_disk_fault_is_still_expected(servers: Doomed) -> None:
@@ -52,7 +52,7 @@ def test_delayed_member_exit_after_a_disk_fault_is_still_expected(servers: Doome
     servers.expect_disk_exit("a", is_over=True)
     servers.end()
 
-    assert (servers.reap_exited(), servers.unexpected_exits, servers.stopped_by_disk) == (["a"], [], 1)
+    assert (servers.reap_exited(), servers.unexpected_exits, servers.disk_fault_exit_count) == (["a"], [], 1)
 
 
 def test_exit_of_a_restarted_member_is_reported_with_its_last_output(servers: Doomed) -> None:
@@ -64,4 +64,4 @@ def test_exit_of_a_restarted_member_is_reported_with_its_last_output(servers: Do
 
     assert servers.reap_exited() == ["a"]
     assert servers.unexpected_exits == [f"a ended by itself with exit status {EXIT_STATUS}: its last words"]
-    assert servers.stopped_by_disk == 0
+    assert servers.disk_fault_exit_count == 0

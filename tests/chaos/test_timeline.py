@@ -24,10 +24,20 @@ VERDICT = {
 def test_operation_is_drawn_as_a_line_from_invocation_to_response() -> None:
     picture = build_timeline(good().history(), SLOTS)
 
-    put = next(each for each in picture.operations if each.row == "map")
-    assert put == OperationSpan(slot=0, row="map", outcome="ok", begins=put.begins, ends=put.begins + 1_000_000)
-    assert {each.row for each in picture.operations} == {"map", "value", "counter", "lock", "ledger", "topic", "reads"}
-    assert {each.slot for each in picture.operations} == {0, 1}
+    put = next(each for each in picture.operations if each.resource_type == "map")
+    assert put == OperationSpan(
+        client_slot=0, resource_type="map", outcome="ok", begins=put.begins, ends=put.begins + 1_000_000
+    )
+    assert {each.resource_type for each in picture.operations} == {
+        "map",
+        "value",
+        "counter",
+        "lock",
+        "ledger",
+        "topic",
+        "reads",
+    }
+    assert {each.client_slot for each in picture.operations} == {0, 1}
 
 
 def test_unfinished_operation_of_a_killed_client_is_drawn_with_unknown_outcome() -> None:
@@ -36,7 +46,7 @@ def test_unfinished_operation_of_a_killed_client_is_drawn_with_unknown_outcome()
     picture = build_timeline(log.history(), SLOTS)
 
     (unknown,) = [each for each in picture.operations if each.outcome == "unknown"]
-    assert (unknown.slot, unknown.row, unknown.begins) == (1, "map", log.events[-1].time)
+    assert (unknown.client_slot, unknown.resource_type, unknown.begins) == (1, "map", log.events[-1].time)
 
 
 def test_timeline_shows_faults_as_bands_and_marks_leader_changes() -> None:
@@ -45,7 +55,7 @@ def test_timeline_shows_faults_as_bands_and_marks_leader_changes() -> None:
     (band,) = picture.faults
     assert band == FaultSpan(category="kill", variant="leader", hosts="a", begins=band.begins, ends=band.ends)
     assert band.begins < band.ends
-    assert [leader for _, leader in picture.leaders] == ["a", None, "b"]
+    assert [leader for _, leader in picture.leader_changes] == ["a", None, "b"]
     assert picture.healed_at is not None
 
 
@@ -64,7 +74,7 @@ def test_timeline_counts_writes_but_not_reads() -> None:
     log.call(0, "put", "map", "x", None, key="k")
     log.call(0, "get", "map", None, "x", key="k")
 
-    assert build_timeline(log.history(), SLOTS).writes == [log.events[1].time]
+    assert build_timeline(log.history(), SLOTS).write_ack_times == [log.events[1].time]
 
 
 def page(**changes: object) -> str:

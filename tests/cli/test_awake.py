@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.server import CONTENDED_YIELD_SECONDS, POLL_COOLDOWN_SECONDS, BusyPoller
+from copycat.cli.server import POLL_COOLDOWN_SECONDS, SLOW_SCHED_YIELD_SECONDS, BusyPoller
 
 PATIENCE_US = 5000
 SOON, LATE = 0.0001, 0.01
@@ -85,7 +85,7 @@ async def test_busy_polling_backs_off_when_other_processes_need_the_cpu() -> Non
     member = Member()
     for _ in range(8):
         await member.turn(after=SOON)
-    member.clock.step = 1.1 * CONTENDED_YIELD_SECONDS  # so long others take when it gives way
+    member.clock.step = 1.1 * SLOW_SCHED_YIELD_SECONDS  # so long others take when it gives way
     await asyncio.sleep(0)
     member.clock.step = 0.0
     for _ in range(3):

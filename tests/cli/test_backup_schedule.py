@@ -163,7 +163,7 @@ def test_backups_continue_when_reporting_them_to_the_cluster_fails(
     async def refuse(_note: BackupNote) -> None:
         raise StorageError("refused")
 
-    host.schedule._publish_note = refuse
+    host.schedule._publish_backup_status = refuse
     with caplog.at_level(logging.WARNING):
         host.run((7 * HOUR, nothing))
 

@@ -16,7 +16,7 @@ from copycat.builtin_resources import make_server
 from copycat.cli import etcd
 from copycat.cli.command import SettingError, add_flags, resolve_settings
 from copycat.cli.etcd import MemberEtcdGateway
-from copycat.cli.server import SETTINGS, SharedService
+from copycat.cli.server import SETTINGS, SharedDirectoryService
 from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError
 from copycat.handle import Copycat
@@ -233,4 +233,4 @@ def test_invalid_etcd_url_is_rejected(url: str) -> None:
 
 def test_etcd_flag_is_rejected_with_a_shared_directory() -> None:
     with pytest.raises(SettingError, match="--etcd is for a member with a directory of its own"):
-        SharedService(options("--shared", "--etcd", "127.0.0.1:2379"))
+        SharedDirectoryService(options("--shared", "--etcd", "127.0.0.1:2379"))

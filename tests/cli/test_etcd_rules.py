@@ -16,7 +16,7 @@ from copycat.etcd.messages import PutRequest
 from copycat.etcd.store import EtcdStore
 from copycat.raft.core.config import NEVER
 from copycat.raft.server.incoming import Authorizer
-from copycat.raft.server.rules import RETRY_SECONDS, AccessRulesTracker
+from copycat.raft.server.rules import RULES_QUERY_RETRY_SECONDS, AccessRulesTracker
 from copycat.testing.processes import free_ports
 from tests.certificates import Certificates
 from tests.cli.test_etcd import options
@@ -109,7 +109,7 @@ async def test_member_with_a_full_disk_serves_until_it_misses_an_access_rule_cha
         server = port.cluster.server("c")
         await fill_disk(server)
         admin = await port.cluster.user("admin", to="a")
-        await wait_until(lambda: not server.authorizer.is_current)
+        await wait_until(lambda: not server.authorizer.is_state_up_to_date)
         assert await port.statuses() == {200}
 
         await admin.access.grant("patroni", "etcd", Right.READ)
@@ -131,7 +131,7 @@ async def test_certificate_revocation_is_enforced_by_a_lagging_follower(
         assert await port.statuses() == {200}
         stop_applying(port.cluster.server("c"))
         monkeypatch.setattr(
-            AccessRulesTracker, "check_current", lambda _: True
+            AccessRulesTracker, "check_state_up_to_date", lambda _: True
         )  # as in the moment before the next heartbeat
 
         await admin.access.revoke_certificate("eve", port.serial)
@@ -216,13 +216,13 @@ async def test_request_waits_for_an_election_when_the_leader_is_unreachable(
             NEVER  # so that c follows its silent leader until the request has come
         )
         cluster.network.separate(["c"], ["a", "b"])
-        await wait_until(lambda: not server.authorizer.is_current)
+        await wait_until(lambda: not server.authorizer.is_state_up_to_date)
         writing = asyncio.create_task(port.status("kv/put", key=text("k")))
-        await wait_until(lambda: server.driver is not None and server.driver.requests.rules._pending_responses)
+        await wait_until(lambda: server.driver is not None and server.driver.requests.access_rules._pending_responses)
 
         cluster.network.break_links("c", leader)
         await wait_until(lambda: not server.authorizer.has_leader)
-        await asyncio.sleep(2 * RETRY_SECONDS)
+        await asyncio.sleep(2 * RULES_QUERY_RETRY_SECONDS)
         cluster.network.heal()
         assert await writing == 200
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.server import choose_member_id, next_id, resume_renewed_id
+from copycat.cli.server import choose_member_id, next_renewed_member_id, resume_renewed_id
 from copycat.errors import ConfigurationError
 from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.storage import Storage
@@ -84,8 +84,8 @@ def test_member_id_is_unchanged_if_the_directory_is_not_from_its_renewal(
 
 
 def test_next_id_has_a_higher_suffix_than_all_used_ids() -> None:
-    assert next_id("b", ["b"]) == "b.2"
-    assert next_id("b", ["b.9", "b", "b.10", "c.11", "b.x"]) == "b.11"
+    assert next_renewed_member_id("b", ["b"]) == "b.2"
+    assert next_renewed_member_id("b", ["b.9", "b", "b.10", "c.11", "b.x"]) == "b.11"
 
 
 def test_removed_member_with_a_refused_certificate_is_advised_to_get_a_new_certificate() -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from copycat import coordination
 from copycat import open as open_copycat
-from copycat.adapters.base import format_inline
+from copycat.adapters.base import format_inline_value
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.cli.main import main
 from copycat.cli.shell import describe_staleness
@@ -222,7 +222,7 @@ async def test_put_reads_the_value_from_stdin(cc: Copycat, run: Run, monkeypatch
 
 def test_text_that_stdout_cannot_encode_is_printed_as_escaped_json(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "latin-1"))
-    assert [format_inline("Größe"), format_inline("✓"), format_inline({"✓": 1})] == [
+    assert [format_inline_value("Größe"), format_inline_value("✓"), format_inline_value({"✓": 1})] == [
         "Größe",
         r'"\u2713"',
         r'{"\u2713": 1}',

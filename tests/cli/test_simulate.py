@@ -15,7 +15,7 @@ import pytest
 
 from copycat.cli.main import main
 from copycat.cli.simulate import (
-    COVERAGE_SEEDS_MIN,
+    SEEDS_MIN_FOR_COVERAGE_CHECK,
     find_coverage_gaps,
     format_failure,
     format_report,
@@ -70,15 +70,17 @@ def test_failed_seed_report_includes_the_commands_to_rerun_and_shrink(report: Re
     ],
 )
 def test_coverage_report_flags_events_that_occurred_too_rarely(changes: dict[str, float], what: str) -> None:
-    assert find_coverage_gaps([ample(seed) for seed in range(COVERAGE_SEEDS_MIN)], FAULT_PHASE_SECONDS) == []
+    assert find_coverage_gaps([ample(seed) for seed in range(SEEDS_MIN_FOR_COVERAGE_CHECK)], FAULT_PHASE_SECONDS) == []
 
-    (found,) = find_coverage_gaps([ample(seed, **changes) for seed in range(COVERAGE_SEEDS_MIN)], FAULT_PHASE_SECONDS)
+    (found,) = find_coverage_gaps(
+        [ample(seed, **changes) for seed in range(SEEDS_MIN_FOR_COVERAGE_CHECK)], FAULT_PHASE_SECONDS
+    )
 
     assert what in found
 
 
 def test_coverage_report_flags_a_fault_that_never_occurred() -> None:
-    reports = [ample(seed) for seed in range(COVERAGE_SEEDS_MIN)]
+    reports = [ample(seed) for seed in range(SEEDS_MIN_FOR_COVERAGE_CHECK)]
     for report in reports:
         report.actions = [action for action in report.actions if action.fault != "wipe"]
 
@@ -86,7 +88,7 @@ def test_coverage_report_flags_a_fault_that_never_occurred() -> None:
 
 
 def test_coverage_report_flags_a_mark_that_was_never_reached() -> None:
-    reports = [ample(seed) for seed in range(COVERAGE_SEEDS_MIN)]
+    reports = [ample(seed) for seed in range(SEEDS_MIN_FOR_COVERAGE_CHECK)]
     for report in reports:
         del report.marks["a hole was refilled"]
 
@@ -94,7 +96,7 @@ def test_coverage_report_flags_a_mark_that_was_never_reached() -> None:
 
 
 def test_undecided_history_is_reported_as_a_shortcoming() -> None:
-    reports = [ample(seed) for seed in range(COVERAGE_SEEDS_MIN)]
+    reports = [ample(seed) for seed in range(SEEDS_MIN_FOR_COVERAGE_CHECK)]
     reports[7].checked["unknown verdicts"] += 1
 
     assert find_coverage_gaps(reports, FAULT_PHASE_SECONDS) == ["1 histories that the checker did not decide in time"]

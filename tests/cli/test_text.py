@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from copycat.adapters.base import format_inline, format_standalone
+from copycat.adapters.base import format_inline_value, format_standalone_value
 from copycat.cli.demo import progress_bar
 from copycat.cli.text import format_number, format_table, markdown_table
 
@@ -22,19 +22,19 @@ def test_control_characters_are_escaped_in_tables_and_single_line_output(code: s
     forged = f"a{code}b"
     for line in (
         *format_table(["path"], [[forged]]).split("\n"),
-        format_inline(forged),
-        format_inline({forged: [forged]}),
+        format_inline_value(forged),
+        format_inline_value({forged: [forged]}),
     ):
         assert line.isprintable()
     assert len(format_table(["path"], [[forged]]).split("\n")) == 2
-    assert json.loads(format_inline({forged: [forged]})) == {forged: [forged]}
+    assert json.loads(format_inline_value({forged: [forged]})) == {forged: [forged]}
 
 
 def test_control_characters_in_a_value_are_escaped_only_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     text = "Größe\n\ta\x1b[31mb\r\u202e"
     for is_terminal, shown in ((False, text), (True, "Größe\n\ta\\u001b[31mb\\r\\u202e")):
         monkeypatch.setattr("sys.stdout.isatty", lambda is_terminal=is_terminal: is_terminal, raising=False)
-        assert format_standalone(text) == shown
+        assert format_standalone_value(text) == shown
 
 
 def test_markdown_table_right_aligns_numeric_columns() -> None:

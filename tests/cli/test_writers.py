@@ -15,7 +15,7 @@ from copycat.cli.writers import (
     TopicJob,
     Writer,
     WriteRate,
-    compare_counts,
+    counter_result_row,
     open_jobs,
     read_back,
     unique_key,
@@ -115,7 +115,7 @@ async def test_altered_value_is_counted_as_lost() -> None:
 
 async def test_put_applied_twice_is_counted_as_duplicated() -> None:
     map = FakeMap()
-    map.doubled.add(make_writer(map).value_of(4))
+    map.doubled.add(make_writer(map).value_for_key_number(4))
     writer, _ = await play(map)
 
     assert (await rows(writer))[0] == (12, 12, 0, 1)
@@ -155,7 +155,10 @@ async def test_chain_value_that_was_never_written_is_counted_as_duplicated() -> 
 
 async def test_write_with_unknown_outcome_is_neither_acknowledged_nor_lost() -> None:
     map = FakeMap()
-    map.failing = {"2": CommandTimeoutError("late"), make_writer(map).value_of(4): CommandTimeoutError("late")}
+    map.failing = {
+        "2": CommandTimeoutError("late"),
+        make_writer(map).value_for_key_number(4): CommandTimeoutError("late"),
+    }
     writer, _ = await play(map)
 
     assert await rows(writer) == [(11, 11, 0, 0), (3, 3, 0, 0)]
@@ -197,10 +200,10 @@ def test_tally_tracks_the_longest_gap_between_acknowledgements() -> None:
 
 
 def test_compare_counts_a_shortfall_as_lost_and_an_excess_as_duplicated() -> None:
-    assert compare_counts(5, 0, 5) == ResultRow(5, 5, 0, 0)
-    assert compare_counts(5, 2, 7) == ResultRow(5, 5, 0, 0)
-    assert compare_counts(5, 2, 8) == ResultRow(5, 5, 0, 1)
-    assert compare_counts(5, 2, 3) == ResultRow(5, 3, 2, 0)
+    assert counter_result_row(5, 0, 5) == ResultRow(5, 5, 0, 0)
+    assert counter_result_row(5, 2, 7) == ResultRow(5, 5, 0, 0)
+    assert counter_result_row(5, 2, 8) == ResultRow(5, 5, 0, 1)
+    assert counter_result_row(5, 2, 3) == ResultRow(5, 3, 2, 0)
 
 
 async def test_concurrent_demo_jobs_lose_and_duplicate_nothing() -> None:
@@ -247,7 +250,7 @@ async def test_counter_below_the_acknowledged_count_is_reported_as_lost() -> Non
 
 
 async def test_overlapping_lock_holders_count_as_lost_and_decreasing_tokens_as_duplicated() -> None:
-    turns = LockJob([cast(Any, (None, Named()))], acknowledged=3, out_of_order=1)
+    turns = LockJob([cast(Any, (None, Named()))], acknowledged=3, out_of_order_tokens=1)
     assert await turns.read_back(reader([90, 2])) == ResultRow(3, 2, 1, 1)
 
 

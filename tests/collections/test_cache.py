@@ -9,7 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from copycat.collections import CacheFigures, DistributedCache, MapMirror
-from copycat.collections.cache import DEFAULT_LIMIT_BYTES, ENTRY_OVERHEAD_BYTES, LIMIT_BYTES_MAX, REFERENCE_PREFIX
+from copycat.collections.cache import (
+    DEFAULT_LIMIT_BYTES,
+    ENTRY_OVERHEAD_BYTES,
+    LARGE_VALUE_REFERENCE_PREFIX,
+    LIMIT_BYTES_MAX,
+)
 from copycat.errors import (
     ApplicationError,
     ClosedError,
@@ -46,7 +51,7 @@ async def there(pages: DistributedCache[str, int]) -> str:
 
 
 PARTS = f"parts-{'0' * 32}-b-2"
-REFERENCE = REFERENCE_PREFIX + PARTS.encode()
+REFERENCE = LARGE_VALUE_REFERENCE_PREFIX + PARTS.encode()
 
 
 @pytest.mark.parametrize("end", ["put", "replace", "remove", "expiry", "eviction"])

@@ -290,7 +290,7 @@ def test_key_order_index_drops_removed_keys() -> None:
     keys_in_order = KeyOrder(keys)
     for number in range(100):
         keys[b"%02d" % number] = None
-        keys_in_order.added_count += 1
+        keys_in_order.added_key_count += 1
     assert len(list(keys_in_order.keys_after(b"", b""))) == 100
     for number in range(97):
         del keys[b"%02d" % number]
@@ -322,7 +322,11 @@ async def test_key_order_index_is_freed_when_all_keys_are_removed(kind: type[Any
         assert not vars(held)
     else:
         kept = held._key_order
-        assert (kept._in_byte_order._runs, kept._in_byte_order._key_by_rank, kept._in_natural_order) == ([], {}, None)
+        assert (kept._in_byte_order._runs, kept._in_byte_order._key_by_sort_key, kept._in_natural_order) == (
+            [],
+            {},
+            None,
+        )
 
 
 @pytest.mark.usefixtures("small")
@@ -352,7 +356,7 @@ def test_key_order_sorts_many_keys_incrementally_during_writes(monkeypatch: pyte
                 del keys[key]
             elif key not in keys:
                 keys[key] = None
-                in_order.added_count += 1
+                in_order.added_key_count += 1
 
     change(4_000)
     asked = 0
@@ -372,11 +376,11 @@ def test_key_order_sorts_many_keys_incrementally_during_writes(monkeypatch: pyte
 def test_removed_and_re_added_key_appears_once_in_key_order() -> None:
     keys: dict[bytes, Any] = dict.fromkeys([b"a", b"b", b"c"])
     keys_in_order = KeyOrder(keys)
-    keys_in_order.added_count = 3
+    keys_in_order.added_key_count = 3
     assert list(keys_in_order.keys_after(b"", b"")) == [b"a", b"b", b"c"]
     del keys[b"b"]
     keys[b"b"] = None
-    keys_in_order.added_count += 1
+    keys_in_order.added_key_count += 1
 
     assert list(keys_in_order.keys_after(b"", b"")) == [b"a", b"b", b"c"]
     assert list(keys_in_order.keys_after(b"a", b"")) == [b"b", b"c"]

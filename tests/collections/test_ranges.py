@@ -164,7 +164,7 @@ def test_range_index_drops_removed_keys() -> None:
 
     ranked = machine.machine._key_order._in_natural_order
     left = [key_sort_order(encode_key(number)) for number in (97, 98, 99)]
-    assert (ranked._runs, sorted(ranked._key_by_rank)) == ([left], left)
+    assert (ranked._runs, sorted(ranked._key_by_sort_key)) == ([left], left)
 
 
 @pytest.mark.parametrize(("kind", "machine"), [(DistributedMap, MapMachine), (DistributedSet, SetMachine)])

@@ -105,9 +105,9 @@ def test_the_index_of_expiring_items_agrees_with_a_sorted_list(seed: int, monkey
         index.add(id_, untils[id_])
         now += random.random() < 0.2
         if random.random() < 0.3:
-            index.drop_group(executor, now - random.randrange(3))
+            index.remove_expiring_at(executor, now - random.randrange(3))
         alive = sorted(each for each, until in untils.items() if until > now)
-        assert list(index.in_order(now, 5)) == alive[:5]
+        assert list(index.iter_unexpired_ids(now, 5)) == alive[:5]
         if alive and random.random() < 0.4:
             assert index.peek(now) == index.pop() == alive[0]
             del untils[alive[0]]

@@ -19,7 +19,7 @@ from copycat.raft.server.status import KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.node import status_of
-from copycat_trials.seeds.schedules.alone import StaleCopycat
+from copycat_trials.seeds.schedules.alone import StaleReadClient
 from tests.deploy.drill import Runbook
 from tests.raft.server.test_health import lose_the_last_right_at_etcd
 
@@ -79,7 +79,7 @@ async def look_alone(cluster: SimulatedCluster, words: list[str]) -> int | None:
     options = make_parsers([load("get")])[0].parse_args(words)
     assert options.stale
     transport = cluster.network.transport(cluster.hosts["writer"])
-    async with StaleCopycat(cluster.members, transport=transport) as alone:
+    async with StaleReadClient(cluster.members, transport=transport) as alone:
         users = await alone.get(options.path, DistributedMap[str, int])
         return await users.get("ann")
 
@@ -111,7 +111,7 @@ async def not_replaced(cluster: SimulatedCluster, runbook: Runbook) -> None:
     client = await cluster.client(timeout=None)
     await type_in(cluster, ["member", "transfer", "a"])
     await asyncio.sleep(1)
-    cluster.membership.attempt("remove", "c")  # type: ignore[arg-type]  # as it is called
+    cluster.membership.request_unchecked_change("remove", "c")  # type: ignore[arg-type]  # as it is called
     assert "c was removed" in (await begun(cluster, "not_replaced")).text
     runbook.follow("Start one in its place")
     cluster.join("d")
@@ -158,8 +158,8 @@ async def wrong_clock(cluster: SimulatedCluster, runbook: Runbook) -> None:
 @drill
 async def slow_disk(cluster: SimulatedCluster, runbook: Runbook) -> None:
     await type_in(cluster, ["member", "transfer", "a"])
-    usual = cluster.nodes["a"].disk_seconds
-    cluster.nodes["a"].disk_seconds = (0.15, 0.2)
+    usual = cluster.nodes["a"].disk_job_seconds_range
+    cluster.nodes["a"].disk_job_seconds_range = (0.15, 0.2)
     await write(cluster, 30)
     assert (await begun(cluster, "slow_disk")).member == "a"
     await type_in(cluster, runbook.command("member transfer"))
@@ -167,7 +167,7 @@ async def slow_disk(cluster: SimulatedCluster, runbook: Runbook) -> None:
     await write(cluster, 10)
     assert cluster.now - began < 1  # the others' disks are a majority
     runbook.follow("iostat")
-    cluster.nodes["a"].disk_seconds = usual
+    cluster.nodes["a"].disk_job_seconds_range = usual
     runbook.pass_over("If it is failing")
     await write(cluster, 150, pause=0.1)
 

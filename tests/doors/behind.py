@@ -268,10 +268,12 @@ async def look(folder: Path) -> Found:
             await fill_disk(members["spared"].server)
             await admin.delete("map")  # which the members without space miss
             await admin.create("map", DistributedMap[str, int])
-        await wait_until(lambda: not any(members[name].server.authorizer.is_current for name in ("full", "spared")))
+        await wait_until(
+            lambda: not any(members[name].server.authorizer.is_state_up_to_date for name in ("full", "spared"))
+        )
         await ask_at("joining", "catching", "full", "spared")
 
-        await wait_until(lambda: members["cut"].server.authorizer.is_current)
+        await wait_until(lambda: members["cut"].server.authorizer.is_state_up_to_date)
         await members["restarted"].close()
         await members["saved"].close()
         await leader.close()

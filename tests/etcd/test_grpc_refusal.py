@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.etcd.grpc import H2_MISSING_MESSAGE, PREFACE, GrpcRefusal
+from copycat.etcd.grpc import H2_MISSING_MESSAGE, HTTP2_PREFACE, GrpcRefusal
 
 SETTINGS = bytes(3) + b"\x04" + bytes(5)
 CALL = b"\x00\x00\x03\x01\x05\x00\x00\x00\x07\x83\x86\x84"  # POST, http, /, on stream 7
@@ -37,7 +37,7 @@ def test_grpc_refusal_answers_each_call_with_unimplemented_status_and_reason(
     refusal = GrpcRefusal(connections)
     refusal.connection_made(transport)  # type: ignore[arg-type]  # what it uses of one
     assert connections == {refusal}
-    data = PREFACE + SETTINGS + CALL + PING
+    data = HTTP2_PREFACE + SETTINGS + CALL + PING
     for start in range(0, len(data), size):
         refusal.data_received(data[start : start + size])
 
@@ -52,7 +52,7 @@ def test_grpc_refusal_answers_each_call_with_unimplemented_status_and_reason(
 
 
 def test_connection_is_aborted_on_oversized_frame_or_when_client_stops_reading() -> None:
-    for offend in (lambda it: it.data_received(PREFACE + b"\xff" * 9), GrpcRefusal.pause_writing):
+    for offend in (lambda it: it.data_received(HTTP2_PREFACE + b"\xff" * 9), GrpcRefusal.pause_writing):
         transport = Transport()
         refusal = GrpcRefusal(set())
         refusal.connection_made(transport)  # type: ignore[arg-type]  # what it uses of one

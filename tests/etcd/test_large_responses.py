@@ -57,7 +57,7 @@ def test_chunked_encoding_of_a_response_equals_the_unchunked_encoding(
     for call, response in (("kv/range", found), ("kv/txn", txn)):
         message = {"header": {"revision": 9}, **response_fields(response)}
         numbers = protobuf.RESPONSE_FIELD_NUMBERS[call]
-        assert b"".join(protobuf.encode(message, numbers)) == protobuf.encode_whole(message, numbers)
+        assert b"".join(protobuf.encode(message, numbers)) == protobuf.encode_to_bytes(message, numbers)
     assert json.loads(b"".join(protobuf_json.encode(response_fields(found)))) == shown
     assert json.loads(b"".join(protobuf_json.encode(response_fields(txn))))["responses"] == [
         within,
@@ -88,10 +88,10 @@ def test_in_flight_ranges_share_equal_records_only_while_in_use() -> None:
     first.add_page(RECORDS[1:4], True)
     page = [KeyValue(b"2", bytes(2), 2, 3, 1, 0), KeyValue(b"3", b"new", 2, 4, 2, 1), KeyValue(b"4")]
 
-    assert in_flight.share(page) == page
-    assert in_flight.share(page)[0] is RECORDS[2]
+    assert in_flight.deduplicate_records(page) == page
+    assert in_flight.deduplicate_records(page)[0] is RECORDS[2]
     del first
-    assert in_flight.share(page)[0] is page[0]
+    assert in_flight.deduplicate_records(page)[0] is page[0]
 
 
 @pytest.mark.long

@@ -181,8 +181,8 @@ def test_watches_are_removed_when_the_client_disconnects() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream(WATCH, create(), create(B, watch_id=1, range_end=Z)) as stream:
             assert [(await stream.result())["created"] for _ in range(2)] == [True, True]
-            assert etcd.app._service._calls is not None
-            feed = etcd.app._service._calls._feed
+            assert etcd.app._service._rpc_handlers is not None
+            feed = etcd.app._service._rpc_handlers._change_feed
             assert len(feed._range_watches) == len(feed._watches_by_key) == 1
         assert not feed._range_watches
         assert not feed._watches_by_key

@@ -34,7 +34,7 @@ class CopycatServer:
                 if probe.connect_ex(("127.0.0.1", self.port)) == 0:
                     return
             assert self.process.poll() is None
-            pauses.block()
+            pauses.sleep_blocking()
 
     def stop(self):
         self.process.kill()

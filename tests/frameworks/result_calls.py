@@ -241,7 +241,7 @@ def _progress(make):
         app.backend.add_pending_result(result)
         pauses = Backoff(0.001)
         while "client" in vars(app.backend) and not app.backend.client.pubsub_channels(f"*{result.id}"):
-            pauses.block()  # Redis confirms a subscription later
+            pauses.sleep_blocking()  # Redis confirms a subscription later
         app.backend.store_result(result.id, 0, "STARTED")
         return make(app, result).get(timeout=5, interval=0.001, propagate=False, on_message=on_message), seen
 

@@ -160,7 +160,7 @@ def test_result_failure_expires_applies_only_to_failed_results(place: Location) 
 
     pauses = Backoff(0.01)
     while backend.get_state("brief") != "PENDING":
-        pauses.block()
+        pauses.sleep_blocking()
     assert backend.get_state("lasting") == "SUCCESS"
 
 
@@ -295,7 +295,7 @@ def test_large_arguments_and_results_round_trip_without_leaking_parts(app: Any, 
     assert parts(place, "results") == 0
     pauses = Backoff(0.01)
     while parts(place, "queue/celery"):
-        pauses.block()
+        pauses.sleep_blocking()
 
 
 @pytest.mark.long

@@ -402,7 +402,7 @@ def test_message_with_zero_ttl_is_accepted_and_expires(
 
     pauses = Backoff(0.01)
     while connection.default_channel.queue_declare("brief", passive=True).message_count:
-        pauses.block()
+        pauses.sleep_blocking()
     assert connection.default_channel.basic_get("brief") is None
 
 
@@ -544,7 +544,7 @@ def test_unconfirmed_publish_recreates_deleted_queue(connect: Connect, place: Lo
 
     pauses = Backoff(0.01)
     while (message := sender.default_channel.basic_get("recreated", no_ack=True)) is None:
-        pauses.block()
+        pauses.sleep_blocking()
     assert message.payload == "new"
 
 
@@ -571,7 +571,7 @@ def test_requeued_reply_can_be_fetched_again(connect: Connect) -> None:
     connect().Producer().publish("state", routing_key=queue.name)
     pauses = Backoff(0.01)
     while (message := queue.get()) is None:
-        pauses.block()
+        pauses.sleep_blocking()
 
     message.requeue()
 
@@ -654,7 +654,7 @@ def test_parts_of_large_body_are_deleted_with_their_message(
 
     pauses = Backoff(0.01)
     while parts(place, end):
-        pauses.block()
+        pauses.sleep_blocking()
     send(connection, kombu.Queue(end), LARGE)  # and the queue takes more
 
 
@@ -695,7 +695,7 @@ def test_dead_lettered_large_message_survives_purge_and_can_be_revived(connect: 
     worker.got[0].requeue()
     kept, pauses = place.handle("celery/queue/heavy", DistributedQueue[Any]), Backoff(0.01)
     while not list(kept.dead()):
-        pauses.block()
+        pauses.sleep_blocking()
 
     assert queue(connection).purge() == 0
     kept.revive()

@@ -95,7 +95,7 @@ class Server:
 def wait_until(condition: Callable[[], object]) -> None:
     pauses = Backoff(0.02, 0.2)
     while not condition():
-        pauses.block()
+        pauses.sleep_blocking()
 
 
 @pytest.fixture

@@ -34,7 +34,7 @@ def application(url, transport_options=None, **settings):
 def wait_until(condition):
     pauses = Backoff(0.01)
     while not condition():
-        pauses.block()
+        pauses.sleep_blocking()
 
 
 def count_parts(place):

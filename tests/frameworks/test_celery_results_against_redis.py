@@ -98,7 +98,7 @@ def test_results_expire_as_they_do_on_redis(urls):
     pauses = Backoff(0.05)
     for backend in backends:
         while backend.get_state("brief") != "PENDING":
-            pauses.block()
+            pauses.sleep_blocking()
         assert backend.get("lasting")
         calls.disconnect(backend)
 

@@ -66,7 +66,7 @@ class Site:
 
 @pytest.fixture
 def site(place, url):
-    for path in (schedule.LAST_SENT_PATH, schedule.OWNERS_PATH):
+    for path in (schedule.LAST_SENT_PATH, schedule.ENTRY_OWNERS_PATH):
         place.handle(path, DistributedMap).clear()
     site = Site(url)
     yield site
@@ -91,9 +91,9 @@ def test_stored_state_of_removed_entry_eventually_expires(site, place, monkeypat
     site.deploy("report")
 
     pauses = Backoff(0.01)
-    for path in (schedule.LAST_SENT_PATH, schedule.OWNERS_PATH):
+    for path in (schedule.LAST_SENT_PATH, schedule.ENTRY_OWNERS_PATH):
         while list(place.handle(path, DistributedMap).keys()) != ["report"]:
-            pauses.block()
+            pauses.sleep_blocking()
 
 
 def test_running_beat_forgets_entry_deleted_from_its_schedule(site):
@@ -161,7 +161,7 @@ def test_standby_beat_does_not_warn_while_active_beat_sends_its_entries(site, ca
     for _ in range(4):
         site.run(sending)
         site.advance(1)
-        site.run(waiting, ticks=schedule.TICKS_PER_CHECK)  # which finds the entry due each time
+        site.run(waiting, ticks=schedule.TICKS_PER_STANDBY_CHECK)  # which finds the entry due each time
 
     assert caplog.messages == []
 

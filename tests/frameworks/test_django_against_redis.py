@@ -471,7 +471,7 @@ def test_calls_across_server_restart_raise_like_redis_or_leave_no_stale_value(tm
         )
         for each in (redis, cache, copied):
             while each.set_many(dict.fromkeys(IN_AN_OUTAGE, 1)):
-                pauses.block()
+                pauses.sleep_blocking()
         stores = [import_module(engine).SessionStore for engine in ENGINES]
         cookies = []
         for store in stores:
@@ -507,9 +507,9 @@ def test_calls_across_server_restart_raise_like_redis_or_leave_no_stale_value(tm
         assert cache.get_many(IN_AN_OUTAGE).keys() <= kept.keys()
         for each in (other, cache):  # the writer makes no call until the other process has seen the removals
             while each.get_many(IN_AN_OUTAGE) != kept:
-                pauses.block()
+                pauses.sleep_blocking()
         while not copied._stale_keys._is_empty:
-            pauses.block()
+            pauses.sleep_blocking()
         assert copied.get("set") is None
         assert redis.get_many(list(IN_AN_OUTAGE)) == dict.fromkeys(IN_AN_OUTAGE, 1)
         assert [store(cookie)["user"] for store, cookie in zip(stores, cookies, strict=True)] == ["ann"] * 2

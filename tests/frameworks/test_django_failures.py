@@ -44,7 +44,7 @@ configure_django()
 def wait_until(condition: Callable[[], object]) -> None:
     pauses = Backoff(0.005)
     while not condition():
-        pauses.block()
+        pauses.sleep_blocking()
 
 
 def outage() -> Any:

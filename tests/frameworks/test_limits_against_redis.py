@@ -180,7 +180,7 @@ def test_calls_fail_like_redis_during_restart_and_counts_survive(tmp_path, redis
 
             for strategy, pair in pairs.items():
                 while not pair[0].storage.check():
-                    Backoff(0.01).block()
+                    Backoff(0.01).sleep_blocking()
                 assert differences(pair, calls(strategy, "same subjects", 100)) == []
         finally:
             for each in urls:

@@ -40,7 +40,7 @@ def test_fail_fast_timeout_applies_to_every_type_of_call(place, monkeypatch):
     hasty.loop.wait(in_time, awaited, awaited.on_add, lambda _: None)
     hasty.copycat.exists("kinds", timeout=hasty.seconds)
 
-    assert {(type(each), each.patience, each.limit) for each in timeouts} == {(FailFast, 20, 30)}
+    assert {(type(each), each.outage_seconds, each.limit) for each in timeouts} == {(FailFast, 20, 30)}
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_fail_fast_timeout_applies_to_every_type_of_call(place, monkeypatch):
 def test_timeout_option_sets_overall_limit_of_fail_fast_calls(tmp_path, patience, options, expected):
     timeout = Location(tmp_path, options, setting="DATA", patience=patience)._timeout
 
-    assert (timeout.patience, timeout.limit) == expected
+    assert (timeout.outage_seconds, timeout.limit) == expected
 
 
 def test_waiting_call_is_not_failed_by_earlier_fail_fast_open_attempt(tmp_path, monkeypatch):
@@ -80,7 +80,7 @@ def until_it_says(cause, call):
             call()
         if cause in str(raised.value):
             return
-        Backoff(0.01).block()
+        Backoff(0.01).sleep_blocking()
     raise raised.value
 
 

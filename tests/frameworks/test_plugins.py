@@ -183,7 +183,7 @@ def test_parts_count_towards_quota_and_are_removed_when_write_is_rejected(place:
         place.loop.wait(parts.write, LARGE, refer)
 
     while place.loop.wait(entries.size) > len(Parts.keys_of(names[0])):
-        Backoff(0.01).block()
+        Backoff(0.01).sleep_blocking()
     assert [place.loop.wait(parts.read, name) for name in names] == [LARGE]
 
 
@@ -211,7 +211,7 @@ def wait_for_size(place: Location, entries: Any, size: int) -> None:
     for _ in range(2000):
         if place.loop.wait(entries.size) == size:
             return
-        Backoff(0.01).block()
+        Backoff(0.01).sleep_blocking()
     pytest.fail(f"the map has {place.loop.wait(entries.size)} parts, not {size}")
 
 

@@ -82,7 +82,7 @@ class Shop:
     def wait_for(self, condition: Callable[[], object]) -> None:
         pauses = Backoff(0.01)
         while not condition():
-            pauses.block()
+            pauses.sleep_blocking()
 
     def use(self) -> None:
         """Make what exists before the trouble begins."""

@@ -62,8 +62,8 @@ from copycat.raft.protocol.status import (
     StateVerdict,
     decode_access_outcome,
     decode_access_request,
-    decode_report,
-    decode_verdict,
+    decode_state_report,
+    decode_state_verdict,
 )
 from copycat.raft.protocol.wire import Tag, encode_msgpack
 from copycat.testing.simulator.disk import FaultyDisk
@@ -195,9 +195,9 @@ WIRE: dict[str, Target] = {
             message_wire.encode_message(InstallResponse(term=2, index=9, serial=3, offset=2**20 + 5)),
         ],
     ),
-    "state-report": Target(decode_report, [wire.encode_msgpack(StateReport(9, 1, [(-1, b"d" * 16), (0, b"")]))]),
+    "state-report": Target(decode_state_report, [wire.encode_msgpack(StateReport(9, 1, [(-1, b"d" * 16), (0, b"")]))]),
     "state-verdict": Target(
-        decode_verdict, [wire.encode_msgpack(StateVerdict(9, StateCheckResult.DIFFERS, [(7, b"d" * 16)], "a, b"))]
+        decode_state_verdict, [wire.encode_msgpack(StateVerdict(9, StateCheckResult.DIFFERS, [(7, b"d" * 16)], "a, b"))]
     ),
     "append": Target(
         message_wire.decode_append, [message_wire.encode_append((1, 2, 1, 0, 2, 3, 4, 250, 0, True, False), records())]
@@ -214,8 +214,8 @@ WIRE: dict[str, Target] = {
         [wire.HEADER_EVENTS.pack(Tag.EVENTS, 7, 0) + wire.encode_msgpack([[9, [1, 2, 3, b"x"]], [10, [1, 2, 3]]])],
     ),
     "many": Target(
-        lambda frame: list(wire.decode_many(frame)),
-        wire.encode_many(Tag.RELAY_MANY, [(1, b"for one"), (2**64 - 1, b"another")]),
+        lambda frame: list(wire.decode_combined_frame(frame)),
+        wire.encode_combined_frames(Tag.RELAY_MANY, [(1, b"for one"), (2**64 - 1, b"another")]),
     ),
     "caller": Target(
         wire.split_caller, [wire.encode_caller(Caller("user/ü b", "4f2a")) + b"a frame", b"a frame of somebody unknown"]

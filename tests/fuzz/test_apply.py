@@ -17,7 +17,7 @@ from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.wire import decode_results, encode_msgpack, join_array
-from copycat.resource.loading import machines_of
+from copycat.resource.loading import state_machine_classes
 from copycat.resource.manager import ResourceManager
 from copycat.resource.operations import CATALOG, CREATE, EXISTS
 from copycat.testing.replicas import Replica, ReplicatedLog
@@ -25,7 +25,7 @@ from tests.fuzz.support import DOCUMENTS, TIMEOUT, damaged, fuzz
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT)]
 
-MACHINES = machines_of(BUILTIN_RESOURCES)
+MACHINES = state_machine_classes(BUILTIN_RESOURCES)
 OPERATIONS = range(24)  # more than any machine has
 FIRST_RESOURCE = 3  # what comes before: the types, and the session that creates
 

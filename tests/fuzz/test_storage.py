@@ -172,12 +172,12 @@ def test_corrupted_log_with_snapshot_recovers_the_same_contiguous_blocks_on_ever
         if flushed:
             flush(log)
         if place == covered:
-            base = LogBase(log.last_index, log.last_term, log.last_chain, log.last_time)
+            base = LogBase(log.last_index, log.last_term, log.last_chain_checksum, log.last_time)
         if place == discarded:
             log.discard_before(base.index + 1)
-            if (job := log.take_discard()) is not None:
+            if (job := log.take_removal_job()) is not None:
                 job.run()
-                log.complete_discard(job)
+                log.complete_removal(job)
     if reset:
         base = LogBase(100, 3, 4711, 500)
         log.reset(base)

@@ -136,7 +136,7 @@ def test_malformed_frames_give_the_same_error_however_the_stream_is_chunked(stre
                 found += decoder.feed(stream[begin:end])
         except ProtocolError as error:
             return found, str(error)
-        assert decoder.is_partial or not stream[len(PREAMBLE) + sum(8 + len(each) for each in found) :]
+        assert decoder.has_partial_frame or not stream[len(PREAMBLE) + sum(8 + len(each) for each in found) :]
         return found, ""
 
     byte_by_byte = judge(lambda: feed(*range(len(stream) + 1)), len(stream))

@@ -15,9 +15,9 @@ import pytest
 
 from copycat.errors import SerializationError, TooLargeError
 from copycat.io import sizes
-from copycat.io.msgpack import is_nested_deeper
+from copycat.io.msgpack import exceeds_nesting_depth
 from copycat.io.serializer import Serializer
-from copycat.io.sizes import PlainSizeCalculator, encode_if_fits
+from copycat.io.sizes import MessagePackSizeCalculator, encode_if_fits
 from copycat.io.values import encode_plain
 
 LARGE = bytes(1 << 20)
@@ -93,9 +93,9 @@ def test_plain_size_matches_the_length_and_depth_of_the_encoding() -> None:
     for seed in range(500):
         value = draw(Random(seed), 4, is_plain=True)
         data = encode_plain(value)
-        measured = PlainSizeCalculator(value, seed % 5)
+        measured = MessagePackSizeCalculator(value, seed % 5)
 
-        assert (measured.size, measured.is_too_deep) == (len(data), is_nested_deeper(data, seed % 5)), seed
+        assert (measured.size, measured.is_too_deep) == (len(data), exceeds_nesting_depth(data, seed % 5)), seed
 
 
 def test_encode_within_returns_none_only_when_over_the_limit() -> None:

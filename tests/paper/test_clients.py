@@ -101,7 +101,7 @@ def test_session_expires_only_through_a_log_entry(replica: Replica) -> None:
     session = replica.session()
     replica.apply(internal(ItemKind.TICK), time=10_000_000)  # time alone ends nothing
     assert session.is_open
-    assert replica.apply(internal(ItemKind.EXPIRE, session.id, ack=session.activity_index)) == [
+    assert replica.apply(internal(ItemKind.EXPIRE, session.id, ack=session.last_activity_index)) == [
         SessionTerminated(session.id, SessionEndReason.EXPIRED)
     ]
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from copycat.adapters.json_form import _KEY_ENCODER_BY_TAG, _PACKER_BY_TAG, _TEXT_TYPES_BY_TAG
+from copycat.adapters.json_form import _CLASS_AND_PARSER_BY_TAG, _KEY_ENCODER_BY_TAG, _PACKER_BY_TAG
 from copycat.errors import DecodeError
 from copycat.portable.importing import ExportFile
 
@@ -63,7 +63,7 @@ def test_export_reformatted_by_other_tools_is_read_identically(data: bytes) -> N
     found = read(data)
 
     assert list(found.items()) == list(read(WHOLE).items())
-    assert (found.entries, found.resources["bank"]) == (5, ("acme.bank", 2))
+    assert (found.entry_count, found.resources["bank"]) == (5, ("acme.bank", 2))
 
 
 def test_export_truncated_at_any_byte_is_refused() -> None:
@@ -77,7 +77,7 @@ STRANGE = st.one_of(
     st.binary(max_size=8),
     st.sampled_from(["null", "[]", "1e999", '"\\ud800"', "9" * 5000, '{"a":1}']).map(str.encode),
     st.tuples(
-        st.sampled_from([*_KEY_ENCODER_BY_TAG, *_PACKER_BY_TAG, *_TEXT_TYPES_BY_TAG, "$none"]),
+        st.sampled_from([*_KEY_ENCODER_BY_TAG, *_PACKER_BY_TAG, *_CLASS_AND_PARSER_BY_TAG, "$none"]),
         st.sampled_from([None, 1, "x", "AA==", [], [1, "a"], [[1, 2]], [1e300, 0, 0], ["a", {}], {"$tuple": [[]]}]),
     ).map(lambda marked: json.dumps(dict([marked])).encode()),
 )

@@ -43,7 +43,8 @@ async def check(cluster: ProcessCluster, writer: Writer, before: list[int], link
         assert [number for number in before if unique_key(number) not in found] == []
         assert link <= end < writer.next_chain_value
         assert (
-            found.items() <= {unique_key(number): writer.value_of(number) for number in range(writer.next_key)}.items()
+            found.items()
+            <= {unique_key(number): writer.value_for_key_number(number) for number in range(writer.next_key)}.items()
         )
         assert await values.put(CHAIN_KEY, str(end + 1)) == str(end)
         assert await values.put("another", "1") is None

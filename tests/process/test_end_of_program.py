@@ -43,7 +43,7 @@ def begin():
     threading.Thread(target=hold, args=(cc, is_held), daemon=True).start()
     is_held.wait()
     threading.Thread(target=second.lock, daemon=True).start()
-    while not cc._bridge.pending:  # until it waits
+    while not cc._bridge.pending_calls:  # until it waits
         time.sleep(0.001)
     return cc
 """

@@ -49,7 +49,7 @@ async def wander(clients: list[Copycat], done: asyncio.Event) -> None:
     turn = 0
     while not done.is_set():
         engine = clients[turn % len(clients)]._client._engine  # type: ignore[attr-defined]  # what a lost connection does
-        engine.connector.leave("the test")
+        engine.connector.disconnect("the test")
         turn += 1
         try:
             async with asyncio.timeout(0.2):

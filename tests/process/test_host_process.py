@@ -13,12 +13,14 @@ import pytest
 from copycat import blocking
 from copycat.blocking import DistributedMap, DistributedQueue
 from copycat.blocking.function_threads import FunctionThreads
-from copycat.util.loop_thread import THREADS_NEED_MAIN, ManagedThread
+from copycat.util.loop_thread import CANNOT_START_THREADS_AFTER_MAIN_EXIT, ManagedThread
 from tests import forked
 from tests.process.support import ProcessCluster
 
 pytestmark = pytest.mark.process
-needs_late_threads = pytest.mark.skipif(THREADS_NEED_MAIN, reason="this Python starts no thread at its end")
+needs_late_threads = pytest.mark.skipif(
+    CANNOT_START_THREADS_AFTER_MAIN_EXIT, reason="this Python starts no thread at its end"
+)
 
 HEAD = """
 import asyncio, atexit, os, shutil, sys, threading

@@ -36,7 +36,7 @@ from copycat.atomic import DistributedCounter
 from copycat.coordination import DistributedLock
 from copycat.errors import NoAnswerError
 from copycat.shared.keeper import LOG_FILE, READY_LINE
-from copycat.shared.keeping import KEEPER_VARIABLE
+from copycat.shared.keeping import KEEPER_ENABLED_ENV_VAR
 from tests.process import short_of
 from tests.process.short_of import ALL, HURRY_SECONDS, TIMEOUT_SECONDS
 from tests.process.test_shared_directory import PATIENCE_SECONDS, shared
@@ -188,7 +188,9 @@ def forker() -> Iterator[socket.socket]:
     own, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with (
         other,
-        subprocess.Popen([sys.executable, short_of.__file__], stdin=other, env=os.environ | {KEEPER_VARIABLE: "0"}),
+        subprocess.Popen(
+            [sys.executable, short_of.__file__], stdin=other, env=os.environ | {KEEPER_ENABLED_ENV_VAR: "0"}
+        ),
         own,
     ):
         yield own
@@ -196,7 +198,7 @@ def forker() -> Iterator[socket.socket]:
 
 @pytest.fixture(autouse=True)
 def no_keeper(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(KEEPER_VARIABLE, "0")
+    monkeypatch.setenv(KEEPER_ENABLED_ENV_VAR, "0")
 
 
 class Trial:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.shared.keeping import KEEPER_VARIABLE
+from copycat.shared.keeping import KEEPER_ENABLED_ENV_VAR
 from tests.forked import Popen
 
 pytestmark = [
@@ -97,7 +97,7 @@ def data() -> Iterator[Path]:
 
 @pytest.fixture
 def start(data: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    monkeypatch.setenv(KEEPER_VARIABLE, "0")
+    monkeypatch.setenv(KEEPER_ENABLED_ENV_VAR, "0")
 
     def start(user: int) -> User:
         started = User(data, user)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from copycat.errors import (
-    NOT_ALLOWED,
+    NOT_ALLOWED_MESSAGE_PREFIX,
     AuthenticationError,
     ClosedError,
     ConfigurationError,
@@ -28,7 +28,7 @@ from copycat.io.transport.transport import Connection, Transport
 from copycat.raft.client.backup import fetch_backup
 from copycat.raft.client.client import RaftClient
 from copycat.raft.inquiry import (
-    REQUIRED_FEATURE_LEVELS,
+    FEATURE_LEVEL_BY_ADMIN_COMMAND,
     administer,
     change_members,
     format_seconds,
@@ -140,7 +140,7 @@ class Unwelcoming(TcpTransport):
     """Finds only servers that take nobody without a certificate."""
 
     async def connect(self, *_arguments: Any, **_more: Any) -> Connection:
-        raise AuthenticationError(f"{NOT_ALLOWED}this server takes nobody without a certificate")
+        raise AuthenticationError(f"{NOT_ALLOWED_MESSAGE_PREFIX}this server takes nobody without a certificate")
 
 
 @pytest.mark.parametrize(
@@ -191,34 +191,34 @@ async def servers_that_rise(
     await transport.close()
 
 
-@pytest.mark.parametrize("act", REQUIRED_FEATURE_LEVELS)
+@pytest.mark.parametrize("act", FEATURE_LEVEL_BY_ADMIN_COMMAND)
 @pytest.mark.parametrize("after", [(NEVER, 0), (SILENT, 0), (0.5,), (SILENT, NEVER, 0.5)], ids=str)
 @virtual
 async def test_admin_command_succeeds_if_any_server_has_its_feature_level(
     act: AdminCommand, after: tuple[float | None, ...]
 ) -> None:
-    async with servers_that_rise(after, REQUIRED_FEATURE_LEVELS[act]) as (transport, addresses):
+    async with servers_that_rise(after, FEATURE_LEVEL_BY_ADMIN_COMMAND[act]) as (transport, addresses):
         assert (await administer(transport, addresses, AccessRequest(act, []), 30)).index == 7
 
 
-@pytest.mark.parametrize("act", REQUIRED_FEATURE_LEVELS)
+@pytest.mark.parametrize("act", FEATURE_LEVEL_BY_ADMIN_COMMAND)
 @pytest.mark.parametrize("timeout", [0.4, 30, None])
 @pytest.mark.parametrize("after", [(NEVER,), (NEVER, NEVER), (SILENT, SILENT, NEVER)], ids=str)
 @virtual
 async def test_admin_command_is_not_sent_if_no_server_has_its_feature_level(
     act: AdminCommand, timeout: float | None, after: tuple[float | None, ...]
 ) -> None:
-    async with servers_that_rise(after, REQUIRED_FEATURE_LEVELS[act]) as (transport, addresses):
+    async with servers_that_rise(after, FEATURE_LEVEL_BY_ADMIN_COMMAND[act]) as (transport, addresses):
         began = now()
         with pytest.raises(NotYetSupportedError, match="not every member knows this yet, and nothing happened"):
             await administer(transport, addresses, AccessRequest(act, []), timeout)
         assert now() - began <= min(timeout or 1, 1)
 
 
-@pytest.mark.parametrize("act", REQUIRED_FEATURE_LEVELS)
+@pytest.mark.parametrize("act", FEATURE_LEVEL_BY_ADMIN_COMMAND)
 @virtual
 async def test_admin_command_waits_for_leaderless_servers_instead_of_reporting_unsupported(act: AdminCommand) -> None:
-    async with servers_that_rise([20, NEVER], REQUIRED_FEATURE_LEVELS[act], "it has not formed") as (
+    async with servers_that_rise([20, NEVER], FEATURE_LEVEL_BY_ADMIN_COMMAND[act], "it has not formed") as (
         transport,
         addresses,
     ):
@@ -229,10 +229,10 @@ async def test_admin_command_waits_for_leaderless_servers_instead_of_reporting_u
         assert (await administer(transport, addresses, AccessRequest(act, []), 30)).index == 7
 
 
-@pytest.mark.parametrize("act", REQUIRED_FEATURE_LEVELS)
+@pytest.mark.parametrize("act", FEATURE_LEVEL_BY_ADMIN_COMMAND)
 @virtual
 async def test_feature_level_check_counts_against_the_admin_command_timeout(act: AdminCommand) -> None:
-    async with servers_that_rise([SILENT] * 3, REQUIRED_FEATURE_LEVELS[act]) as (transport, addresses):
+    async with servers_that_rise([SILENT] * 3, FEATURE_LEVEL_BY_ADMIN_COMMAND[act]) as (transport, addresses):
         began = now()
         with pytest.raises(IndeterminateError, match=r"within 0\.8 s: host-0:1: no answer"):
             await administer(transport, addresses, AccessRequest(act, []), 0.8)

@@ -39,7 +39,7 @@ class MixedCluster(SimulatedCluster):
         for name in names:
             if self.nodes[name].is_stopping:
                 self.crash(name)
-            if not self.nodes[name].is_up and self.nodes[name].past_runs:
+            if not self.nodes[name].is_up and self.nodes[name].previous_hosts_and_servers:
                 self._switch(name)
         super().start(*names)
 
@@ -60,8 +60,8 @@ class MixedCluster(SimulatedCluster):
             disk_rng=self.streams[f"disk {member.id}"],
             on_disk=self._on_disk_job_done,
             on_fatal=self._on_fatal_error,
-            storage=self._storage,
-            quiet_ms=self._quiet_ms,
+            storage=self._storage_options,
+            quiet_ms=self._level_raise_delay_ms,
         )
         begin, own = node.start, module("raft.protocol.members").Member
         machines = module("builtin_resources" if self._release.has("shipped") else "replica").machine_factory(

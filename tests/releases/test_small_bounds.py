@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from copycat.builtin_resources import BUILTIN_RESOURCES
-from copycat.resource.loading import machines_of
+from copycat.resource.loading import state_machine_classes
 from copycat.testing.local import ResourceReplica
 from tests.releases.released import HERE, released
 from tests.releases.test_twins import Twin
@@ -47,7 +47,7 @@ def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_oth
     caplog.set_level(logging.CRITICAL)
     old, random = released("8ba5934e"), Random(seed)
     ours, theirs = Twin(HERE), Twin(old)
-    executor = ResourceReplica(machines_of(BUILTIN_RESOURCES), {}).executor
+    executor = ResourceReplica(state_machine_classes(BUILTIN_RESOURCES), {}).executor
     types = ["copycat.queue", "copycat.lock", "copycat.semaphore"]
     workload = Workload(random, executor, types, theirs.levels, theirs.levels)
     bounds = {**draw_bounds(random), "EXPIRED_SKIPS_MAX": 1, "TIMERS_PER_BLOCK_MAX": 1}

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from copycat.raft.machine.executor import Registered, Results
+from copycat.raft.machine.executor import Results, SessionRegistered
 from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.operations import OperationFailure
@@ -83,7 +83,7 @@ class Twin:
 def _told(outcome: Any) -> list[Any]:
     """An outcome by its name and fields, for each release has classes of its own. What failures say may change."""
     name = type(outcome).__name__
-    if name == Registered.__name__:
+    if name == SessionRegistered.__name__:
         return [name, outcome.session.id]
     names = getattr(outcome, "_fields", ()) or type(outcome).__slots__
     fields = {field: _plain(getattr(outcome, field)) for field in names}

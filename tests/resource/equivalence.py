@@ -24,7 +24,7 @@ from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.collections import cache, map_machine
 from copycat.collections import set as set_
 from copycat.coordination.wait_queue import LIST_REQUESTS, WaitQueueMachine
-from copycat.raft.machine.executor import AdminCommandApplied, LogExecutor, Registered, Results
+from copycat.raft.machine.executor import AdminCommandApplied, LogExecutor, Results, SessionRegistered
 from copycat.raft.machine.snapshot import capture, capture_in_steps, restore
 from copycat.raft.machine.tables import run_to_completion
 from copycat.raft.protocol.entries import ItemKind, iterate_items
@@ -38,14 +38,14 @@ from copycat.raft.protocol.wire import (
     encode_operations,
 )
 from copycat.resource import operations as catalog
-from copycat.resource.loading import machines_of
+from copycat.resource.loading import state_machine_classes
 from copycat.testing.local import ResourceReplica
 from copycat.testing.replicas import Block
 from copycat.testing.state_dump import dump_replica, replica_differences
 from tests.resource.equivalence_workload import RESOURCES, Notes, Workload
 
 BLOCKS: Final = 60
-MACHINES: Final = machines_of([*BUILTIN_RESOURCES, Notes])
+MACHINES: Final = state_machine_classes([*BUILTIN_RESOURCES, Notes])
 
 BOUNDS: Final = {
     "ADMIN_HISTORY_MAX": (2, 5),
@@ -251,7 +251,9 @@ class _Run:
     def _note_exercised(self, block: Block, outcomes: list[Any]) -> None:
         runs = [each for each in outcomes if isinstance(each, Results)]
         results = {
-            (run.session, at): each for run in runs for at, each in enumerate(decode_results(run.data), run.first)
+            (run.session, at): each
+            for run in runs
+            for at, each in enumerate(decode_results(run.data), run.first_sequence)
         }
         batches = [item for item in iterate_items(block.body) if item[0] == ItemKind.COMMANDS]
         senders = [item[1] for item in batches]
@@ -261,7 +263,7 @@ class _Run:
             for sequence, operation in enumerate(decode_operations(blob), first):
                 if (session, sequence) in results:
                     self._note_operation(operation, results[session, sequence])
-        acts = [each.act for each in outcomes if isinstance(each, AdminCommandApplied) and each.refusal is None]
+        acts = [each.command for each in outcomes if isinstance(each, AdminCommandApplied) and each.refusal is None]
         self.exercised.update(("copycat.access", act) for act in acts)
         hosts = self._reference.machines.hosts
         timers, _ = self._reference.context.timers.capture_pending()
@@ -283,12 +285,12 @@ def _records(executor: LogExecutor) -> list[list[Any]]:
 
 def _apply(executor: LogExecutor, block: Block) -> tuple[list[Any], list[Any]]:
     """Apply a block, and return its outcomes and the events that wait for the sessions that got some."""
-    outcomes = [each.session.id if isinstance(each, Registered) else each for each in executor.apply(block)]
+    outcomes = [each.session.id if isinstance(each, SessionRegistered) else each for each in executor.apply(block)]
     events: list[Any] = []
     for session_id in executor.take_published():
         session = executor.sessions.get(session_id)
         batches = [] if session is None or session.events is None else session.events.unacknowledged_batches()
-        events.append((session_id, [(batch.index, batch.previous, [*batch.events]) for batch in batches]))
+        events.append((session_id, [(batch.index, batch.previous_index, [*batch.events]) for batch in batches]))
     return outcomes, events
 
 
@@ -306,7 +308,7 @@ def _whole_answer(executor: LogExecutor, session: int, caller: Caller, operation
     if (
         isinstance(host.machine, WaitQueueMachine)
         and operation[2] == LIST_REQUESTS
-        and host.version < host.machine._ages_version
+        and host.version < host.machine._first_version_with_request_ages
     ):
         return [*answer[:2], [row[:2] + row[3:] for row in answer[2] + answer[3]]]  # without the ages
     place = CURSORS.get((host.machine.type_name, operation[2]))

@@ -35,7 +35,7 @@ KEYS: Final = [encode_key(key) for key in ("a", "ab", "abc", "b", "ba", "c", -3,
 PREFIXES: Final = [b"", b"", *KEYS[:4]]
 PARTS: Final = f"parts-{'0' * 32}-b-2"
 PART: Final = encode_key(f"{PARTS}/1")
-REFERENCE: Final = msgspec.msgpack.encode(cache.REFERENCE_PREFIX + PARTS.encode())
+REFERENCE: Final = msgspec.msgpack.encode(cache.LARGE_VALUE_REFERENCE_PREFIX + PARTS.encode())
 
 
 class Notes(StateMachine, name="tests.notes"):

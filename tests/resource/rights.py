@@ -4,17 +4,17 @@ from typing import Any
 
 from copycat import atomic, collections, coordination
 from copycat.raft.machine.access import SET_SESSION_OWNER
-from copycat.raft.machine.executor import AdminCommandApplied, Registered, Results
+from copycat.raft.machine.executor import AdminCommandApplied, Results, SessionRegistered
 from copycat.raft.protocol.entries import REGISTER, ItemKind, pack_item
 from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.rights import AdminCommand, Caller, Right
 from copycat.raft.protocol.wire import decode_results, encode_msgpack, encode_operations
-from copycat.resource.loading import resources_in
+from copycat.resource.loading import exported_resource_classes
 from copycat.resource.operations import CATALOG, CREATE
 from copycat.testing.local import Replicas
 from copycat.testing.replicas import Block
 
-SHIPPED = resources_in(atomic, collections, coordination)
+SHIPPED = exported_resource_classes(atomic, collections, coordination)
 ADMIN = Caller("user/admin", "1")
 
 
@@ -47,7 +47,7 @@ class Users:
         body = pack_item(ItemKind.REGISTER, 0, 0, 0, 1, REGISTER.pack(nonce, bytes(16), 5000))
         body += pack_item(ItemKind.ACCESS, 0, 0, 0, 1, own)
         (registered,) = self.apply(2, body)
-        assert isinstance(registered, Registered)
+        assert isinstance(registered, SessionRegistered)
         self.sequences[registered.session.id] = 0
         return registered.session.id
 

@@ -11,7 +11,7 @@ from copycat.collections import DistributedMap
 from copycat.collections.map_machine import MapMachine
 from copycat.errors import ConfigurationError
 from copycat.resource import Resource, StateMachine
-from copycat.resource.loading import load_resources, machines_of, resources_in
+from copycat.resource.loading import exported_resource_classes, load_resources, state_machine_classes
 from tests.resource.machines import Bank, BankAccount, Counter, CounterMachine
 
 
@@ -30,7 +30,7 @@ class NewerBank(StateMachine, name="test.bank", version=2):
 def test_machines_of_accepts_resources_and_machines_and_removes_duplicates() -> None:
     resources = [DistributedMap, DistributedMap[str, int], MapMachine, Bank, Counter, BankAccount, NewerBank]
 
-    assert machines_of(resources) == [MapMachine, Bank, CounterMachine, NewerBank]
+    assert state_machine_classes(resources) == [MapMachine, Bank, CounterMachine, NewerBank]
 
 
 def test_resources_in_returns_exported_resource_classes_of_module() -> None:
@@ -38,7 +38,7 @@ def test_resources_in_returns_exported_resource_classes_of_module() -> None:
     vars(module).update(Bank=Bank, Counter=Counter, BankAccount=BankAccount, LIMIT=7, _Hidden=DistributedMap)
     module.__all__ = ["BankAccount", "LIMIT", "Counter", "Bank"]  # type: ignore[attr-defined]  # as in a file
 
-    assert resources_in(module) == (BankAccount, Counter)
+    assert exported_resource_classes(module) == (BankAccount, Counter)
 
 
 def test_list_of_built_in_resources_is_complete() -> None:
@@ -68,12 +68,12 @@ def test_list_of_built_in_resources_is_complete() -> None:
         ([dict], "Resource or StateMachine classes, not <class 'dict'>"),
         (["bank"], "Resource or StateMachine classes, not 'bank'"),
         ([Bank()], "Resource or StateMachine classes, not <"),
-        ([Resource], "Resource names no state machine"),
+        ([Resource], "Resource has no state machine"),
     ],
 )
 def test_machines_of_rejects_invalid_resources_with_clear_error(resources: list[Any], message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
-        machines_of(resources)
+        state_machine_classes(resources)
 
 
 def test_load_resources_loads_class_by_module_and_name() -> None:

@@ -110,7 +110,7 @@ class Log:
         self.replicas.blocks.append(block)
         self.done += len(items)
         outcomes = [each for each in self.replica.executor.apply(block) if isinstance(each, Results)]
-        assert [(each.first, each.count) for each in outcomes] == [(sequence, 1) for sequence in sequences]
+        assert [(each.first_sequence, each.count) for each in outcomes] == [(sequence, 1) for sequence in sequences]
         return [result for each in outcomes for result in decode_results(each.data)]
 
     def note(self, *words: str, instance: int = 9) -> list[Any]:
@@ -277,7 +277,7 @@ def test_operation_behaves_the_same_alone_and_in_a_batch(operations: list[list[A
     heard = [
         session
         and session.events
-        and [(each.index, each.previous, each.events) for each in session.events.unacknowledged_batches()]
+        and [(each.index, each.previous_index, each.events) for each in session.events.unacknowledged_batches()]
         for session in sessions
     ]
     assert heard[0] == heard[1]
@@ -325,4 +325,4 @@ def test_bulk_map_puts_and_gets_match_individual_operations(batches: list[list[l
             log.replicas.advance(0.2)
         parts = [[*machine.snapshot()] for machine in machines]
         assert parts[0] == parts[1]
-        assert len({(machine._key_order.added_count, len(machine._lifetimes.by_key)) for machine in machines}) == 1
+        assert len({(machine._key_order.added_key_count, len(machine._lifetimes.by_key)) for machine in machines}) == 1

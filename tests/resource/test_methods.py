@@ -29,7 +29,7 @@ from copycat.resource import (
     command,
     query,
 )
-from copycat.resource.loading import machines_of
+from copycat.resource.loading import state_machine_classes
 from copycat.testing import Replicas, StateMachineHarness, connect, local_client
 from copycat.testing.local import ResourceReplica
 from tests.resource import machines
@@ -199,7 +199,9 @@ async def test_logged_calls_still_replay_after_class_is_edited() -> None:
     await bank.deposit("ann")
     replicas.make = lambda: ResourceReplica([edited()])
 
-    (host,) = [host for host in replicas.replay().manager.hosts.values() if host.where != "the catalog of resources"]
+    (host,) = [
+        host for host in replicas.replay().manager.hosts.values() if host.description != "the catalog of resources"
+    ]
 
     assert host.machine.accounts == {"ann": 6}  # type: ignore[attr-defined]  # the machine is of the class above
 
@@ -327,7 +329,7 @@ async def test_methods_and_operation_classes_can_be_mixed_in_one_resource() -> N
 
     cc = await connect(Replicas(Keeper))
 
-    assert machines_of([Shop, Keeper]) == [Shop]
+    assert state_machine_classes([Shop, Keeper]) == [Shop]
     assert await (await cc.create("shop", Keeper)).refill("tea", "salt", "bread") == 2
     await (await cc.get("shop", Shop)).stock("tea", 5)
 

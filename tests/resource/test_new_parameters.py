@@ -6,7 +6,7 @@ import pytest
 
 from copycat.errors import CopycatError, NotYetSupportedError
 from copycat.raft.machine.host import MissingCommandError
-from copycat.raft.protocol.entries import ItemKind, capabilities_to_record, is_argument_count, pack_types
+from copycat.raft.protocol.entries import ItemKind, capabilities_to_record, is_argument_count_capability, pack_types
 from copycat.resource import StateMachine, command
 from copycat.resource.manager import MissingTypeError
 from copycat.testing import Replicas, connect
@@ -121,7 +121,7 @@ async def test_downgraded_member_halts_at_call_with_new_parameter() -> None:
 async def test_calls_are_not_checked_until_log_records_parameter_counts() -> None:
     cluster = Cluster(Second, Second)
     first = cluster.replicas.replicas[0].manager
-    recorded = [each for each in [*first.types, *first.commands] if not is_argument_count(each)]
+    recorded = [each for each in [*first.types, *first.commands] if not is_argument_count_capability(each)]
     cluster.replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types(recorded))
 
     assert await (await cluster.handle(Second)).deposit(10, tip=1) == 10

@@ -17,7 +17,7 @@ from copycat.errors import (
 )
 from copycat.handle import Copycat
 from copycat.resource import ConsistencyLevel, Query, Resource, StateMachine
-from copycat.resource.resource import resource_class
+from copycat.resource.resource import split_resource_type
 from copycat.testing import local_client
 from tests.resource.harness import Replicas, connect
 from tests.resource.machines import (
@@ -169,9 +169,9 @@ class Box(Resource, Generic[T], machine=CounterMachine):
 
 
 def test_resource_class_extracts_type_arguments_and_maps_type_vars_to_any() -> None:
-    assert resource_class(Box) == (Box, ())
-    assert resource_class(Box[int]) == (Box, (int,))
-    assert resource_class(Box[T]) == (Box, (Any,))  # type: ignore[valid-type]  # as a generic function might say
+    assert split_resource_type(Box) == (Box, ())
+    assert split_resource_type(Box[int]) == (Box, (int,))
+    assert split_resource_type(Box[T]) == (Box, (Any,))  # type: ignore[valid-type]  # as a generic function might say
 
 
 def test_subclass_inherits_machine_class_of_its_base() -> None:
@@ -197,12 +197,12 @@ def test_subclass_inherits_machine_class_of_its_base() -> None:
 )
 def test_resource_class_rejects_non_resource_with_clear_error(wrong: Any, error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
-        resource_class(wrong)
+        split_resource_type(wrong)
 
 
 async def test_resource_class_rejects_handle_instance(bank: BankAccount) -> None:
     with pytest.raises(ResourceTypeError, match="it is a handle; give its class"):
-        resource_class(bank)  # type: ignore[call-overload]  # the mistake
+        split_resource_type(bank)  # type: ignore[call-overload]  # the mistake
 
 
 def test_resource_requires_a_named_state_machine() -> None:

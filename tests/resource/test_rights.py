@@ -420,7 +420,7 @@ def test_audit_log_keeps_latest_1000_admin_commands() -> None:
     for number in range(1000):
         users.allow("ann", f"shelf{number}", Right.READ)
 
-    acts = users.administer(AdminCommand.LOG).found["acts"]
+    acts = users.administer(AdminCommand.LOG).result["acts"]
     assert len(acts) == 1000
     assert [act[2:] for act in (acts[0], acts[-1])] == [
         ["user/admin", "1", "grant", ["ann", "shelf0", 1]],

@@ -31,7 +31,7 @@ from copycat.errors import LockTimeoutError
 from copycat.io.serializer import encode_key
 from copycat.raft.machine import timers
 from copycat.raft.machine.snapshot import capture, restore
-from copycat.raft.machine.timers import TIMERS_PER_BLOCK_MAX, DeferredFree
+from copycat.raft.machine.timers import TIMERS_PER_BLOCK_MAX, IncrementalDeallocator
 from copycat.raft.protocol.levels import Level
 from copycat.resource import entries
 from copycat.resource.entries import MORE_TO_RESTORE, REMOVALS_PER_MS, RESTORE_BATCH_SIZE, RESTORE_WINDOW_MS
@@ -441,7 +441,7 @@ async def test_dead_letter_page_takes_bounded_work() -> None:
 
 
 def test_large_discarded_containers_are_freed_incrementally() -> None:
-    remains = DeferredFree()
+    remains = IncrementalDeallocator()
     left: tuple[dict[int, int], list[int]] = dict.fromkeys(range(25_000), 0), [0] * 15_000
     for each in left:
         remains.add(each)

@@ -213,8 +213,11 @@ class Stage:
                 words.append(f"lease until {until - START}" if until else "no lease")
             else:
                 words.append(f"promised until {raft.vote_lockout_until_ms - START}")
-            if isinstance(raft.role, Follower) and raft.role.fresh_until_ms:
-                words.append(f"fresh until {raft.role.fresh_until_ms - START} with {raft.role.fresh_commit_index}")
+            if isinstance(raft.role, Follower) and raft.role.serializable_reads_until_ms:
+                words.append(
+                    f"fresh until {raft.role.serializable_reads_until_ms - START} with "
+                    f"{raft.role.serializable_read_index}"
+                )
             self.lines.append(", ".join(words))
 
     # -- time --------------------------------------------------------------------------------------------------------
@@ -276,12 +279,12 @@ class Stage:
 
     def do_refused(self, name: str, *witnesses: str) -> None:
         for witness in witnesses:
-            self.step(self.actors[witness], Unreachable(name, refused=False))
-            self.step(self.actors[witness], Unreachable(name, refused=True))
+            self.step(self.actors[witness], Unreachable(name, is_connection_refused=False))
+            self.step(self.actors[witness], Unreachable(name, is_connection_refused=True))
 
     def do_broken(self, name: str, *witnesses: str) -> None:
         for witness in witnesses:
-            self.step(self.actors[witness], Unreachable(name, refused=False))
+            self.step(self.actors[witness], Unreachable(name, is_connection_refused=False))
 
     def do_linked(self, name: str, *witnesses: str) -> None:
         for witness in witnesses:

@@ -24,8 +24,8 @@ from copycat.raft.inquiry import CLIENT_HELLO
 from copycat.raft.machine.snapshot import restore
 from copycat.raft.server import directory as beginning
 from copycat.shared.files import read_notes
-from copycat.shared.holder import SHARED_SERVER_ADDRESS, ServingPriority, Succession
-from copycat.shared.keeping import KEEPER_SCRIPT, PROBATION_NOTE
+from copycat.shared.holder import SHARED_SERVER_ADDRESS, ServingPriority, TakeoverPolicy
+from copycat.shared.keeping import DELAY_NEXT_KEEPER_LINE, KEEPER_SCRIPT
 from copycat.testing.simulator.loop import Host
 from tests.shared.test_standing import hold
 from tests.shared.test_succession import Ledger
@@ -161,7 +161,7 @@ def test_keeper_that_passed_its_trial_period_is_replaced_immediately() -> None:
     async def scenario(machine: SharedMachine) -> None:
         await kept(*"ab", machine=machine)
         await asyncio.sleep(KEEPER_TRIAL_SECONDS)
-        assert PROBATION_NOTE not in read_notes(machine.disk, f"{DIRECTORY}/lock")
+        assert DELAY_NEXT_KEEPER_LINE not in read_notes(machine.disk, f"{DIRECTORY}/lock")
         machine.kill("keeper-1")
         await asyncio.sleep(SOON)
         assert machine.serving_process() == "keeper-2"
@@ -242,7 +242,7 @@ KEEPER, SERVER = ([*WORKER, f"{who} of release 0.10.1"] for who in ("keeper", "s
 def test_takeover_order_depends_on_serving_priority_and_release(
     release: str, duty: ServingPriority, notes: list[str], is_due: bool
 ) -> None:
-    succession = Succession(OsDisk(), "data", [], lambda: 0.0, priority=duty, release=release)
+    succession = TakeoverPolicy(OsDisk(), "data", [], lambda: 0.0, priority=duty, release=release)
     assert succession.should_take_over(notes) is is_due
 
 

@@ -19,7 +19,7 @@ from copycat.io.transport import LocalRegistry, LocalTransport
 from copycat.raft.protocol.wire import HEADER_UNREGISTER, Tag
 from copycat.raft.server.server import RaftServer
 from copycat.shared.files import (
-    LAST_WILLS_HONOURED_NOTE,
+    LAST_WILL_REMOVAL_GUARANTEE_LINE,
     LastWillFile,
     LastWillPublisher,
     LastWillRegistry,
@@ -169,7 +169,9 @@ class Client:
         return self._proof.alive_until(now, 100)
 
     def witness(self) -> LastWillPublisher:
-        return LastWillPublisher(self.registry, lambda there: self.storage.note(LAST_WILLS_HONOURED_NOTE, there=there))
+        return LastWillPublisher(
+            self.registry, lambda there: self.storage.note(LAST_WILL_REMOVAL_GUARANTEE_LINE, there=there)
+        )
 
 
 @pytest.fixture
@@ -181,17 +183,17 @@ def client(tmp_path: Path) -> Any:
 
 
 def test_last_will_file_confirms_a_session_only_after_the_serving_process_leads(client: Client) -> None:
-    client.storage.lock(inherited=[LAST_WILLS_HONOURED_NOTE])
+    client.storage.lock(inherited=[LAST_WILL_REMOVAL_GUARANTEE_LINE])
     assert client.certain_until(1000) == -inf
     client.witness().publish_live_sessions([7, 8])
     assert client.certain_until(1000) == 1005
     client.storage.close()
-    client.storage.lock(inherited=[LAST_WILLS_HONOURED_NOTE])  # while it reads, nobody ends a session
+    client.storage.lock(inherited=[LAST_WILL_REMOVAL_GUARANTEE_LINE])  # while it reads, nobody ends a session
     assert client.certain_until(2000) == 2005
 
 
 def test_last_will_file_does_not_confirm_a_session_ended_under_an_older_release(client: Client) -> None:
-    client.storage.lock(inherited=[LAST_WILLS_HONOURED_NOTE])
+    client.storage.lock(inherited=[LAST_WILL_REMOVAL_GUARANTEE_LINE])
     client.witness().publish_live_sessions([8])
     assert client.certain_until(1000) == -inf
 
@@ -206,7 +208,7 @@ def test_session_validity_falls_back_to_the_clock_while_an_older_release_serves(
     for now in (1001, 1500):
         assert client.certain_until(now) == 1095  # it began to lead after 1000
     earlier.close()
-    client.storage.lock(inherited=[LAST_WILLS_HONOURED_NOTE])
+    client.storage.lock(inherited=[LAST_WILL_REMOVAL_GUARANTEE_LINE])
     assert client.certain_until(1500) == 1095  # it may have ended the session
 
 

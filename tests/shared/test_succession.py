@@ -13,7 +13,13 @@ from copycat.raft.server import directory as beginning
 from copycat.raft.server.memory import MemoryMonitor
 from copycat.raft.server.server import RaftServer
 from copycat.resource import StateMachine, command
-from copycat.shared.holder import CLASSES_MAX, NEXT_FILE, SUCCESSOR_GRACE_SECONDS, ServingPriority, Succession
+from copycat.shared.holder import (
+    CLASS_DIGESTS_MAX,
+    SUCCESSOR_CLAIM_FILE,
+    SUCCESSOR_GRACE_SECONDS,
+    ServingPriority,
+    TakeoverPolicy,
+)
 from tests.shared.test_standing import hold
 from tests.shared.test_takeovers import got, lock, put, took
 
@@ -57,23 +63,23 @@ def test_new_release_uses_its_new_resource_class_while_the_old_release_runs() ->
         assert await took(machine, put(machine, "a", "x", 2)) < BLINK
         assert [await got(machine, name, "x") for name in ("a", "b", "new")] == [2, 2, 2]
         assert not held.lost
-        assert not machine.disk.exists(f"{DIRECTORY}/{NEXT_FILE}")
+        assert not machine.disk.exists(f"{DIRECTORY}/{SUCCESSOR_CLAIM_FILE}")
 
     simulate_machine(scenario)
 
 
-@pytest.mark.parametrize("count", [CLASSES_MAX, CLASSES_MAX + 1, 2 * CLASSES_MAX])
+@pytest.mark.parametrize("count", [CLASS_DIGESTS_MAX, CLASS_DIGESTS_MAX + 1, 2 * CLASS_DIGESTS_MAX])
 def test_worker_takes_over_only_with_more_classes_even_if_lock_file_cannot_list_all(count: int) -> None:
-    def succession(class_count: int, priority: ServingPriority = ServingPriority.WORKER) -> Succession:
+    def succession(class_count: int, priority: ServingPriority = ServingPriority.WORKER) -> TakeoverPolicy:
         names = [f"tests.class{number}" for number in range(class_count)]
-        return Succession(OsDisk(), "data", names, lambda: 0.0, priority=priority)
+        return TakeoverPolicy(OsDisk(), "data", names, lambda: 0.0, priority=priority)
 
-    assert not succession(count).should_take_over(succession(count).notes)
-    assert not succession(count).should_take_over(succession(count, ServingPriority.SERVER).notes)
-    assert succession(count, ServingPriority.SERVER).should_take_over(succession(count).notes)
+    assert not succession(count).should_take_over(succession(count).lock_file_lines)
+    assert not succession(count).should_take_over(succession(count, ServingPriority.SERVER).lock_file_lines)
+    assert succession(count, ServingPriority.SERVER).should_take_over(succession(count).lock_file_lines)
     for added in range(1, 10):  # some of the added digests sort after the listed ones
-        assert succession(count + added).should_take_over(succession(count + added - 1).notes)
-        assert not succession(count + added - 1).should_take_over(succession(count + added).notes)
+        assert succession(count + added).should_take_over(succession(count + added - 1).lock_file_lines)
+        assert not succession(count + added - 1).should_take_over(succession(count + added).lock_file_lines)
 
 
 @pytest.mark.long
@@ -134,7 +140,7 @@ def test_dead_or_paused_successor_delays_other_processes_only_briefly(how: str) 
         for name in "ab":
             await machine.client(name, resources=[Old])
         machine.run_on("new", machine.create_process("new", resources=[Old, Ledger]).open())
-        while not machine.disk.exists(f"{DIRECTORY}/{NEXT_FILE}"):  # noqa: ASYNC110  # a disk tells nobody
+        while not machine.disk.exists(f"{DIRECTORY}/{SUCCESSOR_CLAIM_FILE}"):  # noqa: ASYNC110  # a disk tells nobody
             await asyncio.sleep(0.0001)
         (machine.kill if how == "kill" else machine.pause)("new")
         assert await took(machine, put(machine, "b", "x", 1)) < SUCCESSOR_GRACE_SECONDS + BLINK

@@ -29,9 +29,9 @@ def test_increasing_fencing_tokens_pass_the_check() -> None:
     notes = Notes()
 
     notes.record_grant("ann", 3)
-    notes.record_use("ann", Held(3))
+    notes.record_still_held("ann", Held(3))
     notes.record_grant("bob", 5)
-    notes.record_use("bob", Held(5))
+    notes.record_still_held("bob", Held(5))
     notes.record_grant("ann", 8)
 
     assert notes.verdict() == ()
@@ -43,10 +43,10 @@ def test_late_grant_is_a_violation_only_if_the_client_believes_it_holds_the_lock
     notes.record_grant("bob", 5)
 
     notes.record_grant("ann", 3)
-    assert not notes.record_use("ann", Held(3, lost=True))
+    assert not notes.record_still_held("ann", Held(3, lost=True))
     assert notes.verdict() == ()
 
-    assert notes.record_use("ann", Held(3))
+    assert notes.record_still_held("ann", Held(3))
     assert notes.verdict() == ("21: lock: ann holds by token 3 while another has 5",)
 
 
@@ -74,7 +74,7 @@ def test_separate_parts_of_a_resource_are_checked_independently() -> None:
     notes.record_grant("ann", 3, thing="left")
     notes.record_grant("bob", 5, thing="right")
 
-    notes.record_use("ann", Held(3), thing="left")
+    notes.record_still_held("ann", Held(3), thing="left")
 
     assert notes.verdict() == ()
 
@@ -82,9 +82,9 @@ def test_separate_parts_of_a_resource_are_checked_independently() -> None:
 def test_checker_detects_overlapping_holders_that_exceed_the_permit_limit() -> None:
     notes, ann, bob = Notes(), Held(3), Held(5)
 
-    notes.record_use("ann", ann, share=2, limit=3)
-    notes.record_use("bob", bob, share=2, limit=3)
+    notes.record_still_held("ann", ann, share=2, limit=3)
+    notes.record_still_held("bob", bob, share=2, limit=3)
     assert notes.verdict(is_shared=True) == ()  # ann may have lost it in between
 
-    notes.record_use("ann", ann, share=2, limit=3)
+    notes.record_still_held("ann", ann, share=2, limit=3)
     assert notes.verdict(is_shared=True) == ("21: lock: bob holds by token 5 while [2, 2] of 3 are held",)

@@ -10,7 +10,7 @@ from copycat.testing import SimulatedCluster, simulate
 from copycat.testing.history import read
 from copycat.testing.recorder import Recorder
 from copycat.testing.simulator.loop import SimulatedClock
-from copycat_trials.workload.rights import open_guest
+from copycat_trials.workload.rights import open_unprivileged_client
 from copycat_trials.workload.work import WorkloadContext
 from copycat_trials.workload.workload import MACHINES, WorkloadRunner, run_checkers
 
@@ -48,7 +48,7 @@ def test_open_guest_retries_until_the_cluster_is_available() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.client("ann")
         cluster.crash(*cluster.nodes)
-        opening = asyncio.ensure_future(open_guest(cluster, "ann", "ann-guest"))
+        opening = asyncio.ensure_future(open_unprivileged_client(cluster, "ann", "ann-guest"))
         await asyncio.sleep(2 * TIMEOUT_SECONDS)  # so the first tries were in vain
         cluster.start(*cluster.nodes)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from copycat.util import large_pages
-from copycat.util.large_pages import PAGE_BYTES, REQUEST_BYTES, SMAPS_PATH, eligible_ranges, request_huge_pages
+from copycat.util.large_pages import MADVISE_RANGE_BYTES, PAGE_BYTES, SMAPS_PATH, eligible_ranges, request_huge_pages
 
 FACTS = "Size: {size} kB\nRss: {used} kB\nVmFlags: rd wr mr\n"
 
@@ -29,7 +29,7 @@ def region(start: int, pages: float, used: float = 1, rights: str = "rw-p", path
         (region(8 * PAGE_BYTES, 3, used=0.9), []),  # what is not in use would take memory
         (region(8 * PAGE_BYTES, 3, rights="r--p"), []),
         (region(8 * PAGE_BYTES, 3, path="/usr/lib/python"), []),
-        (region(0, 20), [(0, REQUEST_BYTES), (REQUEST_BYTES, 4 * PAGE_BYTES)]),
+        (region(0, 20), [(0, MADVISE_RANGE_BYTES), (MADVISE_RANGE_BYTES, 4 * PAGE_BYTES)]),
         (region(0, 3, used=0.5) + region(4 * PAGE_BYTES, 1), [(4 * PAGE_BYTES, PAGE_BYTES)]),
     ],
 )

@@ -14,11 +14,11 @@ import pytest
 import copycat
 from copycat import atomic, blocking, collections, coordination
 from copycat.errors import CopycatError, ResourceTypeError
-from copycat.resource.loading import resources_in
+from copycat.resource.loading import exported_resource_classes
 from copycat.util.usage_hints import SPECIAL_METHODS_BY_SYNTAX, formerly, with_argument_hints
 from tests.resource.harness import Replicas, connect
 
-SHIPPED = resources_in(atomic, collections, coordination)
+SHIPPED = exported_resource_classes(atomic, collections, coordination)
 
 
 async def handle(kind: Any) -> Any:

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 import uvicorn.config
 
-from copycat.etcd.grpc import PREFACE, GrpcRefusal
+from copycat.etcd.grpc import HTTP2_PREFACE, GrpcRefusal
 from copycat.io.http import (
     HEADER_BYTES_MAX,
-    REQUEST_PROGRESS_BYTES,
+    REQUEST_TIMEOUT_RESET_BYTES,
     HttpError,
     Receive,
     Scope,
@@ -176,10 +176,10 @@ async def test_large_body_does_not_count_toward_the_header_limit(port: Port) -> 
 
 async def test_a_client_that_does_not_finish_its_request_is_disconnected(port: Port, shorten: Shorten) -> None:
     port.start(http2=lambda _, others: GrpcRefusal(others))
-    silent = [port.connect(shakes_hands=False), port.connect(), port.connect(b"PRI * "), port.connect(PREFACE)]
+    silent = [port.connect(shakes_hands=False), port.connect(), port.connect(b"PRI * "), port.connect(HTTP2_PREFACE)]
     silent.append(port.connect(post(10, b"/") + b"a"))  # it has its response
     unfinished = [port.connect(each) for each in (GET[:-2], post(10) + b"a", CHUNKED, GET + GET[:5])]
-    await wait_until(lambda: sum(each._is_in_request for each in port.connections) == 5)
+    await wait_until(lambda: sum(each._is_receiving_request for each in port.connections) == 5)
     shorten("REQUEST_TIMEOUT_SECONDS")
     for client in silent:
         assert b" 408 " not in read_to_end(client)
@@ -192,14 +192,14 @@ async def test_a_client_that_does_not_finish_its_request_is_disconnected(port: P
 async def test_only_sufficient_body_progress_extends_the_request_deadline(port: Port) -> None:
     port.start()
     client = port.connect(post(1 << 20))
-    await wait_until(lambda: any(each._is_in_body for each in port.connections))
+    await wait_until(lambda: any(each._is_receiving_body for each in port.connections))
     (connection,) = port.connections
     since = connection.waiting_since()
     client.sendall(b"a")
     await wait_until(lambda: connection._body_bytes == 1)
     assert connection.waiting_since() == since
     await asyncio.sleep(0.002)  # uvloop counts milliseconds
-    client.sendall(bytes(REQUEST_PROGRESS_BYTES))
+    client.sendall(bytes(REQUEST_TIMEOUT_RESET_BYTES))
     await wait_until(lambda: connection.waiting_since() > since)
 
 
@@ -242,7 +242,7 @@ async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(p
     await wait_until(lambda: any(each.waiting_since() < inf for each in port.connections if each._is_reading_paused))
     (connection,) = port.connections
     assert port.large_answers < 50
-    assert len(connection._request_cycles) <= connections.PARSE_CHUNK_BYTES // len(LARGE) + 1
+    assert len(connection._pending_uvicorn_requests) <= connections.PARSE_CHUNK_BYTES // len(LARGE) + 1
     shorten("SEND_TIMEOUT_SECONDS")
     await wait_until(lambda: not port.connections)
 

@@ -177,7 +177,7 @@ async def test_ending_a_session_releases_its_lock_after_the_holder_stops(
     diary: list[str] = []
     held = asyncio.Event()
     acting = Console(cluster[0] if console._backend.__class__.__name__ == "MemberBackend" else cluster[1], acts=True)
-    stuck = copycat.open("copycat://127.0.0.1:1", transport=cluster[1]._session._given_transport, session_timeout=3)
+    stuck = copycat.open("copycat://127.0.0.1:1", transport=cluster[1]._session._user_transport, session_timeout=3)
 
     async def hold(lock: DistributedLock) -> None:
         async with lock.hold():

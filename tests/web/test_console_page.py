@@ -23,7 +23,7 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedTopic
 from copycat.errors import CopycatError, PermissionDeniedError
 from copycat.raft.core.config import RaftConfig
-from copycat.raft.inquiry import StatusByMember, is_status
+from copycat.raft.inquiry import StatusByMember, is_real_status
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.server.status import KINDS, PUBLIC_STATUS_FIELDS
 from copycat.resource.operations import LIST
@@ -135,12 +135,12 @@ class taken:  # noqa: N801  # reads like a function
 def remember_an_hour(replica: CopycatReplica) -> None:
     """As if it had run for so long, with a slow disk at one time."""
     assert replica.server.driver is not None
-    replica.server.driver.snapshots.space.free_bytes = 41 << 30
+    replica.server.driver.snapshots.disk_space.free_bytes = 41 << 30
     flushes = replica.server.driver.flusher.durations
     flushes.__init__()  # type: ignore[misc]  # forget those of a busy host
     for _ in range(100_000):
         flushes.record(1_100_000)
-    history, now = replica.server.health.history, time.time_ns() // 1_000_000
+    history, now = replica.server.health.write_history, time.time_ns() // 1_000_000
     history.update = lambda driver: None  # type: ignore[method-assign]  # time is told here
     replica.server.health._check_slow_loop = lambda late: None  # type: ignore[method-assign]  # tests make hosts busy
     for number in range(360):
@@ -349,7 +349,7 @@ def test_unprivileged_user_sees_permission_notices_instead_of_an_empty_cluster(
 
     async def public(details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
         _, answers = await statuses(details)
-        seen = {name: answer for name, answer in answers.items() if is_status(answer)}
+        seen = {name: answer for name, answer in answers.items() if is_real_status(answer)}
         return "", {name: {field: answer[field] for field in PUBLIC_STATUS_FIELDS} for name, answer in seen.items()}
 
     async def refuse(questions: Sequence[QuerySpec]) -> list[Any]:

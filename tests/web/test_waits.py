@@ -19,7 +19,7 @@ from copycat.io.transport.local import LocalTransport
 from copycat.resource.operations import CATALOG, LIST, PAGE_ITEMS_MAX, SESSIONS_BY_ID
 from copycat.web import Console
 from copycat.web import console as waits
-from copycat.web.console import LONG_WAIT_MS, WAITS_SHOWN_MAX, list_long_waits
+from copycat.web.console import LOCK_WAITS_SHOWN_MAX, LONG_WAIT_MS, list_long_waits
 from copycat.web.overview import MemberBackend, QuerySpec
 from tests.web.support import ask
 
@@ -87,7 +87,7 @@ async def test_long_waits_inspects_a_bounded_number_of_locks() -> None:
     )
     found = await list_long_waits(source)
 
-    assert (len(found["waits"]), found["more"]) == (WAITS_SHOWN_MAX, PAGE_ITEMS_MAX - WAITS_SHOWN_MAX)
+    assert (len(found["waits"]), found["more"]) == (LOCK_WAITS_SHOWN_MAX, PAGE_ITEMS_MAX - LOCK_WAITS_SHOWN_MAX)
     assert len(source.asked) == PAGE_ITEMS_MAX + 2
 
 

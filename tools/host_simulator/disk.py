@@ -11,7 +11,7 @@ from copycat.errors import DirectoryInUseError, InvariantError
 from copycat.io.storage.disk import File
 from copycat.io.storage.locks import LOCK_FILE, directory_gone_error
 from copycat.shared.files import add_note, read_notes
-from copycat.shared.holder import NEXT_FILE
+from copycat.shared.holder import SUCCESSOR_CLAIM_FILE
 from copycat.testing.simulator.disk import FaultyDisk
 
 DIRECTORY = "data"
@@ -157,7 +157,7 @@ class ProcessDisk:
             raise
         return lock
 
-    def locked_by(self, path: str) -> str | None:
+    def describe_lock_holder(self, path: str) -> str | None:
         owner = self._locks.get(self.inode_number(path)) if self.exists(path) else None
         return None if owner is None else owner.name
 
@@ -189,7 +189,9 @@ class ProcessDisk:
         if os.path.basename(directory) == "clients":
             may = self.has_locked(path) or self._locks.get(os.path.dirname(directory)) is self
         else:
-            may = self._locks.get(directory) is self or (name in (LOCK_FILE, NEXT_FILE) and self.has_locked(path))
+            may = self._locks.get(directory) is self or (
+                name in (LOCK_FILE, SUCCESSOR_CLAIM_FILE) and self.has_locked(path)
+            )
         if not may:
             problem = f"one holder: {self.name} wrote {path} without holding its lock"
             self._problems.append(problem)

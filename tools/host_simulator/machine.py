@@ -19,7 +19,7 @@ from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.members import Member
 from copycat.raft.server.driver import Driver, Observer
 from copycat.raft.server.server import RaftServer
-from copycat.resource.loading import machines_of
+from copycat.resource.loading import state_machine_classes
 from copycat.shared.copycat import SharedCopycat
 from copycat.shared.files import HostEnvironment, SameLoopRunner
 from copycat.shared.holder import MakeServer, ServerEndpoints
@@ -181,7 +181,7 @@ class SharedMachine:
         surroundings = HostEnvironment(
             reap_keepers=bool,  # simulated processes have no children
             disk=disk,
-            boot=f"boot-{self._boot_count}",
+            kernel_boot_id=f"boot-{self._boot_count}",
             make_socket_transport=lambda _path: PathTransport(self.network.transport(host), self.shared_path),
             make_loop_runner=SameLoopRunner,
             random=rng,
@@ -367,7 +367,7 @@ class SharedMachine:
 
 
 def _machine_type_names(resources: Iterable[Any]) -> list[str]:
-    return [machine.type_name for machine in machines_of(resources)]
+    return [machine.type_name for machine in state_machine_classes(resources)]
 
 
 def simulate_machine(

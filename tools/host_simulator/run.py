@@ -24,7 +24,7 @@ from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat.util.tasks import TaskOwner
 from copycat_trials.faults import FAULTS as ALL_FAULTS
-from copycat_trials.nemesis import EndFault, Fault, Nemesis, Ts, random_fault_names
+from copycat_trials.nemesis import EndFaultCallback, Fault, Nemesis, Ts, random_fault_names
 from copycat_trials.workload.work import WorkloadContext
 from copycat_trials.workload.workload import BURST_WORKLOAD, MACHINES, WorkloadRunner
 from tools.host_simulator.disk import DIRECTORY
@@ -77,7 +77,7 @@ def run_shared_seed(seed: int, *, seconds: float = FAULT_PHASE_SECONDS) -> Share
             report.faults = machine.faults
             report.invoked = swarm.workload.counts.invoked
             report.ok = swarm.workload.counts.ok
-            report.checked = swarm.workload.checked_counts
+            report.checked = swarm.workload.items_checked_by_check
 
     try:
         simulate_machine(scenario, seed=seed, resources=MACHINES, keepers=seed % 3 != 2)
@@ -198,7 +198,7 @@ class ProcessPool:
     def revive(self, *names: str) -> None:
         """Do nothing: dead processes are replaced by new processes, not restarted."""
 
-    def pause(self, name: str) -> EndFault:
+    def pause(self, name: str) -> EndFaultCallback:
         """Pause a process, possibly for longer than its session timeout, and return a function that resumes it."""
         self.machine.pause(name)
         return partial(self.machine.resume, name)
@@ -220,7 +220,7 @@ class ProcessPool:
         _, owner = lock.hold_recorder.latest_holder
         return owner if owner in self.machine.live_processes else None
 
-    def move_directory(self) -> EndFault | None:
+    def move_directory(self) -> EndFaultCallback | None:
         """Move the shared directory away, as if its volume were unmounted.
 
         Until the directory is back, no new process starts, and no running process may create another directory.

@@ -215,7 +215,11 @@ class SteppedCores(CoreCluster):
             self.kill(name)
         if kind in ("away", "refuse"):
             self.notify_both_ends(
-                name, lambda other: [Unreachable(other, refused=False), Unreachable(other, refused=True)]
+                name,
+                lambda other: [
+                    Unreachable(other, is_connection_refused=False),
+                    Unreachable(other, is_connection_refused=True),
+                ],
             )
 
     def end_member_fault(self, kind: str, name: str) -> None:
@@ -335,7 +339,7 @@ class SteppedCores(CoreCluster):
 TIMESTAMP_AGE_MS_MAX = 501
 """An age just above the election timeout. Older timestamps no longer affect behaviour, so they compare as equal."""
 IGNORED_FIELDS = {
-    "stall_ended_ms", "config", "startup_deferral_until_ms", "effects", "flow", "log_time", "now", "random",
+    "stall_ended_ms", "config", "defer_to_newer_logs_until_ms", "effects", "flow", "log_time", "now", "random",
     "read_membership", "size", "time", "log_time_updated_ms",
 }  # fmt: skip
 """The fields that `fingerprint` ignores because they barely affect behaviour, such as estimates of link speed."""

@@ -60,7 +60,7 @@ from copycat.raft.core.membership_log import Membership, MembershipLog
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.entries import BlockKind
 from copycat.raft.protocol.messages import Append, AppendResponse, Install, SnapshotId
-from copycat.testing.simulator.invariants import ClusterChecker, DurablePromises, MembershipChecker, StepChecker
+from copycat.testing.simulator.invariants import AcknowledgedState, ClusterChecker, MembershipChecker, StepChecker
 
 # -- the disk of a core ------------------------------------------------------------------------------------------------
 
@@ -296,8 +296,8 @@ class CoreNode(FakeDisk):
     name: str
     raft: Raft | None = None
     checker: StepChecker = field(default_factory=StepChecker)
-    promises: DurablePromises = field(
-        default_factory=DurablePromises
+    promises: AcknowledgedState = field(
+        default_factory=AcknowledgedState
     )  # the promises made to peers, across all restarts
     metadata: tuple[int, str] = (0, "")
     faulty: bool = False  # durable blocks were lost
@@ -395,8 +395,8 @@ class CoreCluster:
         """Report to `witnesses` (by default all other members) that connections to `name` are reset and refused."""
         for other in witnesses or self.names:
             if other != name:
-                self.step(other, [Unreachable(name, refused=False)])
-                self.step(other, [Unreachable(name, refused=True)])
+                self.step(other, [Unreachable(name, is_connection_refused=False)])
+                self.step(other, [Unreachable(name, is_connection_refused=True)])
 
     def report_reachable(self, name: str) -> None:
         """Report to all other members that `name` is reachable again."""
@@ -619,7 +619,7 @@ def build_append(effect: Replicate, blocks: list[FakeBlock]) -> Append:
         previous_term=effect.previous_term,
         previous_chain=effect.previous_chain,
         commit_index=effect.commit_index,
-        last_index=effect.log_index,
+        last_index=effect.leader_last_index,
         round=effect.round,
         lease_ms=effect.lease_ms,
         echo_ms=effect.echo_ms,

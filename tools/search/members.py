@@ -208,7 +208,7 @@ class FaultInjectingTrace(Trace):
         else:
             cluster.crash(name)
             if name not in self._wiped_members:  # a wiped directory has nothing left to lose
-                cluster.invariants.forget_promises(name)
+                cluster.invariants.forget_acknowledged_state(name)
                 corrupt_last_record(cluster, name)
         self.faults_end_at = max(self.faults_end_at, loop.now + FAULT_DURATIONS_SECONDS[kind])
         loop.call_at_true(loop.now + FAULT_DURATIONS_SECONDS[kind], undo)

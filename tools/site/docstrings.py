@@ -33,7 +33,7 @@ class Taken(griffe.Extension):
         for kind in _classes(pkg):
             construct = kind.members.get("__init__")
             for decorator in getattr(construct, "decorators", ()):
-                if decorator.callable_path == "copycat.util.options.takes":
+                if decorator.callable_path == "copycat.util.options.with_options_signature":
                     options = construct.resolve(str(decorator.value.arguments[0]))
                     given = pkg.modules_collection[options]
                     construct.parameters = given.parameters

@@ -95,7 +95,7 @@ class SoakCluster(ChaosServers):
         self._etcd_ports = dict(zip([*self.members, SPARE_MEMBER], free_ports(size + 1), strict=True))
         self._log_offsets: Counter[str] = Counter()
 
-    def members_seen_by(self, source: str) -> str:
+    def proxied_member_list_for(self, source: str) -> str:
         return self.addresses
 
     def command(self, name: str) -> list[str]:

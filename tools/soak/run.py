@@ -19,7 +19,7 @@ from copycat.testing.recorder import Recorder
 from copycat.util.clock import SystemClock
 from copycat_trials.chaos.clients import ChaosClientJob, ProcessEnvironment, create_workload_context
 from copycat_trials.chaos.judge import compare_members
-from copycat_trials.chaos.servers import RESOURCES
+from copycat_trials.chaos.servers import RESOURCES_OPTION_VALUE
 from copycat_trials.workload.work import CheckResult
 from copycat_trials.workload.workload import WorkloadRunner, run_checkers
 from tools.soak.bank import Bank
@@ -368,7 +368,7 @@ class Soak:
                 "restore",
                 backup,
                 "--resources",
-                RESOURCES,
+                RESOURCES_OPTION_VALUE,
                 "--resources",
                 BANK_IMPORT_PATH,
             ),

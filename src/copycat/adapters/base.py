@@ -56,7 +56,7 @@ def output_line(text: str, **fields: JsonValue) -> OutputLine:
     return OutputLine(text, fields)
 
 
-def format_inline(value: JsonValue) -> str:
+def format_inline_value(value: JsonValue) -> str:
     """Format a value for use within a line of output: printable text unchanged, and anything else as JSON.
 
     The result can always be encoded for stdout. A user's text therefore cannot start a new line, or send control codes
@@ -73,22 +73,26 @@ def format_inline(value: JsonValue) -> str:
     return shown
 
 
-def format_standalone(value: JsonValue) -> str:
+def format_standalone_value(value: JsonValue) -> str:
     """Format a value that is the entire output of a CLI command.
 
     A string is returned unchanged, so that a file or pipe receives every character. Control characters are escaped only
     if stdout is a terminal.
     """
     if not isinstance(value, str):
-        return format_inline(value)
+        return format_inline_value(value)
     if value.isprintable() or sys.stdout is None or not sys.stdout.isatty():
         return value
     return "".join(each if each.isprintable() or each in "\n\t" else json.dumps(each)[1:-1] for each in value)
 
 
-def format_change(before: JsonValue, now: JsonValue) -> str:
+def format_value_change(before: JsonValue, now: JsonValue) -> str:
     """Format a new value for CLI output, followed by the previous value if there was one."""
-    return format_inline(now) if before is None else f"{format_inline(now)}, before {format_inline(before)}"
+    return (
+        format_inline_value(now)
+        if before is None
+        else f"{format_inline_value(now)}, before {format_inline_value(before)}"
+    )
 
 
 def parse_json_or_text(given: str) -> Any:
@@ -99,7 +103,7 @@ def parse_json_or_text(given: str) -> Any:
         return given
 
 
-async def infer_key(text: str, keys: AsyncIterator[JsonValue]) -> JsonValue:
+async def parse_key_argument(text: str, keys: AsyncIterator[JsonValue]) -> JsonValue:
     """Convert a key from the command line to the type that the user most likely intended.
 
     A quoted JSON string is unquoted. Text such as `42` could mean a string or a number, so the resource's first
@@ -131,10 +135,13 @@ SnapshotTables = dict[str, list[JsonObject]]
 FieldConverter = Callable[[Any], JsonValue]
 """A function that converts one field of a snapshot row, such as an encoded key, to a JSON value."""
 
-LISTENER_SECTION: Final = {"audience": ("topic", "session", "instance")}
+LISTENER_SECTION_FIELDS: Final = {"audience": ("topic", "session", "instance")}
 """The field names of the snapshot section that lists a resource's event listeners."""
 
-LIFETIME_AND_LISTENER_SECTIONS: Final = {"lifetimes": ("key", "index", "session", "timer"), **LISTENER_SECTION}
+EXPIRY_AND_LISTENER_SECTION_FIELDS: Final = {
+    "lifetimes": ("key", "index", "session", "timer"),
+    **LISTENER_SECTION_FIELDS,
+}
 """The field names of the snapshot sections for expiring or ephemeral entries, and for event listeners."""
 
 DEFAULT_FIELD_CONVERTERS: Final[Mapping[str, FieldConverter]] = {
@@ -143,7 +150,7 @@ DEFAULT_FIELD_CONVERTERS: Final[Mapping[str, FieldConverter]] = {
 }
 
 
-def snapshot_tables(
+def snapshot_to_tables(
     parts: Sequence[tuple[str, FlatRows]],
     sections: Mapping[str, tuple[str, ...]],
     converters: Mapping[str, FieldConverter] = DEFAULT_FIELD_CONVERTERS,
@@ -246,7 +253,7 @@ def is_error(result: object) -> bool:
     return isinstance(result, Exception)
 
 
-def page_key_range(prefix: str, after: str) -> tuple[bytes, bytes]:
+def parse_page_request(prefix: str, after: str) -> tuple[bytes, bytes]:
     """Convert the key prefix and page cursor from a console request to bytes for a query.
 
     Returns:
@@ -322,7 +329,7 @@ class ImportEntry(NamedTuple):
     key: bytes | None
     value: bytes | None
     ttl_ms: int
-    extras: Mapping[str, int | bytes]
+    optional_field_values: Mapping[str, int | bytes]
 
 
 class ResourceAdapter(Generic[H]):
@@ -351,13 +358,13 @@ class ResourceAdapter(Generic[H]):
 
     # -- export and import -------------------------------------------------------------------------------------------
 
-    required_fields: ClassVar[tuple[str, ...]] = ("value",)
+    required_export_fields: ClassVar[tuple[str, ...]] = ("value",)
     """The JSON fields that every entry of this resource type must have in an export file, such as "key" and "value"."""
 
     time_field: ClassVar[str | None] = "ttl_ms"
     """The JSON field for an exported entry's time to live ("ttl_ms") or delay ("delay_ms"), or None for neither."""
 
-    optional_fields: ClassVar[tuple[str, ...]] = ()
+    optional_export_fields: ClassVar[tuple[str, ...]] = ()
     """The additional JSON fields that an entry's line in an export may have."""
 
     has_unique_keys: ClassVar[bool] = True
@@ -375,7 +382,7 @@ class ResourceAdapter(Generic[H]):
         """
         raise NotImplementedError
 
-    def snapshot_optional_fields(
+    def optional_fields_from_snapshot(
         self, section: str, part: FlatRows, now: int
     ) -> Iterable[tuple[bytes, dict[str, JsonValue]]] | None:
         """Return the key and the optional export fields of each entry in one part of a snapshot.
@@ -447,13 +454,13 @@ class ResourceAdapter(Generic[H]):
 
     # -- the command line --------------------------------------------------------------------------------------------
 
-    has_keys: ClassVar[bool] = False
+    accepts_key_argument: ClassVar[bool] = False
     """Whether CLI commands accept a key or set member to get, watch or remove."""
 
     shows_size: ClassVar[bool] = False
     """Whether `copycat resources` shows the size of resources of this type."""
 
-    other_tool_hint: ClassVar[str | None] = None
+    cli_unsupported_message: ClassVar[str | None] = None
     """For a type that the CLI cannot read or write, a message that says which tool to use instead."""
 
     def get(self, handle: H, arguments: CliArguments) -> AsyncIterator[OutputLine]:

@@ -4,7 +4,7 @@ from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
 
 from copycat.adapters.base import (
-    LIFETIME_AND_LISTENER_SECTIONS,
+    EXPIRY_AND_LISTENER_SECTION_FIELDS,
     CliArguments,
     DecodedSnapshot,
     ExistingEntry,
@@ -15,10 +15,10 @@ from copycat.adapters.base import (
     ResourceAdapter,
     SnapshotEntry,
     encode_imported_value,
-    format_inline,
-    format_standalone,
+    format_inline_value,
+    format_standalone_value,
     output_line,
-    snapshot_tables,
+    snapshot_to_tables,
 )
 from copycat.adapters.json_form import key_from_json, key_to_json, value_to_json
 from copycat.collections import DistributedCache
@@ -35,9 +35,9 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
 
     name = "cache"
     handle = DistributedCache
-    has_keys = shows_size = True
+    accepts_key_argument = shows_size = True
     summary_query = (cache_machine.SIZE,)
-    required_fields = ("key", "value")
+    required_export_fields = ("key", "value")
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
         if section == "limit":
@@ -58,8 +58,8 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
         return handle.query(cache_machine.GET, item.key, what="import")
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
-        shown = snapshot_tables(
-            parts, {"limit": ("limit", "dropped"), "entries": ("key", "value"), **LIFETIME_AND_LISTENER_SECTIONS}
+        shown = snapshot_to_tables(
+            parts, {"limit": ("limit", "dropped"), "entries": ("key", "value"), **EXPIRY_AND_LISTENER_SECTION_FIELDS}
         )
         return {**shown, **shown["limit"][0]}
 
@@ -72,8 +72,8 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
             raise ResourceTypeError(f"{arguments.path!r} is a cache: name the key, copycat get {arguments.path} KEY")
         value = await handle.get(arguments.key)
         if value is None:
-            raise CopycatError(f"{arguments.path!r} has no key {format_inline(arguments.key)}")
-        yield output_line(format_standalone(value), key=arguments.key, value=value)
+            raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(arguments.key)}")
+        yield output_line(format_standalone_value(value), key=arguments.key, value=value)
 
     async def put(self, handle: JsonCache, arguments: CliArguments) -> OutputLine:
         if arguments.key is None:
@@ -83,7 +83,7 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
         if not await handle.put(arguments.key, arguments.value, guard=arguments.guard):
             raise CopycatError(f"{arguments.path!r} has a size limit that is too small for this value")
         return output_line(
-            f"{format_inline(arguments.key)}: {format_inline(arguments.value)}",
+            f"{format_inline_value(arguments.key)}: {format_inline_value(arguments.value)}",
             key=arguments.key,
             value=arguments.value,
         )
@@ -91,5 +91,5 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
     async def delete(self, handle: JsonCache, arguments: CliArguments) -> OutputLine:
         key = self.key_to_delete(arguments)
         if not await handle.remove(key, guard=arguments.guard):
-            raise CopycatError(f"{arguments.path!r} has no key {format_inline(key)}")
-        return output_line(f"{format_inline(key)}: removed", key=key)
+            raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(key)}")
+        return output_line(f"{format_inline_value(key)}: removed", key=key)

@@ -4,7 +4,7 @@ from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
 
 from copycat.adapters.base import (
-    LIFETIME_AND_LISTENER_SECTIONS,
+    EXPIRY_AND_LISTENER_SECTION_FIELDS,
     SINGLE_ENTRY_KEY,
     CliArguments,
     DecodedSnapshot,
@@ -16,7 +16,7 @@ from copycat.adapters.base import (
     ResourceAdapter,
     SnapshotEntry,
     output_line,
-    snapshot_tables,
+    snapshot_to_tables,
 )
 from copycat.atomic import DistributedCounter
 from copycat.atomic import counter as counter_machine
@@ -58,7 +58,7 @@ class CounterAdapter(ResourceAdapter[DistributedCounter]):
         return True
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
-        shown = snapshot_tables(parts, {"number": ("number",), **LIFETIME_AND_LISTENER_SECTIONS})
+        shown = snapshot_to_tables(parts, {"number": ("number",), **EXPIRY_AND_LISTENER_SECTION_FIELDS})
         for lifetime in shown["lifetimes"]:
             del lifetime["key"]  # a counter has no keys
         return {**shown, "number": shown["number"][0]["number"]}

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from copycat.adapters.base import (
-    LISTENER_SECTION,
+    LISTENER_SECTION_FIELDS,
     DecodedSnapshot,
     ExistingEntry,
     FlatRows,
@@ -15,7 +15,7 @@ from copycat.adapters.base import (
     ResourceAdapter,
     SnapshotEntry,
     decode_page_cursor,
-    snapshot_tables,
+    snapshot_to_tables,
     truncated_preview,
     unwrap_result,
 )
@@ -45,10 +45,10 @@ class EtcdAdapter(ResourceAdapter[EtcdStore]):
 
     name = "etcd"
     handle = EtcdStore
-    required_fields = ("key", "value")
+    required_export_fields = ("key", "value")
     time_field = None
     has_expiry_timers = False
-    other_tool_hint = "an etcd store: read and write it with etcd's HTTP calls; see copycat server --etcd"
+    cli_unsupported_message = "an etcd store: read and write it with etcd's HTTP calls; see copycat server --etcd"
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry | None] | None:
         if section != "records":
@@ -93,9 +93,9 @@ class EtcdAdapter(ResourceAdapter[EtcdStore]):
             "records": KeyValue.__struct_fields__,
             "leases": ("id", "ttl", "due", "timer"),
             "addresses": ("member", "urls"),
-            **LISTENER_SECTION,
+            **LISTENER_SECTION_FIELDS,
         }
-        shown = snapshot_tables(
+        shown = snapshot_to_tables(
             parts, sections, dict.fromkeys(("key", "value"), partial(to_readable_json, bytes_to_json))
         )
         kept = shown.pop("kept")

@@ -56,17 +56,19 @@ _Encodable: TypeAlias = (
 TAG_PREFIX: Final = "$"
 
 _JSON_SCALAR_TYPES: Final = frozenset({str, int, bool, type(None)})
-_STR_TYPE_SET: Final = frozenset({str})
-_SEQUENCE_TAG_BY_CODE: Final = {TUPLE: "$tuple", SET: "$set", FROZENSET: "$frozenset"}
-_TEXT_TYPES_BY_TAG: Final[dict[str, tuple[type, Callable[[str], Decimal | UUID | date | time]]]] = {
+_JSON_KEY_TYPES: Final = frozenset({str})
+_SEQUENCE_TAG_BY_EXTENSION_CODE: Final = {TUPLE: "$tuple", SET: "$set", FROZENSET: "$frozenset"}
+_CLASS_AND_PARSER_BY_TAG: Final[dict[str, tuple[type, Callable[[str], Decimal | UUID | date | time]]]] = {
     "$decimal": (Decimal, Decimal),
     "$uuid": (UUID, UUID),
     "$datetime": (unwrap_freezegun_class(datetime), datetime.fromisoformat),
     "$date": (unwrap_freezegun_class(date), date.fromisoformat),
     "$time": (time, time.fromisoformat),
 }
-_TEXT_TAG_BY_CODE: Final = {EXTENSION_ENCODERS[kind][0]: mark for mark, (kind, _) in _TEXT_TYPES_BY_TAG.items()}
-_LENGTH_BYTES: Final = 2  # the size of each element's length prefix in a tuple key
+_TEXT_TAG_BY_EXTENSION_CODE: Final = {
+    EXTENSION_ENCODERS[kind][0]: mark for mark, (kind, _) in _CLASS_AND_PARSER_BY_TAG.items()
+}
+_LENGTH_PREFIX_BYTES: Final = 2  # the size of each element's length prefix in a tuple key
 
 Ext = msgspec.msgpack.Ext
 
@@ -100,7 +102,7 @@ def value_to_json(data: bytes) -> JsonValue:
     return {"$raw": _base64(data)}
 
 
-def state_part_to_json(data: bytes) -> JsonValue:
+def snapshot_part_to_json(data: bytes) -> JsonValue:
     """Convert one chunk of a user-defined state machine's snapshot to JSON.
 
     A chunk may be a pair of an attribute's name and its encoded value. That value is then converted to JSON as well,
@@ -136,7 +138,7 @@ def _needs_no_conversion(value: Any) -> bool:
     cls = value.__class__
     if cls is dict:
         return (
-            _STR_TYPE_SET.issuperset(map(type, value))
+            _JSON_KEY_TYPES.issuperset(map(type, value))
             and _JSON_SCALAR_TYPES.issuperset(map(type, value.values()))
             and (len(value) != 1 or next(iter(value))[:1] != TAG_PREFIX)
         )
@@ -158,15 +160,15 @@ def _to_json(value: Any) -> JsonValue:
         return _extension_to_json(value)
     if cls is not dict:
         raise TypeError(f"no Serializer writes a {cls.__name__}")
-    if _STR_TYPE_SET.issuperset(map(type, value)) and (len(value) != 1 or next(iter(value))[:1] != TAG_PREFIX):
+    if _JSON_KEY_TYPES.issuperset(map(type, value)) and (len(value) != 1 or next(iter(value))[:1] != TAG_PREFIX):
         return {key: _to_json(each) for key, each in value.items()}
     return {"$dict": [[_to_json(key), _to_json(each)] for key, each in value.items()]}
 
 
 def _extension_to_json(value: _Extension) -> JsonValue:
     code, data = value
-    if code in _SEQUENCE_TAG_BY_CODE:
-        return {_SEQUENCE_TAG_BY_CODE[code]: [_to_json(each) for each in _decode(data)]}
+    if code in _SEQUENCE_TAG_BY_EXTENSION_CODE:
+        return {_SEQUENCE_TAG_BY_EXTENSION_CODE[code]: [_to_json(each) for each in _decode(data)]}
     if code == REGISTERED_TYPE:
         wire_id, body = _decode(data)
         return {"$registered": [wire_id, _to_json(body)]}
@@ -174,8 +176,8 @@ def _extension_to_json(value: _Extension) -> JsonValue:
         return {"$int": str(EXTENSION_DECODERS[code](data))}
     if code == UUID_BYTES:
         return {"$uuid": str(UUID(bytes=data))}
-    if code in _TEXT_TAG_BY_CODE:
-        return {_TEXT_TAG_BY_CODE[code]: data.decode()}
+    if code in _TEXT_TAG_BY_EXTENSION_CODE:
+        return {_TEXT_TAG_BY_EXTENSION_CODE[code]: data.decode()}
     if code not in EXTENSION_DECODERS:
         raise TypeError(f"no Serializer writes the extension type {code}")
     duration = EXTENSION_DECODERS[code](data)
@@ -206,8 +208,8 @@ def _pack_tagged(tag: str, body: JsonValue) -> _Encodable:
         DecodeError: If the tag is unknown, or the body is invalid for the tag.
     """
     try:
-        if tag in _TEXT_TYPES_BY_TAG:
-            kind, read = _TEXT_TYPES_BY_TAG[tag]
+        if tag in _CLASS_AND_PARSER_BY_TAG:
+            kind, read = _CLASS_AND_PARSER_BY_TAG[tag]
             code, write = EXTENSION_ENCODERS[kind]
             return Ext(code, write(read(_require_str(body))))
         return _PACKER_BY_TAG[tag](body)
@@ -358,7 +360,7 @@ def _remove_tags(json_value: Any) -> JsonValue:
 
 _READABLE_FORM_BY_TAG: Final[dict[str, Callable[[Any], JsonValue]]] = {
     **dict.fromkeys(("$decimal", "$uuid", "$date", "$time", "$float"), str),
-    **dict.fromkeys(_SEQUENCE_TAG_BY_CODE.values(), _remove_tags),
+    **dict.fromkeys(_SEQUENCE_TAG_BY_EXTENSION_CODE.values(), _remove_tags),
     "$bytes": lambda body: {"bytes": b64decode(body).hex()},
     "$int": int,
     "$dict": lambda body: {"pairs": _remove_tags(body)},
@@ -416,7 +418,7 @@ def _split_tuple_key(body: bytes) -> list[bytes]:
     members = []
     position = 0
     while position < len(body):
-        start = position + _LENGTH_BYTES
+        start = position + _LENGTH_PREFIX_BYTES
         position = start + int.from_bytes(body[position:start], "big")
         members.append(body[start:position])
     return members
@@ -444,12 +446,12 @@ def _invalid_key_error(json_value: JsonValue) -> DecodeError:
 
 def _tuple_key_from_json(members: JsonValue) -> bytes:
     parts = [_key_from_json(member) for member in _require_list(members)]
-    return b"(" + b"".join(len(part).to_bytes(_LENGTH_BYTES, "big") + part for part in parts)
+    return b"(" + b"".join(len(part).to_bytes(_LENGTH_PREFIX_BYTES, "big") + part for part in parts)
 
 
 def _enum_key_from_json(body: JsonValue) -> bytes:
     wire_id, name = _require_list(body)
-    return b"e" + int(wire_id).to_bytes(_LENGTH_BYTES, "big") + _require_str(name).encode()
+    return b"e" + int(wire_id).to_bytes(_LENGTH_PREFIX_BYTES, "big") + _require_str(name).encode()
 
 
 _KEY_ENCODER_BY_TAG: Final[dict[str, Callable[[JsonValue], bytes]]] = {

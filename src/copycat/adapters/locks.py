@@ -10,7 +10,7 @@ from copycat.adapters.base import (
     FlatRows,
     PageReader,
     ResourceAdapter,
-    snapshot_tables,
+    snapshot_to_tables,
 )
 from copycat.coordination import (
     DistributedLeaderElection,
@@ -23,10 +23,10 @@ from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, 
 from copycat.resource.resource import Resource
 from copycat.util.typedefs import JsonValue
 
-_AGES_SECTION: Final = {"ages": ("session", "instance", "request", "since")}
+_REQUEST_AGE_SECTION_FIELDS: Final = {"ages": ("session", "instance", "request", "since")}
 
 
-def lock_snapshot_tables(
+def lock_snapshot_to_tables(
     parts: Sequence[tuple[str, FlatRows]],
     terms: tuple[str, ...],
     sections: Mapping[str, tuple[str, ...]],
@@ -41,8 +41,10 @@ def lock_snapshot_tables(
         converters: Functions that convert encoded fields to JSON values, by field name.
     """
     claim = ("session", "instance", "request", "timer", "token", "terms")
-    shown = snapshot_tables(
-        parts, {"token": ("token",), "held": claim, "line": claim, **_AGES_SECTION, **sections}, converters
+    shown = snapshot_to_tables(
+        parts,
+        {"token": ("token",), "held": claim, "line": claim, **_REQUEST_AGE_SECTION_FIELDS, **sections},
+        converters,
     )
     for each in (*shown["held"], *shown["line"]):
         each.update(zip(terms, each.pop("terms"), strict=False))  # some values exist only for holders
@@ -87,7 +89,7 @@ class _ExclusiveLockAdapter(_LockLikeAdapter):
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         token, holder, *rest = parts
         line = [part for part in rest if part[0] != "ages"]
-        ages = snapshot_tables([part for part in rest if part[0] == "ages"], _AGES_SECTION)
+        ages = snapshot_to_tables([part for part in rest if part[0] == "ages"], _REQUEST_AGE_SECTION_FIELDS)
         claims = [dict(zip(("session", "instance", "request", "timer"), claim, strict=True)) for claim in line]
         held_by = None if holder is None else dict(zip(("session", "instance", "request"), holder, strict=True))
         return {"token": token, "holder": held_by, "line": claims, **ages}
@@ -97,7 +99,7 @@ class _SharedLockAdapter(_LockLikeAdapter):
     """The base adapter for resources that several sessions can hold at the same time."""
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
-        return lock_snapshot_tables(parts, ("permits", "limit"), {})
+        return lock_snapshot_to_tables(parts, ("permits", "limit"), {})
 
 
 class LockAdapter(_ExclusiveLockAdapter):
@@ -114,7 +116,7 @@ class LocksAdapter(_LockLikeAdapter):
     handle = DistributedLocks
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
-        return lock_snapshot_tables(
+        return lock_snapshot_to_tables(
             parts, ("key",), {}, {"terms": lambda terms: [*map(DEFAULT_FIELD_CONVERTERS["key"], terms)]}
         )
 

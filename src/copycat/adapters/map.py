@@ -4,7 +4,7 @@ from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
 
 from copycat.adapters.base import (
-    LIFETIME_AND_LISTENER_SECTIONS,
+    EXPIRY_AND_LISTENER_SECTION_FIELDS,
     CliArguments,
     DecodedSnapshot,
     ExistingEntry,
@@ -15,14 +15,14 @@ from copycat.adapters.base import (
     ResourceAdapter,
     SnapshotEntry,
     encode_imported_value,
-    format_change,
-    format_inline,
+    format_inline_value,
     format_key,
-    format_standalone,
-    infer_key,
+    format_standalone_value,
+    format_value_change,
     output_line,
-    page_key_range,
-    snapshot_tables,
+    parse_key_argument,
+    parse_page_request,
+    snapshot_to_tables,
     value_preview,
 )
 from copycat.adapters.json_form import key_from_json, key_to_json, value_to_json
@@ -39,9 +39,9 @@ class MapAdapter(ResourceAdapter[JsonMap]):
 
     name = "map"
     handle = DistributedMap
-    has_keys = shows_size = True
+    accepts_key_argument = shows_size = True
     summary_query = (map_machine.SIZE,)
-    required_fields = ("key", "value")
+    required_export_fields = ("key", "value")
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
         return ((key, held, 0) for key, held, _ in rows(part, 3)) if section == "entries" else None
@@ -61,14 +61,14 @@ class MapAdapter(ResourceAdapter[JsonMap]):
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         changes = {"changes": ("version", "key", "old", "new")} if any(name == "changes" for name, _ in parts) else {}
-        return snapshot_tables(
-            parts, {"entries": ("key", "value", "version"), **LIFETIME_AND_LISTENER_SECTIONS, **changes}
+        return snapshot_to_tables(
+            parts, {"entries": ("key", "value", "version"), **EXPIRY_AND_LISTENER_SECTION_FIELDS, **changes}
         )
 
     async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         size = await reader.run_query(target, map_machine.SIZE)
         last, *items = await reader.query_key_page(
-            target, map_machine.PAGE, *page_key_range(prefix, after), map_machine.ITEMS
+            target, map_machine.PAGE, *parse_page_request(prefix, after), map_machine.ITEMS
         )
         keys = items[::2]
         values = items[1::2]
@@ -81,40 +81,43 @@ class MapAdapter(ResourceAdapter[JsonMap]):
     async def get(self, handle: JsonMap, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         if arguments.key is None:
             async for key, value in handle.items(arguments.prefix):
-                yield output_line(f"{format_inline(key)}\t{format_inline(value)}", key=key, value=value)
+                yield output_line(f"{format_inline_value(key)}\t{format_inline_value(value)}", key=key, value=value)
             return
-        key = await infer_key(arguments.key, handle.keys())
+        key = await parse_key_argument(arguments.key, handle.keys())
         entry = await handle.entry(key)
         if entry is None:
-            raise CopycatError(f"{arguments.path!r} has no key {format_inline(key)}")
-        yield output_line(format_standalone(entry.value), key=key, value=entry.value, version=entry.version)
+            raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(key)}")
+        yield output_line(format_standalone_value(entry.value), key=key, value=entry.value, version=entry.version)
 
     async def put(self, handle: JsonMap, arguments: CliArguments) -> OutputLine:
         if arguments.key is None:
             raise ResourceTypeError(
                 f"{arguments.path!r} is a map: name the key, copycat put {arguments.path} KEY VALUE"
             )
-        key = await infer_key(arguments.key, handle.keys())
+        key = await parse_key_argument(arguments.key, handle.keys())
         value = arguments.value
         previous = await handle.put(key, value, guard=arguments.guard)
         return output_line(
-            f"{format_inline(key)}: {format_change(previous, value)}", key=key, value=value, previous=previous
+            f"{format_inline_value(key)}: {format_value_change(previous, value)}",
+            key=key,
+            value=value,
+            previous=previous,
         )
 
     async def delete(self, handle: JsonMap, arguments: CliArguments) -> OutputLine:
-        key = await infer_key(self.key_to_delete(arguments), handle.keys())
+        key = await parse_key_argument(self.key_to_delete(arguments), handle.keys())
         previous = await handle.remove(key, guard=arguments.guard)
         if previous is None:
-            raise CopycatError(f"{arguments.path!r} has no key {format_inline(key)}")
+            raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(key)}")
         return output_line(
-            f"{format_inline(key)}: removed, it was {format_inline(previous)}", key=key, previous=previous
+            f"{format_inline_value(key)}: removed, it was {format_inline_value(previous)}", key=key, previous=previous
         )
 
     async def watch(self, handle: JsonMap, arguments: CliArguments) -> AsyncIterator[OutputLine]:
-        key = None if arguments.key is None else await infer_key(arguments.key, handle.keys())
+        key = None if arguments.key is None else await parse_key_argument(arguments.key, handle.keys())
         async for changes in handle.watch(key if isinstance(key, str) else arguments.prefix):
             for each in changes:
                 if key is None or key == each.key:
-                    now = "removed" if each.new is None else format_inline(each.new)
+                    now = "removed" if each.new is None else format_inline_value(each.new)
                     facts = {"key": each.key, "old": each.old, "new": each.new, "version": each.version}
-                    yield output_line(f"{format_inline(each.key)}\t{now}", **facts)
+                    yield output_line(f"{format_inline_value(each.key)}\t{now}", **facts)

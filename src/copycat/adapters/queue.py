@@ -12,14 +12,14 @@ from copycat.adapters.base import (
     PageReader,
     ResourceAdapter,
     SnapshotEntry,
-    format_inline,
+    format_inline_value,
     is_error,
     output_line,
     unwrap_result,
     value_preview,
 )
 from copycat.adapters.json_form import key_to_json, value_to_json
-from copycat.adapters.locks import holders_and_waiters_page, lock_snapshot_tables
+from copycat.adapters.locks import holders_and_waiters_page, lock_snapshot_to_tables
 from copycat.coordination import DistributedQueue, queue_machine
 from copycat.coordination.wait_queue import UNKNOWN_AGE
 from copycat.errors import ResourceTypeError
@@ -41,9 +41,9 @@ class QueueAdapter(ResourceAdapter[JsonQueue]):
     handle = DistributedQueue
     shows_size = True
     summary_query = (queue_machine.SIZE,)
-    required_fields = ("item",)
+    required_export_fields = ("item",)
     time_field = "delay_ms"
-    optional_fields = ("ttl_ms", "id", "keep_id_ms")
+    optional_export_fields = ("ttl_ms", "id", "keep_id_ms")
     has_unique_keys = has_expiry_timers = False
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
@@ -51,7 +51,7 @@ class QueueAdapter(ResourceAdapter[JsonQueue]):
             return None
         return ((id_.to_bytes(8, "big"), held, due) for id_, held, _, due in rows(part, 4))
 
-    def snapshot_optional_fields(
+    def optional_fields_from_snapshot(
         self, section: str, part: FlatRows, now: int
     ) -> Iterable[tuple[bytes, dict[str, JsonValue]]] | None:
         if section != "marks":
@@ -65,7 +65,7 @@ class QueueAdapter(ResourceAdapter[JsonQueue]):
         return {"item": value_to_json(value)}
 
     def import_entry(self, handle: JsonQueue, item: ImportEntry) -> Future[bool | int]:
-        notes = item.extras
+        notes = item.optional_field_values
         if not notes:
             return handle.command(queue_machine.PUT, item.value, item.ttl_ms, 0, what="import")
         marks = notes.get("ttl_ms", 0), notes.get("id"), notes.get("keep_id_ms", 0)
@@ -87,7 +87,7 @@ class QueueAdapter(ResourceAdapter[JsonQueue]):
             "ids": ("key", "timer"),
             "marks": ("id", "key", "keep_ms", "until", "timer"),
         }
-        return lock_snapshot_tables(parts, ("lease_ms", "attempts", "item"), sections)
+        return lock_snapshot_to_tables(parts, ("lease_ms", "attempts", "item"), sections)
 
     async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         queries = (queue_machine.SIZE,), (queue_machine.LIST_DEAD, 0), (queue_machine.LIST_DEAD_WITH_REASONS, 0)
@@ -98,7 +98,7 @@ class QueueAdapter(ResourceAdapter[JsonQueue]):
             {"id": id_, "attempts": attempts, "why": why.get(id_, ""), **value_preview(data)}
             for id_, data, attempts in zip(*[iter(unwrap_result(dead)[: 3 * reader.rows_per_page])] * 3, strict=True)
         ]
-        listed = await _list_waiting_and_taken(reader, target)
+        listed = await _list_waiting_and_taken_items(reader, target)
         return {
             **await holders_and_waiters_page(reader, target),
             "items": unwrap_result(size),
@@ -116,10 +116,10 @@ class QueueAdapter(ResourceAdapter[JsonQueue]):
                 f"{arguments.path!r} is a queue, which does not support guards for put: leave --guard out"
             )
         await handle.put(arguments.value)
-        return output_line(f"{format_inline(arguments.value)}: put", item=arguments.value)
+        return output_line(f"{format_inline_value(arguments.value)}: put", item=arguments.value)
 
 
-async def _list_waiting_and_taken(reader: PageReader, target: int) -> dict[str, JsonValue]:
+async def _list_waiting_and_taken_items(reader: PageReader, target: int) -> dict[str, JsonValue]:
     """Query a queue's first waiting items and the items that workers have taken, for the console.
 
     Both lists are empty if the members run an earlier release.

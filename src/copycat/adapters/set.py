@@ -4,7 +4,7 @@ from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
 
 from copycat.adapters.base import (
-    LIFETIME_AND_LISTENER_SECTIONS,
+    EXPIRY_AND_LISTENER_SECTION_FIELDS,
     CliArguments,
     DecodedSnapshot,
     ExistingEntry,
@@ -14,13 +14,13 @@ from copycat.adapters.base import (
     PageReader,
     ResourceAdapter,
     SnapshotEntry,
-    format_inline,
+    format_inline_value,
     format_key,
-    format_standalone,
-    infer_key,
+    format_standalone_value,
     output_line,
-    page_key_range,
-    snapshot_tables,
+    parse_key_argument,
+    parse_page_request,
+    snapshot_to_tables,
 )
 from copycat.adapters.json_form import key_from_json, key_to_json
 from copycat.collections import DistributedSet
@@ -36,9 +36,9 @@ class SetAdapter(ResourceAdapter[JsonSet]):
 
     name = "set"
     handle = DistributedSet
-    has_keys = shows_size = True
+    accepts_key_argument = shows_size = True
     summary_query = (set_machine.SIZE,)
-    required_fields = ("member",)
+    required_export_fields = ("member",)
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
         return ((member, None, 0) for member in part) if section == "members" else None
@@ -56,12 +56,12 @@ class SetAdapter(ResourceAdapter[JsonSet]):
         return handle.query(set_machine.CONTAINS, item.key, what="import")
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
-        shown = snapshot_tables(parts, {"members": ("key",), **LIFETIME_AND_LISTENER_SECTIONS})
+        shown = snapshot_to_tables(parts, {"members": ("key",), **EXPIRY_AND_LISTENER_SECTION_FIELDS})
         return {**shown, "members": [row["key"] for row in shown["members"]]}
 
     async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         size = await reader.run_query(target, set_machine.SIZE)
-        last, *keys = await reader.query_key_page(target, set_machine.PAGE, *page_key_range(prefix, after))
+        last, *keys = await reader.query_key_page(target, set_machine.PAGE, *parse_page_request(prefix, after))
         return {
             "size": size,
             "members": [*map(format_key, keys[: reader.rows_per_page])],
@@ -71,23 +71,23 @@ class SetAdapter(ResourceAdapter[JsonSet]):
     async def get(self, handle: JsonSet, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         if arguments.key is None:
             async for member in handle.members(arguments.prefix):
-                yield output_line(format_inline(member), member=member)
+                yield output_line(format_inline_value(member), member=member)
             return
-        member = await infer_key(arguments.key, handle.members())
+        member = await parse_key_argument(arguments.key, handle.members())
         if not await handle.contains(member):
-            raise CopycatError(f"{arguments.path!r} has no member {format_inline(member)}")
-        yield output_line(format_standalone(member), member=member)
+            raise CopycatError(f"{arguments.path!r} has no member {format_inline_value(member)}")
+        yield output_line(format_standalone_value(member), member=member)
 
     async def put(self, handle: JsonSet, arguments: CliArguments) -> OutputLine:
         is_text = isinstance(arguments.value, str)
-        member = arguments.value if is_text else await infer_key(arguments.text, handle.members())
+        member = arguments.value if is_text else await parse_key_argument(arguments.text, handle.members())
         is_new = await handle.add(member, guard=arguments.guard)
         return output_line(
-            f"{format_inline(member)}: {'added' if is_new else 'a member already'}", member=member, is_new=is_new
+            f"{format_inline_value(member)}: {'added' if is_new else 'a member already'}", member=member, is_new=is_new
         )
 
     async def delete(self, handle: JsonSet, arguments: CliArguments) -> OutputLine:
-        member = await infer_key(self.key_to_delete(arguments), handle.members())
+        member = await parse_key_argument(self.key_to_delete(arguments), handle.members())
         if not await handle.remove(member, guard=arguments.guard):
-            raise CopycatError(f"{arguments.path!r} has no member {format_inline(member)}")
-        return output_line(f"{format_inline(member)}: removed", member=member)
+            raise CopycatError(f"{arguments.path!r} has no member {format_inline_value(member)}")
+        return output_line(f"{format_inline_value(member)}: removed", member=member)

@@ -3,15 +3,15 @@
 from collections.abc import AsyncIterator
 
 from copycat.adapters.base import (
-    LISTENER_SECTION,
+    LISTENER_SECTION_FIELDS,
     CliArguments,
     DecodedSnapshot,
     OutputLine,
     PageReader,
     ResourceAdapter,
-    format_inline,
+    format_inline_value,
     output_line,
-    snapshot_tables,
+    snapshot_to_tables,
 )
 from copycat.coordination import DistributedTopic
 from copycat.coordination import topic as topic_machine
@@ -29,16 +29,16 @@ class TopicAdapter(ResourceAdapter[JsonTopic]):
     has_only_session_state = True
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
-        return snapshot_tables([("audience", part) for part in parts], LISTENER_SECTION)
+        return snapshot_to_tables([("audience", part) for part in parts], LISTENER_SECTION_FIELDS)
 
     async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
         return {"listeners": await reader.run_query(target, topic_machine.COUNT_LISTENERS)}
 
     async def put(self, handle: JsonTopic, arguments: CliArguments) -> OutputLine:
         listener_count = await handle.publish(arguments.value, guard=arguments.guard)
-        text = f"{format_inline(arguments.value)}: published, to listeners: {listener_count}"
+        text = f"{format_inline_value(arguments.value)}: published, to listeners: {listener_count}"
         return output_line(text, message=arguments.value, listeners=listener_count)
 
     async def watch(self, handle: JsonTopic, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         async for message in handle.messages():
-            yield output_line(format_inline(message), message=message)
+            yield output_line(format_inline_value(message), message=message)

@@ -4,7 +4,7 @@ from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
 
 from copycat.adapters.base import (
-    LIFETIME_AND_LISTENER_SECTIONS,
+    EXPIRY_AND_LISTENER_SECTION_FIELDS,
     SINGLE_ENTRY_KEY,
     CliArguments,
     DecodedSnapshot,
@@ -15,11 +15,11 @@ from copycat.adapters.base import (
     PageReader,
     ResourceAdapter,
     SnapshotEntry,
-    format_change,
-    format_inline,
-    format_standalone,
+    format_inline_value,
+    format_standalone_value,
+    format_value_change,
     output_line,
-    snapshot_tables,
+    snapshot_to_tables,
     value_preview,
 )
 from copycat.atomic import DistributedAtomicValue
@@ -55,7 +55,7 @@ class ValueAdapter(ResourceAdapter[JsonAtomicValue]):
         return True
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
-        shown = snapshot_tables(parts, {"value": ("value", "version"), **LIFETIME_AND_LISTENER_SECTIONS})
+        shown = snapshot_to_tables(parts, {"value": ("value", "version"), **EXPIRY_AND_LISTENER_SECTION_FIELDS})
         for lifetime in shown["lifetimes"]:
             del lifetime["key"]  # an atomic value has no keys
         return {**shown, **shown["value"][0]}
@@ -68,11 +68,11 @@ class ValueAdapter(ResourceAdapter[JsonAtomicValue]):
         value = await handle.get()
         if value is None:
             raise CopycatError(f"{arguments.path!r} has no value")
-        yield output_line(format_standalone(value), value=value)
+        yield output_line(format_standalone_value(value), value=value)
 
     async def put(self, handle: JsonAtomicValue, arguments: CliArguments) -> OutputLine:
         previous = await handle.get_and_set(arguments.value, guard=arguments.guard)
-        return output_line(format_change(previous, arguments.value), value=arguments.value, previous=previous)
+        return output_line(format_value_change(previous, arguments.value), value=arguments.value, previous=previous)
 
     async def delete(self, handle: JsonAtomicValue, arguments: CliArguments) -> OutputLine:
         if arguments.key is not None:
@@ -80,4 +80,4 @@ class ValueAdapter(ResourceAdapter[JsonAtomicValue]):
         previous = await handle.get_and_set(None, guard=arguments.guard)
         if previous is None:
             raise CopycatError(f"{arguments.path!r} has no value")
-        return output_line(f"removed, it was {format_inline(previous)}", previous=previous)
+        return output_line(f"removed, it was {format_inline_value(previous)}", previous=previous)

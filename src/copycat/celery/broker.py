@@ -32,8 +32,8 @@ from copycat.celery.consumer import (
     WorkerPool,
 )
 from copycat.celery.messages import Message as Payload
-from copycat.celery.messages import ReceivedMessage, delay_of, to_stored
-from copycat.celery.queues import PartMap, Queue, QueueDeclaration, StoredQueues, parts_path
+from copycat.celery.messages import ReceivedMessage, seconds_until_eta, to_stored_message
+from copycat.celery.queues import LargeValuePartMap, Queue, QueueDeclaration, StoredQueues, parts_path
 from copycat.celery.role import is_worker_or_beat
 from copycat.celery.routing import Exchanges, LocalQueue
 from copycat.errors import (
@@ -60,7 +60,7 @@ __all__ = [
     "SCHEME",
     "CopycatChannel",
     "CopycatTransport",
-    "PartMap",
+    "LargeValuePartMap",
     "TooLargeToStoreError",
     "parts_path",
     "translate_too_large",
@@ -69,7 +69,7 @@ __all__ = [
 _log = logging.getLogger(__name__)
 
 SCHEME: Final = "copycat://"
-SETTING: Final = "broker_url"
+BROKER_URL_SETTING: Final = "broker_url"
 
 DEFAULT_DELIVERY_ATTEMPTS: Final = 20
 """The default number of deliveries after which a message is dead-lettered if its workers keep dying.
@@ -78,7 +78,7 @@ RabbitMQ uses the same default.
 """
 TRANSIENT_DELIVERY_MODE: Final = 1
 """The AMQP `delivery_mode` of non-persistent messages, which Celery uses for events and remote control."""
-STATUS_EVENTS: Final = ("worker.heartbeat", "worker.offline")
+WORKER_STATUS_ROUTING_KEYS: Final = ("worker.heartbeat", "worker.offline")
 """The routing keys of events that fail fast during an outage, because waiting would block the worker's shutdown."""
 
 REPORTED_DEAD_LETTERS_PATH: Final = "celery/aside"
@@ -116,7 +116,7 @@ def translate_too_large(description: str) -> Iterator[None]:
         ) from None
 
 
-def _plain_name(name: str | bytes | Enum | None) -> str:
+def _name_to_str(name: str | bytes | Enum | None) -> str:
     """Convert a queue name, exchange name or routing key to a plain `str`. None becomes the empty string."""
     return "" if name is None else key_text(name)
 
@@ -139,11 +139,11 @@ class QoS(virtual.QoS):
 
     def ack(self, delivery_tag: str) -> None:
         """Acknowledge a message, which removes it from its queue."""
-        self.channel.settle(delivery_tag, MessageOutcome.DONE)
+        self.channel.settle(delivery_tag, MessageOutcome.REMOVED)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """Discard a message, or with `requeue` return it to its original position in the queue."""
-        self.channel.settle(delivery_tag, MessageOutcome.REFUSED if requeue else MessageOutcome.DONE)
+        self.channel.settle(delivery_tag, MessageOutcome.REQUEUED_AS_FAILED if requeue else MessageOutcome.REMOVED)
 
     def restore_unacked(self) -> None:
         """Requeue every message that was delivered and is not acknowledged."""
@@ -178,11 +178,11 @@ class CopycatChannel(virtual.Channel):
         super().__init__(connection, **options)
         self._loop = connection.location.loop
         self._transport = connection  # kombu resets `connection` when it closes the channel
-        self._queues = StoredQueues(lambda: connection.location, connection.declared_queues)
+        self._stored_queues = StoredQueues(lambda: connection.location, connection.declared_queues)
         self._consumer: Consumer | None = None
         self._pool = WorkerPool(None)
         self._prefetch_limit = 0
-        self._is_paused = False  # whether the consumer waits for `request_messages` before it takes messages
+        self._is_consumer_paused = False  # whether the consumer waits for `request_messages` before it takes messages
         self._unsettled_local_messages: dict[str, tuple[LocalQueue, Payload]] = {}  # by delivery tag
 
     # -- queues --------------------------------------------------------------------------------------------------------
@@ -201,14 +201,16 @@ class CopycatChannel(virtual.Channel):
         Raises:
             ChannelError: If `passive` is true and the queue does not exist.
         """
-        queue = _plain_name(queue)
+        queue = _name_to_str(queue)
         if passive and queue and self._has_queue(queue):
             return queue_declare_ok_t(queue, self._size(queue), 0)
         return super().queue_declare(queue, passive, **options)
 
     def _has_queue(self, queue: str, **options: Any) -> bool:
         return (
-            queue in self._exchanges.local_queues or self._exchanges.is_bound(queue) or bool(self._queues.paths(queue))
+            queue in self._exchanges.local_queues
+            or self._exchanges.is_bound(queue)
+            or bool(self._stored_queues.priority_level_paths(queue))
         )
 
     def _new_queue(self, queue: str, **options: Any) -> None:
@@ -229,16 +231,16 @@ class CopycatChannel(virtual.Channel):
 
     def _size(self, queue: str) -> int:
         box = self._exchanges.local_queues.get(queue)
-        return self._queues.size(queue) if box is None else len(box)
+        return self._stored_queues.size(queue) if box is None else len(box)
 
     def _purge(self, queue: str) -> int:
-        queue = _plain_name(queue)
+        queue = _name_to_str(queue)
         box = self._exchanges.local_queues.get(queue)
-        return self._queues.purge(queue) if box is None else box.clear()
+        return self._stored_queues.purge(queue) if box is None else box.clear()
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> None:
         """Delete a queue, its messages, and its bindings."""
-        queue = _plain_name(queue)
+        queue = _name_to_str(queue)
         if if_empty and self._size(queue):
             return
         self.state.queue_bindings_delete(queue)
@@ -246,7 +248,7 @@ class CopycatChannel(virtual.Channel):
         if queue in self._exchanges.local_queues:
             self._exchanges.close_local_queue(queue)
         else:
-            self._queues.delete(queue)
+            self._stored_queues.delete(queue)
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
@@ -259,7 +261,7 @@ class CopycatChannel(virtual.Channel):
         properties = message["properties"]
         if exchange and self.confirm_publish and properties.get("delivery_mode") != TRANSIENT_DELIVERY_MODE:
             self._exchanges.refresh(with_type=exchange not in self.state.exchanges)
-        super().basic_publish(message, _plain_name(exchange), _plain_name(routing_key), **options)
+        super().basic_publish(message, _name_to_str(exchange), _name_to_str(routing_key), **options)
         properties["delivery_tag"] = str(properties["delivery_tag"])  # publishing it again is not a retry
 
     def _inplace_augment_message(self, message: Payload, exchange: str, routing_key: str) -> None:
@@ -275,12 +277,12 @@ class CopycatChannel(virtual.Channel):
 
     def _put(self, queue: str, message: Payload, **options: Any) -> None:
         properties = {**message["properties"], "delivery_tag": str(message["properties"]["delivery_tag"])}
-        message = to_stored({**message, "properties": properties}, self._loop.copycat.serializer)
+        message = to_stored_message({**message, "properties": properties}, self._loop.copycat.serializer)
         if queue not in self._transport.declared_queues and self._try_send_to_local_queue(queue, message):
             return
-        delay = delay_of(message) if self.delay_eta else 0.0
+        delay = seconds_until_eta(message) if self.delay_eta else 0.0
         with translate_too_large(f"a message for the queue {queue!r}"):
-            self._queues.put(queue, message, delay=delay, confirm=self.confirm_publish)
+            self._stored_queues.put(queue, message, delay=delay, confirm=self.confirm_publish)
 
     def _try_send_to_local_queue(self, queue: str, message: Payload) -> bool:
         """Try to send a message to an in-memory queue that belongs to a single process, such as a reply queue.
@@ -289,16 +291,16 @@ class CopycatChannel(virtual.Channel):
             False if the caller must put the message into a distributed queue instead. True if the message was sent, or
             if it was dropped because the queue's name is that of a per-process queue but no process is listening.
         """
-        is_status = message["properties"].get("delivery_info", {}).get("routing_key") in STATUS_EVENTS
+        is_status = message["properties"].get("delivery_info", {}).get("routing_key") in WORKER_STATUS_ROUTING_KEYS
         exchanges = Exchanges(self._transport.fail_fast_location) if is_status else self._exchanges
         try:
             if exchanges.send_to_local_queue(queue, message):
                 return True
         except TooLargeError:
-            if LOCAL_QUEUE_NAME_PATTERN.search(queue) and not self._queues.paths(queue):
+            if LOCAL_QUEUE_NAME_PATTERN.search(queue) and not self._stored_queues.priority_level_paths(queue):
                 with translate_too_large("a reply or a broadcast"):
                     raise
-        return bool(LOCAL_QUEUE_NAME_PATTERN.search(queue)) and not self._queues.paths(queue)
+        return bool(LOCAL_QUEUE_NAME_PATTERN.search(queue)) and not self._stored_queues.priority_level_paths(queue)
 
     def _put_fanout(self, exchange: str, message: Payload, routing_key: str, **options: Any) -> None:
         for queue in {queue for queue, _ in self._exchanges.bindings_of(exchange)}:
@@ -314,22 +316,22 @@ class CopycatChannel(virtual.Channel):
         self, exchange: str | None = None, type: str = "direct", *arguments: Any, **options: Any
     ) -> None:
         """Declare an exchange, and share its type with all processes."""
-        exchange = _plain_name(exchange)
-        type = _plain_name(type or "direct")
+        exchange = _name_to_str(exchange)
+        type = _name_to_str(type or "direct")
         super().exchange_declare(exchange, type, *arguments, **options)
         if exchange and type != "direct" and not options.get("passive"):
             self._exchanges.set_type(exchange, type)
 
     def exchange_delete(self, exchange: str, *arguments: Any, **options: Any) -> None:
         """Delete an exchange, and the empty queues that are bound to it."""
-        exchange = _plain_name(exchange)
+        exchange = _name_to_str(exchange)
         self._exchanges.refresh(with_type=True)
         super().exchange_delete(exchange, *arguments, **options)
         self._exchanges.set_type(exchange, None)
 
     def typeof(self, exchange: str, default: str = "direct") -> "ExchangeType":
         """Return the type of an exchange, even if it was declared by another process."""
-        exchange = _plain_name(exchange)
+        exchange = _name_to_str(exchange)
         is_known = exchange in self.state.exchanges
         return super().typeof(exchange, default if is_known else self._exchanges.type_of(exchange) or default)
 
@@ -342,7 +344,7 @@ class CopycatChannel(virtual.Channel):
         **options: Any,
     ) -> None:
         """Bind a queue to an exchange."""
-        binding = _plain_name(queue), _plain_name(exchange or "amq.direct"), _plain_name(routing_key)
+        binding = _name_to_str(queue), _name_to_str(exchange or "amq.direct"), _name_to_str(routing_key)
         try:
             super().queue_bind(*binding, arguments, **options)
         except CopycatError:
@@ -361,7 +363,7 @@ class CopycatChannel(virtual.Channel):
         **options: Any,
     ) -> None:
         """Remove the binding between a queue and an exchange."""
-        binding = _plain_name(queue), _plain_name(exchange or "amq.direct"), _plain_name(routing_key)
+        binding = _name_to_str(queue), _name_to_str(exchange or "amq.direct"), _name_to_str(routing_key)
         self.state.binding_delete(*binding)
         self._exchanges.unbind(*binding)
 
@@ -388,7 +390,7 @@ class CopycatChannel(virtual.Channel):
                 attempts=self.attempts,
                 get_capacity=lambda: self._pool.capacity,
                 claim_report=self._claim_dead_letter_report,
-                get_parts=self._queues.parts,
+                get_parts=self._stored_queues.get_large_body_store,
                 on_lost_body=self._report_lost_body,
             )
         return self._consumer
@@ -407,17 +409,17 @@ class CopycatChannel(virtual.Channel):
 
     def _update_prefetch_limit(self) -> None:
         limit = self.qos.prefetch_count or (FALLBACK_PREFETCH_LIMIT if self._pool.belongs_to_worker else 0)
-        self._loop.tell(lambda: self._get_consumer().set_limit(limit))
+        self._loop.tell(lambda: self._get_consumer().set_prefetch_limit(limit))
         # Without a limit, the consumer took one message per request, and is now waiting for the next request.
         if not self._prefetch_limit:
-            self._is_paused = True
+            self._is_consumer_paused = True
         self._prefetch_limit = limit
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: MessageCallback, consumer_tag: str, **options: Any
     ) -> None:
         """Start consuming a queue, and call `callback` with each message."""
-        queue = _plain_name(queue)
+        queue = _name_to_str(queue)
 
         def deliver(raw: Payload) -> object:
             message = self.Message(raw, channel=self)
@@ -444,17 +446,19 @@ class CopycatChannel(virtual.Channel):
         order = cycle_by_name(self.queue_order_strategy or self._pool.queue_order_strategy)()
         if queue in self._transport.transient_queues:
             self._exchanges.register_consumer(queue, self._global_consumer_id(consumer_tag))
-        levels = [self._transport.worker_location.handle(path, Queue) for path in self._queues.paths_to_consume(queue)]
+        levels = [
+            self._transport.worker_location.handle(path, Queue) for path in self._stored_queues.paths_to_consume(queue)
+        ]
         self._update_prefetch_limit()
         if self._pool.belongs_to_worker:
             self._loop.tell(lambda: self._get_consumer().watch_dead_letters(self._report_dead_letter))
         self._loop.tell(lambda: self._get_consumer().consume(queue, levels, order))
-        self._is_paused = True
+        self._is_consumer_paused = True
 
     def request_messages(self) -> None:
         """Tell the consumer that the application is ready for a message."""
-        if self._is_paused or (self._consumer is not None and not self._prefetch_limit):
-            self._is_paused = False
+        if self._is_consumer_paused or (self._consumer is not None and not self._prefetch_limit):
+            self._is_consumer_paused = False
             self._loop.tell(lambda: self._get_consumer().request_messages())
 
     def deliver(self, queue: str, message: Payload, local_queue: LocalQueue | None) -> bool:
@@ -471,7 +475,7 @@ class CopycatChannel(virtual.Channel):
         elif self._consumer is None or not self._consumer.mark_delivered(tag):
             return False
         if callback is None:  # its consumer was cancelled just now
-            self.settle(tag, MessageOutcome.RETURNED)
+            self.settle(tag, MessageOutcome.REQUEUED_UNATTEMPTED)
             return False
         callback(message)
         return True
@@ -482,15 +486,17 @@ class CopycatChannel(virtual.Channel):
 
     def _get(self, queue: str, timeout: float | None = None) -> Payload:
         if (box := self._exchanges.local_queues.get(queue)) is None:
-            message = next(filter(None, map(self._get_from_path, self._queues.paths(queue))), None)
+            message = next(
+                filter(None, map(self._get_message_from_path, self._stored_queues.priority_level_paths(queue))), None
+            )
         elif (message := box.get()) is not None:
             self._unsettled_local_messages[message["properties"]["delivery_tag"]] = box, message
         if message is None:
             raise Empty
         return message
 
-    def _get_from_path(self, path: str) -> Payload | None:
-        return self._queues.call_with_handle(
+    def _get_message_from_path(self, path: str) -> Payload | None:
+        return self._stored_queues.call_with_handle(
             path, lambda queue: self._loop.wait(lambda: self._get_consumer().get(queue))
         )
 
@@ -500,7 +506,7 @@ class CopycatChannel(virtual.Channel):
         Args:
             no_ack: Whether to acknowledge the message immediately.
         """
-        message: ReceivedMessage | None = super().basic_get(_plain_name(queue), no_ack, **options)
+        message: ReceivedMessage | None = super().basic_get(_name_to_str(queue), no_ack, **options)
         if message is not None and no_ack:
             self.basic_ack(message.delivery_tag)
         return message
@@ -554,9 +560,9 @@ class CopycatChannel(virtual.Channel):
     def settle(self, delivery_tag: str, outcome: MessageOutcome) -> None:
         """Acknowledge or requeue a delivered message. Do nothing if it has been reassigned to another worker."""
         if (boxed := self._unsettled_local_messages.pop(delivery_tag, None)) is not None:
-            if outcome is not MessageOutcome.DONE:
+            if outcome is not MessageOutcome.REMOVED:
                 boxed[0].requeue(boxed[1])
-        elif outcome is not MessageOutcome.DONE:
+        elif outcome is not MessageOutcome.REMOVED:
             self._return_messages(lambda consumer: consumer.settle(delivery_tag, outcome))
         elif (consumer := self._consumer) is not None:
             self._loop.tell(lambda: consumer.settle(delivery_tag, outcome))
@@ -564,7 +570,7 @@ class CopycatChannel(virtual.Channel):
     def requeue_all(self) -> None:
         """Requeue every message that was delivered and is not acknowledged."""
         for tag in reversed(list(self._unsettled_local_messages)):
-            self.settle(tag, MessageOutcome.REFUSED)
+            self.settle(tag, MessageOutcome.REQUEUED_AS_FAILED)
         self._return_messages(Consumer.requeue_delivered)
 
     def _return_messages(self, release: Callable[[Consumer], object]) -> None:
@@ -577,7 +583,7 @@ class CopycatChannel(virtual.Channel):
         self._loop.tell(lambda: release(consumer))
         if not self._pool.belongs_to_worker:
             with suppress(CopycatError):  # closing the Copycat instance has already requeued them
-                self._loop.wait(consumer.wait_for_returns, self._transport.location.seconds or CLOSE_TIMEOUT_SECONDS)
+                self._loop.wait(consumer.wait_until_requeued, self._transport.location.seconds or CLOSE_TIMEOUT_SECONDS)
 
     def close(self) -> None:
         """Close the channel, and requeue its unacknowledged messages.
@@ -613,14 +619,14 @@ class CopycatTransport(virtual.Transport):
 
     def __init__(self, client: "Connection", **options: Any) -> None:
         super().__init__(client, **options)
-        _protect_failover_urls(client)
+        _prevent_failover_url_parsing(client)
         open_options = client.transport_options.get("open")
         if prefix := client.transport_options.get("global_keyprefix"):
             _warn_about_key_prefix(prefix)
         patience = client.transport_options.get("socket_timeout", PATIENCE_SECONDS)
-        self.fail_fast_location = Location(client.hostname, open_options, setting=SETTING, patience=patience)
+        self.fail_fast_location = Location(client.hostname, open_options, setting=BROKER_URL_SETTING, patience=patience)
         # Calls to this location wait through a restart of the cluster.
-        self.worker_location = Location(client.hostname, open_options, setting=SETTING)
+        self.worker_location = Location(client.hostname, open_options, setting=BROKER_URL_SETTING)
         self.declared_queues: dict[str, QueueDeclaration] = {}  # by queue
         self.transient_queues: set[str] = set()  # queues that are deleted when their last consumer leaves
         self._incoming: Mailbox[IncomingMessage | CopycatError] = Mailbox()
@@ -739,7 +745,7 @@ def _warn_about_key_prefix(prefix: str) -> None:
     )
 
 
-def _protect_failover_urls(client: "Connection") -> None:
+def _prevent_failover_url_parsing(client: "Connection") -> None:
     """Stop kombu from parsing the failover URLs, because it cannot parse a URL that names several servers.
 
     kombu does not parse a failover entry that has no scheme, and keeps using the transport of the first URL. This
@@ -749,8 +755,8 @@ def _protect_failover_urls(client: "Connection") -> None:
     if any(url.startswith(SCHEME) for url in client.alt):
         if rest := [url for url in client.alt if "://" not in url]:
             raise ConfigurationError(
-                f"{SETTING}: {rest[0]!r} follows a ; which separates URLs: write {SCHEME + rest[0]!r} if it is a URL, "
-                "or %3B for a ; in the name of a directory"
+                f"{BROKER_URL_SETTING}: {rest[0]!r} follows a ; which separates URLs: write {SCHEME + rest[0]!r} if "
+                "it is a URL, or %3B for a ; in the name of a directory"
             )
         client.alt = [url.removeprefix(SCHEME) for url in client.alt]
         client.cycle = client.failover_strategy(client.alt)

@@ -52,7 +52,7 @@ CLOSE_TIMEOUT_SECONDS: Final = 5.0
 """How long closing waits for acknowledgements to be stored. Tasks whose acknowledgement is lost run again."""
 DEAD_LETTER_POLL_SECONDS: Final = 3.0
 """The interval at which a worker checks for dead-lettered messages."""
-TAKEN_BODY_TTL_SECONDS: Final = 30 * 86400.0
+LARGE_BODY_TTL_SECONDS: Final = 30 * 86400.0
 """How long the separately stored body of a large message is kept after a worker last took the message.
 
 Normally the worker removes the body when the task is done. The TTL removes the body if the message is dead-lettered, or
@@ -69,9 +69,9 @@ single process gets only one task at a time.
 class MessageOutcome(enum.Enum):
     """The outcome of a reserved message: it is either removed from its queue or requeued."""
 
-    DONE = enum.auto()
-    REFUSED = enum.auto()  # requeued, and the delivery counts as an attempt
-    RETURNED = enum.auto()  # requeued, as if it had never been taken
+    REMOVED = enum.auto()
+    REQUEUED_AS_FAILED = enum.auto()  # requeued, and the delivery counts as an attempt
+    REQUEUED_UNATTEMPTED = enum.auto()  # requeued, as if it had never been taken
 
 
 class Consumer:
@@ -104,31 +104,33 @@ class Consumer:
     ) -> None:
         self._on_message = on_message
         self._on_error = on_error
-        self._attempts_max = attempts
-        self._get_capacity = get_capacity
+        self._delivery_attempts_max = attempts
+        self._get_pool_capacity = get_capacity
         self._prefetch_limit = 0
         self._wants_messages = False  # whether to take messages; without a limit: whether to take one more
         self._queues: dict[str, Sequence[Queue]] = {}  # the priority levels of each queue, by queue name
         self._queue_order: Any = None  # a kombu cycle of the queue names, which `consume` sets
-        self._waiting_tasks: set[Task[None] | None] = set()  # tasks that wait for a message
+        self._tasks_awaiting_message: set[Task[None] | None] = set()  # tasks that wait for a message
         # For each delivery tag, the future outcome of the message and the task that holds the message.
-        self._held_by_tag: dict[str, tuple[Future[MessageOutcome], Task[None]]] = {}
-        self._undelivered: dict[str, str] = {}  # queue name by tag, for messages that the application has not seen
+        self._reserved_by_tag: dict[str, tuple[Future[MessageOutcome], Task[None]]] = {}
+        self._undelivered_queue_by_tag: dict[
+            str, str
+        ] = {}  # queue name by tag, for messages that the application has not seen
         self._requeuing_tasks: set[Task[None]] = set()
         # The queue name and message of each task whose message is held but not yet dispatched.
         self._prefetched_messages: dict[Task[None] | None, tuple[str, Message]] = {}
         # The tasks whose message has been dispatched, and whose outcome is not stored yet.
         self._dispatched_tasks: set[Task[None] | None] = set()
         self._backoff = Backoff(1.0)  # used after the servers refuse a request
-        self._claim_report = claim_report
-        self._get_parts = get_parts
+        self._claim_dead_letter_report = claim_report
+        self._get_large_body_store = get_parts
         self._on_lost_body = on_lost_body
         self._delivery_order_lock = Lock()  # keeps messages from overtaking one whose large body is being read
         self._is_watching_dead_letters = False
         self._dead_letter_tasks = TaskOwner("messages set aside")
         self._tasks = TaskOwner("messages")  # one for each message that is waited for, held or settled
 
-    def set_limit(self, limit: int) -> None:
+    def set_prefetch_limit(self, limit: int) -> None:
         """Set the prefetch limit. With 0 there is no limit, and each `request_messages` call takes one message."""
         self._prefetch_limit = limit
         self._start_waiting_tasks()
@@ -154,7 +156,7 @@ class Consumer:
 
     def mark_delivered(self, tag: str) -> bool:
         """Mark a message as delivered. Return False if it was already requeued or lost. Any thread may call this."""
-        return self._undelivered.pop(tag, None) is not None
+        return self._undelivered_queue_by_tag.pop(tag, None) is not None
 
     def watch_dead_letters(self, report: Callable[[str, Message, int], object]) -> None:
         """Start polling for dead-lettered messages. Only one of all workers reports each message.
@@ -174,7 +176,9 @@ class Consumer:
             for queue in [queue for levels in self._queues.values() for queue in levels]:
                 try:
                     async for dead in queue.dead():
-                        if (queue.path, dead.id) not in seen and await self._claim_report(queue.path, dead.id):
+                        if (queue.path, dead.id) not in seen and await self._claim_dead_letter_report(
+                            queue.path, dead.id
+                        ):
                             await to_thread(
                                 report, queue.path, await self._load_message(queue.path, dead.item), dead.attempts
                             )
@@ -191,26 +195,26 @@ class Consumer:
         self._prefetched_messages = {
             task: lined_up for task, lined_up in self._prefetched_messages.items() if lined_up[0] != name
         }
-        for tag, queue in self._undelivered.copy().items():
+        for tag, queue in self._undelivered_queue_by_tag.copy().items():
             if queue == name and self.mark_delivered(tag):
-                self.settle(tag, MessageOutcome.RETURNED)
+                self.settle(tag, MessageOutcome.REQUEUED_UNATTEMPTED)
 
     def settle(self, tag: str, settled: MessageOutcome) -> None:
         """Acknowledge or requeue a reserved message. Do nothing if the message is no longer reserved."""
-        outcome, task = self._held_by_tag.pop(tag, (None, None))
+        outcome, task = self._reserved_by_tag.pop(tag, (None, None))
         if outcome is not None and task is not None and not outcome.done():
             outcome.set_result(settled)
-            if settled is not MessageOutcome.DONE:
+            if settled is not MessageOutcome.REMOVED:
                 self._requeuing_tasks.add(task)
                 task.add_done_callback(self._requeuing_tasks.discard)
             self._start_waiting_tasks()  # in the same iteration, so that both commands are sent together
 
     def requeue_delivered(self) -> None:
         """Requeue all messages that were delivered but not yet acknowledged."""
-        for tag in [tag for tag in self._held_by_tag if tag not in self._undelivered]:
-            self.settle(tag, MessageOutcome.REFUSED)
+        for tag in [tag for tag in self._reserved_by_tag if tag not in self._undelivered_queue_by_tag]:
+            self.settle(tag, MessageOutcome.REQUEUED_AS_FAILED)
 
-    async def wait_for_returns(self, seconds: float) -> None:
+    async def wait_until_requeued(self, seconds: float) -> None:
         """Wait at most `seconds` until all requeued messages are back in their queues."""
         if self._requeuing_tasks:
             await wait(self._requeuing_tasks, timeout=seconds)
@@ -221,7 +225,7 @@ class Consumer:
 
         async def hold() -> None:
             try:
-                async with queue.take(attempts=self._attempts_max, timeout=0) as job:
+                async with queue.take(attempts=self._delivery_attempts_max, timeout=0) as job:
                     done = await self._hold_until_settled(queue, job, None, arrived.set_result)
                 if done is not None:
                     await done()
@@ -241,8 +245,8 @@ class Consumer:
         self._queues.clear()
         self._prefetched_messages.clear()
         self._restart_waiting_tasks()
-        for tag in list(self._held_by_tag):
-            self.settle(tag, MessageOutcome.RETURNED)
+        for tag in list(self._reserved_by_tag):
+            self.settle(tag, MessageOutcome.REQUEUED_UNATTEMPTED)
         await self._tasks.wait_for_all(CLOSE_TIMEOUT_SECONDS)
         await self._tasks.close()
         await self._dead_letter_tasks.close()
@@ -251,10 +255,10 @@ class Consumer:
 
     def _restart_waiting_tasks(self) -> None:
         """Cancel the tasks that wait for a message, and start new tasks, because the set of queues has changed."""
-        for task in self._waiting_tasks:
+        for task in self._tasks_awaiting_message:
             if task is not None:
                 task.cancel()
-        self._waiting_tasks.clear()
+        self._tasks_awaiting_message.clear()
         if self._queue_order is not None:
             self._queue_order.update(list(self._queues))
         self._start_waiting_tasks()
@@ -263,12 +267,14 @@ class Consumer:
         while self._queues and self._wants_messages and self._can_prefetch_more():
             names = self._queue_order.consume(len(self._queues))
             self._queue_order.rotate(names[0])  # so that concurrent requests begin with different queues
-            self._waiting_tasks.add(self._tasks.start(self._take_message({name: self._queues[name] for name in names})))
+            self._tasks_awaiting_message.add(
+                self._tasks.start(self._take_message({name: self._queues[name] for name in names}))
+            )
 
     def _can_prefetch_more(self) -> bool:
         if self._prefetch_limit:
-            return len(self._waiting_tasks) + len(self._held_by_tag) < self._prefetch_limit
-        return not self._waiting_tasks and not self._undelivered
+            return len(self._tasks_awaiting_message) + len(self._reserved_by_tag) < self._prefetch_limit
+        return not self._tasks_awaiting_message and not self._undelivered_queue_by_tag
 
     async def _take_message(self, queues: dict[str, Sequence[Queue]]) -> None:
         """Wait for a message from the first non-empty queue in `queues`, and hold it until it is settled."""
@@ -276,8 +282,8 @@ class Consumer:
         job: HeldItem[Item] | None = None
         cleanup: CleanupCallback | None = None
         try:
-            async with await next_scope([queue for _, queue in found.values()], self._take_scope) as job:
-                self._waiting_tasks.discard(current_task())
+            async with await next_scope([queue for _, queue in found.values()], self._reserve_next_item) as job:
+                self._tasks_awaiting_message.discard(current_task())
                 name, queue = found[job.path]
                 self._queue_order.rotate(name)
                 pending_cleanup = await self._hold_until_settled(
@@ -302,7 +308,7 @@ class Consumer:
                 return
             _log.exception("a message in %s is not a valid Celery message", ", ".join(queues))
         finally:
-            self._waiting_tasks.discard(current_task())
+            self._tasks_awaiting_message.discard(current_task())
             self._prefetched_messages.pop(current_task(), None)
             self._dispatched_tasks.discard(current_task())
             self._dispatch_prefetched()
@@ -318,13 +324,13 @@ class Consumer:
         self._dispatch_prefetched()
 
     def _dispatch_prefetched(self) -> None:
-        while self._prefetched_messages and len(self._dispatched_tasks) < self._get_capacity():
+        while self._prefetched_messages and len(self._dispatched_tasks) < self._get_pool_capacity():
             task = next(iter(self._prefetched_messages))
             self._dispatched_tasks.add(task)
             self._on_message(*self._prefetched_messages.pop(task))
 
-    def _take_scope(self, queue: Queue, timeout: float | None) -> HeldScope[HeldItem[Item]]:
-        return queue.take(attempts=self._attempts_max, timeout=timeout)
+    def _reserve_next_item(self, queue: Queue, timeout: float | None) -> HeldScope[HeldItem[Item]]:
+        return queue.take(attempts=self._delivery_attempts_max, timeout=timeout)
 
     async def _hold_until_settled(
         self, queue: Queue, job: HeldItem[Item], name: str | None, on_message: Callable[[Message], object]
@@ -341,11 +347,11 @@ class Consumer:
         tag = f"{job.path}/{job.token}"
         session_id = queue.session.session_id
         held: Future[MessageOutcome] = get_running_loop().create_future()
-        self._held_by_tag[tag] = held, cast("Task[None]", current_task())
+        self._reserved_by_tag[tag] = held, cast("Task[None]", current_task())
         if name is not None:
-            self._undelivered[tag] = name
+            self._undelivered_queue_by_tag[tag] = name
             if name not in self._queues:  # it was cancelled just now
-                self.settle(tag, MessageOutcome.RETURNED)
+                self.settle(tag, MessageOutcome.REQUEUED_UNATTEMPTED)
         try:
             async with self._delivery_order_lock:
                 message = await self._load_message(job.path, item)
@@ -358,10 +364,10 @@ class Consumer:
                 on_message(message)
             settled = await held
         finally:
-            self._held_by_tag.pop(tag, None)
-            self._undelivered.pop(tag, None)
-        if settled is not MessageOutcome.DONE:
-            await queue.put_back(job, counts=settled is MessageOutcome.REFUSED)
+            self._reserved_by_tag.pop(tag, None)
+            self._undelivered_queue_by_tag.pop(tag, None)
+        if settled is not MessageOutcome.REMOVED:
+            await queue.put_back(job, counts=settled is MessageOutcome.REQUEUED_AS_FAILED)
             return None
         return partial(self._remove_large_body, queue, item[0], session_id) if isinstance(item, tuple) else None
 
@@ -372,7 +378,7 @@ class Consumer:
         if not isinstance(item, tuple):
             return item
         name, message = item
-        if (parts := await self._get_parts(path)) is None:
+        if (parts := await self._get_large_body_store(path)) is None:
             return message
         self._tasks.start(self._extend_body_ttl(parts, name))
         return {**message, "body": await parts.read(name)}
@@ -380,7 +386,7 @@ class Consumer:
     async def _extend_body_ttl(self, parts: Parts, name: str) -> None:
         # Full servers refuse this command. Continue anyway, because running tasks is what frees space.
         with suppress(CopycatError):
-            await parts.keep(name, TAKEN_BODY_TTL_SECONDS)
+            await parts.keep(name, LARGE_BODY_TTL_SECONDS)
 
     async def _remove_large_body(self, queue: Queue, name: str, session_id: int) -> None:
         """Remove the separately stored body of a finished message, unless the acknowledgement may have been lost.
@@ -389,7 +395,7 @@ class Consumer:
         so the acknowledgement is known to be stored once a later call has succeeded in the same session, `session_id`.
         """
         with suppress(ClosedError, *TROUBLE):
-            parts = await self._get_parts(queue.path)
+            parts = await self._get_large_body_store(queue.path)
             if parts is not None and queue.session.session_id == session_id:
                 await parts.remove(name)
 

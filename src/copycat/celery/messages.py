@@ -15,7 +15,7 @@ from copycat.util.clock import CENTURY_SECONDS
 Message = dict[str, Any]
 """A kombu message as a dict with the keys "body", "headers", "properties", "content-type" and "content-encoding"."""
 
-JSON_FIELDS: Final = "json_fields"
+JSON_FIELDS_KEY: Final = "json_fields"
 """The key under which a stored message holds, as JSON, the headers and properties that Copycat cannot serialize.
 
 Workers of releases up to 0.9 ignore this key.
@@ -24,10 +24,10 @@ DELAY_SECONDS_MAX: Final = CENTURY_SECONDS / 2
 """The longest delay of a message. It is below the maximum TTL, because a message's TTL must exceed its delay."""
 TTL_SECONDS_MIN: Final = 0.002
 
-_SCALARS: Final = frozenset({int, float, bool, bytes, type(None)})
+_SCALAR_TYPES: Final = frozenset({int, float, bool, bytes, type(None)})
 
 
-def to_stored(message: Message, serializer: Serializer) -> Message:
+def to_stored_message(message: Message, serializer: Serializer) -> Message:
     """Return a copy of a kombu message in a form that Copycat's serializer accepts.
 
     Raises:
@@ -49,14 +49,14 @@ def to_stored(message: Message, serializer: Serializer) -> Message:
             else:
                 stored[section][name] = value
     if as_json:
-        stored[JSON_FIELDS] = json.dumps(as_json)
+        stored[JSON_FIELDS_KEY] = json.dumps(as_json)
     for key in ("body", "content-type", "content-encoding"):
         stored[key] = plain_value(message.get(key))
     return stored
 
 
 def _needs_no_conversion(value: Any) -> bool:
-    """Return True if a value can certainly be stored without conversion. This is the fast path of `to_stored`."""
+    """Return True if a value certainly needs no conversion for storage. This is the fast path of `to_stored_message`."""
     cls = type(value)
     if cls is str:
         return bool(value.isascii())
@@ -64,21 +64,21 @@ def _needs_no_conversion(value: Any) -> bool:
         return all(map(_needs_no_conversion, value)) and all(map(_needs_no_conversion, value.values()))
     if cls is list:
         return all(map(_needs_no_conversion, value))
-    return cls in _SCALARS
+    return cls in _SCALAR_TYPES
 
 
 class ReceivedMessage(virtual.Message):
-    """A kombu message that is rebuilt from the stored form that `to_stored` produces."""
+    """A kombu message that is rebuilt from the stored form that `to_stored_message` produces."""
 
     def __init__(self, payload: Message, channel: "virtual.Channel | None" = None, **options: Any) -> None:
-        if JSON_FIELDS in payload:
+        if JSON_FIELDS_KEY in payload:
             payload = dict(payload)
-            for section, fields in json.loads(payload.pop(JSON_FIELDS)).items():
+            for section, fields in json.loads(payload.pop(JSON_FIELDS_KEY)).items():
                 payload[section] = {**payload[section], **fields}
         super().__init__(payload, channel, **options)
 
 
-def delay_of(message: Message) -> float:
+def seconds_until_eta(message: Message) -> float:
     """Return the seconds until a task's `eta`, or 0 if that header is missing or is not in Celery's format."""
     if eta := message["headers"].get("eta"):
         with suppress(TypeError, ValueError):
@@ -88,7 +88,7 @@ def delay_of(message: Message) -> float:
     return 0.0
 
 
-def ttl_of(message: Message, queue_ttl: float | None, delay: float) -> float | None:
+def message_ttl_seconds(message: Message, queue_ttl: float | None, delay: float) -> float | None:
     """Return the seconds for which a queue keeps a message, or None for no limit.
 
     Args:
@@ -103,7 +103,7 @@ def ttl_of(message: Message, queue_ttl: float | None, delay: float) -> float | N
     return stored_ttl(delay + max(min(limits), TTL_SECONDS_MIN)) if limits else None
 
 
-def priority_of(message: Message) -> int:
+def message_priority(message: Message) -> int:
     """Return the priority of a message, or 0 if it has no valid one."""
     try:
         return max(0, int(message["properties"].get("priority")))

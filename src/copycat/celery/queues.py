@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, NotRequired, TypedDict, TypeVar, Unpack
 
-from copycat.celery.messages import Message, priority_of, ttl_of
+from copycat.celery.messages import Message, message_priority, message_ttl_seconds
 from copycat.collections import DistributedMap
 from copycat.coordination import DeadItem, DistributedQueue, TakenItem, WaitingItem
 from copycat.errors import NotYetSupportedError, TooLargeError, UnknownResourceError
@@ -19,7 +19,7 @@ from copycat.plugins import Location, Loop, Parts, stored_key
 
 Item = Message | tuple[str, Message]
 Queue = DistributedQueue[Item]  # its calls are awaited on Copycat's event loop
-PartMap = DistributedMap[str, bytes]
+LargeValuePartMap = DistributedMap[str, bytes]
 T = TypeVar("T")
 
 PARTS_PATH_PREFIX: Final = "celery/parts"
@@ -28,7 +28,7 @@ PRIORITY_LEVELS_MAX: Final = 4
 """The maximum number of priority levels of a queue. It is small because a worker must poll every level."""
 UNCONFIRMED_PUT_TIMEOUT_SECONDS: Final = 30.0
 """The timeout for storing a message in the background when the sender does not wait for confirmation."""
-UNCONFIRMED_BYTES_MAX: Final = 128 << 10
+UNCONFIRMED_BODY_BYTES_MAX: Final = 128 << 10
 """The largest message body that is sent without waiting for confirmation, if `confirm_publish` is off.
 
 The sender of a larger body always waits, because that body may have to be split into parts, or may be refused.
@@ -44,7 +44,7 @@ class QueueDeclaration(NamedTuple):
     message_ttl: float | None = None
 
     @property
-    def levels(self) -> int:
+    def priority_level_count(self) -> int:
         """The number of priority levels."""
         return min(self.max_priority + 1, PRIORITY_LEVELS_MAX)
 
@@ -75,27 +75,27 @@ class StoredQueues:
 
     def __init__(self, get_location: Callable[[], Location], declared: dict[str, QueueDeclaration]) -> None:
         self._get_location = get_location
-        self._declared = declared
+        self._declarations = declared
         self._loop: Loop = get_location().loop
         self._path_bytes_max = get_location().path_bytes_max
 
     # -- paths ---------------------------------------------------------------------------------------------------------
 
-    def _path(self, queue: str, level: int) -> str:
+    def _priority_level_path(self, queue: str, level: int) -> str:
         path = f"celery/priority/{level}/{queue}" if level else f"celery/queue/{queue}"
         return stored_key(path, self._path_bytes_max)
 
     def _parts_path(self, path: str) -> str:
         return stored_key(parts_path(path), self._path_bytes_max)
 
-    def paths(self, queue: str, *, at_least: int = 0) -> list[str]:
+    def priority_level_paths(self, queue: str, *, at_least: int = 0) -> list[str]:
         """Return the resource paths of a queue's existing priority levels, highest priority first.
 
         Args:
             queue: The name of the queue.
             at_least: The number of levels, from the lowest, to include even if they do not exist.
         """
-        paths = [self._path(queue, level) for level in range(PRIORITY_LEVELS_MAX)]
+        paths = [self._priority_level_path(queue, level) for level in range(PRIORITY_LEVELS_MAX)]
         timeout = self._get_location().seconds or ...
 
         async def exist() -> list[bool]:
@@ -106,7 +106,9 @@ class StoredQueues:
 
     def paths_to_consume(self, queue: str) -> list[str]:
         """Return the paths of a queue's existing or declared priority levels, highest priority first."""
-        return self.paths(queue, at_least=self._declared.get(queue, QueueDeclaration()).levels)
+        return self.priority_level_paths(
+            queue, at_least=self._declarations.get(queue, QueueDeclaration()).priority_level_count
+        )
 
     def call_with_handle(self, path: str, function: Callable[[Any], T], resource: Any = Queue) -> T:
         """Call `function` with the handle of the resource at `path`, which is created if it does not exist."""
@@ -124,25 +126,25 @@ class StoredQueues:
 
         Args:
             queue: The name of the queue.
-            message: A result of `to_stored`.
+            message: A result of `to_stored_message`.
             delay: The seconds that must pass before a worker can receive the message.
             confirm: Whether to wait until the message is on disk.
 
         Raises:
             TooLargeError: If the body or the headers are too large.
         """
-        declared = self._declared.get(queue) or QueueDeclaration()
-        priority = min(priority_of(message), declared.max_priority)
-        path = self._path(queue, priority * declared.levels // (declared.max_priority + 1))
-        options: _PutOptions = {"delay": delay, "ttl": ttl_of(message, declared.message_ttl, delay)}
-        if not confirm and len(message["body"] or "") <= UNCONFIRMED_BYTES_MAX:
+        declared = self._declarations.get(queue) or QueueDeclaration()
+        priority = min(message_priority(message), declared.max_priority)
+        path = self._priority_level_path(queue, priority * declared.priority_level_count // (declared.max_priority + 1))
+        options: _PutOptions = {"delay": delay, "ttl": message_ttl_seconds(message, declared.message_ttl, delay)}
+        if not confirm and len(message["body"] or "") <= UNCONFIRMED_BODY_BYTES_MAX:
             self._loop.start(self._put_unconfirmed, self._get_location().handle(path, Queue), message, options)
             return
         tag = message["properties"]["delivery_tag"]
         try:
-            self._store(path, message, delay=delay, ttl=options["ttl"], id=tag, keep_id=DEDUPLICATION_SECONDS)
+            self._store_message(path, message, delay=delay, ttl=options["ttl"], id=tag, keep_id=DEDUPLICATION_SECONDS)
         except NotYetSupportedError:
-            self._store(path, message, **options)
+            self._store_message(path, message, **options)
 
     def _put_unconfirmed(self, queue: Queue, message: Message, options: _PutOptions) -> Awaitable[None]:
         """Submit a message immediately, so that no later message overtakes it, and return an awaitable for the result.
@@ -161,38 +163,46 @@ class StoredQueues:
 
         return confirm()
 
-    def _store(self, path: str, message: Message, **options: Unpack[_PutOptions]) -> None:
+    def _store_message(self, path: str, message: Message, **options: Unpack[_PutOptions]) -> None:
         """Put a message into the queue at `path`. If the body is too large, store it separately in parts."""
         with suppress(TooLargeError):
             self.call_with_handle(path, lambda queue: self._loop.call(queue.put, message, **options))
             return
         rest = {**message, "body": None}
 
-        def put_in_parts(queue: Queue, entries: PartMap) -> None:
-            def refer(name: str) -> Awaitable[bool]:
+        def put_in_parts(queue: Queue, entries: LargeValuePartMap) -> None:
+            def put_reference(name: str) -> Awaitable[bool]:
                 item: Item = name, rest
                 return queue.put(item, **options)
 
-            self._loop.wait(Parts(self._loop, entries).write, message["body"] or b"", refer, ttl=options["ttl"])
+            self._loop.wait(Parts(self._loop, entries).write, message["body"] or b"", put_reference, ttl=options["ttl"])
 
         self.call_with_handle(
-            path, lambda queue: self.call_with_handle(self._parts_path(path), partial(put_in_parts, queue), PartMap)
+            path,
+            lambda queue: self.call_with_handle(
+                self._parts_path(path), partial(put_in_parts, queue), LargeValuePartMap
+            ),
         )
 
     # -- whole queues --------------------------------------------------------------------------------------------------
 
     def size(self, queue: str) -> int:
         """Return the number of waiting messages in a queue. Missing declared priority levels are created."""
-        paths = self.paths(queue, at_least=self._declared[queue].levels if queue in self._declared else 0)
+        paths = self.priority_level_paths(
+            queue, at_least=self._declarations[queue].priority_level_count if queue in self._declarations else 0
+        )
         return sum(self.call_with_handle(path, lambda found: self._loop.call(found.size)) for path in paths)
 
     def purge(self, queue: str) -> int:
         """Remove all waiting messages from a queue, including delayed messages, and return their number."""
-        return sum(self.call_with_handle(path, partial(self._loop.wait, self._clear)) for path in self.paths(queue))
+        return sum(
+            self.call_with_handle(path, partial(self._loop.wait, self._clear_priority_level))
+            for path in self.priority_level_paths(queue)
+        )
 
-    async def _clear(self, queue: Queue) -> int:
+    async def _clear_priority_level(self, queue: Queue) -> int:
         """Remove the waiting messages of one priority level, and the large bodies that are no longer referenced."""
-        entries = await self._part_map(queue.path)
+        entries = await self._get_large_body_map(queue.path)
         if entries is None:
             return await queue.clear()
         # A body that is incomplete before the purge belongs to a message that is still being sent.
@@ -212,21 +222,21 @@ class StoredQueues:
     def delete(self, queue: str) -> None:
         """Delete all priority levels of a queue, including the stored parts of large message bodies."""
         location = self._get_location()
-        for path in self.paths(queue):
+        for path in self.priority_level_paths(queue):
             # Delete the parts first, so that a retry after an error still finds this level.
-            for each, resource in ((self._parts_path(path), PartMap), (path, Queue)):
+            for each, resource in ((self._parts_path(path), LargeValuePartMap), (path, Queue)):
                 location.copycat.delete(each, timeout=location.seconds or ...)
                 location.forget(each, resource)
 
     # -- large bodies --------------------------------------------------------------------------------------------------
 
-    async def _part_map(self, path: str) -> PartMap | None:
+    async def _get_large_body_map(self, path: str) -> LargeValuePartMap | None:
         try:
-            return await self._loop.copycat.get(self._parts_path(path), PartMap)
+            return await self._loop.copycat.get(self._parts_path(path), LargeValuePartMap)
         except UnknownResourceError:
             return None
 
-    async def parts(self, path: str) -> Parts | None:
+    async def get_large_body_store(self, path: str) -> Parts | None:
         """Return the store of large bodies for the priority level at `path`, or None if none was ever stored."""
-        entries = await self._part_map(path)
+        entries = await self._get_large_body_map(path)
         return None if entries is None else Parts(self._loop, entries)

@@ -28,7 +28,7 @@ from kombu.utils.encoding import bytes_to_str
 
 from copycat import collections
 from copycat.blocking import DistributedMap
-from copycat.celery.broker import PartMap, TooLargeToStoreError, parts_path, translate_too_large
+from copycat.celery.broker import LargeValuePartMap, TooLargeToStoreError, parts_path, translate_too_large
 from copycat.celery.role import is_worker_or_beat
 from copycat.errors import (
     CommandTimeoutError,
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from copycat import Listener
 
 RESULTS_PATH: Final = "celery/results"
-SETTING: Final = "result_backend"
+RESULT_BACKEND_SETTING: Final = "result_backend"
 
 POLL_INTERVAL_SECONDS_MAX: Final = 5.0
 """The longest interval between reads while waiting for a result. Events can be missed if a session is lost."""
@@ -69,7 +69,7 @@ POLL_INTERVAL_SECONDS_MAX: Final = 5.0
 OUTAGE_WAIT_SECONDS: Final = 30.0
 """How long an outage may last before a caller that waits without a timeout gets the error."""
 
-RETRY_SECONDS: Final = 0.1
+OUTAGE_RETRY_DELAY_SECONDS: Final = 0.1
 """The time between two reads during an outage."""
 
 FIRST_CHORD_CHECK_SECONDS: Final = 0.1
@@ -120,7 +120,7 @@ class Backend(KeyValueStoreBackend):
             transport_options = dict(app.conf.result_backend_transport_options)
         self._transport_options = transport_options
         socket_timeout = transport_options.get("socket_timeout")
-        place = partial(Location, url or "", transport_options.get("open"), setting=SETTING)
+        place = partial(Location, url or "", transport_options.get("open"), setting=RESULT_BACKEND_SETTING)
         self._worker_location = place()
         self._client_location = place(patience=socket_timeout)
         # Calls to this location always fail fast, so that a wait for a result ends on time.
@@ -195,7 +195,9 @@ class Backend(KeyValueStoreBackend):
             TooLargeError: If the value exceeds 16 MiB.
         """
         if isinstance(value, list):  # a list would be mistaken for a reference to a large value
-            raise SerializationError(f"{SETTING} cannot store a list under {key!r}: convert it to str or bytes")
+            raise SerializationError(
+                f"{RESULT_BACKEND_SETTING} cannot store a list under {key!r}: convert it to str or bytes"
+            )
         self._put(stored_key(key), plain_value(value), self._expires_to_ttl(expires))
 
     def _put(self, key: str, value: StoredResult, ttl: float | None) -> None:
@@ -209,7 +211,9 @@ class Backend(KeyValueStoreBackend):
             loop.start(put, value).get()  # unlike `wait`, this continues if a time limit interrupts the caller
         except TooLargeError:
             with translate_too_large("the result"):
-                loop.start(_result_parts(self._worker_location).write, value, lambda name: put([name]), ttl=ttl).get()
+                loop.start(
+                    _large_result_store(self._worker_location).write, value, lambda name: put([name]), ttl=ttl
+                ).get()
 
     def delete(self, key: str | bytes) -> None:
         """Delete the value stored for a key."""
@@ -233,7 +237,7 @@ class Backend(KeyValueStoreBackend):
             self.delete(stored)
             return True
         if isinstance(found, list):
-            place.loop.wait(_result_parts(place).keep, found[0], ttl)
+            place.loop.wait(_large_result_store(place).keep, found[0], ttl)
         return _result_map(place).touch(stored, ttl=ttl)
 
     # -- results -------------------------------------------------------------------------------------------------------
@@ -344,7 +348,7 @@ class Backend(KeyValueStoreBackend):
             [task_id], self._read_individually, deadline, interval, on_interval, on_message
         )
         if on_interval:
-            with _waiting_until(deadline):
+            with _use_wait_deadline(deadline):
                 on_interval()  # an earlier task may have failed since the last call
         return meta
 
@@ -427,11 +431,11 @@ class Backend(KeyValueStoreBackend):
         missing = dict.fromkeys(task_ids)
         pause = min(DEFAULT_POLL_INTERVAL_SECONDS if interval is None else interval, POLL_INTERVAL_SECONDS_MAX)
         iterations = 0
-        with closing(TaskProgress(self, on_message)) as progress:
+        with closing(TaskStateWatcher(self, on_message)) as progress:
             while missing:
-                with _waiting_until(deadline):
+                with _use_wait_deadline(deadline):
                     found = read(list(missing))
-                progress.report(found, final_states)
+                progress.report_new_states(found, final_states)
                 for task_id, meta in found.items():
                     if meta["status"] in final_states:
                         del missing[task_id]
@@ -445,11 +449,11 @@ class Backend(KeyValueStoreBackend):
                     continue  # a result may have arrived before the listener was registered
                 progress.wait(min(pause, deadline - monotonic()))
                 if on_interval:
-                    with _waiting_until(deadline):
+                    with _use_wait_deadline(deadline):
                         on_interval()
 
 
-class TaskProgress:
+class TaskStateWatcher:
     """Listens for state changes of awaited tasks, and passes the states to `on_message` on the caller's thread."""
 
     def __init__(self, backend: Backend, on_message: StateCallback | None) -> None:
@@ -457,7 +461,7 @@ class TaskProgress:
         self._on_message = on_message
         self._task_ids: list[str] = []
         self._listeners = ExitStack()
-        self._changed = Event()
+        self._state_changed = Event()
         self._events: deque[tuple[str, StoredResult | None]] = deque()
         self._last_reported_state: dict[str, str] = {}
 
@@ -483,7 +487,7 @@ class TaskProgress:
                 method: "Callable[..., Awaitable[Listener[collections.MapChange[str, StoredResult]]]]", task_id: str
             ) -> None:
                 hear = partial(self._on_state_stored, task_id)
-                listener = await in_time(results, method, hear, key=keys[task_id], on_gap=self._changed.set)
+                listener = await in_time(results, method, hear, key=keys[task_id], on_gap=self._state_changed.set)
                 self._listeners.callback(loop.tell, listener.close)
 
             async def register_all() -> None:
@@ -501,14 +505,14 @@ class TaskProgress:
         """Record a task's new state, and wake the waiting caller. This runs on the event loop."""
         if self._on_message is not None and not isinstance(change.new, list):  # the next read fetches a large state
             self._events.append((task_id, change.new))
-        self._changed.set()
+        self._state_changed.set()
 
     def wait(self, seconds: float) -> None:
         """Wait until a watched task changes its state, or until `seconds` have passed."""
-        self._changed.wait(seconds)
-        self._changed.clear()
+        self._state_changed.wait(seconds)
+        self._state_changed.clear()
 
-    def report(self, current: dict[str, TaskMeta], final_states: Container[str]) -> None:
+    def report_new_states(self, current: dict[str, TaskMeta], final_states: Container[str]) -> None:
         """Call `on_message` with every new task state since the last call, including the states in `current`."""
         if self._on_message is None:
             return
@@ -533,7 +537,7 @@ def _deadline_after(timeout: float | None) -> float:
 
 
 @contextmanager
-def _waiting_until(deadline: float) -> Iterator[None]:
+def _use_wait_deadline(deadline: float) -> Iterator[None]:
     token = _wait_deadline.set(deadline)
     try:
         yield
@@ -556,7 +560,7 @@ def _read_with_retries(read: Callable[[], T]) -> T:
                 raise
             if rest <= 0:
                 raise TimeoutError(f"The operation timed out: {error}") from error
-        sleep(min(rest, RETRY_SECONDS))
+        sleep(min(rest, OUTAGE_RETRY_DELAY_SECONDS))
 
 
 def _reraise_parent_error(result: AsyncResult) -> None:
@@ -570,7 +574,7 @@ def _reraise_parent_error(result: AsyncResult) -> None:
         AsyncResult._maybe_reraise_parent_error(result)
         return
     try:
-        with _waiting_until(monotonic()):
+        with _use_wait_deadline(monotonic()):
             AsyncResult._maybe_reraise_parent_error(result)
     except TimeoutError as error:
         if not isinstance(error.__cause__, TROUBLE):  # a task has raised it
@@ -581,14 +585,14 @@ def _result_map(location: Location) -> DistributedMap[str, StoredResult]:
     return location.handle(RESULTS_PATH, DistributedMap[str, Any])
 
 
-def _result_parts(location: Location) -> Parts:
-    return Parts(location.loop, location.handle(parts_path(RESULTS_PATH), PartMap))
+def _large_result_store(location: Location) -> Parts:
+    return Parts(location.loop, location.handle(parts_path(RESULTS_PATH), LargeValuePartMap))
 
 
 def _resolve_large_result(location: Location, key: str, found: StoredResult | None) -> str | bytes | int | None:
     """Return the value of the entry `found`, which was read from `key`. A large value is reassembled from parts."""
     while isinstance(found, list):
-        if (value := location.loop.wait(_result_parts(location).read, found[0])) is not None:
+        if (value := location.loop.wait(_large_result_store(location).read, found[0])) is not None:
             return value
         before, found = found, _result_map(location).get(key)  # it may have been replaced meanwhile
         if found == before:
@@ -603,14 +607,14 @@ async def _write_and_remove_old_parts(loop: Loop, command: Callable[[], Future[S
     value, and removes its parts.
     """
     try:
-        await _remove_parts_of(loop, command())
+        await _remove_previous_value_parts(loop, command())
     except CommandTimeoutError as error:
         if error.operation is not None:  # the command takes effect when the cluster is back
-            loop.start(_remove_parts_of, loop, error.operation)
+            loop.start(_remove_previous_value_parts, loop, error.operation)
         raise
 
 
-async def _remove_parts_of(loop: Loop, previous: Awaitable[StoredResult | None]) -> None:
+async def _remove_previous_value_parts(loop: Loop, previous: Awaitable[StoredResult | None]) -> None:
     old = await previous
     if isinstance(old, list):
         await _remove_parts(loop, old[0])
@@ -619,7 +623,7 @@ async def _remove_parts_of(loop: Loop, previous: Awaitable[StoredResult | None])
 async def _remove_parts(loop: Loop, name: str) -> None:
     """Remove the parts of a replaced result. During an outage, retry in the background instead of failing the write."""
     try:
-        entries = await loop.copycat.get(parts_path(RESULTS_PATH), PartMap)
+        entries = await loop.copycat.get(parts_path(RESULTS_PATH), LargeValuePartMap)
     except TROUBLE:
         loop.start(_remove_parts, loop, name)
     else:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _permanent_roles: set[str] = set()
 """The Celery roles ("worker" or "beat") that this process keeps until it exits."""
 
-_workers: Final["WeakKeyDictionary[WorkController, bool | None]"] = WeakKeyDictionary()
+_has_queues_option_by_worker: Final["WeakKeyDictionary[WorkController, bool | None]"] = WeakKeyDictionary()
 """The workers of this process, and whether each was started with `--queues`."""
 
 
@@ -23,12 +23,12 @@ def is_worker_or_beat() -> bool:
     Do not cache the result, because Celery creates connections and backends before it signals the role of the process.
     """
     # `keyrefs` returns a copy, so another thread may start a worker meanwhile.
-    return bool(_permanent_roles) or any(_is_running(worker()) for worker in _workers.keyrefs())
+    return bool(_permanent_roles) or any(_is_running(worker()) for worker in _has_queues_option_by_worker.keyrefs())
 
 
 def has_queues_option(worker: "WorkController") -> bool | None:
     """Return whether a worker was started with `--queues`, or None if Celery has not announced its options."""
-    return _workers.get(worker)
+    return _has_queues_option_by_worker.get(worker)
 
 
 def _is_running(worker: "WorkController | None") -> bool:
@@ -38,23 +38,23 @@ def _is_running(worker: "WorkController | None") -> bool:
 
 
 @signals.celeryd_init.connect
-def _command_started(instance: "WorkController | None" = None, options: Any = None, **others: object) -> None:
+def _on_worker_command_started(instance: "WorkController | None" = None, options: Any = None, **others: object) -> None:
     if instance is not None:
-        _workers[instance] = bool(options.get("queues"))
+        _has_queues_option_by_worker[instance] = bool(options.get("queues"))
 
 
 @signals.worker_init.connect
-def _worker_started(sender: "WorkController", **options: object) -> None:
-    _workers.setdefault(sender, None)
+def _on_worker_started(sender: "WorkController", **options: object) -> None:
+    _has_queues_option_by_worker.setdefault(sender, None)
 
 
 @signals.worker_ready.connect  # with settings alone, Celery may import this module after the earlier signals
-def _consumer_started(sender: "Consumer", **options: object) -> None:
-    _workers.setdefault(sender.controller, None)
+def _on_consumer_started(sender: "Consumer", **options: object) -> None:
+    _has_queues_option_by_worker.setdefault(sender.controller, None)
 
 
 @signals.worker_process_init.connect
-def _pool_process_started(**options: object) -> None:
+def _on_pool_process_started(**options: object) -> None:
     # A forked pool process inherits the role, and the solo pool sends this signal in the worker's own process. Only a
     # spawned process needs to record it.
     if not is_worker_or_beat():
@@ -62,5 +62,5 @@ def _pool_process_started(**options: object) -> None:
 
 
 @signals.beat_init.connect
-def _beat_started(**options: object) -> None:
+def _on_beat_started(**options: object) -> None:
     _permanent_roles.add("beat")

@@ -46,7 +46,7 @@ class _ProcessState:
 
     def __init__(self, location: Location) -> None:
         self.bindings = location.handle(BINDINGS_PATH, BindingMap).mirror().__enter__()
-        self.types = location.handle(EXCHANGE_TYPES_PATH, ExchangeTypeMap).mirror().__enter__()
+        self.exchange_types = location.handle(EXCHANGE_TYPES_PATH, ExchangeTypeMap).mirror().__enter__()
         self.id = uuid4().hex
         self.local_queues: dict[str, LocalQueue] = {}  # by queue
 
@@ -61,7 +61,7 @@ class Exchanges:
         self._location = location
         state = location.once(_ProcessState)
         self._bindings_mirror = state.bindings
-        self._types_mirror = state.types
+        self._types_mirror = state.exchange_types
         self.id = state.id
         self.local_queues = state.local_queues
 
@@ -182,13 +182,13 @@ class LocalQueue:
         """Append a received message, and deliver it if there is a consumer."""
         lifetime_ms = message["properties"].get("expiration")
         self._messages.append((monotonic() + int(lifetime_ms) / 1000 if lifetime_ms else inf, message))
-        self._deliver_waiting()
+        self._deliver_buffered_messages()
 
     def requeue(self, message: Message) -> None:
         """Put a delivered message back at the front of the queue, and mark it as redelivered."""
         message["properties"]["delivery_info"]["redelivered"] = True
         self._messages.appendleft((inf, message))
-        self._deliver_waiting()
+        self._deliver_buffered_messages()
 
     def __len__(self) -> int:
         """Return the number of buffered messages."""
@@ -212,9 +212,9 @@ class LocalQueue:
     def consume(self, on_message: Callable[[Message], object] | None) -> None:
         """Pass all buffered and future messages to `on_message`. With None, buffer messages instead."""
         self.on_message = on_message
-        self._deliver_waiting()
+        self._deliver_buffered_messages()
 
-    def _deliver_waiting(self) -> None:
+    def _deliver_buffered_messages(self) -> None:
         """Pass the buffered messages to the consumer, if any. Several threads may call this concurrently."""
         while (arrive := self.on_message) is not None and (message := self.get()) is not None:
             arrive(message)

@@ -26,12 +26,12 @@ _log = logging.getLogger(__name__)
 # Earlier releases use the same lock and the same map of times, so that an old and a new beat never both send.
 LOCK_PATH: Final = "celery/beat"
 LAST_SENT_PATH: Final = "celery/sent"
-OWNERS_PATH: Final = "celery/owners"
+ENTRY_OWNERS_PATH: Final = "celery/owners"
 
 LOCK_POLL_SECONDS: Final = 1.0
 """The interval at which a standby beat tries to acquire the scheduler lock."""
 
-TICKS_PER_CHECK: Final = 5
+TICKS_PER_STANDBY_CHECK: Final = 5
 """How often, in scheduler ticks, a standby beat checks that the active beat is sending the tasks that are due.
 
 The interval gives the active beat time to send a task between two checks.
@@ -57,11 +57,13 @@ class Scheduler(beat.Scheduler):
         self._location = Location(where, app.conf.broker_transport_options.get("open"), setting=setting)
         self._path_suffix = _path_suffix_for(app.conf.get("beat_schedule_name"))
         # Use both values, because many applications have the same name or the same default queue.
-        self._owner_id = f"{app.main}:{key_text(app.conf.task_default_queue)}"
+        self._application_id = f"{app.main}:{key_text(app.conf.task_default_queue)}"
         self._lock_context: AbstractContextManager[HeldLock] | None = None  # set while this beat holds the lock
         self._lock_grant: HeldLock | None = None
-        self._loaded_names: set[Hashable] | None = None  # the names whose times were loaded since the lock was acquired
-        self._waiting_ticks = 0
+        self._loaded_entry_names: set[Hashable] | None = (
+            None  # the names whose times were loaded since the lock was acquired
+        )
+        self._standby_tick_count = 0
         # The entries that the last check found unsent, with their last-sent times.
         self._unsent_entries: dict[Hashable, datetime | None] = {}
         self._warned_entries: set[Hashable] = set()
@@ -82,9 +84,9 @@ class Scheduler(beat.Scheduler):
             if self._lock_grant is None or self._lock_grant.lost:
                 self._release_lock()
                 if not self._try_acquire_lock():
-                    self._check_that_entries_are_sent()
+                    self._warn_about_unsent_entries()
                     return LOCK_POLL_SECONDS
-            elif self._loaded_names != self.schedule.keys():
+            elif self._loaded_entry_names != self.schedule.keys():
                 self._load_last_sent_times()
             seconds: float = super().tick(*arguments, **options)
             return seconds
@@ -109,7 +111,7 @@ class Scheduler(beat.Scheduler):
 
     def _release_lock(self) -> None:
         scope, self._lock_context, self._lock_grant = self._lock_context, None, None
-        self._loaded_names = None
+        self._loaded_entry_names = None
         if scope is not None:
             try:
                 scope.__exit__(None, None, None)
@@ -124,7 +126,7 @@ class Scheduler(beat.Scheduler):
     @property
     def _entry_owners(self) -> DistributedMap[str, list[str]]:
         """The map from each schedule entry to the applications that define it. An empty list marks a removed entry."""
-        return self._location.handle(OWNERS_PATH + self._path_suffix, DistributedMap[str, list[str]])
+        return self._location.handle(ENTRY_OWNERS_PATH + self._path_suffix, DistributedMap[str, list[str]])
 
     def _load_last_sent_times(self) -> None:
         """Read when each entry was last sent, and record which entries were added to or removed from the schedule."""
@@ -138,17 +140,17 @@ class Scheduler(beat.Scheduler):
                 start = entry.last_run_at.astimezone(UTC)
                 when = max(start, when or start)
                 self._last_sent_times.put(key, when, guard=self._lock_grant)
-            if self._owner_id not in owners.get(key, ()):
-                self._entry_owners.put(key, [*owners.get(key, ()), self._owner_id], guard=self._lock_grant)
+            if self._application_id not in owners.get(key, ()):
+                self._entry_owners.put(key, [*owners.get(key, ()), self._application_id], guard=self._lock_grant)
             # The application's zone, so that daylight saving time is handled.
             entry.last_run_at = when.astimezone(self.app.timezone)
         for key in owners.keys() - entries.keys():
-            if self._owner_id in owners[key]:
-                self._give_up_entry(key, [owner for owner in owners[key] if owner != self._owner_id])
+            if self._application_id in owners[key]:
+                self._remove_entry_ownership(key, [owner for owner in owners[key] if owner != self._application_id])
         self._heap = None  # Celery rebuilds the heap from the loaded times
-        self._loaded_names = set(self.schedule)
+        self._loaded_entry_names = set(self.schedule)
 
-    def _give_up_entry(self, key: str, others: list[str]) -> None:
+    def _remove_entry_ownership(self, key: str, others: list[str]) -> None:
         """Remove this application from an entry's owners. If no other owners remain, let the entry's records expire."""
         # Keep the last-sent time for a while. Without it, a standby beat of release 0.9 would send the entry again when
         # it takes over.
@@ -156,14 +158,14 @@ class Scheduler(beat.Scheduler):
             self._last_sent_times.put(key, when, ttl=REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
         self._entry_owners.put(key, others, ttl=None if others else REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
 
-    def _check_that_entries_are_sent(self) -> None:
+    def _warn_about_unsent_entries(self) -> None:
         """Warn about entries that the active beat does not know, or that were overdue at two consecutive checks."""
-        self._waiting_ticks += 1
-        if self._waiting_ticks % TICKS_PER_CHECK != 1:
+        self._standby_tick_count += 1
+        if self._standby_tick_count % TICKS_PER_STANDBY_CHECK != 1:
             return
         sent = self._last_sent_times.get_many(map(stored_key, self.schedule))
         times = {name: sent.get(stored_key(name)) for name in self.schedule}
-        unsent = {name: when for name, when in times.items() if when is None or self._is_due_after(name, when)}
+        unsent = {name: when for name, when in times.items() if when is None or self._is_due_given_last_run(name, when)}
         stuck = {name for name, _ in unsent.items() & self._unsent_entries.items()}
         if stuck - self._warned_entries:
             _log.warning(
@@ -176,7 +178,7 @@ class Scheduler(beat.Scheduler):
         self._unsent_entries = unsent
         self._warned_entries = stuck
 
-    def _is_due_after(self, name: Hashable, when: datetime) -> bool:
+    def _is_due_given_last_run(self, name: Hashable, when: datetime) -> bool:
         entry = self.schedule[name]
         entry.last_run_at = when.astimezone(self.app.timezone)
         try:

@@ -16,7 +16,7 @@ from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 
 from copycat.channels.inboxes import Message
-from copycat.channels.router import QUEUE_PATH_PREFIX, Router, owner_of, retry_until_available
+from copycat.channels.router import QUEUE_PATH_PREFIX, Router, owning_process_id, retry_until_available
 from copycat.errors import OverloadedError, QueueFullError, TooLargeError
 from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, key_text
 from copycat.util.loop_thread import to_thread
@@ -69,11 +69,11 @@ class Layer(BaseChannelLayer):
             self._router = await to_thread(lambda: self._location.once(Router, self))
         return self._router
 
-    def _channel_name(self, channel: str) -> str:
+    def _validate_channel_name(self, channel: str) -> str:
         self.require_valid_channel_name(channel)
         return key_text(channel)
 
-    def _group_name(self, group: str) -> str:
+    def _validate_group_name(self, group: str) -> str:
         self.require_valid_group_name(group)
         return key_text(group)
 
@@ -91,21 +91,23 @@ class Layer(BaseChannelLayer):
             MessageTooLarge: If the message goes to another process or a queue, and is larger than 1 MiB.
         """
         _check_message(message, dict)
-        channel = self._channel_name(channel)
+        channel = self._validate_channel_name(channel)
         router = await self._get_router()
-        owner = owner_of(channel)
+        owner = owning_process_id(channel)
         with _translate_errors(channel):
             if owner is None:
-                await router.send_to_queue(channel, router.normalize(message))
+                await router.send_to_queue(channel, router.normalize_message(message))
             elif owner != router.id:
-                await router.loop.reach(router.topic.publish, ["send", channel, router.normalize(message)], key=owner)
+                await router.loop.reach(
+                    router.topic.publish, ["send", channel, router.normalize_message(message)], key=owner
+                )
             elif not router.send_to_socket(channel, message):
                 raise ChannelFull(channel)
 
     async def receive(self, channel: str) -> Message:
         """Wait for the next message on a channel, even through an outage. Cancelling the call loses no message."""
-        channel = self._channel_name(channel)
-        owner = owner_of(channel)
+        channel = self._validate_channel_name(channel)
+        owner = owning_process_id(channel)
         if owner is None:
             return await retry_until_available(self._location, partial(self._receive_from_queue, channel))
         router = await self._get_router()
@@ -124,7 +126,9 @@ class Layer(BaseChannelLayer):
         for path in await router.loop.reach(
             router.loop.copycat.paths, QUEUE_PATH_PREFIX, timeout=self._location.seconds
         ):
-            await router.use_queue(path.removeprefix(QUEUE_PATH_PREFIX), lambda queue: router.loop.reach(queue.clear))
+            await router.call_with_queue(
+                path.removeprefix(QUEUE_PATH_PREFIX), lambda queue: router.loop.reach(queue.clear)
+            )
         # This step comes last, because it writes, and may need the space that clearing the queues has freed.
         await router.loop.reach(router.flush)
 
@@ -143,17 +147,17 @@ class Layer(BaseChannelLayer):
 
         A socket's channel stays in the group while its consumer runs. A named channel stays for `group_expiry` seconds.
         """
-        await self._change_group("add", group, channel)
+        await self._change_group_membership("add", group, channel)
 
     async def group_discard(self, group: str, channel: str) -> None:
         """Remove a channel from a group, if it is a member."""
-        await self._change_group("discard", group, channel)
+        await self._change_group_membership("discard", group, channel)
 
-    async def _change_group(self, action: str, group: str, channel: str) -> None:
-        group = self._group_name(group)
-        channel = self._channel_name(channel)
+    async def _change_group_membership(self, action: str, group: str, channel: str) -> None:
+        group = self._validate_group_name(group)
+        channel = self._validate_channel_name(channel)
         router = await self._get_router()
-        await router.loop.reach(router.change_group, action, group, channel)
+        await router.loop.reach(router.change_group_membership, action, group, channel)
 
     async def group_send(self, group: str, message: Mapping[str, Any]) -> None:
         """Send a message to every channel of a group. Channels that are full are skipped.
@@ -162,10 +166,10 @@ class Layer(BaseChannelLayer):
             ChannelFull: If the cluster is out of space.
             MessageTooLarge: If the message is larger than 1 MiB.
         """
-        group = self._group_name(group)
+        group = self._validate_group_name(group)
         _check_message(message, Mapping)
         router = await self._get_router()
-        message = router.normalize(message)
+        message = router.normalize_message(message)
         with _translate_errors(group):
             for channel in await router.loop.reach(router.broadcast, group, message):
                 try:

@@ -11,7 +11,7 @@ from weakref import ref
 Message = dict[str, Any]
 """A message of the application. Channels requires a dict, and dispatches on its key "type"."""
 
-RECEIVERS_PER_ITERATION: Final = 64
+RECEIVERS_WOKEN_PER_ITERATION: Final = 64
 """The maximum number of broadcast receivers that are woken in one iteration of the application's event loop."""
 DECODED_BYTES_PER_ITERATION: Final = 256 << 10
 """The maximum number of bytes that broadcast receivers decode in one iteration of the application's event loop."""
@@ -35,16 +35,16 @@ class ChannelInbox:
         self.messages: deque[Envelope] = deque()
         self.waiters: list[asyncio.Future[None]] = []
         self.groups: set[str] = set()
-        self.used_at = now  # time of the last `receive` or `group_add`
+        self.last_used_at = now  # time of the last `receive` or `group_add`
         # The task that created this channel with its first `new_channel` call.
-        self.consumer: ref[asyncio.Task[Any]] | None = None
+        self.consumer_task_ref: ref[asyncio.Task[Any]] | None = None
         self.is_being_read = False  # `receive` has been called, and the last call was not cancelled
-        self._last_expired_arrival = -inf  # arrival time of the newest message that has expired
+        self._newest_expired_message_time = -inf  # arrival time of the newest message that has expired
 
-    def expire(self, before: float) -> None:
+    def drop_expired_messages(self, before: float) -> None:
         """Remove the messages that arrived earlier than `before`."""
         while self.messages and self.messages[0].arrived_at < before:
-            self._last_expired_arrival = self.messages.popleft().arrived_at
+            self._newest_expired_message_time = self.messages.popleft().arrived_at
 
     @property
     def has_consumer(self) -> bool:
@@ -55,13 +55,13 @@ class ChannelInbox:
         """
         if self.waiters:
             return True
-        task = None if self.consumer is None else self.consumer()
+        task = None if self.consumer_task_ref is None else self.consumer_task_ref()
         return self.is_being_read and task is not None and not task.done()
 
     @property
     def has_missed_message(self) -> bool:
         """Whether a message has arrived and expired unread since the last `receive` or `group_add` on this channel."""
-        return self._last_expired_arrival >= self.used_at
+        return self._newest_expired_message_time >= self.last_used_at
 
 
 class ReceiverWaker:
@@ -98,7 +98,7 @@ class ReceiverWaker:
             pending = self._waiters_by_loop[loop]
             count = 0
             total_bytes = 0
-            while pending and count < RECEIVERS_PER_ITERATION and total_bytes < DECODED_BYTES_PER_ITERATION:
+            while pending and count < RECEIVERS_WOKEN_PER_ITERATION and total_bytes < DECODED_BYTES_PER_ITERATION:
                 waiter, size_bytes = pending.popleft()
                 _wake_waiter(waiter)
                 count += 1

@@ -25,7 +25,7 @@ from weakref import WeakSet, ref
 from copycat import Listener
 from copycat.channels.inboxes import (
     DECODED_BYTES_PER_ITERATION,
-    RECEIVERS_PER_ITERATION,
+    RECEIVERS_WOKEN_PER_ITERATION,
     ChannelInbox,
     Envelope,
     Message,
@@ -59,7 +59,7 @@ GroupChangeMap = DistributedMap[tuple[str, str, str], tuple[str, str]]
 
 TOPIC_PATH: Final = "channels/said"
 QUEUE_PATH_PREFIX: Final = "channels/queue/"
-QUEUE_GROUPS_PATH: Final = "channels/groups"
+NAMED_CHANNEL_GROUPS_PATH: Final = "channels/groups"
 """The path of the map that stores the group memberships of queue-backed channels, keyed by group and channel."""
 GROUP_CHANGES_PATH: Final = "channels/changes"
 """The path of the map of membership changes that the channel's owning process has not confirmed yet.
@@ -68,9 +68,9 @@ Each key is a tuple of owner, group and channel.
 """
 GROUP_CHANGE_TTL_SECONDS: Final = 86400.0
 """The time after which an unconfirmed membership change expires, in case the channel's owning process has exited."""
-FLUSH_KEY: Final = ("flush",)
+FLUSH_TOPIC_KEY: Final = ("flush",)
 
-CONFIRMING_OWNER_PREFIX: Final = "v"
+CONFIRMING_PROCESS_ID_PREFIX: Final = "v"
 """The prefix of a router's id if that router acknowledges other processes' `group_add` and `group_discard`.
 
 Routers that send no acknowledgements, such as those of releases up to 0.9, have purely hexadecimal ids.
@@ -78,13 +78,13 @@ Routers that send no acknowledgements, such as those of releases up to 0.9, have
 
 DELIVERIES_PER_ITERATION: Final = 500
 """The number of deliveries after which the router yields to the event loop: about a millisecond of work."""
-BYTES_PER_DELIVERY: Final = 16
+DELIVERY_COST_IN_ENCODED_BYTES: Final = 16
 """The cost of delivering one message, expressed as the number of bytes that can be encoded in the same time.
 
 The router uses it to count encoding work towards `DELIVERIES_PER_ITERATION`.
 """
-SWEEP_SECONDS_MIN: Final = 0.05
-SWEEP_SECONDS_MAX: Final = 60.0
+EXPIRY_SWEEP_SECONDS_MIN: Final = 0.05
+EXPIRY_SWEEP_SECONDS_MAX: Final = 60.0
 
 
 class LayerSettings(Protocol):
@@ -123,23 +123,25 @@ class Router:
         self._consumers: WeakSet[asyncio.Task[Any]] = WeakSet()  # the tasks that have called `new_channel`
         self._waker = ReceiverWaker(self._lock)
         self._groups: dict[str, LocalGroup] = {}
-        self._queue_members: dict[str, set[str]] = {}  # local copy of the map at QUEUE_GROUPS_PATH
-        self._known_queues: set[str] = set()
-        self._backlog: asyncio.Queue[Callable[[], Awaitable[object]]] = asyncio.Queue()
-        self._is_idle = True
+        self._named_channels_by_group: dict[str, set[str]] = {}  # local copy of the map at NAMED_CHANNEL_GROUPS_PATH
+        self._channels_with_open_queue: set[str] = set()
+        self._event_backlog: asyncio.Queue[Callable[[], Awaitable[object]]] = asyncio.Queue()
+        self._is_backlog_drained = True
         self._deliveries_since_yield = 0
         # Tokens of the changes that have been applied, but may still be in the map at GROUP_CHANGES_PATH.
-        self._unconfirmed_tokens: set[str] = set()
+        self._unconfirmed_change_tokens: set[str] = set()
         # Handles cannot be created on Copycat's event loop.
         topic = self.topic
-        _ = self._queue_groups
-        self._group_changes = self._open_group_changes()
-        self.id = uuid4().hex[:12] if self._group_changes is None else CONFIRMING_OWNER_PREFIX + uuid4().hex[:11]
+        _ = self._named_channel_memberships
+        self._membership_change_map = self._open_membership_change_map()
+        self.id = (
+            uuid4().hex[:12] if self._membership_change_map is None else CONFIRMING_PROCESS_ID_PREFIX + uuid4().hex[:11]
+        )
         self._serializer = topic.serializer
         self._tasks = topic.session.callbacks
         self.loop.wait(self._start)
 
-    def _open_group_changes(self) -> GroupChangeMap | None:
+    def _open_membership_change_map(self) -> GroupChangeMap | None:
         """Return the map of unconfirmed group membership changes, or None if this user lacks permission to use it.
 
         A missing permission is not an error, because releases up to 0.9 did not use the map, so it may never have been
@@ -163,18 +165,23 @@ class Router:
 
     async def _start(self) -> None:
         topic = self.topic
-        groups = self._queue_groups
-        reload = partial(self._enqueue, retry_until_available, self._location, self._load_queue_members)
+        groups = self._named_channel_memberships
+        reload = partial(
+            self._enqueue_handler, retry_until_available, self._location, self._load_named_channel_memberships
+        )
         with ExitStack() as listeners:
             for handle, listen in (
-                (topic, partial(topic.on_message, self._on_request, key=self.id, on_gap=self._on_gap)),
-                (topic, partial(topic.on_message, self._on_flush, key=FLUSH_KEY, on_gap=_ignore_gap)),
+                (topic, partial(topic.on_message, self._on_request, key=self.id, on_gap=self._on_missed_events)),
+                (topic, partial(topic.on_message, self._on_flush, key=FLUSH_TOPIC_KEY, on_gap=_ignore_missed_events)),
                 # A mirror of the map would lag. These events arrive before the result of any later `group_send`.
-                (groups, partial(groups.on_add, self._on_queue_change, on_gap=_ignore_gap)),
-                (groups, partial(groups.on_remove, self._on_queue_change, on_gap=reload)),
+                (
+                    groups,
+                    partial(groups.on_add, self._on_named_channel_membership_change, on_gap=_ignore_missed_events),
+                ),
+                (groups, partial(groups.on_remove, self._on_named_channel_membership_change, on_gap=reload)),
             ):
                 listeners.enter_context(await in_time(handle, listen))
-            await self._load_queue_members()
+            await self._load_named_channel_memberships()
             listeners.pop_all()
         self._tasks.start(self._handle_backlog())
         self._tasks.start(self._remove_expired_periodically())
@@ -190,10 +197,10 @@ class Router:
         return self._location.handle(TOPIC_PATH, DistributedTopic[Any])
 
     @property
-    def _queue_groups(self) -> DistributedMap[tuple[str, str], bool]:
-        return self._location.handle(QUEUE_GROUPS_PATH, DistributedMap[tuple[str, str], bool])
+    def _named_channel_memberships(self) -> DistributedMap[tuple[str, str], bool]:
+        return self._location.handle(NAMED_CHANNEL_GROUPS_PATH, DistributedMap[tuple[str, str], bool])
 
-    def normalize(self, message: Mapping[str, Any]) -> Message:
+    def normalize_message(self, message: Mapping[str, Any]) -> Message:
         """Return a copy of a message, converted to the types that the cluster can transport."""
         return _normalize(message, self._is_application_type)
 
@@ -206,16 +213,16 @@ class Router:
     async def get_queue(self, channel: str) -> ChannelQueue:
         """Return the distributed queue of a named channel. The first call uses a thread, because creation blocks."""
         find = partial(self._location.handle, f"{QUEUE_PATH_PREFIX}{channel}", ChannelQueue)
-        queue: ChannelQueue = find() if channel in self._known_queues else await to_thread(find)
-        self._known_queues.add(channel)
+        queue: ChannelQueue = find() if channel in self._channels_with_open_queue else await to_thread(find)
+        self._channels_with_open_queue.add(channel)
         return queue
 
-    async def use_queue(self, channel: str, call: Callable[[ChannelQueue], Awaitable[T]]) -> T:
+    async def call_with_queue(self, channel: str, call: Callable[[ChannelQueue], Awaitable[T]]) -> T:
         """Await `call` with the queue of a channel. If the queue was deleted, create it again and retry."""
         try:
             return await call(await self.get_queue(channel))
         except UnknownResourceError:
-            self._known_queues.discard(channel)
+            self._channels_with_open_queue.discard(channel)
             self._location.forget(f"{QUEUE_PATH_PREFIX}{channel}", ChannelQueue)
         return await call(await self.get_queue(channel))
 
@@ -229,11 +236,11 @@ class Router:
         if capacity < 1:
             raise QueueFullError(f"the channel's capacity is {capacity}")
         ttl = stored_ttl(self._layer.expiry)
-        await self.use_queue(channel, lambda queue: self.loop.reach(queue.put, message, limit=capacity, ttl=ttl))
+        await self.call_with_queue(channel, lambda queue: self.loop.reach(queue.put, message, limit=capacity, ttl=ttl))
 
     async def receive_from_queue(self, channel: str) -> Message:
         """Wait for the next message in the queue of a channel."""
-        return await self.use_queue(channel, self._take_message)
+        return await self.call_with_queue(channel, self._take_message)
 
     async def _take_message(self, queue: ChannelQueue) -> Message:
         taken: Future[Message] = Future()
@@ -265,7 +272,7 @@ class Router:
         with self._lock:
             if task is not None and task not in self._consumers:
                 self._consumers.add(task)
-                self._get_inbox(channel).consumer = ref(task)
+                self._get_inbox(channel).consumer_task_ref = ref(task)
         return channel
 
     def _get_inbox(self, channel: str) -> ChannelInbox:
@@ -274,7 +281,7 @@ class Router:
         if box is None:
             box = ChannelInbox(self._layer.get_capacity(channel), _clock.monotonic())
             self._inboxes[channel] = box
-        box.expire(_clock.monotonic() - self._layer.expiry)
+        box.drop_expired_messages(_clock.monotonic() - self._layer.expiry)
         return box
 
     def send_to_socket(self, channel: str, message: Message) -> bool:
@@ -292,7 +299,9 @@ class Router:
             SerializationError: If the message contains a value that cannot be serialized.
         """
         data = self._serializer.encode_state(message)
-        is_broadcast = receivers > RECEIVERS_PER_ITERATION or (receivers - 1) * len(data) > DECODED_BYTES_PER_ITERATION
+        is_broadcast = (
+            receivers > RECEIVERS_WOKEN_PER_ITERATION or (receivers - 1) * len(data) > DECODED_BYTES_PER_ITERATION
+        )
         return Envelope(data, arrived_at, is_broadcast)
 
     def deliver(self, channel: str, envelope: Envelope) -> bool:
@@ -303,7 +312,7 @@ class Router:
                 return False
             box.messages.append(envelope)
             while box.waiters:
-                box.used_at = max(box.used_at, envelope.arrived_at)  # `receive` may have started long ago
+                box.last_used_at = max(box.last_used_at, envelope.arrived_at)  # `receive` may have started long ago
                 self._waker.add(box.waiters.pop(0), envelope)
         return True
 
@@ -314,7 +323,7 @@ class Router:
         while True:
             with self._lock:
                 box = self._get_inbox(channel)
-                box.used_at = _clock.monotonic()
+                box.last_used_at = _clock.monotonic()
                 box.is_being_read = True
                 if box.messages and (has_waited or not box.messages[0].is_broadcast):
                     content = box.messages.popleft().content
@@ -329,7 +338,7 @@ class Router:
             except BaseException:
                 with self._lock, suppress(ValueError):  # `deliver` may have removed the waiter already
                     box.is_being_read = False
-                    box.used_at = _clock.monotonic()
+                    box.last_used_at = _clock.monotonic()
                     box.waiters.remove(waiter)
                 raise
             has_waited = True
@@ -346,44 +355,44 @@ class Router:
         """
         await self.topic.publish(message, key=("group", group))
         await self._wait_for_backlog()
-        return sorted(self._queue_members.get(group, ()))
+        return sorted(self._named_channels_by_group.get(group, ()))
 
     async def flush(self) -> None:
         """Remove all group memberships, and the unread messages of all sockets in all processes."""
-        await self._queue_groups.clear()
-        if self._group_changes is not None:
-            await self._group_changes.clear()
-        await self.topic.publish(True, key=FLUSH_KEY)
+        await self._named_channel_memberships.clear()
+        if self._membership_change_map is not None:
+            await self._membership_change_map.clear()
+        await self.topic.publish(True, key=FLUSH_TOPIC_KEY)
         await self._wait_for_backlog()
 
     async def _wait_for_backlog(self) -> None:
         """Wait until all events received so far are handled, so that the caller's next call cannot overtake them."""
         await asyncio.sleep(0)  # one iteration is enough for small groups, and cheaper than an event
-        if self._is_idle:
+        if self._is_backlog_drained:
             return
         reached = asyncio.Event()
 
         async def notify() -> None:
             reached.set()
 
-        self._enqueue(notify)
+        self._enqueue_handler(notify)
         while not reached.is_set() and self.topic.session.is_connected:  # after a gap, handlers need the cluster
             with suppress(TimeoutError):
                 await asyncio.wait_for(reached.wait(), self._layer.socket_timeout)
 
-    async def change_group(self, action: str, group: str, channel: str) -> None:
+    async def change_group_membership(self, action: str, group: str, channel: str) -> None:
         """Add a channel to a group or remove it, whichever process owns the channel. `action` is "add" or "discard"."""
-        owner = owner_of(channel)
+        owner = owning_process_id(channel)
         if owner is None and action == "add":
-            await self._queue_groups.put((group, channel), True, ttl=stored_ttl(self._layer.group_expiry))
+            await self._named_channel_memberships.put((group, channel), True, ttl=stored_ttl(self._layer.group_expiry))
         elif owner is None:
-            await self._queue_groups.remove((group, channel))
+            await self._named_channel_memberships.remove((group, channel))
         elif owner == self.id and action == "add":
             await self._join_and_listen(group, channel)
         elif owner == self.id:
             self._leave_group(group, channel)
-        elif owner.startswith(CONFIRMING_OWNER_PREFIX) and self._group_changes is not None:
-            await self._request_change(self._group_changes, owner, action, group, channel)
+        elif owner.startswith(CONFIRMING_PROCESS_ID_PREFIX) and self._membership_change_map is not None:
+            await self._request_membership_change(self._membership_change_map, owner, action, group, channel)
         else:
             await self.topic.publish([action, group, channel], key=owner)
 
@@ -396,7 +405,9 @@ class Router:
                 self._leave_group(group, channel)
             raise
 
-    async def _request_change(self, changes: GroupChangeMap, owner: str, action: str, group: str, channel: str) -> None:
+    async def _request_membership_change(
+        self, changes: GroupChangeMap, owner: str, action: str, group: str, channel: str
+    ) -> None:
         """Ask the process `owner` to add its `channel` to a group, or to remove the channel from the group.
 
         The request is published as an event. It is also stored in the map `changes`, because an owner that has lost its
@@ -427,7 +438,7 @@ class Router:
         with self._lock:
             box = self._get_inbox(channel)
             is_new = name not in box.groups
-            box.used_at = _clock.monotonic()
+            box.last_used_at = _clock.monotonic()
             box.groups.add(name)
         self._groups.setdefault(name, LocalGroup()).members[channel] = box
         return is_new
@@ -442,7 +453,7 @@ class Router:
     async def _register_group_listener(self, name: str, group: LocalGroup) -> None:
         if group.listener_future is None or group.listener_future.done():
             on_message = partial(self._on_group_message, name, group)
-            group.listener_future = self.topic.on_message(on_message, key=("group", name), on_gap=_ignore_gap)
+            group.listener_future = self.topic.on_message(on_message, key=("group", name), on_gap=_ignore_missed_events)
         await shielded(group.listener_future)  # other members wait for it, too
 
     def _leave_group(self, name: str, channel: str) -> None:
@@ -456,9 +467,9 @@ class Router:
                 group.listener_future.add_done_callback(_close_listener)
 
     async def _remove_expired_periodically(self) -> None:
-        seconds = min(self._layer.expiry, self._layer.group_expiry, SWEEP_SECONDS_MAX)
+        seconds = min(self._layer.expiry, self._layer.group_expiry, EXPIRY_SWEEP_SECONDS_MAX)
         while True:
-            await asyncio.sleep(max(seconds, SWEEP_SECONDS_MIN))
+            await asyncio.sleep(max(seconds, EXPIRY_SWEEP_SECONDS_MIN))
             await self._remove_expired()
 
     async def _remove_expired(self) -> None:
@@ -472,33 +483,33 @@ class Router:
                 if box.has_consumer:
                     ended = []
                 else:
-                    is_over = box.has_missed_message or box.used_at < now - self._layer.group_expiry
+                    is_over = box.has_missed_message or box.last_used_at < now - self._layer.group_expiry
                     ended = sorted(box.groups) if is_over else []
                     for name in ended:
                         self._leave_group(name, channel)
-                    if not (box.groups or box.messages) and box.used_at < now - self._layer.expiry:
+                    if not (box.groups or box.messages) and box.last_used_at < now - self._layer.expiry:
                         del self._inboxes[channel]
             if ended:
                 reason = "a message expired unread" if box.has_missed_message else "group_expiry has passed"
                 _log.info("channel %s has left %s: %s", channel, ", ".join(ended), reason)
-            await self._count_work(1 + 10 * len(ended))  # closing a listener sends a command
+            await self._yield_if_budget_spent(1 + 10 * len(ended))  # closing a listener sends a command
 
     # -- events, on Copycat's event loop -------------------------------------------------------------------------------
 
-    def _enqueue(self, handler: Callable[..., Awaitable[object]], *arguments: Any) -> None:
-        self._is_idle = False
-        self._backlog.put_nowait(partial(handler, *arguments))
+    def _enqueue_handler(self, handler: Callable[..., Awaitable[object]], *arguments: Any) -> None:
+        self._is_backlog_drained = False
+        self._event_backlog.put_nowait(partial(handler, *arguments))
 
     async def _handle_backlog(self) -> None:
         while True:
             try:
-                await (await self._backlog.get())()
+                await (await self._event_backlog.get())()
             except Exception:
                 _log.exception("the channel layer could not handle an event")
-            await self._count_work(1)
-            self._is_idle = self._backlog.empty()
+            await self._yield_if_budget_spent(1)
+            self._is_backlog_drained = self._event_backlog.empty()
 
-    async def _count_work(self, deliveries: int) -> None:
+    async def _yield_if_budget_spent(self, deliveries: int) -> None:
         """Add to the count of deliveries, and yield to the event loop when it reaches DELIVERIES_PER_ITERATION."""
         self._deliveries_since_yield += deliveries
         if self._deliveries_since_yield >= DELIVERIES_PER_ITERATION:
@@ -506,7 +517,7 @@ class Router:
             await asyncio.sleep(0)
 
     def _on_group_message(self, name: str, group: LocalGroup, message: Message) -> None:
-        self._enqueue(self._fan_out, name, group, message, _clock.monotonic())
+        self._enqueue_handler(self._fan_out, name, group, message, _clock.monotonic())
 
     async def _fan_out(self, name: str, group: LocalGroup, message: Message, arrived_at: float) -> None:
         if arrived_at < _clock.monotonic() - self._layer.expiry:
@@ -516,28 +527,28 @@ class Router:
         used_after = arrived_at - self._layer.group_expiry
         full = 0
         for channel, box in members.items():
-            is_member = name in box.groups and (box.has_consumer or box.used_at >= used_after)
+            is_member = name in box.groups and (box.has_consumer or box.last_used_at >= used_after)
             if is_member and not self.deliver(channel, envelope):
                 full += 1
-            await self._count_work(1)
+            await self._yield_if_budget_spent(1)
         if full:
             _log.info("%d of %d channels are full, so they skip a message to group %s", full, len(members), name)
-        await self._count_work(len(envelope.content) // BYTES_PER_DELIVERY)
+        await self._yield_if_budget_spent(len(envelope.content) // DELIVERY_COST_IN_ENCODED_BYTES)
 
     def _on_request(self, request: list[Any]) -> None:
         action, *arguments = request
         if action == "send":
-            self._enqueue(self._deliver_remote_message, *arguments, _clock.monotonic())
+            self._enqueue_handler(self._deliver_remote_message, *arguments, _clock.monotonic())
         else:
-            self._enqueue(self._apply_change, action, *arguments)
+            self._enqueue_handler(self._apply_membership_change, action, *arguments)
 
     async def _deliver_remote_message(self, channel: str, message: Message, arrived_at: float) -> None:
         envelope = self._encode(message, arrived_at)
         if not self.deliver(channel, envelope):
             _log.info("channel %s is full, so a message from another process was dropped", channel)
-        await self._count_work(len(envelope.content) // BYTES_PER_DELIVERY)
+        await self._yield_if_budget_spent(len(envelope.content) // DELIVERY_COST_IN_ENCODED_BYTES)
 
-    async def _apply_change(self, action: str, group: str, channel: str, token: str | None = None) -> None:
+    async def _apply_membership_change(self, action: str, group: str, channel: str, token: str | None = None) -> None:
         """Apply a group membership change that another process has requested.
 
         Releases up to 0.9 send no token, and expect no confirmation.
@@ -547,56 +558,56 @@ class Router:
         else:
             self._leave_group(group, channel)
         if token is not None:
-            self._unconfirmed_tokens.add(token)
-        self._tasks.start(self._confirm_change(action, group, channel, token))
+            self._unconfirmed_change_tokens.add(token)
+        self._tasks.start(self._confirm_membership_change(action, group, channel, token))
 
-    async def _confirm_change(self, action: str, group: str, channel: str, token: str | None) -> None:
+    async def _confirm_membership_change(self, action: str, group: str, channel: str, token: str | None) -> None:
         await retry_until_available(self._location, partial(self._listen_to_group, group))
-        changes = self._group_changes
+        changes = self._membership_change_map
         if token is not None and changes is not None:
             await retry_until_available(
                 self._location, lambda: changes.remove((self.id, group, channel), (action, token))
             )
-            self._unconfirmed_tokens.discard(token)
+            self._unconfirmed_change_tokens.discard(token)
 
-    def _on_gap(self) -> None:
+    def _on_missed_events(self) -> None:
         _log.warning(
             "%s: the sockets of this process may have missed messages, because it lost its session or fell behind. "
             "They stay in their groups",
             self._location.setting,
         )
-        if self._group_changes is not None:
-            self._enqueue(self._recover_changes, self._group_changes)
+        if self._membership_change_map is not None:
+            self._enqueue_handler(self._apply_missed_membership_changes, self._membership_change_map)
 
-    async def _recover_changes(self, changes: GroupChangeMap) -> None:
+    async def _apply_missed_membership_changes(self, changes: GroupChangeMap) -> None:
         """Apply the membership changes whose events were missed, before any later message is delivered."""
-        applied = set(self._unconfirmed_tokens)
+        applied = set(self._unconfirmed_change_tokens)
         missed = await retry_until_available(self._location, lambda: changes.items(prefix=(self.id,)))
         for (_, group, channel), (action, token) in missed:
             if token not in applied:
-                await self._apply_change(action, group, channel, token)
-            await self._count_work(1)
+                await self._apply_membership_change(action, group, channel, token)
+            await self._yield_if_budget_spent(1)
 
-    def _on_queue_change(self, change: MapChange[tuple[str, str], bool]) -> None:
-        self._enqueue(self._set_queue_member, *change.key, change.new is not None)
+    def _on_named_channel_membership_change(self, change: MapChange[tuple[str, str], bool]) -> None:
+        self._enqueue_handler(self._set_named_channel_membership, *change.key, change.new is not None)
 
-    async def _set_queue_member(self, group: str, channel: str, is_member: bool) -> None:
-        members = self._queue_members.setdefault(group, set())
+    async def _set_named_channel_membership(self, group: str, channel: str, is_member: bool) -> None:
+        members = self._named_channels_by_group.setdefault(group, set())
         if is_member:
             members.add(channel)
         else:
             members.discard(channel)
         if not members:
-            del self._queue_members[group]
+            del self._named_channels_by_group[group]
 
-    async def _load_queue_members(self) -> None:
+    async def _load_named_channel_memberships(self) -> None:
         members: dict[str, set[str]] = {}
-        async for group, channel in self._queue_groups.keys():
+        async for group, channel in self._named_channel_memberships.keys():
             members.setdefault(group, set()).add(channel)
-        self._queue_members = members
+        self._named_channels_by_group = members
 
     def _on_flush(self, _: object) -> None:
-        self._enqueue(self._clear_local_channels)
+        self._enqueue_handler(self._clear_local_channels)
 
     async def _clear_local_channels(self) -> None:
         with self._lock:
@@ -606,7 +617,7 @@ class Router:
                     self._leave_group(name, channel)
 
 
-def owner_of(channel: str) -> str | None:
+def owning_process_id(channel: str) -> str | None:
     """Return the id of the process that owns a channel, or None for a named channel, which is backed by a queue."""
     name, mark, _ = channel.partition("!")
     return name.rpartition(".")[2] if mark else None
@@ -652,7 +663,7 @@ def _close_listener(listening: "asyncio.Future[Listener[Message]]") -> None:
         listening.result().close()
 
 
-def _ignore_gap() -> None:
+def _ignore_missed_events() -> None:
     """Do nothing. This is the `on_gap` callback of listeners that need not react to missed events.
 
     All listeners of a resource are notified of missed events, and one other listener already handles the recovery.

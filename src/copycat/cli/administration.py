@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from copycat.access import Access, AccessLog, Grants, Mode, Record, Refusal, Right, Usage
-from copycat.adapters.base import format_inline
+from copycat.adapters.base import format_inline_value
 from copycat.cli.command import (
     CLUSTER_SETTINGS,
     JSON_FLAG,
@@ -23,7 +23,7 @@ from copycat.cli.command import (
     print_result,
     timeout_setting,
 )
-from copycat.cli.servers import reach_servers
+from copycat.cli.servers import open_command_target
 from copycat.cli.text import format_table
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Transport
@@ -37,7 +37,7 @@ from copycat.raft.protocol.rights import (
     describe_scope,
     format_admin_command,
     format_rights,
-    full_name,
+    qualified_user_name,
     quota_key,
 )
 from copycat.raft.protocol.status import AccessRequest
@@ -76,7 +76,7 @@ class SessionlessAdminClient:
         return (await administer(self._transport, self._addresses, AccessRequest(act, [*arguments]), timeout)).found
 
 
-def run_with_access(options: Namespace, action: Callable[[Access], Awaitable[T]]) -> T:
+def run_access_action(options: Namespace, action: Callable[[Access], Awaitable[T]]) -> T:
     """Run `action` with an `Access` object for the command's target cluster, and return the result.
 
     Errors from `Access` propagate.
@@ -86,7 +86,7 @@ def run_with_access(options: Namespace, action: Callable[[Access], Awaitable[T]]
     """
 
     async def connect_and_run() -> T:
-        async with reach_servers(options) as (members, client_options):
+        async with open_command_target(options) as (members, client_options):
             transport: Transport = (
                 client_options["transport"] if "transport" in client_options else TcpTransport(**client_options)
             )
@@ -173,18 +173,18 @@ def access(options: Namespace) -> int:
     if options.since and options.until and options.since > options.until:
         raise SettingError("--since is later than --until")
     if options.action == "show":
-        grants = run_with_access(options, lambda access: access.show())
+        grants = run_access_action(options, lambda access: access.show())
         return print_result(options, describe_grants(grants), _grants_as_json(grants))
     if options.action == "log":
-        full_log = run_with_access(options, lambda access: access.log())
+        full_log = run_access_action(options, lambda access: access.log())
         matches = partial(_matches_log_filter, options)
         log = AccessLog([*filter(matches, full_log.acts)], [*filter(matches, full_log.refusals)])
         nothing = "nothing was administered yet" if log == full_log else "nothing of that user or time is in the log"
         return print_result(options, describe_log(log) or nothing, _log_as_json(log))
     if options.action == "open-etcd":
-        run_with_access(options, lambda access: access.open_etcd())
+        run_access_action(options, lambda access: access.open_etcd())
         return print_result(options, "clients of etcd need no right", {})
-    run_with_access(options, lambda access: access.set_mode(options.action))
+    run_access_action(options, lambda access: access.set_mode(options.action))
     return print_result(options, f"permissions: {options.action}", {"mode": options.action})
 
 
@@ -194,7 +194,9 @@ def describe_grants(grants: Grants) -> str:
     lines = [f"permissions: {grants.mode}"]
     if rows:
         lines.append(format_table(["user", "path", "rights"], rows))
-    lines += [f"revoked: certificate {serial} of {format_inline(name)}" for name, serial in grants.revoked_certificates]
+    lines += [
+        f"revoked: certificate {serial} of {format_inline_value(name)}" for name, serial in grants.revoked_certificates
+    ]
     if grants.etcd_stays_closed:
         lines.append("clients of etcd need a right at etcd, also while no user has one")
     return "\n".join(lines)
@@ -203,7 +205,7 @@ def describe_grants(grants: Grants) -> str:
 def _matches_log_filter(options: Namespace, entry: Record | Refusal) -> bool:
     """Return whether a log entry matches --user, --since and --until. Times are compared in whole seconds, as shown."""
     time = entry.time.replace(microsecond=0)
-    matches_user = options.user is None or entry.caller == (options.user and full_name(options.user))
+    matches_user = options.user is None or entry.caller == (options.user and qualified_user_name(options.user))
     return matches_user and (options.since or time).replace(microsecond=0) <= time <= (options.until or time)
 
 
@@ -223,7 +225,7 @@ def describe_log(log: AccessLog) -> str:
     ]
     entries: list[tuple[Record | Refusal, str]] = [*acts, *refusals]
     return "\n".join(
-        f"{each.time:%Y-%m-%d %H:%M:%S}Z  {format_inline(each.caller or 'a caller without a certificate')}{what}"
+        f"{each.time:%Y-%m-%d %H:%M:%S}Z  {format_inline_value(each.caller or 'a caller without a certificate')}{what}"
         for each, what in sorted(entries, key=lambda entry: entry[0].time)
     )
 
@@ -276,10 +278,12 @@ JSON: user, rights and path.
 def grant(options: Namespace) -> int:
     """Grant rights to a user."""
     rights = parse_rights(options.rights)
-    run_with_access(options, lambda access: access.grant(options.user, options.path, rights))
+    run_access_action(options, lambda access: access.grant(options.user, options.path, rights))
     where = options.path or "everywhere"
     facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path}
-    return print_result(options, f"{format_inline(options.user)} has {options.rights}: {format_inline(where)}", facts)
+    return print_result(
+        options, f"{format_inline_value(options.user)} has {options.rights}: {format_inline_value(where)}", facts
+    )
 
 
 # -- revoke ------------------------------------------------------------------------------------------------------------
@@ -305,10 +309,10 @@ JSON: user, rights and path.
 def revoke(options: Namespace) -> int:
     """Revoke rights from a user."""
     rights = parse_rights(options.rights)
-    run_with_access(options, lambda access: access.revoke(options.user, options.path, rights))
-    where = f"at {format_inline(options.path)}" if options.path else "granted for everywhere"
+    run_access_action(options, lambda access: access.revoke(options.user, options.path, rights))
+    where = f"at {format_inline_value(options.path)}" if options.path else "granted for everywhere"
     facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path}
-    return print_result(options, f"{format_inline(options.user)} has no {options.rights} any more {where}", facts)
+    return print_result(options, f"{format_inline_value(options.user)} has no {options.rights} any more {where}", facts)
 
 
 # -- user --------------------------------------------------------------------------------------------------------------
@@ -339,9 +343,11 @@ JSON: user and serial.
 )
 def user(options: Namespace) -> int:
     """Revoke a certificate."""
-    run_with_access(options, lambda access: access.revoke_certificate(options.name, options.serial))
+    run_access_action(options, lambda access: access.revoke_certificate(options.name, options.serial))
     facts = {"user": options.name, "serial": options.serial}
-    return print_result(options, f"certificate {options.serial} of {format_inline(options.name)} is revoked", facts)
+    return print_result(
+        options, f"certificate {options.serial} of {format_inline_value(options.name)} is revoked", facts
+    )
 
 
 # -- quota -------------------------------------------------------------------------------------------------------------
@@ -404,7 +410,7 @@ def quota(options: Namespace) -> int:
     if options.action == "show":
         if is_limited or team != {"user": None, "path": None}:
             raise SettingError("to set a limit, write copycat quota set ...")
-        found = run_with_access(options, lambda access: access.quotas())
+        found = run_access_action(options, lambda access: access.quotas())
         return print_result(options, describe_quotas(found), [*map(_quota_as_json, found)])
     if (options.user is None) == (options.path is None):
         raise SettingError("name the owner of the quota: --user NAME, or --path PATH")
@@ -412,12 +418,12 @@ def quota(options: Namespace) -> int:
         raise SettingError(
             "name at least one limit, such as --commands 1000" if options.action == "set" else "remove takes no numbers"
         )
-    run_with_access(options, lambda access: access.set_quota(**team, **numbers))
+    run_access_action(options, lambda access: access.set_quota(**team, **numbers))
     whose = describe_quota_key(
         quota_key(USER_QUOTA, options.user) if options.path is None else quota_key(PATH_QUOTA, options.path)
     )
     facts = {**team, **{name: number or 0 for name, number in numbers.items()}}
-    return print_result(options, f"{format_inline(whose)}: {'limited' if is_limited else 'no quota'}", facts)
+    return print_result(options, f"{format_inline_value(whose)}: {'limited' if is_limited else 'no quota'}", facts)
 
 
 def describe_quotas(found: Sequence[Usage]) -> str:
@@ -426,7 +432,7 @@ def describe_quotas(found: Sequence[Usage]) -> str:
         return "no quotas"
     rows = [
         [
-            format_inline(describe_quota_key(_quota_owner(each))),
+            format_inline_value(describe_quota_key(_format_quota_owner(each))),
             *map(_format_usage, each.used, each.limits),
             f"{each.refusals:,}",
         ]
@@ -439,7 +445,7 @@ def _format_usage(used: int, limit: int) -> str:
     return f"{used:,} of {limit:,}" if limit else "-"
 
 
-def _quota_owner(usage: Usage) -> str:
+def _format_quota_owner(usage: Usage) -> str:
     return quota_key(PATH_QUOTA, usage.path) if usage.path is not None else quota_key(USER_QUOTA, usage.user or "")
 
 

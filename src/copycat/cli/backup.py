@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NoReturn, TextIO
 
 from copycat.atomic import DistributedAtomicValue
-from copycat.backups import BACKUP_STATUS_PATH, OVERDUE_INTERVALS, BackupNote
+from copycat.backups import BACKUP_STATUS_PATH, OVERDUE_AFTER_INTERVALS, BackupNote
 from copycat.cli.command import (
     ADDRESSES_ARGUMENT,
     CLUSTER_SETTINGS,
@@ -29,7 +29,7 @@ from copycat.cli.command import (
     timeout_setting,
 )
 from copycat.cli.files import is_stdout, message_stream, output_path
-from copycat.cli.servers import reach_servers, require_target
+from copycat.cli.servers import open_command_target, require_target
 from copycat.cli.service import Service
 from copycat.client import CopycatClient
 from copycat.errors import ConfigurationError, CopycatError, StorageError
@@ -121,7 +121,7 @@ def _is_subset_of_members(candidate: str, members: str) -> bool:
 
 
 async def _take_backup(options: Namespace, path: str | Path) -> Backup:
-    async with reach_servers(options) as (members, client_options):
+    async with open_command_target(options) as (members, client_options):
         return await RaftClient(members, **client_options).backup(path, force=options.force, timeout=options.timeout)
 
 
@@ -152,12 +152,12 @@ def _run_schedule(options: Namespace) -> int:
         raise StorageError(f"{directory} cannot be the directory of the backups: {error.strerror}") from error
     log_to_stderr("warning", TextFormatter(SETTINGS))
 
-    async def take(path: Path) -> None:
+    async def take_backup(path: Path) -> None:
         _print_backup_summary(await _take_backup(options, path), options)
 
-    async def publish_note(note: BackupNote) -> None:
+    async def publish_backup_status(note: BackupNote) -> None:
         async with (
-            reach_servers(options) as (members, way),
+            open_command_target(options) as (members, way),
             CopycatClient(members, timeout=options.timeout, **way) as client,
         ):
             await (await client.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])).set(note)
@@ -166,8 +166,8 @@ def _run_schedule(options: Namespace) -> int:
         directory,
         every_s=options.every,
         keep=options.keep or DEFAULT_BACKUPS_TO_KEEP,
-        take_backup=take,
-        publish_note=publish_note,
+        take_backup=take_backup,
+        publish_note=publish_backup_status,
         clock=SystemClock(),
     )
     asyncio.run(_ScheduleService(schedule).run())
@@ -180,7 +180,7 @@ COMPLETE_FILE_PATTERN: Final = re.compile(r"copycat-\d{8}T\d{6}Z\.backup")
 
 PARTIAL_FILE_PATTERN: Final = re.compile(rf"{COMPLETE_FILE_PATTERN.pattern}\.part")
 
-CLOCK_CHECK_SECONDS: Final = 60.0
+WALL_CLOCK_POLL_SECONDS: Final = 60.0
 
 FAILURES_BEFORE_REPORT: Final = 2
 """The number of consecutive failed backups after which the problem is reported to the cluster, not only logged."""
@@ -208,7 +208,7 @@ class BackupSchedule:
         self._interval_seconds = every_s
         self._backups_to_keep = keep
         self._take_backup = take_backup
-        self._publish_note = publish_note
+        self._publish_backup_status = publish_note
         self._clock = clock
         self._consecutive_failures = 0
         self._backoff = Backoff(60.0, 900.0)
@@ -220,7 +220,7 @@ class BackupSchedule:
         """Take backups on schedule until cancelled. A cancelled backup leaves no partial file."""
         while True:
             while (remaining := self._next_backup_time() - self._now()) > 0:  # noqa: ASYNC110  # polls the wall clock
-                await asyncio.sleep(min(remaining, CLOCK_CHECK_SECONDS))
+                await asyncio.sleep(min(remaining, WALL_CLOCK_POLL_SECONDS))
             await self._attempt_backup()
 
     def _now(self) -> float:
@@ -254,7 +254,7 @@ class BackupSchedule:
         if (
             not self._consecutive_failures
             and last is not None
-            and (now - last).total_seconds() > OVERDUE_INTERVALS * self._interval_seconds
+            and (now - last).total_seconds() > OVERDUE_AFTER_INTERVALS * self._interval_seconds
         ):
             _log.warning("backups were missed: the last one is of %s. One is taken now", last)
         name = now.strftime(FILE_NAME_FORMAT)
@@ -276,7 +276,7 @@ class BackupSchedule:
         newest = self._last_backup_time()
         note = BackupNote(every_s=self._interval_seconds, last=None if newest is None else str(newest), problem=problem)
         try:
-            await self._publish_note(note)
+            await self._publish_backup_status(note)
         except CopycatError as error:
             _log.warning("cannot record the newest backup in the cluster, which may report it as missing: %s", error)
 

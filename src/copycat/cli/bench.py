@@ -127,7 +127,7 @@ class Bench:
     ) -> None:
         self._members = parse_servers(addresses)
         self._server_pids = servers
-        self._progress = progress
+        self._report_progress = progress
         self._tls = tls
 
     async def run(self, cases: Sequence[BenchCase], rounds: int) -> list[Measurements]:
@@ -138,7 +138,7 @@ class Bench:
         results: dict[str, list[Measurements]] = {case.name: [] for case in cases}
         for number in range(1, rounds + 1):
             for case in cases:
-                self._progress(f"round {number} of {rounds}: {case.name}")
+                self._report_progress(f"round {number} of {rounds}: {case.name}")
                 results[case.name].append(await self._measure(case))
         return [{"case": name, **medians(measured)} for name, measured in results.items()]
 

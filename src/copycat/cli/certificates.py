@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 
-from copycat.cli.command import JSON_FLAG, Setting, SettingError, Subcommand, switch_setting
+from copycat.cli.command import JSON_FLAG, Setting, SettingError, Subcommand, make_boolean_setting
 from copycat.cli.text import format_table
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import Role
@@ -30,7 +30,7 @@ SETTINGS = (
         default=DEFAULT_DIRECTORY,
         help=f"the directory of the CA, created if missing (default: {DEFAULT_DIRECTORY})",
     ),
-    switch_setting("renew", "replace the existing files of these members and users"),
+    make_boolean_setting("renew", "replace the existing files of these members and users"),
 )
 
 EPILOG = """\
@@ -137,7 +137,8 @@ def issue_certificates(
         if renew and not file.exists():
             raise ConfigurationError(f"{file} does not exist: leave out --renew to create it")
     earlier = {
-        name: file if renew else _predecessor_file(role, name, directory) for file, (role, name) in files.items()
+        name: file if renew else _replaced_member_certificate_file(role, name, directory)
+        for file, (role, name) in files.items()
     }
     host_by_name = {
         name: hosts.get(name) or (read_certificate_host(file) if file else "") for name, file in earlier.items()
@@ -157,7 +158,7 @@ def issue_certificates(
     return files
 
 
-def _predecessor_file(role: Role, name: str, directory: Path) -> Path | None:
+def _replaced_member_certificate_file(role: Role, name: str, directory: Path) -> Path | None:
     """Return the certificate file of the member that `name` replaces, such as b.pem for b.2, or None."""
     replaced, _, number = name.rpartition(".")
     file = directory / f"{replaced}.pem"
@@ -165,7 +166,7 @@ def _predecessor_file(role: Role, name: str, directory: Path) -> Path | None:
 
 
 def _describe_destination(role: Role, name: str, directory: Path) -> str:
-    if (file := _predecessor_file(role, name, directory)) is not None:
+    if (file := _replaced_member_certificate_file(role, name, directory)) is not None:
         return f"the new host of member {file.stem}: copycat server --id {file.stem} --renew --tls {name}.pem ..."
     if role is Role.MEMBER:
         return f"the host of member {name}: copycat server --id {name} --tls {name}.pem ..."

@@ -38,7 +38,7 @@ from copycat.util.options import BYTES_PER_UNIT, MICROSECONDS_PER_UNIT, Range, p
 # -- settings ----------------------------------------------------------------------------------------------------------
 
 ENVIRONMENT_PREFIX = "COPYCAT_"
-CONFIG_VARIABLE = "COPYCAT_CONFIG"
+CONFIG_FILE_ENV_VAR = "COPYCAT_CONFIG"
 
 BYTE_ORDER_MARK = "\ufeff"
 # UTF-32 comes before UTF-16, because its little-endian byte order mark starts with the same bytes.
@@ -99,16 +99,20 @@ class Setting(Struct, frozen=True, kw_only=True):
         """
         try:
             if self.is_switch:
-                return _parse_boolean(clean_value(given))
+                return _parse_boolean(strip_bom_and_line_breaks(given))
             if isinstance(given, dict):
                 raise ValueError("expected a string, not a table")
-            text = ",".join(map(clean_value, given)) if isinstance(given, list) else clean_value(given)
+            text = (
+                ",".join(map(strip_bom_and_line_breaks, given))
+                if isinstance(given, list)
+                else strip_bom_and_line_breaks(given)
+            )
             return [self.parse(part) for part in text.split(",") if part] if self.is_list else self.parse(text)
         except ValueError as error:
             raise SettingError(f"{source}: {error}") from error
 
 
-def switch_setting(name: str, help: str, *, is_destructive: bool = False) -> Setting:
+def make_boolean_setting(name: str, help: str, *, is_destructive: bool = False) -> Setting:
     """Create a boolean setting that is off by default."""
     return Setting(name=name, is_switch=True, default=False, help=help, is_destructive=is_destructive)
 
@@ -141,7 +145,7 @@ def resolve_settings(
             missing.
     """
     environment = {name.removeprefix(BYTE_ORDER_MARK): value for name, value in environment.items()}
-    file = clean_value(options.config or environment.get(CONFIG_VARIABLE) or "")
+    file = strip_bom_and_line_breaks(options.config or environment.get(CONFIG_FILE_ENV_VAR) or "")
     table = read_config_table(Path(file), command, settings) if file else {}
     for setting in settings:
         variable = setting.variable(prefix)
@@ -236,7 +240,7 @@ def read_config_table(file: Path, command: str, settings: Sequence[Setting]) -> 
     return found
 
 
-def clean_value(given: object) -> str:
+def strip_bom_and_line_breaks(given: object) -> str:
     """Return a setting's value as text, without a leading byte order mark or trailing line breaks.
 
     Windows editors and scripts, and files that hold secrets, often add these characters. The value is returned
@@ -383,7 +387,7 @@ def import_resource_classes(names: Sequence[str]) -> list[Any]:
     return [resource for name in names for resource in load_resources(name)]
 
 
-FORCE_SETTING = switch_setting("force", "overwrite an existing file", is_destructive=True)
+FORCE_SETTING = make_boolean_setting("force", "overwrite an existing file", is_destructive=True)
 
 
 def timeout_setting(default: float, help: str) -> Setting:
@@ -434,7 +438,7 @@ class TextFormatter(logging.Formatter):
         self._settings = settings
 
     def format(self, record: logging.LogRecord) -> str:
-        if not _is_bug(record):
+        if not _is_unexpected_error(record):
             record.exc_info = None
         return super().format(record)
 
@@ -464,7 +468,7 @@ class JsonFormatter(logging.Formatter):
         if extra.get("member") == self._member:
             del extra["member"]
         extra["logger"] = record.name
-        if record.exc_info and _is_bug(record):
+        if record.exc_info and _is_unexpected_error(record):
             extra["traceback"] = self.formatException(record.exc_info)
         line = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
@@ -477,7 +481,7 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(line, ensure_ascii=False, default=str)
 
 
-def _is_bug(record: logging.LogRecord) -> bool:
+def _is_unexpected_error(record: logging.LogRecord) -> bool:
     error = record.exc_info[1] if record.exc_info else None
     return not isinstance(error, CopycatError) or isinstance(error, InvariantError)
 

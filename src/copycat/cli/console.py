@@ -13,7 +13,7 @@ from copycat.cli.command import (
     log_to_stderr,
     print_result,
 )
-from copycat.cli.servers import reach_servers, require_target
+from copycat.cli.servers import open_command_target, require_target
 from copycat.cli.service import Service
 from copycat.client import CopycatClient
 from copycat.util.address import Address
@@ -37,7 +37,7 @@ exit status: 0 interrupted; 1 cannot listen on the port; 2 usage error; 3 the cl
 """
 
 
-class NoOpenTimeoutClient(CopycatClient):
+class ClientWithoutOpenTimeout(CopycatClient):
     """A client whose `open` waits indefinitely for a leader, while the console shows why there is no leader."""
 
     async def open(self) -> Self:
@@ -57,8 +57,8 @@ class ConsoleService(Service):
     async def start(self) -> None:
         options = self._options
         stack = self._exit_stack
-        members, client_options = await stack.enter_async_context(reach_servers(options))
-        client = NoOpenTimeoutClient(members, **client_options)
+        members, client_options = await stack.enter_async_context(open_command_target(options))
+        client = ClientWithoutOpenTimeout(members, **client_options)
         server = HttpServer(Console(client, acts=options.actions), Address(LISTEN_HOST, options.port))
         server.start()
         stack.push_async_callback(server.stop)

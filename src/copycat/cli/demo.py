@@ -53,14 +53,14 @@ error; 130 interrupted.
 
 STEP_COUNT = 5
 CLIENT_COUNT = 8
-KEYS_MAX = 400_000
+FULL_SPEED_KEYS_MAX = 400_000
 """The maximum number of keys written at full speed, so that reading them back stays quick."""
 
 FULL_SPEED_BATCH_SIZE = 128
 THROTTLED_BATCH_SIZE, THROTTLED_DELAY_SECONDS = 8, 0.005
 """Writers are throttled while servers are killed, because only the timing of acknowledgements matters then."""
 
-SETTLE_SECONDS = 0.5
+WRITE_AFTER_RECOVERY_SECONDS = 0.5
 REFRESH_SECONDS = 0.1
 REFRESHES_PER_STATUS_QUERY = 3
 
@@ -215,13 +215,13 @@ class DemoReport:
         return sum(self.rows.values(), ResultRow())
 
     @property
-    def is_good(self) -> bool:
+    def has_passed(self) -> bool:
         """Whether writes were acknowledged, and none of them was lost or applied twice."""
         return self.total.acknowledged > 0 and self.total.lost == 0 and self.total.duplicated == 0
 
     def as_dict(self) -> dict[str, JsonValue]:
         """Return the report as a JSON object, with the totals at the top level."""
-        return {"ok": self.is_good, **asdict(self.total), **asdict(self)}
+        return {"ok": self.has_passed, **asdict(self.total), **asdict(self)}
 
 
 class Demo:
@@ -229,8 +229,8 @@ class Demo:
 
     def __init__(self, cluster: LocalCluster, view: View, *, seconds: float, sabotage: bool) -> None:
         self._cluster = cluster
-        self._view = view
-        self._seconds = seconds
+        self._start_capture = view
+        self._full_speed_seconds = seconds
         self._should_corrupt_value = sabotage
         self._ack_tracker = AckTracker()
         self._write_rate = WriteRate(batch=FULL_SPEED_BATCH_SIZE)
@@ -239,7 +239,7 @@ class Demo:
         self._report = DemoReport()
         self._cluster_status: JsonObject = {"leader": None, "term": 0}
         # The start time and duration of the full-speed phase, while that phase lasts.
-        self._full_speed_phase: tuple[float, float] | None = None
+        self._full_speed_start_and_duration: tuple[float, float] | None = None
 
     async def run(self) -> DemoReport:
         """Run all steps and return the report.
@@ -262,60 +262,62 @@ class Demo:
                 watch.cancel()
         except BaseExceptionGroup as group:
             raise _first_leaf_exception(group) from group
-        await self._read_back()
+        await self._verify_stored_data()
         return self._report
 
     async def _start_cluster(self) -> None:
         names = list(self._cluster.members)
-        self._view.show_step(1, f"three servers on {LOOPBACK}, data in {self._cluster.directory}")
-        self._view.set_status_line("starting")
+        self._start_capture.show_step(1, f"three servers on {LOOPBACK}, data in {self._cluster.directory}")
+        self._start_capture.set_status_line("starting")
         self._cluster.start()
         self._cluster_status = cluster = await self._cluster.wait_for_leader()
         leader = cluster["leader"]
         term = cluster["term"]
         roles = (f"{name} LEADER term {term}" if name == leader else f"{name} follower" for name in names)
-        self._view.show_note("   ".join(roles))
+        self._start_capture.show_note("   ".join(roles))
         self._writers = await open_writers(self._cluster.addresses, CLIENT_COUNT)
         self._jobs = await open_jobs([writer.client for writer in self._writers])
 
     async def _write_at_full_speed(self) -> None:
-        self._view.show_step(2, f"{CLIENT_COUNT} clients: maps, a counter, a lock, an election, a topic")
+        self._start_capture.show_step(2, f"{CLIENT_COUNT} clients: maps, a counter, a lock, an election, a topic")
         loop = asyncio.get_running_loop()
         start = loop.time()
-        self._full_speed_phase = start, self._seconds
+        self._full_speed_start_and_duration = start, self._full_speed_seconds
         # No event to wait for.
-        while loop.time() < start + self._seconds and self._ack_tracker.acknowledged < KEYS_MAX:  # noqa: ASYNC110
+        while loop.time() < start + self._full_speed_seconds and self._ack_tracker.acknowledged < FULL_SPEED_KEYS_MAX:  # noqa: ASYNC110
             await asyncio.sleep(REFRESH_SECONDS / 2)
         # On a busy host, the first writes may take longer than the whole phase.
         if not self._ack_tracker.acknowledged:
             await self._wait_for_writes()
         acknowledged = self._ack_tracker.acknowledged
         passed = loop.time() - start
-        self._full_speed_phase = None
+        self._full_speed_start_and_duration = None
         self._write_rate.batch, self._write_rate.rest = THROTTLED_BATCH_SIZE, THROTTLED_DELAY_SECONDS
         self._report.writes_per_second = rate = acknowledged / passed
-        self._view.show_note(
+        self._start_capture.show_note(
             f"{progress_bar(1)} {format_number(acknowledged)} acknowledged   {format_number(rate)} writes/s"
         )
 
     async def _kill_leader(self) -> None:
         leader = (await self._cluster.wait_for_leader())["leader"]
         survivors = [name for name in self._cluster.members if name != leader]
-        self._view.show_step(3, f"kill -9 {leader} (the leader)")
+        self._start_capture.show_step(3, f"kill -9 {leader} (the leader)")
         loop = asyncio.get_running_loop()
         self._ack_tracker.longest_gap = 0.0
         self._cluster.kill([leader])
         cluster = await self._cluster.wait_for_leader(survivors)
         await self._wait_for_writes()
         self._report.fail_over_seconds = gap = self._ack_tracker.longest_gap
-        self._view.show_note(f"writes stopped for {gap:.2f} s; {cluster['leader']} leads term {cluster['term']}")
+        self._start_capture.show_note(
+            f"writes stopped for {gap:.2f} s; {cluster['leader']} leads term {cluster['term']}"
+        )
         started = loop.time()
         self._cluster.start([leader])
         await self._cluster.wait_until(
             lambda: self._status_if_caught_up(leader, cluster["leader"]), f"{leader} to catch up"
         )
         self._report.catch_up_seconds = passed = loop.time() - started
-        self._view.show_note(f"{leader} is back, and caught up {passed:.2f} s after its start")
+        self._start_capture.show_note(f"{leader} is back, and caught up {passed:.2f} s after its start")
 
     async def _status_if_caught_up(self, member: str, leader: str) -> StatusDocument | None:
         """Return the status of `member` if it has reached the leader's applied index, and None otherwise."""
@@ -326,24 +328,24 @@ class Demo:
 
     async def _kill_all(self) -> None:
         names = list(self._cluster.members)
-        self._view.show_step(4, f"kill -9 {', '.join(names[:-1])} and {names[-1]}")
+        self._start_capture.show_step(4, f"kill -9 {', '.join(names[:-1])} and {names[-1]}")
         self._cluster.kill()
         self._cluster.start()
         cluster = await self._cluster.wait_for_leader()
         await self._wait_for_writes()
-        self._view.show_note(
+        self._start_capture.show_note(
             f"all restarted; {cluster['leader']} leads term {cluster['term']}, and the writes continue"
         )
 
     async def _wait_for_writes(self) -> None:
-        """Wait until writes are acknowledged again, and then for another `SETTLE_SECONDS`."""
+        """Wait until writes are acknowledged again, and then for another `WRITE_AFTER_RECOVERY_SECONDS`."""
         before = self._ack_tracker.acknowledged
 
         async def has_new_acks() -> JsonObject | None:
             return {} if self._ack_tracker.acknowledged > before else None
 
         await self._cluster.wait_until(has_new_acks, "writes to be acknowledged again")
-        await asyncio.sleep(SETTLE_SECONDS)
+        await asyncio.sleep(WRITE_AFTER_RECOVERY_SECONDS)
 
     async def _stop_writing(self, writing: Sequence["asyncio.Task[None]"]) -> None:
         self._write_rate.is_over = True
@@ -351,15 +353,15 @@ class Demo:
         if unfinished:
             raise DemoError(f"{len(unfinished)} of {len(writing)} tasks got no answer within {WAIT_TIMEOUT_S:g} s")
 
-    async def _read_back(self) -> None:
-        self._view.show_step(5, "reading everything back")
+    async def _verify_stored_data(self) -> None:
+        self._start_capture.show_step(5, "reading everything back")
         if self._should_corrupt_value:
             await self._corrupt_one_value()
         keys = ResultRow()
         chains = ResultRow()
         async with CopycatClient(self._cluster.addresses) as reader:
             for writer in self._writers:
-                self._view.set_status_line(
+                self._start_capture.set_status_line(
                     f"{progress_bar(keys.acknowledged / self._ack_tracker.acknowledged)} {writer.name}"
                 )
                 unique, chained = await read_back(reader, writer)
@@ -385,7 +387,7 @@ class Demo:
                 seen.append((now, count))
                 passed = now - seen[0][0]
                 rate = (count - seen[0][1]) / passed if passed else 0.0
-                self._view.set_status_line(
+                self._start_capture.set_status_line(
                     f"{self._progress_prefix(now, count)}{format_number(count)} acknowledged   "
                     f"{self._describe_rate_and_leader(rate)}"
                 )
@@ -393,10 +395,10 @@ class Demo:
             self._cluster_status = summary(await self._cluster.query_statuses())
 
     def _progress_prefix(self, now: float, count: int) -> str:
-        if self._full_speed_phase is None:
+        if self._full_speed_start_and_duration is None:
             return ""
-        start, length = self._full_speed_phase
-        return f"{progress_bar(max((now - start) / length, count / KEYS_MAX))} "
+        start, length = self._full_speed_start_and_duration
+        return f"{progress_bar(max((now - start) / length, count / FULL_SPEED_KEYS_MAX))} "
 
     def _describe_rate_and_leader(self, rate: float) -> str:
         leader = (
@@ -422,7 +424,7 @@ def show_report(view: View, report: DemoReport) -> None:
     view.set_status_line("")
     view.show_table(["", "acknowledged", "found", "lost", "duplicated"], rows)
     view.show_note(f"fail-over {report.fail_over_seconds:.2f} s   {format_number(report.writes_per_second)} writes/s")
-    if report.is_good:
+    if report.has_passed:
         view.show_verdict(
             'Nothing lost. Next: copycat.open("data/") in Python (README.md), or servers: copycat server --help',
             is_good=True,
@@ -483,10 +485,10 @@ def demo(options: Namespace) -> int:
         with make_view(silent=options.json) as view, asyncio.Runner(loop_factory=new_event_loop) as runner:
             report = runner.run(run_demo(directory, view, seconds=options.seconds, sabotage=options.sabotage))
             show_report(view, report)
-        keep = not report.is_good or options.data is not None
+        keep = not report.has_passed or options.data is not None
         if options.json:
             print(json.dumps({**report.as_dict(), "directory": str(directory) if keep else None}))
-        return 0 if report.is_good else 1
+        return 0 if report.has_passed else 1
     except (KeyboardInterrupt, asyncio.CancelledError):
         keep = options.data is not None
         raise KeyboardInterrupt from None

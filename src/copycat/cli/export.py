@@ -19,7 +19,7 @@ from copycat.cli.command import (
     timeout_setting,
 )
 from copycat.cli.files import input_path, is_stdout, output_path
-from copycat.cli.servers import reach_servers
+from copycat.cli.servers import open_command_target
 from copycat.errors import StorageError
 from copycat.portable.exporting import BACKUP_FILE_NAME, AtomicFileWriter, Export, temporary_directory, write_export
 from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
@@ -58,7 +58,7 @@ JSON: path, index, resources, entries and left_out. The summary goes to stderr, 
 exit status: 0 success; 1 failed (see the message); 2 usage error; 3 no response from the cluster.
 """
 
-LEFT_OUT_LABELS: Final = {
+OMITTED_DATA_LABELS: Final = {
     "ephemeral": "ephemeral entries",
     "locks": "locks",
     "elections": "elections",
@@ -105,7 +105,7 @@ def _export(options: Namespace, target: AtomicFileWriter | None) -> Export:
 
 
 async def _fetch_backup(backup: str, options: Namespace) -> None:
-    async with reach_servers(options) as (members, way):
+    async with open_command_target(options) as (members, way):
         await RaftClient(members, **way).backup(backup, timeout=options.timeout)
 
 
@@ -138,7 +138,7 @@ def format_summary(result: Export, options: Namespace) -> str:
         }
         return json.dumps({"path": options.output, **found})
     left_out = ", ".join(
-        f"{words} {result.left_out[each]:,}" for each, words in LEFT_OUT_LABELS.items() if result.left_out[each]
+        f"{words} {result.left_out[each]:,}" for each, words in OMITTED_DATA_LABELS.items() if result.left_out[each]
     )
     return (
         f"{options.output or 'exported'}: the state at index {result.index}; resources {result.resources:,}, entries "

@@ -98,7 +98,7 @@ def _open_stream_for_writing(name: str) -> IO[bytes]:
                 raise
             if time.monotonic() > deadline:
                 raise OSError(error.errno, "no process reads it") from error
-            backoff.block()
+            backoff.sleep_blocking()
             continue
         os.set_blocking(descriptor, True)
         return open(descriptor, "wb")

@@ -16,13 +16,13 @@ from copycat.cli.command import (
     SettingError,
     Subcommand,
     import_resource_classes,
+    make_boolean_setting,
     print_result,
     suppress_logging,
-    switch_setting,
     timeout_setting,
 )
 from copycat.cli.files import input_path
-from copycat.cli.servers import reach_servers, require_target
+from copycat.cli.servers import open_command_target, require_target
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError
 from copycat.portable.importing import Import, import_state
@@ -30,8 +30,8 @@ from copycat.portable.importing import Import, import_state
 SETTINGS = (
     MEMBERS_OR_DIRECTORY_SETTING,
     TLS_SETTING,
-    switch_setting("merge", "overwrite existing entries, and keep the others"),
-    switch_setting("replace", "clear the imported resources first", is_destructive=True),
+    make_boolean_setting("merge", "overwrite existing entries, and keep the others"),
+    make_boolean_setting("replace", "clear the imported resources first", is_destructive=True),
     Setting(
         name="resources",
         metavar="MODULE:CLASS",
@@ -39,7 +39,7 @@ SETTINGS = (
         default=(),
         help="a custom resource class that implements import_state; may be repeated",
     ),
-    switch_setting("skip", "skip resources of types that cannot be imported"),
+    make_boolean_setting("skip", "skip resources of types that cannot be imported"),
     timeout_setting(30.0, "how long to wait for each response, once connected (default: 30)"),
 )
 
@@ -114,7 +114,7 @@ def import_(options: Namespace) -> int:
 
 async def _import(options: Namespace, source: str, progress: ImportProgress) -> Import:
     async with (
-        reach_servers(options) as (members, client_options),
+        open_command_target(options) as (members, client_options),
         CopycatClient(members, timeout=options.timeout, **client_options) as client,
     ):
         return await import_state(

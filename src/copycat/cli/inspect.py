@@ -28,7 +28,7 @@ from copycat.raft.machine.access import SET_SESSION_OWNER
 from copycat.raft.machine.executor import LogExecutor, Machines
 from copycat.raft.machine.host import MachineHost, ReplicaContext
 from copycat.raft.machine.single import SingleMachine
-from copycat.raft.offline.replay import blocks_in_range, latest_configuration, oldest_state, replay
+from copycat.raft.offline.replay import blocks_in_range, latest_configuration, load_oldest_state, replay
 from copycat.raft.offline.replay_results import replay_commands
 from copycat.raft.protocol.entries import (
     COMMAND_RECORDING_MARKER,
@@ -38,8 +38,8 @@ from copycat.raft.protocol.entries import (
     Item,
     ItemKind,
     client_name,
-    is_argument_count,
-    is_command,
+    is_argument_count_capability,
+    is_command_capability,
     iterate_items,
     unpack_types,
 )
@@ -51,7 +51,7 @@ from copycat.resource.operations import CATALOG
 from copycat.resource.state import rows
 from copycat.util.typedefs import JsonObject, JsonValue
 
-MACHINE_SETTINGS = (
+STATE_MACHINE_SETTINGS = (
     Setting(
         name="resources",
         metavar="MODULE:CLASS",
@@ -91,7 +91,7 @@ DATA_DIRECTORY_FILES = (LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
 
 @Subcommand(
     summary="show and verify a data directory or a backup",
-    settings=MACHINE_SETTINGS,
+    settings=STATE_MACHINE_SETTINGS,
     epilog=EPILOG,
     arguments=(
         Argument("path", metavar="DIR|FILE", help="a member's data directory, or a snapshot or backup"),
@@ -229,7 +229,7 @@ def inspection_as_dict(
                 "term": report.term,
                 "time": report.time,
                 "size": report.size,
-                "chunks": report.chunks,
+                "chunks": report.chunk_count,
                 "is_sound": report.is_sound,
                 "cluster_id": report.cluster_id.hex() or None,
             }
@@ -337,7 +337,7 @@ def _replay_calls(
     disk: ReadOnlyDisk, found: Inspection, options: Namespace, first: int, last: int | None
 ) -> dict[int, str]:
     """Replay the log, and return the call and result of each command to a user-defined resource, by log index."""
-    executor = oldest_state(found, create_machine_factory(options), Serializer())
+    executor = load_oldest_state(found, create_machine_factory(options), Serializer())
     calls: dict[int, str] = {}
     for each in replay_commands(disk, found, executor):
         if last is not None and each.index > last:
@@ -400,11 +400,15 @@ def _describe_item(item: Item) -> str:
         return "time passes" if count == 1 else f"{count} indices are left out: they may have been used elsewhere"
     if kind == ItemKind.TYPES:
         recorded = unpack_types(blob)
-        types = ", ".join(f"{name} {version}" for name, version in recorded if not is_command((name, version)))
+        types = ", ".join(
+            f"{name} {version}" for name, version in recorded if not is_command_capability((name, version))
+        )
         commands = ", ".join(
             each[0]
             for each in recorded
-            if is_command(each) and each != COMMAND_RECORDING_MARKER and not is_argument_count(each)
+            if is_command_capability(each)
+            and each != COMMAND_RECORDING_MARKER
+            and not is_argument_count_capability(each)
         )
         return f"types: {types}{f'; commands: {commands}' if commands else ''}"
     if kind == ItemKind.CHECK:
@@ -491,7 +495,7 @@ class StateInspector:
         return [
             {"path": path, "type": host.machine.type_name, "version": host.machine.type_version, "id": host.target}
             | {"size_bytes": sum(len(part) for part in host.snapshot())}
-            for path, host in self._hosts_by_path().items()
+            for path, host in self._machine_hosts_by_path().items()
         ]
 
     def sessions(self) -> list[dict[str, JsonValue]]:
@@ -503,7 +507,7 @@ class StateInspector:
                 "timeout_ms": each.timeout_ms,
                 "sequence": each.sequence,
                 "ack": each.ack,
-                "activity_index": each.activity_index,
+                "activity_index": each.last_activity_index,
             }
             for each in self._executor.sessions
         ]
@@ -514,7 +518,7 @@ class StateInspector:
         Raises:
             KeyError: If there is no such resource.
         """
-        host = self._hosts_by_path()[path]
+        host = self._machine_hosts_by_path()[path]
         parts = [*host.snapshot()]
         adapter = ADAPTERS.get(host.machine.type_name)
         is_declared = type(host.machine).snapshot is StateMachine.snapshot  # the state consists of annotated attributes
@@ -527,7 +531,7 @@ class StateInspector:
             else adapter.inspect_state([*decoded])
         )
 
-    def _hosts_by_path(self) -> dict[str, MachineHost]:
+    def _machine_hosts_by_path(self) -> dict[str, MachineHost]:
         """Return the host of each state machine by resource path. A single state machine has the path ""."""
         hosts = self._executor.machines.hosts
         catalog = hosts[CATALOG]

@@ -25,7 +25,7 @@ from copycat.cli.command import (
     suppress_logging,
 )
 from copycat.cli.output import write_in_background
-from copycat.cli.servers import reach_servers, require_target
+from copycat.cli.servers import open_command_target, require_target
 from copycat.cli.shell import GUARD_SETTING, ShellClient, get_catalog_entry, open_existing_resource
 from copycat.coordination import (
     DistributedLeaderElection,
@@ -84,7 +84,7 @@ EXIT_LOCK_TIMEOUT, EXIT_LOCK_FAILED, EXIT_NOT_RUNNABLE, EXIT_NOT_FOUND = 124, 12
 EXIT_SIGNAL_BASE: Final = 128
 """If a signal kills the program, the exit status is this number plus the signal's number, as in shells."""
 
-SESSION_TIMEOUT_FACTOR_MIN: Final = 3
+TIMEOUT_TO_KILL_AFTER_RATIO_MIN: Final = 3
 """The minimum ratio of --session-timeout to --kill-after.
 
 The program must be stopped before the session, and with it the lock, can expire. A client sends three keep-alives per
@@ -118,11 +118,11 @@ program cannot be run; 127 the program was not found; 2 usage error.
 def lock(options: Namespace) -> int:
     """Acquire the lock, run the program, and return its exit status."""
     require_target(options)
-    if options.session_timeout < SESSION_TIMEOUT_FACTOR_MIN * options.kill_after:
+    if options.session_timeout < TIMEOUT_TO_KILL_AFTER_RATIO_MIN * options.kill_after:
         raise SettingError(
-            f"--session-timeout {options.session_timeout:g} is too short: {SESSION_TIMEOUT_FACTOR_MIN} times "
+            f"--session-timeout {options.session_timeout:g} is too short: {TIMEOUT_TO_KILL_AFTER_RATIO_MIN} times "
             "--kill-after at least, so that the program has ended when another gets the lock: "
-            f"{SESSION_TIMEOUT_FACTOR_MIN * options.kill_after:g} s"
+            f"{TIMEOUT_TO_KILL_AFTER_RATIO_MIN * options.kill_after:g} s"
         )
     if not options.program:
         raise SettingError(f"name the program to run after --: copycat lock {options.name} -- ./nightly.sh")
@@ -141,7 +141,14 @@ def lock(options: Namespace) -> int:
 TERMINATING_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 """The signals that terminate this process while it waits for the lock."""
 
-GROUP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP, signal.SIGWINCH)
+PROCESS_GROUP_SIGNALS: Final = (
+    signal.SIGTERM,
+    signal.SIGINT,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGTSTP,
+    signal.SIGWINCH,
+)
 """The signals that are forwarded to the program's whole process group.
 
 A terminal sends these to a whole group, too. SIGTERM is included because a shell that waits for a child does not
@@ -151,7 +158,7 @@ forward it.
 PROGRAM_ONLY_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2)
 """The signals that are forwarded only to the program, because they would kill children that do not expect them."""
 
-FORWARDED_SIGNALS: Final = (*GROUP_SIGNALS, *PROGRAM_ONLY_SIGNALS, signal.SIGCONT)
+FORWARDED_SIGNALS: Final = (*PROCESS_GROUP_SIGNALS, *PROGRAM_ONLY_SIGNALS, signal.SIGCONT)
 
 WAITING_NOTICE_DELAY_SECONDS: Final = 1.0
 
@@ -162,7 +169,7 @@ class _LockedProgramRunner:
     def __init__(self, options: Namespace) -> None:
         self._options = options
         self._task: asyncio.Task[object] | None = None
-        self._program_and_grant: tuple[ChildProgram, Grant] | None = None
+        self._program_and_held_lock: tuple[ChildProgram, Grant] | None = None
         self._stop_signal: Signals | None = None
 
     async def run(self) -> int:
@@ -186,7 +193,7 @@ class _LockedProgramRunner:
         name = process_name(command)
         seconds = options.session_timeout
         async with (
-            reach_servers(options) as (members, client_options),
+            open_command_target(options) as (members, client_options),
             ShellClient(members, name=name, session_timeout=seconds, **client_options) as shell,
             AsyncExitStack() as stack,
         ):
@@ -202,14 +209,14 @@ class _LockedProgramRunner:
             except OSError as error:
                 print(f"copycat lock: {error.filename or command} cannot be run: {error.strerror}", file=sys.stderr)
                 return EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_RUNNABLE
-            self._program_and_grant = program, held
+            self._program_and_held_lock = program, held
             try:
                 return await self._wait_for_program(program, shell)
             finally:
                 if program.is_running:
                     print(f"copycat lock: ending {command}", file=sys.stderr)
                     await program.terminate()
-                self._program_and_grant = None
+                self._program_and_held_lock = None
                 program.close()
 
     async def _wait_for_program(self, program: "ChildProgram", shell: ShellClient) -> int:
@@ -235,7 +242,7 @@ class _LockedProgramRunner:
         loop = asyncio.get_running_loop()
         timeout = self._options.timeout
         deadline = None if timeout is None else loop.time() + timeout
-        scope = await self._get_scope_factory(shell)
+        scope = await self._get_acquire_method(shell)
         notice = loop.call_later(WAITING_NOTICE_DELAY_SECONDS, self._print_waiting_notice)
         try:
             while True:
@@ -248,7 +255,7 @@ class _LockedProgramRunner:
         finally:
             notice.cancel()
 
-    async def _get_scope_factory(self, shell: ShellClient) -> Callable[..., HeldScope[Any]]:
+    async def _get_acquire_method(self, shell: ShellClient) -> Callable[..., HeldScope[Any]]:
         """Return the method that acquires the resource, such as `lock.hold` or `election.lead`.
 
         If there is no resource at the path, create a lock, or a semaphore if --limit is given.
@@ -284,8 +291,8 @@ class _LockedProgramRunner:
 
     def _on_signal(self, number: Signals) -> None:
         """Forward a signal to the program. If no program is running, a terminating signal cancels the command."""
-        if self._program_and_grant is not None:
-            program, held = self._program_and_grant
+        if self._program_and_held_lock is not None:
+            program, held = self._program_and_held_lock
             # Do not resume a program whose lock was lost while it was suspended.
             if number != signal.SIGCONT or not held.lost:
                 program.send_signal(number)

@@ -9,7 +9,7 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from copycat.adapters.base import ADAPTERS, format_inline
+from copycat.adapters.base import ADAPTERS, format_inline_value
 from copycat.cli.command import (
     JSON_FLAG,
     JSON_LINES_FLAG,
@@ -22,9 +22,9 @@ from copycat.cli.command import (
 from copycat.cli.shell import (
     CONCURRENT_CALLS_MAX,
     EXIT_STATUS_HELP,
+    NO_READ_PERMISSION_TEXT,
     SETTINGS,
-    STALE_SETTING,
-    UNREADABLE_TEXT,
+    STALE_READ_SETTING,
     ListedResource,
     ShellClient,
     open_existing_resource,
@@ -78,7 +78,7 @@ class LockState(NamedTuple):
 
 @Subcommand(
     summary="list locks and elections with their holders and waiters",
-    settings=(*SETTINGS, STALE_SETTING),
+    settings=(*SETTINGS, STALE_READ_SETTING),
     epilog=EPILOG,
     arguments=(
         Argument("prefix", metavar="PREFIX", nargs="?", default="", help="only paths with this prefix"),
@@ -91,7 +91,8 @@ def locks(options: Namespace) -> int:
     if options.json:
         for each in found:
             claims = {
-                name: [_request_as_dict(claim, names) for claim in getattr(each, name)] for name in ("holders", "line")
+                name: [_lock_request_as_dict(claim, names) for claim in getattr(each, name)]
+                for name in ("holders", "line")
             }
             counts = {"holding": each.holder_count, "waiting": each.waiter_count}
             print_result(options, "", {"path": each.path, "type": short_type_name(each.type_name), **counts, **claims})
@@ -109,7 +110,7 @@ def format_lock_row(state: LockState, names: Mapping[int, str]) -> list[str]:
         return names.get(session, f"session {session}") + _format_age_suffix(age_ms)
 
     if state.holder_count is None or state.waiter_count is None:
-        return [state.path, short_type_name(state.type_name), UNREADABLE_TEXT]
+        return [state.path, short_type_name(state.type_name), NO_READ_PERMISSION_TEXT]
     holders = [
         f"{describe_session(session, age_ms)}, token {token}"
         for session, _, age_ms, token in state.holders[:SESSIONS_SHOWN_MAX]
@@ -137,7 +138,7 @@ def _format_duration(seconds: float | None) -> str:
     return f"{int(seconds)} s" if seconds < 120 else f"{int(seconds) // 60} min"
 
 
-def _request_as_dict(request: list[int], names: Mapping[int, str]) -> dict[str, JsonValue]:
+def _lock_request_as_dict(request: list[int], names: Mapping[int, str]) -> dict[str, JsonValue]:
     session, _, age_ms, token = request
     return {
         "session": session,
@@ -164,7 +165,7 @@ async def _list_locks(shell: ShellClient, options: Namespace) -> tuple[list[Lock
         ]
     sessions = await shell.describe_sessions(claim[0] for each in found for claim in (*each.holders, *each.line))
     names = {id_: name for id_, (_, name) in sessions.items() if name}
-    return found, names, "" if found else await shell.permission_qualifier()
+    return found, names, "" if found else await shell.empty_listing_permission_note()
 
 
 async def _query_lock_state(shell: ShellClient, listed: ListedResource) -> Any:
@@ -229,8 +230,8 @@ async def _release(shell: ShellClient, options: Namespace) -> int:
     await shell.end_session(session)
     when = "when that has timed out" if timeout_ms is None else f"in about {timeout_ms / 1000:g} s"
     text = (
-        f"the session of {format_inline(name) or f'client {session}'} is ended: {path!r}, token {token}, passes on "
-        f"{when}"
+        f"the session of {format_inline_value(name) or f'client {session}'} is ended: {path!r}, token {token}, passes "
+        f"on {when}"
     )
     facts = {"path": path, "token": token, "session": session, "name": name or None, "within_ms": timeout_ms}
     return print_result(options, text, facts)
@@ -270,7 +271,7 @@ LIMIT_SETTING = Setting(
 
 @Subcommand(
     summary="list the items of a queue: taken, waiting and set aside",
-    settings=(*SETTINGS, STALE_SETTING, LIMIT_SETTING),
+    settings=(*SETTINGS, STALE_READ_SETTING, LIMIT_SETTING),
     epilog=QUEUE_EPILOG,
     arguments=(Argument("path", metavar="PATH", help="the path of a queue"), JSON_LINES_FLAG),
 )
@@ -287,7 +288,10 @@ def queue(options: Namespace) -> int:
     for state, (count, items) in lists.items():
         shown = ITEM_STATE_FORMATS[state]
         title = f"{shown.title}: {count:,}" + (f", of which the first {len(items):,}" if len(items) < count else "")
-        rows = [[str(each.id), format_inline(each.item), str(each.attempts), *shown.cells(each)] for each in items]
+        rows = [
+            [str(each.id), format_inline_value(each.item), str(each.attempts), *shown.format_cells(each)]
+            for each in items
+        ]
         parts.append(f"{title}\n{format_table(['id', 'item', 'attempts', *shown.headings], rows)}" if rows else title)
     print("\n\n".join(parts))
     return 0
@@ -299,13 +303,13 @@ class ItemStateFormat(NamedTuple):
     Attributes:
         fields: The additional JSON fields for this state.
         headings: The additional table columns for this state.
-        cells: Returns an item's cells for those columns.
+        format_cells: Returns an item's cells for those columns.
     """
 
     title: str
     fields: tuple[str, ...]
     headings: tuple[str, ...]
-    cells: Callable[[Any], tuple[str, ...]]
+    format_cells: Callable[[Any], tuple[str, ...]]
 
 
 ITEM_STATE_FORMATS: Final = {

@@ -23,8 +23,8 @@ from copycat.errors import CopycatError
 from copycat.testing.processes import clean_environment
 
 READY_MESSAGE = "ready"
-GO_MESSAGE = "go"
-WARM_UP_S = 0.3  # or the length of the measurement, if that is shorter
+START_MESSAGE = "go"
+WARM_UP_SECONDS = 0.3  # or the length of the measurement, if that is shorter
 
 OperationStarter = Callable[[], "Future[Any]"]
 """A function that starts one operation and returns its future."""
@@ -41,7 +41,7 @@ class LoadGenerator:
     """
 
     def __init__(self, starts: Sequence[OperationStarter], in_flight: int) -> None:
-        self._starters = starts
+        self._operation_starters = starts
         self._in_flight_target = in_flight
         self._pending_count = 0
         self._deadline = 0.0
@@ -59,7 +59,7 @@ class LoadGenerator:
         self._deadline = started + seconds
         self._pending_count = self._in_flight_target
         for number in range(self._in_flight_target):
-            self._start_operation(self._starters[number % len(self._starters)], started)
+            self._start_operation(self._operation_starters[number % len(self._operation_starters)], started)
         await self._finished
         return time.perf_counter() - started
 
@@ -89,15 +89,15 @@ class LoadGenerator:
 
 async def run_measured_load(load: LoadGenerator, seconds: float) -> Measurements:
     """Warm up, wait for the parent's start signal, and return the latencies and CPU time of one measured run."""
-    await load.run(min(WARM_UP_S, seconds))
-    await wait_for_go()
+    await load.run(min(WARM_UP_SECONDS, seconds))
+    await wait_for_start_signal()
     cpu = time.process_time()
     took = await load.run(seconds)
     cpu = time.process_time() - cpu
     return {"seconds": took, "cpu_seconds": cpu, **summarize_latencies(load.latencies)}
 
 
-async def wait_for_go() -> None:
+async def wait_for_start_signal() -> None:
     """Print "ready", and wait until the parent process sends "go" on stdin.
 
     Raises:
@@ -105,7 +105,7 @@ async def wait_for_go() -> None:
     """
     print(READY_MESSAGE, flush=True)
     line = await asyncio.to_thread(sys.stdin.readline)
-    if line.strip() != GO_MESSAGE:
+    if line.strip() != START_MESSAGE:
         raise CopycatError("the process that started this client has ended")
 
 
@@ -183,10 +183,10 @@ CpuSecondsByMember = dict[str, float | None]
 
 
 def do_nothing() -> None:
-    """Do nothing. This is the default `on_start` callback of `measure_each`."""
+    """Do nothing. This is the default `on_start` callback of `measure_each_client`."""
 
 
-async def measure_each(
+async def measure_each_client(
     clients: Sequence[asyncio.subprocess.Process],
     servers: Mapping[str, int],
     on_start: Callable[[], object] = do_nothing,
@@ -204,14 +204,14 @@ async def measure_each(
         await asyncio.gather(*(expect_line(client, READY_MESSAGE) for client in clients))
         before = {name: cpu_seconds(process_id) for name, process_id in servers.items()}
         for client in clients:
-            send_line(client, GO_MESSAGE)
+            send_line(client, START_MESSAGE)
         on_start()
         found = await asyncio.gather(*(read_result(client) for client in clients))
         after = {name: cpu_seconds(process_id) for name, process_id in servers.items()}
         await asyncio.gather(*(client.wait() for client in clients))
     finally:
         await kill_clients(clients)
-    return found, {name: difference(before[name], after[name]) for name in servers}
+    return found, {name: difference_or_none(before[name], after[name]) for name in servers}
 
 
 async def measure(
@@ -222,7 +222,7 @@ async def measure(
     Args:
         leader: The leader's member id, which is a key of `servers`.
     """
-    found, used = await measure_each(clients, servers)
+    found, used = await measure_each_client(clients, servers)
     return {**combine_client_results(found), **server_cpu_costs(used, leader, sum(each["count"] for each in found))}
 
 
@@ -261,7 +261,7 @@ def medians(measured: Sequence[Measurements]) -> Measurements:
     return figures
 
 
-def difference(before: float | None, after: float | None) -> float | None:
+def difference_or_none(before: float | None, after: float | None) -> float | None:
     """Return `after - before`, or None if either reading is None."""
     return None if before is None or after is None else after - before
 

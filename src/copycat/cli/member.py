@@ -15,9 +15,9 @@ from copycat.cli.command import (
     timeout_setting,
 )
 from copycat.cli.servers import parse_member_addresses, require_target
-from copycat.errors import NOT_ALLOWED, AuthenticationError, NoLeaderError
+from copycat.errors import NOT_ALLOWED_MESSAGE_PREFIX, AuthenticationError, NoLeaderError
 from copycat.io.transport.tcp import TcpTransport
-from copycat.raft.inquiry import change_members, fetch_cluster_status, is_status, summary
+from copycat.raft.inquiry import change_members, fetch_cluster_status, is_real_status, summary
 from copycat.raft.protocol.members import Change, ChangeOutcome, ChangeRequest, decode_configuration
 from copycat.raft.protocol.status import StatusView
 from copycat.util.typedefs import JsonObject
@@ -48,10 +48,10 @@ cluster, or it cannot make the change now.
 STATUS_TIMEOUT_SECONDS = 1.0  # per member
 TRANSFER_RETRY_SECONDS = 2.0  # after this long, the leader has abandoned the transfer
 
-ACTIONS = {str(each): each for each in Change if each is not Change.ADD}
+MEMBERSHIP_CHANGES_BY_NAME = {str(each): each for each in Change if each is not Change.ADD}
 
 
-async def request_change(options: Namespace, seconds: float) -> ChangeOutcome:
+async def request_membership_change(options: Namespace, seconds: float) -> ChangeOutcome:
     """Request the membership change or leadership transfer that `options` describes, with a timeout of `seconds`.
 
     Errors from `change_members` propagate.
@@ -60,7 +60,7 @@ async def request_change(options: Namespace, seconds: float) -> ChangeOutcome:
     addresses = [member.endpoint for member in members]
     transport = TcpTransport(tls=options.tls)
     try:
-        request = ChangeRequest(ACTIONS[options.action], options.member)
+        request = ChangeRequest(MEMBERSHIP_CHANGES_BY_NAME[options.action], options.member)
         return await change_members(transport, addresses, request, seconds)
     finally:
         await transport.close()
@@ -106,15 +106,19 @@ async def transfer_leadership(options: Namespace) -> tuple[ChangeOutcome, str]:
                 f"{_explain_failed_transfer(cluster, transferee)}"
             )
         if leader is not None and (outcome is None or now >= requested_at + TRANSFER_RETRY_SECONDS):
-            outcome = await request_change(options, deadline - now)
+            outcome = await request_membership_change(options, deadline - now)
             requested_at = now
         await backoff.pause()
 
 
 def _raise_if_unauthenticated(members: Mapping[str, StatusView]) -> None:
     """Raise AuthenticationError if no member responded and at least one refused for lack of a certificate."""
-    reasons = ["" if is_status(answer) else answer["unreachable"] for answer in members.values()]
-    refusals = [NOT_ALLOWED + reason.partition(NOT_ALLOWED)[2] for reason in reasons if NOT_ALLOWED in reason]
+    reasons = ["" if is_real_status(answer) else answer["unreachable"] for answer in members.values()]
+    refusals = [
+        NOT_ALLOWED_MESSAGE_PREFIX + reason.partition(NOT_ALLOWED_MESSAGE_PREFIX)[2]
+        for reason in reasons
+        if NOT_ALLOWED_MESSAGE_PREFIX in reason
+    ]
     if refusals and all(reasons):
         raise AuthenticationError(refusals[0])
 
@@ -127,7 +131,7 @@ def _explain_failed_transfer(cluster: JsonObject, transferee: str) -> str:
     silent = [
         f"{name} does not answer: {answer['unreachable']}"
         for name, answer in others.items()
-        if name == (transferee or name) and not is_status(answer)
+        if name == (transferee or name) and not is_real_status(answer)
     ]
     reason = "; ".join(silent) or "no other member is both reachable and caught up"
     return f"{cluster['leader']} still leads: {reason}"
@@ -138,7 +142,7 @@ def _explain_failed_transfer(cluster: JsonObject, transferee: str) -> str:
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
-        Argument("action", choices=sorted(ACTIONS), help="the change to make"),
+        Argument("action", choices=sorted(MEMBERSHIP_CHANGES_BY_NAME), help="the change to make"),
         Argument("member", metavar="ID", nargs="?", default="", help="the member to change"),
         JSON_FLAG,
     ),
@@ -152,7 +156,7 @@ def member(options: Namespace) -> int:
         outcome, leader = asyncio.run(transfer_leadership(options))
         result = {"index": outcome.index, "members": None, "passive": None, "leader": leader}
         return print_result(options, f"{leader} leads", result)
-    outcome = asyncio.run(request_change(options, options.timeout))
+    outcome = asyncio.run(request_membership_change(options, options.timeout))
     configuration = decode_configuration(outcome.configuration)
     members = configuration.members
     passive = configuration.passive

@@ -124,7 +124,7 @@ class BackgroundWriter(io.RawIOBase):
             with self._condition:
                 self._buffer.append(bytes(data))
                 self._buffer_bytes += len(data)
-                self._trim(BUFFER_BYTES)
+                self._drop_oldest_lines(BUFFER_BYTES)
                 self._condition.notify_all()
         return len(data)
 
@@ -134,17 +134,17 @@ class BackgroundWriter(io.RawIOBase):
             return
         with self._condition:
             if not (self._is_stalled or self._condition.wait_for(self._is_drained, DRAIN_TIMEOUT_SECONDS)):
-                self._trim(FINAL_DRAIN_BYTES)
+                self._drop_oldest_lines(FINAL_DRAIN_BYTES)
                 self._is_stalled = not self._condition.wait_for(self._is_drained, DRAIN_TIMEOUT_SECONDS)
 
     def _is_drained(self) -> bool:
         return not (self._buffer or self._is_writing)
 
-    def _trim(self, size: int) -> None:
+    def _drop_oldest_lines(self, size: int) -> None:
         while self._buffer_bytes > size and len(self._buffer) > 1:
-            self._dropped_lines += self._pop().count(b"\n")
+            self._dropped_lines += self._pop_oldest_chunk().count(b"\n")
 
-    def _pop(self) -> bytes:
+    def _pop_oldest_chunk(self) -> bytes:
         data = self._buffer.popleft()
         self._buffer_bytes -= len(data)
         return data
@@ -153,12 +153,12 @@ class BackgroundWriter(io.RawIOBase):
         while True:
             with self._condition:
                 self._condition.wait_for(lambda: self._buffer)
-                data = self._pop()
+                data = self._pop_oldest_chunk()
                 # The thread may get the GIL only every few milliseconds, so it writes many lines at once. A pipe that
                 # other processes share keeps only PIPE_BUF bytes together, so it writes more only to catch up.
                 size = max(select.PIPE_BUF, self._buffer_bytes // 16)
                 while self._buffer and len(data) + len(self._buffer[0]) <= size:
-                    data += self._pop()
+                    data += self._pop_oldest_chunk()
                 dropped = self._dropped_lines
                 self._dropped_lines = 0
                 self._is_writing = True

@@ -3,9 +3,17 @@
 from argparse import Namespace
 from pathlib import Path
 
-from copycat.cli.command import FORCE_SETTING, JSON_FLAG, Argument, Setting, Subcommand, print_result, switch_setting
+from copycat.cli.command import (
+    FORCE_SETTING,
+    JSON_FLAG,
+    Argument,
+    Setting,
+    Subcommand,
+    make_boolean_setting,
+    print_result,
+)
 from copycat.cli.files import message_stream, output_path
-from copycat.cli.inspect import MACHINE_SETTINGS, create_machine_factory, inspect_path
+from copycat.cli.inspect import STATE_MACHINE_SETTINGS, create_machine_factory, inspect_path
 from copycat.errors import ConfigurationError, StorageError
 from copycat.io.serializer import Serializer
 from copycat.io.storage.disk import OsDisk
@@ -18,8 +26,10 @@ from copycat.util.typedefs import JsonValue
 SETTINGS = (
     Setting(name="to", metavar="FILE", help="the backup to write, which must not exist; - is stdout", is_required=True),
     FORCE_SETTING,
-    switch_setting("accept-loss", "write the backup even if acknowledged data is or may be lost", is_destructive=True),
-    *MACHINE_SETTINGS,
+    make_boolean_setting(
+        "accept-loss", "write the backup even if acknowledged data is or may be lost", is_destructive=True
+    ),
+    *STATE_MACHINE_SETTINGS,
 )
 
 EPILOG = """\
@@ -61,7 +71,8 @@ def _repair(options: Namespace, path: str) -> tuple[str, dict[str, JsonValue]]:
     lost = "\n".join(["lost:", *(f"- {loss}" for loss in salvage.losses)]) if salvage.losses else ""
     if lost and not options.accept_loss:
         raise StorageError(
-            f"with the state at index {salvage.best.log_end.index}, the best there is here, something is {lost}\n"
+            f"with the state at index {salvage.best_candidate.log_end.index}, the best there is here, something is "
+            f"{lost}\n"
             "If there is no better backup, and no other directory of these members, give --accept-loss"
         )
     file = write_backup(disk, salvage, create_machine_factory(options), Serializer(), target)
@@ -69,12 +80,12 @@ def _repair(options: Namespace, path: str) -> tuple[str, dict[str, JsonValue]]:
         "path": options.to,
         "index": file.header.index,
         "size": file.size,
-        "from": salvage.best.inspection.path,
+        "from": salvage.best_candidate.inspection.path,
         "losses": salvage.losses,
     }
     text = (
         f"{options.to}: the state at index {file.header.index}, {file.size} bytes, from "
-        f"{salvage.best.inspection.path}\n"
+        f"{salvage.best_candidate.inspection.path}\n"
         f"{lost or 'nothing that was acknowledged is lost'}\n"
         "make a new cluster of it: copycat restore"
     )

@@ -21,11 +21,11 @@ from copycat.cli.command import (
     import_resource_classes,
 )
 from copycat.cli.files import input_path
-from copycat.cli.inspect import MACHINE_SETTINGS, create_machine_factory, inspect_path
+from copycat.cli.inspect import STATE_MACHINE_SETTINGS, create_machine_factory, inspect_path
 from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.serializer import Serializer
 from copycat.io.storage.storage import ReadOnlyDisk
-from copycat.raft.offline.replay import oldest_state
+from copycat.raft.offline.replay import load_oldest_state
 from copycat.raft.offline.replay_results import ReplayedCommand, replay_commands, state_digests
 from copycat.raft.server.machines import MakeMachines
 
@@ -44,7 +44,7 @@ where); 2 usage error.
 """
 
 REPLAY_SETTINGS = (
-    *(each for each in MACHINE_SETTINGS if each.name == "resources"),
+    *(each for each in STATE_MACHINE_SETTINGS if each.name == "resources"),
     Setting(
         name="old", metavar="FOLDER", help="a folder with the modules of the earlier release, to compare results with"
     ),
@@ -79,7 +79,7 @@ class LogReplay:
     def __init__(self, path: str, machines: MakeMachines) -> None:
         self._disk = ReadOnlyDisk()
         self._inspection = inspect_path(self._disk, path)
-        self._executor = oldest_state(self._inspection, machines, Serializer())
+        self._executor = load_oldest_state(self._inspection, machines, Serializer())
         self.first_index = self._executor.applied_index + 1
         self.last_index = self._inspection.last_index
         self.state_digests: dict[str, str] = {}

@@ -8,9 +8,17 @@ from argparse import Namespace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from copycat.cli.command import JSON_FLAG, Argument, Setting, SettingError, Subcommand, print_result, switch_setting
+from copycat.cli.command import (
+    JSON_FLAG,
+    Argument,
+    Setting,
+    SettingError,
+    Subcommand,
+    make_boolean_setting,
+    print_result,
+)
 from copycat.cli.files import input_path
-from copycat.cli.inspect import MACHINE_SETTINGS, create_machine_factory
+from copycat.cli.inspect import STATE_MACHINE_SETTINGS, create_machine_factory
 from copycat.io.serializer import Serializer
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
 from copycat.io.transport.local import LocalTransport
@@ -23,7 +31,7 @@ from copycat.util.clock import SystemClock
 from copycat.util.place import parse_directory
 
 SETTINGS = (
-    switch_setting("check", "write nothing: check that the backup can be restored, and show its contents"),
+    make_boolean_setting("check", "write nothing: check that the backup can be restored, and show its contents"),
     Setting(name="id", help="the member to restore, which must be in --members"),
     Setting(
         name="members",
@@ -40,12 +48,14 @@ SETTINGS = (
         is_required=True,
         required_unless="check",
     ),
-    switch_setting("all", "create the directories of all members on this host, each named after its id, under --data"),
-    switch_setting(
+    make_boolean_setting(
+        "all", "create the directories of all members on this host, each named after its id, under --data"
+    ),
+    make_boolean_setting(
         "without-permissions",
         "turn permissions off in the new cluster, for example if it has no certificates; use for all members or none",
     ),
-    *MACHINE_SETTINGS,
+    *STATE_MACHINE_SETTINGS,
 )
 
 EPILOG = """\
@@ -112,19 +122,23 @@ def _restore(options: Namespace, path: str) -> int:
     except KeyboardInterrupt:
         print("interrupted: not every member is restored; run the same command again", file=sys.stderr)
         raise
-    if restored.gap.is_clock_behind:
+    if restored.index_gap.is_clock_behind:
         print(CLOCK_BEHIND_WARNING, file=sys.stderr)
     needs_certificates = restored.executor.access.mode == Mode.ON
     if needs_certificates:
         print(PERMISSIONS_WARNING, file=sys.stderr)
     directories = {member.id: storage.directory for member, storage in storages.items()}
     if options.json:
-        result = {"backup_index": restored.backup.index, "index": restored.base.index, "directories": directories}
+        result = {
+            "backup_index": restored.backup_header.index,
+            "index": restored.base.index,
+            "directories": directories,
+        }
         return print_result(options, "", result | {"begins_with": restored.digest.hex()})
     print(
-        f"{options.file}: the state at index {restored.backup.index} of cluster "
-        f"{restored.backup.cluster_id.hex()[:8] or 'unknown'} continues after index {restored.gap.last_index} in "
-        f"{', '.join(directories.values())}"
+        f"{options.file}: the state at index {restored.backup_header.index} of cluster "
+        f"{restored.backup_header.cluster_id.hex()[:8] or 'unknown'} continues after index "
+        f"{restored.index_gap.last_index} in {', '.join(directories.values())}"
     )
     listed = ",".join(map(str, members))
     resource_flags = [part for each in options.resources for part in ("--resources", each)]
@@ -157,7 +171,7 @@ def check_backup(options: Namespace, path: str) -> int:
                 )
             )
         )
-    backup = restored.backup
+    backup = restored.backup_header
     wall_ms = restored.executor.context.wall_ms
     time = datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(sep=" ", timespec="seconds") if wall_ms else None
     export = None if options.machine is not None else write_export(path, len)

@@ -1,7 +1,7 @@
 """`copycat server`: runs one member of a cluster as a standalone process.
 
 The process either has exclusive use of its data directory (`MemberService`), or serves the directory to programs that
-share it (`SharedService`). The code for `--stay`, `--renew` and `--awake` follows these classes.
+share it (`SharedDirectoryService`). The code for `--stay`, `--renew` and `--awake` follows these classes.
 """
 
 import asyncio
@@ -33,15 +33,15 @@ from copycat.cli.command import (
     exit_status_for,
     import_resource_classes,
     log_to_stderr,
+    make_boolean_setting,
     make_choice_parser,
     make_number_parser,
     parse_duration,
-    switch_setting,
 )
-from copycat.cli.etcd import ETCD_SETTINGS, MemberEtcdGateway, check_etcd_left_open
+from copycat.cli.etcd import ETCD_SETTINGS, MemberEtcdGateway, check_etcd_admits_everyone
 from copycat.cli.service import Service
 from copycat.errors import (
-    NOT_ALLOWED,
+    NOT_ALLOWED_MESSAGE_PREFIX,
     ConfigurationError,
     CopycatError,
     CorruptionError,
@@ -63,7 +63,7 @@ from copycat.io.transport.tls import ThirdPartyServerCredentials
 from copycat.io.transport.transport import Transport
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.events import Event
-from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_status
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_real_status
 from copycat.raft.protocol.members import NO_ADDRESS_MESSAGE, STANDALONE_MEMBER, Member, parse_members
 from copycat.raft.server.disk import HALTED_EXIT_STATUS, exit_on_disk_failure
 from copycat.raft.server.driver import Driver, Observer
@@ -71,7 +71,7 @@ from copycat.raft.server.incoming import listen_and_refuse
 from copycat.raft.server.memory import default_memory_limit
 from copycat.raft.server.options import MemberOptions, listen_address
 from copycat.raft.server.server import RaftServer
-from copycat.resource.loading import machines_of
+from copycat.resource.loading import state_machine_classes
 from copycat.shared.copycat import SharedCopycat
 from copycat.shared.holder import ServerEndpoints, ServingPriority
 from copycat.util.address import Address
@@ -88,7 +88,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-AWAKE_MAX_US = 10_000
+BUSY_POLL_MICROSECONDS_MAX = 10_000
 
 MEBIBYTES_MAX: Final = 64 << 20
 """The largest number that is accepted for a setting in MiB.
@@ -127,7 +127,7 @@ def setting_from_option(
     text = re.sub(r"^[A-Z](?=[a-z ])", lambda first: first[0].lower(), text)  # help texts start in lower case
     flag = flag or name.removesuffix("_ms").replace("_", "-")
     if isinstance(default, bool):
-        return switch_setting(flag, text)
+        return make_boolean_setting(flag, text)
     if (bounds := OPTION_RANGES.get(name)) is not None:
         if bounds.unit == "bytes":
             bounds = Range(bounds.minimum / MEBIBYTE, min(bounds.maximum / MEBIBYTE, MEBIBYTES_MAX), "MiB")
@@ -141,7 +141,7 @@ def setting_from_option(
 
 
 SETTINGS = (
-    switch_setting(
+    make_boolean_setting(
         "shared",
         "share --data with programs on this host that open it with shared=True; --id and --members become optional",
     ),
@@ -150,14 +150,14 @@ SETTINGS = (
     Setting(
         name="data", metavar="DIR", parse=parse_directory, help="the data directory of this member; created if missing"
     ),
-    switch_setting("memory", "keep data in memory instead of on disk: it is lost when the process exits"),
+    make_boolean_setting("memory", "keep data in memory instead of on disk: it is lost when the process exits"),
     setting_from_option(MemberOptions, "listen", metavar="HOST:PORT"),
     setting_from_option(MemberOptions, "join"),
-    switch_setting(
+    make_boolean_setting(
         "renew",
         "if the directory is empty and this id was removed from the cluster, join under a new id, such as a.2 for a",
     ),
-    switch_setting(
+    make_boolean_setting(
         "no-vote", "with --join: remain a passive member, which has no vote and serves only SERIALIZABLE reads"
     ),
     replace(
@@ -169,10 +169,10 @@ SETTINGS = (
     Setting(
         name="awake",
         metavar="US",
-        parse=make_number_parser(Range(0, AWAKE_MAX_US, "microseconds")),
+        parse=make_number_parser(Range(0, BUSY_POLL_MICROSECONDS_MAX, "microseconds")),
         default=0,
         help="microseconds to busy-poll for the next command before sleeping, while commands arrive in quick "
-        f"succession (default: 0); at most {AWAKE_MAX_US}; with spare CPUs, 500 reduces latency",
+        f"succession (default: 0); at most {BUSY_POLL_MICROSECONDS_MAX}; with spare CPUs, 500 reduces latency",
     ),
     setting_from_option(MemberOptions, "tls", metavar="FILE", parse=empty_to_none),
     setting_from_option(MemberOptions, "tls_optional"),
@@ -190,7 +190,9 @@ SETTINGS = (
         parse=Address.parse,
         help="serve /livez, /readyz, /metrics, and a console for browsers on this host; needs uvicorn",
     ),
-    switch_setting("http-actions", "with --http: let the console transfer leadership, take snapshots and end sessions"),
+    make_boolean_setting(
+        "http-actions", "with --http: let the console transfer leadership, take snapshots and end sessions"
+    ),
     Setting(
         name="metrics",
         metavar="HOST:PORT",
@@ -286,7 +288,7 @@ def _serve(options: Namespace, report_error: Callable[[CopycatError], None]) -> 
         renew_member_id(options, create_storage(options))
     elif not options.shared:
         resume_renewed_id(options)
-    service = SharedService(options) if options.shared else MemberService(options)
+    service = SharedDirectoryService(options) if options.shared else MemberService(options)
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(service.run())
@@ -295,7 +297,7 @@ def _serve(options: Namespace, report_error: Callable[[CopycatError], None]) -> 
             raise
         report_error(error)
         if options.stay:
-            asyncio.run(HaltedService(options, str(error), service.address).run())
+            asyncio.run(HaltedMemberService(options, str(error), service.address).run())
         return HALTED_EXIT_STATUS
     return 0
 
@@ -310,9 +312,9 @@ class MemberService(Service):
         endpoints = () if self._etcd is None else self._etcd.endpoints
         self._server = create_server(options, transport=self._transport, doors=endpoints, on_fatal=self._on_fatal)
         if self._etcd is not None:
-            self._server.health.checks["etcd_open"] = check_etcd_left_open
+            self._server.health.checks["etcd_open"] = check_etcd_admits_everyone
         if self._etcd is not None and (certificate := self._etcd.certificate) is not None:
-            self._server.health.certificates["--etcd-tls"] = lambda: certificate.expires_at
+            self._server.health.certificate_expiry_getters["--etcd-tls"] = lambda: certificate.expires_at
         self._options = options
         self._http_servers = AsyncExitStack()
 
@@ -372,7 +374,7 @@ def warn_if_permissions_lack_tls(server: RaftServer) -> None:
         )
 
 
-class SharedService(Service):
+class SharedDirectoryService(Service):
     """Runs a dedicated process that serves a shared directory, or waits to take over from the serving process."""
 
     has_halted = False  # another process takes over
@@ -401,7 +403,7 @@ class SharedService(Service):
         def create_member_server(doors: ServerEndpoints, on_fatal: Callable[[BaseException], None]) -> RaftServer:
             return create_server(options, storage, transport=self._transport, doors=doors, on_fatal=on_fatal)
 
-        names = [machine.type_name for machine in machines_of(import_resource_classes(options.resources))]
+        names = [machine.type_name for machine in state_machine_classes(import_resource_classes(options.resources))]
         self._copycat = SharedCopycat(
             storage,
             create_member_server,
@@ -439,7 +441,7 @@ class SharedService(Service):
         await self._http_servers.aclose()
 
 
-class HaltedService(Service):
+class HaltedMemberService(Service):
     """Keeps the process running for the time given by --stay after its member was removed or has halted.
 
     The process reports that it is live but not ready, and gives `reason` over HTTP and to clients that connect.
@@ -664,15 +666,17 @@ def choose_member_id(base_id: str, stored_id: str | None, statuses: StatusByMemb
     Raises:
         ConfigurationError: If the other members refuse this server's certificate.
     """
-    formed = [answer for answer in statuses.values() if is_status(answer) and answer.get("cluster_id")]
+    formed = [answer for answer in statuses.values() if is_real_status(answer) and answer.get("cluster_id")]
     if not formed:
         refusals = [
-            answer["unreachable"] for answer in statuses.values() if NOT_ALLOWED in answer.get("unreachable", "")
+            answer["unreachable"]
+            for answer in statuses.values()
+            if NOT_ALLOWED_MESSAGE_PREFIX in answer.get("unreachable", "")
         ]
         if refusals:
             raise ConfigurationError(
                 f"{refusals[0]}. If {base_id} was removed, its certificate was, too: make one for the id that comes "
-                f"next, such as {next_id(base_id, [base_id])}"
+                f"next, such as {next_renewed_member_id(base_id, [base_id])}"
             )
         return stored_id or base_id, stored_id not in (None, base_id)
     newest = max(formed, key=lambda answer: (answer["term"], answer["commit_index"]))
@@ -683,10 +687,10 @@ def choose_member_id(base_id: str, stored_id: str | None, statuses: StatusByMemb
         return present[0], False
     if stored_id is not None and stored_id not in removed:
         return stored_id, True
-    return (next_id(base_id, removed) if base_id in removed else base_id), True
+    return (next_renewed_member_id(base_id, removed) if base_id in removed else base_id), True
 
 
-def next_id(base_id: str, taken: Iterable[str]) -> str:
+def next_renewed_member_id(base_id: str, taken: Iterable[str]) -> str:
     """Return the next unused renewed id: b.2 after b, and b.3 after b.2."""
     numbers = [
         int(name.rpartition(".")[2]) for name in taken if name != base_id and is_same_or_renewed_id(name, base_id)
@@ -697,9 +701,9 @@ def next_id(base_id: str, taken: Iterable[str]) -> str:
 # -- --awake: busy-poll between commands that arrive in quick succession -----------------------------------------------
 
 
-POLL_SCORE_MAX = 8
+POLL_SUCCESS_SCORE_MAX = 8
 
-CONTENDED_YIELD_SECONDS = 0.001
+SLOW_SCHED_YIELD_SECONDS = 0.001
 """If `sched_yield` takes longer than this, other processes need the CPU, and busy polling pauses."""
 
 POLL_COOLDOWN_SECONDS = 1.0
@@ -720,7 +724,7 @@ class BusyPoller(Observer):
         self._poll_deadline = 0.0
         # Polling is on while the score is positive. It rises by 1 for a batch that arrives before the deadline, and
         # falls by 2 for a later batch.
-        self._score = 0
+        self._poll_success_score = 0
         self._cooldown_deadline = 0.0
         self.is_poll_scheduled = False
 
@@ -731,7 +735,11 @@ class BusyPoller(Observer):
     def stepping(self, driver: Driver, events: Sequence[Event]) -> None:
         if self._poll_deadline:
             came_in_time = self._clock.monotonic() < self._poll_deadline
-            self._score = min(self._score + 1, POLL_SCORE_MAX) if came_in_time else max(self._score - 2, 0)
+            self._poll_success_score = (
+                min(self._poll_success_score + 1, POLL_SUCCESS_SCORE_MAX)
+                if came_in_time
+                else max(self._poll_success_score - 2, 0)
+            )
             self._poll_deadline = 0.0
         if not self.is_poll_scheduled:
             self._schedule_poll()
@@ -749,8 +757,12 @@ class BusyPoller(Observer):
         if not self._poll_deadline:  # a batch has just ended
             self._poll_deadline = now + self._poll_seconds
         self.is_poll_scheduled = False
-        if self._score and self._cooldown_deadline <= now < self._poll_deadline and self._driver.is_running:
+        if (
+            self._poll_success_score
+            and self._cooldown_deadline <= now < self._poll_deadline
+            and self._driver.is_running
+        ):
             os.sched_yield()
-            if self._clock.monotonic() - now > CONTENDED_YIELD_SECONDS:
+            if self._clock.monotonic() - now > SLOW_SCHED_YIELD_SECONDS:
                 self._cooldown_deadline = now + POLL_COOLDOWN_SECONDS
             self._schedule_poll()

@@ -31,7 +31,7 @@ def require_target(options: Namespace) -> str:
     return given
 
 
-def reach_servers(options: Namespace) -> AbstractAsyncContextManager[ConnectionInfo]:
+def open_command_target(options: Namespace) -> AbstractAsyncContextManager[ConnectionInfo]:
     """Return a context manager that yields the members and client arguments for the command's target.
 
     If the target is a shared directory, this process keeps the directory open within the context, and serves it if no

@@ -21,7 +21,7 @@ class Service:
     """
 
     def __init__(self, *, until_eof: bool) -> None:
-        self._until_eof = until_eof
+        self._stops_on_stdin_eof = until_eof
         self._task: asyncio.Task[object] | None = None
         self._is_stopping = False
         self._failure: BaseException | None = None
@@ -49,7 +49,7 @@ class Service:
         loop = asyncio.get_running_loop()
         for number in STOP_SIGNALS:
             loop.add_signal_handler(number, self._request_stop)
-        if self._until_eof:
+        if self._stops_on_stdin_eof:
             loop.add_reader(sys.stdin.fileno(), self._on_stdin)
         try:
             await self.start()
@@ -74,7 +74,7 @@ class Service:
         for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
         install_pid1_signal_handlers()
-        if self._until_eof:
+        if self._stops_on_stdin_eof:
             loop.remove_reader(sys.stdin.fileno())
         if self._task is not None and not self._is_stopping:
             notify_systemd("STOPPING=1")

@@ -14,7 +14,7 @@ from copycat.io.transport.transport import Accept, Connection, FrameHandler, Ser
 from copycat.io.transport.unix import UnixTransport
 from copycat.opening import open
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Member
-from copycat.shared.files import SHARED_ON_PREFIX, SOCKET_FILE, read_notes
+from copycat.shared.files import SHARED_MARKER_LINE_PREFIX, SOCKET_FILE, read_notes
 from copycat.shared.holder import SHARED_SERVER_ADDRESS
 from copycat.util.address import Address
 
@@ -112,7 +112,7 @@ def find_serving_process(directory: str, network: Transport) -> ConnectionInfo:
         raise to_storage_error(directory, error) from error
     if holder is None:
         raise ConnectError(f"no process has {directory} open; to see what is in it: copycat inspect {directory}")
-    if not any(note.startswith(SHARED_ON_PREFIX) for note in notes):
+    if not any(note.startswith(SHARED_MARKER_LINE_PREFIX) for note in notes):
         raise ConnectError(f"{directory} is in use by {holder}, which does not share it: name its address instead")
     return _connection_info(directory, network)
 

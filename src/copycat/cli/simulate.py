@@ -33,10 +33,10 @@ from copycat.cli.text import format_number, format_table
 from copycat.testing.simulator.marks import MARKS
 from copycat.util.typedefs import JsonObject
 from copycat_trials.faults import FAULTS
-from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, REPORT_COUNTERS, Report, run_seed
+from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, REPORT_COUNTER_FIELDS, Report, run_seed
 from copycat_trials.seeds.schedules import SCHEDULES, run_schedule
 from copycat_trials.seeds.script import Script, ScriptError, parse
-from copycat_trials.seeds.settings import SEED_CONDITIONS
+from copycat_trials.seeds.settings import SETTINGS_PREDICATES_BY_CONDITION
 from copycat_trials.seeds.shrink import SHRINK_RUNS_MAX, shrink
 
 SETTINGS = (
@@ -93,7 +93,7 @@ exit status: 0 all guarantees held; 1 a seed failed, or fault coverage was too l
 
 PROGRESS_INTERVAL_SECONDS = 10.0
 
-COVERAGE_SEEDS_MIN = 100
+SEEDS_MIN_FOR_COVERAGE_CHECK = 100
 """The minimum number of seeds for which fault coverage is checked. It is also the default number of seeds."""
 
 
@@ -112,7 +112,7 @@ def simulate(options: Namespace) -> int:
     if is_single_run:
         return run_script(options)
     first = options.seed if options.seed is not None else 0
-    count = options.seeds or (1 if options.seed is not None else COVERAGE_SEEDS_MIN)
+    count = options.seeds or (1 if options.seed is not None else SEEDS_MIN_FOR_COVERAGE_CHECK)
     jobs = min(count, options.jobs or os.cpu_count() or 1)
     started = last_progress = time.monotonic()
     reports: list[Report] = []
@@ -207,7 +207,9 @@ def _format_summary(totals: JsonObject) -> str:
         if isinstance(value, int | float)
     ]
     rows += [
-        [f"{part}: {what}", format_number(count)] for part in REPORT_COUNTERS for what, count in totals[part].items()
+        [f"{part}: {what}", format_number(count)]
+        for part in REPORT_COUNTER_FIELDS
+        for what, count in totals[part].items()
     ]
     lines = [format_table(["", "in all"], rows)]
     lines += [f"too little happened: {what}" for what in totals["shortcomings"]]
@@ -217,7 +219,9 @@ def _format_summary(totals: JsonObject) -> str:
 
 def summarize_reports(reports: Sequence[Report], seconds: float, real_seconds: float) -> JsonObject:
     """Aggregate the reports of all seeds into one JSON object."""
-    counters = {name: sum((getattr(report, name) for report in reports), Counter[str]()) for name in REPORT_COUNTERS}
+    counters = {
+        name: sum((getattr(report, name) for report in reports), Counter[str]()) for name in REPORT_COUNTER_FIELDS
+    }
     simulated = sum(report.seconds for report in reports)
     cpu = sum(report.cpu_seconds for report in reports)
     return {
@@ -259,15 +263,16 @@ def _summarize_outages(seconds: Sequence[float]) -> dict[str, int]:
 def find_coverage_gaps(reports: Sequence[Report], seconds: float) -> list[str]:
     """Return a description of each fault or condition that occurred too rarely for the runs to be meaningful.
 
-    The list is empty for fewer than `COVERAGE_SEEDS_MIN` seeds, or for runs shorter than the default.
+    The list is empty for fewer than `SEEDS_MIN_FOR_COVERAGE_CHECK` seeds, or for runs shorter than the default.
     """
-    if len(reports) < COVERAGE_SEEDS_MIN or seconds < FAULT_PHASE_SECONDS:
+    if len(reports) < SEEDS_MIN_FOR_COVERAGE_CHECK or seconds < FAULT_PHASE_SECONDS:
         return []
     changes = sum(report.elections > 1 for report in reports)
     happened = Counter(name for report in reports for name in {action.fault for action in report.actions})
     reached = Counter(mark for report in reports for mark in report.marks)
     circumstance_counts = {
-        what: sum(holds(report.settings) for report in reports) for what, holds in SEED_CONDITIONS.items()
+        what: sum(holds(report.settings) for report in reports)
+        for what, holds in SETTINGS_PREDICATES_BY_CONDITION.items()
     }
     undecided = sum(report.checked["unknown verdicts"] for report in reports)
     invoked = sum(report.invoked for report in reports)
@@ -283,7 +288,7 @@ def find_coverage_gaps(reports: Sequence[Report], seconds: float) -> list[str]:
         *((happened[name] >= 0.05 * len(reports), f"the fault {name!r} in {happened[name]} seeds") for name in FAULTS),
         *(
             (circumstance_counts[what] >= 0.05 * len(reports), f"{what}, in {circumstance_counts[what]} seeds")
-            for what in SEED_CONDITIONS
+            for what in SETTINGS_PREDICATES_BY_CONDITION
         ),
         *((reached[mark] > 0, f"never: {mark}") for mark in MARKS),
         (undecided == 0, f"{undecided} histories that the checker did not decide in time"),

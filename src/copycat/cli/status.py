@@ -22,7 +22,7 @@ from copycat.cli.command import (
 )
 from copycat.cli.servers import require_target, resolve_servers
 from copycat.cli.text import format_table
-from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_status, summary, why_certificate_refused
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_real_status, summary, why_certificate_refused
 from copycat.raft.protocol.health import merge_problem_texts
 from copycat.raft.protocol.rights import escape_unprintable
 from copycat.raft.protocol.status import StatusView
@@ -82,7 +82,7 @@ def format_cluster_status(cluster: JsonObject) -> str:
     """Format a cluster's status as a table of members, followed by lines on the leader and on any problems."""
     rows = []
     for name, answer in cluster["members"].items():
-        if is_status(answer):
+        if is_real_status(answer):
             # Some fields are visible only to users with the administer right.
             rows.append([str(answer.get(field, "")) for field in COLUMNS.values()])
         else:
@@ -92,7 +92,7 @@ def format_cluster_status(cluster: JsonObject) -> str:
     elif refusal := why_certificate_refused(cluster["members"]):
         line = refusal
     else:
-        is_silent = not any(map(is_status, cluster["members"].values()))  # the table already shows why
+        is_silent = not any(map(is_real_status, cluster["members"].values()))  # the table already shows why
         line = f"no leader: {'no member answered' if is_silent else cluster['why_no_leader']}"
     # Feature levels cannot rise without a leader.
     levels = feature_level_lines(cluster["members"]) if cluster["leader"] else []
@@ -152,7 +152,7 @@ def feature_level_lines(members: Mapping[str, StatusView]) -> list[str]:
     The line gives the active level and the members that hold it back. Members whose release does not report feature
     levels count as level 1.
     """
-    present = {name: answer for name, answer in members.items() if is_status(answer)}
+    present = {name: answer for name, answer in members.items() if is_real_status(answer)}
     supported = {name: answer.get("levels_known", {}) for name, answer in present.items()}
     lines = []
     for name in sorted({name for levels in supported.values() for name in levels}):
@@ -188,7 +188,7 @@ def explain_not_ready(cluster: JsonObject, commit_index: int) -> str | None:
     if cluster["leader"] is None:
         return f"there is no leader: {cluster['why_no_leader']}"
     for name, answer in cluster["members"].items():
-        if not is_status(answer):
+        if not is_real_status(answer):
             if "reached_by" in answer:
                 return f"{name} cannot be asked from here, so name its address, too: {answer['unreachable']}"
             return f"{name} does not answer: {answer['unreachable']}"
@@ -258,6 +258,6 @@ def status(options: Namespace) -> int:
     if why is not None:
         message = f"not every member was ready within {options.wait:g} s: {escape_unprintable(why)}"
         print(f"copycat status: {message}", file=sys.stderr)
-    if not any(map(is_status, cluster["members"].values())):
+    if not any(map(is_real_status, cluster["members"].values())):
         return EXIT_UNAVAILABLE
     return 0 if cluster["leader"] and why is None else EXIT_FAILED

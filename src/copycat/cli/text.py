@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from copycat.adapters.base import format_inline
+from copycat.adapters.base import format_inline_value
 
 
 def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -11,7 +11,7 @@ def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     A row may have fewer cells than there are headings. Its last cell then extends across the remaining columns. Line
     breaks in cells are escaped, so cells may contain user-supplied text.
     """
-    rows = [[format_inline(cell) for cell in row] for row in rows]
+    rows = [[format_inline_value(cell) for cell in row] for row in rows]
     full = [row for row in rows if len(row) == len(headings)]
     widths = [max(len(row[at]) for row in [headings, *full]) for at in range(len(headings))]
     widths[0] = max([widths[0], *(len(row[0]) for row in rows)])

@@ -27,7 +27,7 @@ from copycat.coordination import DistributedLeaderElection, DistributedLock, Dis
 from copycat.errors import CopycatError, IndeterminateError, Outcome, RetryableError, SessionError
 
 CHAIN_KEY = "chain"
-SESSION_TIMEOUT_S = 15.0
+SESSION_TIMEOUT_SECONDS = 15.0
 READ_BATCH_SIZE = 2_000
 
 Map = DistributedMap[str, str]
@@ -97,7 +97,7 @@ class Writer:
     keys_duplicated: int = 0
     next_chain_value: int = 1
     chain_acknowledged: list[int] = field(default_factory=list)
-    chain_unsure: set[int] = field(default_factory=set)
+    indeterminate_chain_values: set[int] = field(default_factory=set)
     chain_lost: int = 0
     chain_duplicated: int = 0
 
@@ -108,7 +108,10 @@ class Writer:
             first = self.next_key
             link = self.next_chain_value
             self.next_key += pace.batch
-            puts = [self.map.put(unique_key(number), self.value_of(number)) for number in range(first, self.next_key)]
+            puts = [
+                self.map.put(unique_key(number), self.value_for_key_number(number))
+                for number in range(first, self.next_key)
+            ]
             chained = self.map.put(CHAIN_KEY, str(link))
             *results, previous = await asyncio.gather(*puts, chained, return_exceptions=True)
             outcomes = map(self._record_unique_put, range(first, self.next_key), results)
@@ -123,7 +126,7 @@ class Writer:
         """The number of puts that failed or whose outcome is unknown."""
         return self.next_key - len(self.acknowledged) + self.next_chain_value - 1 - len(self.chain_acknowledged)
 
-    def value_of(self, number: int) -> str:
+    def value_for_key_number(self, number: int) -> str:
         """Return the 100-character value for the key with this number. Every key has a different value."""
         return f"{self.name}/{number}".ljust(100, ".")
 
@@ -142,7 +145,7 @@ class Writer:
             _raise_unless_expected(previous)
             if isinstance(previous, CopycatError) and previous.outcome is Outcome.NOT_APPLIED:
                 return False
-            self.chain_unsure.add(link)
+            self.indeterminate_chain_values.add(link)
             self.next_chain_value = link + 1
             return False
         self.next_chain_value = link + 1
@@ -152,7 +155,9 @@ class Writer:
             self.chain_duplicated += 1
         else:
             # Any value between the previous value and this one was lost, unless its put had an unknown outcome.
-            self.chain_lost += sum(missing not in self.chain_unsure for missing in range(before + 1, link))
+            self.chain_lost += sum(
+                missing not in self.indeterminate_chain_values for missing in range(before + 1, link)
+            )
         return True
 
 
@@ -172,7 +177,9 @@ async def read_back(client: CopycatClient, writer: Writer) -> tuple[ResultRow, R
     for start in range(0, len(writer.acknowledged), READ_BATCH_SIZE):
         chunk = writer.acknowledged[start : start + READ_BATCH_SIZE]
         found = await asyncio.gather(*(values.get(unique_key(number)) for number in chunk))
-        keys.found += sum(value == writer.value_of(number) for number, value in zip(chunk, found, strict=True))
+        keys.found += sum(
+            value == writer.value_for_key_number(number) for number, value in zip(chunk, found, strict=True)
+        )
     keys.lost = keys.acknowledged - keys.found
     end = int(await values.get(CHAIN_KEY) or 0)
     return keys, _chain_result_row(writer, end)
@@ -183,7 +190,7 @@ def _chain_result_row(writer: Writer, end: int) -> ResultRow:
     missing = sum(link > end for link in writer.chain_acknowledged)
     # The stored value must come from the last acknowledged put, or from a later put whose outcome is unknown.
     last = max(writer.chain_acknowledged, default=0)
-    is_foreign = end > last and end not in writer.chain_unsure
+    is_foreign = end > last and end not in writer.indeterminate_chain_values
     lost = min(links, writer.chain_lost + missing)
     return ResultRow(links, links - lost, lost, writer.chain_duplicated + is_foreign)
 
@@ -199,7 +206,7 @@ async def open_writers(addresses: str, count: int) -> list[Writer]:
 
     async def open_writer(number: int) -> Writer:
         name = f"demo-{number}"
-        client = CopycatClient(addresses, session_timeout=SESSION_TIMEOUT_S, timeout=None)
+        client = CopycatClient(addresses, session_timeout=SESSION_TIMEOUT_SECONDS, timeout=None)
         await client.open()
         return Writer(name, client, await client.create(name, DistributedMap[str, str]))
 
@@ -253,7 +260,7 @@ class CounterJob:
 
     async def read_back(self, reader: CopycatClient) -> ResultRow:
         value = await reader.create(self.values[0].path, DistributedAtomicValue[int])
-        return compare_counts(self.acknowledged, self.indeterminate, await value.get() or 0)
+        return counter_result_row(self.acknowledged, self.indeterminate, await value.get() or 0)
 
 
 @dataclass(slots=True)
@@ -267,7 +274,7 @@ class LockJob:
     name: str = "lock"
     acknowledged: int = 0
     indeterminate: int = 0
-    out_of_order: int = 0
+    out_of_order_tokens: int = 0
 
     async def run(self, pace: WriteRate) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -281,7 +288,7 @@ class LockJob:
             try:
                 async with lock.hold() as held:
                     token, turns = await notes.get(LOCK_COUNTER_KEY) or [0, 0]
-                    self.out_of_order += held.token <= token
+                    self.out_of_order_tokens += held.token <= token
                     await notes.put(LOCK_COUNTER_KEY, [held.token, turns + 1])
                 self.acknowledged += 1
             except (IndeterminateError, RetryableError, SessionError):
@@ -291,8 +298,8 @@ class LockJob:
     async def read_back(self, reader: CopycatClient) -> ResultRow:
         notes = await reader.create(self.locks[0][1].path, DistributedMap[str, list[int]])
         _, turns = await notes.get(LOCK_COUNTER_KEY) or [0, 0]
-        row = compare_counts(self.acknowledged, self.indeterminate, turns)
-        row.duplicated += self.out_of_order
+        row = counter_result_row(self.acknowledged, self.indeterminate, turns)
+        row.duplicated += self.out_of_order_tokens
         return row
 
 
@@ -308,7 +315,7 @@ class TopicJob:
     acknowledged: list[tuple[int, int]] = field(default_factory=list)
     indeterminate: set[tuple[int, int]] = field(default_factory=set)
     received: list[list[tuple[int, int]]] = field(default_factory=list)  # one list per subscriber
-    gaps: int = 0
+    event_gap_count: int = 0
     delivery_timeout: float = DELIVERY_TIMEOUT_SECONDS
 
     async def subscribe(self) -> None:
@@ -319,7 +326,7 @@ class TopicJob:
             await topic.on_message(partial(_record_message, received), on_gap=self._on_gap)
 
     def _on_gap(self) -> None:
-        self.gaps += 1
+        self.event_gap_count += 1
 
     async def run(self, pace: WriteRate) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -360,7 +367,7 @@ class TopicJob:
         everywhere = expected.intersection(*map(set, self.received))
         repeated = sum(sum(Counter(heard).values()) - len(set(heard)) for heard in self.received)
         unexpected = sum(len(set(heard) - expected - self.indeterminate) for heard in self.received)
-        disordered = sum(heard != self.received[0] for heard in self.received) if not self.gaps else 0
+        disordered = sum(heard != self.received[0] for heard in self.received) if not self.event_gap_count else 0
         lost = len(expected) - len(everywhere) + disordered
         return ResultRow(len(expected), len(everywhere), lost, repeated + unexpected)
 
@@ -370,7 +377,7 @@ def _record_message(received: list[tuple[int, int]], message: list[int]) -> None
     received.append((epoch, number))
 
 
-def compare_counts(acknowledged: int, indeterminate: int, found: int) -> ResultRow:
+def counter_result_row(acknowledged: int, indeterminate: int, found: int) -> ResultRow:
     """Return the result row for a counter whose final value is `found`.
 
     The value must be at least `acknowledged`, and may exceed it by the number of operations with an unknown outcome.

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, Generic, TypeVar, overload
 
 from copycat.coordination.claims import Grant, LockRequester, LockRequestFuture
-from copycat.coordination.scope import AsyncScope, HeldScope, body_exit_error
+from copycat.coordination.scope import AsyncScope, HeldScope, normalize_exit_error
 from copycat.coordination.wait_queue import AcquireResult
 from copycat.errors import ConfigurationError, LockTimeoutError, LostError, NoAnswerError, UsageError
 from copycat.util.usage_hints import formerly
@@ -61,7 +61,7 @@ class HeldTogether(AsyncScope, Generic[R]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._release_all(body_exit_error(error))
+        await self._release_all(normalize_exit_error(error))
 
     def _proxy_for_body(self, is_caller: Callable[[], bool]) -> list[Grant]:
         """Declare that the code holding these locks runs outside the entering task, and return the grants.
@@ -154,14 +154,14 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldToget
     async def enter(entered: EnteredScopes) -> tuple[Grant, ...]:
         held: dict[HeldScope[Grant], Grant] = {}
         requests: list[tuple[LockRequester, LockRequestFuture]] = []
-        allowed = scopes[0]._requester._response_timeout if seconds == 0 else seconds
+        allowed = scopes[0]._requester._response_timeout_seconds if seconds == 0 else seconds
         time_limit = asyncio.timeout(None if allowed == inf else allowed)
         try:
             async with time_limit:
                 for scope in sorted(scopes, key=acquisition_order):
                     if seconds == 0:
                         scope._acquire = partial(_acquire_nowait, scope._acquire)
-                    scope._acquire = partial(_acquire_and_record, scope, scope._acquire, requests)
+                    scope._acquire = partial(_acquire_and_record_request, scope, scope._acquire, requests)
                     held[scope] = await scope.__aenter__()
                     entered.append(scope)
         except TimeoutError as error:
@@ -176,7 +176,7 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldToget
     return HeldTogether(enter)
 
 
-def _acquire_and_record(
+def _acquire_and_record_request(
     scope: HeldScope[A],
     acquire: Callable[[], LockRequestFuture],
     requests: list[tuple[LockRequester, LockRequestFuture]],

@@ -25,7 +25,7 @@ from copycat.coordination.wait_queue import (
     AcquireResult,
     GrantField,
     RequestKey,
-    Terms,
+    RequestParameters,
     WaitQueueMachine,
 )
 from copycat.resource import (
@@ -64,7 +64,7 @@ class PoolRequest(AcquireRequest):
         self, session: Session, instance: int, request: int, terms: Iterable[int | bytes], token: int = 0
     ) -> None:
         super().__init__(session, instance, request)
-        self.terms: Terms = tuple(terms)
+        self.terms: RequestParameters = tuple(terms)
         self.token = token
 
 
@@ -82,7 +82,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
             that are short of memory then still accept acquire commands.
     """
 
-    frees: ClassVar[bool] = False
+    acquire_frees_memory: ClassVar[bool] = False
 
     def __init__(self) -> None:
         super().__init__()
@@ -92,7 +92,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
 
     def configure(self, executor: Executor) -> None:
         self._executor = executor
-        executor.register_command(ACQUIRE, self._acquire, needs=Right.LOCK, frees=self.frees)
+        executor.register_command(ACQUIRE, self._acquire, needs=Right.LOCK, frees=self.acquire_frees_memory)
         executor.register_command(WITHDRAW, self._withdraw, needs=NO_RIGHT, frees=True)
         executor.register_command(RELEASE, self._release, needs=NO_RIGHT, frees=True)
         executor.register_check(CHECK_TOKEN, self._check_token, needs=Right.LOCK)
@@ -104,13 +104,13 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         """Raise an exception if a request's parameters are invalid, or can never be satisfied."""
         raise NotImplementedError
 
-    def _can_satisfy(self, claim: PoolRequest) -> bool:
+    def _can_satisfy_request(self, claim: PoolRequest) -> bool:
         """Return whether the permits, lock or item that the request asks for are available now."""
         raise NotImplementedError
 
     def _can_grant_immediately(self, claim: PoolRequest) -> bool:
         """Return whether a new request can be granted without waiting."""
-        return not self._wait_queue and self._can_satisfy(claim)
+        return not self._wait_queue and self._can_satisfy_request(claim)
 
     def _take_from_pool(self, claim: PoolRequest) -> list[GrantField]:
         """Allocate the permits, lock or item for a granted request, and return any extra values for its holder."""
@@ -131,7 +131,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         self._remove_session_waiters(session)
         for claim in list(self._grants_by_session.get(session.id, {}).values()):
             self._end_grant(claim)
-        self._serve_waiters()
+        self._grant_waiting_requests()
 
     def delete(self) -> None:
         """Notify the holders and the waiters that the resource was deleted, and release all grants."""
@@ -162,14 +162,14 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
             self._end_grant(claim)
         else:
             self._remove_waiter(key)
-        self._serve_waiters()
+        self._grant_waiting_requests()
 
     def _release(self, commit: Commit, token: int) -> bool:
         claim = self._grants_by_token.get(token)
         if claim is None or claim.session.id != commit.session.id:
             return False
         self._end_grant(claim)
-        self._serve_waiters()
+        self._grant_waiting_requests()
         return True
 
     def _check_token(self, _commit: Commit, token: int) -> int | None:
@@ -181,13 +181,13 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
 
     def _time_out(self, session_id: int, instance: int, request: int) -> None:
         super()._time_out(session_id, instance, request)
-        self._serve_waiters()  # the next request may need less
+        self._grant_waiting_requests()  # the next request may need less
 
-    def _serve_waiters(self) -> None:
+    def _grant_waiting_requests(self) -> None:
         """Grant waiting requests in queue order, and stop at the first request that cannot be satisfied."""
         while self._wait_queue:
             claim = next(iter(self._wait_queue.values()))
-            if not self._can_satisfy(claim):
+            if not self._can_satisfy_request(claim):
                 return
             self._grant_to_waiter(claim)
 
@@ -221,9 +221,9 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         """Return the newest fencing token, the holders, the wait queue, and the ages of the requests."""
         return chain(
             section("token", [[self._fencing_token]]),
-            section("held", iter_parts([_snapshot_row(claim) for claim in self._grants_by_token.values()])),
-            section("line", iter_parts([_snapshot_row(claim) for claim in self._wait_queue.values()])),
-            self._snapshot_ages(),
+            section("held", iter_parts([_request_to_snapshot_row(claim) for claim in self._grants_by_token.values()])),
+            section("line", iter_parts([_request_to_snapshot_row(claim) for claim in self._wait_queue.values()])),
+            self._snapshot_request_times(),
         )
 
     def restore(self, parts: Iterable[Section]) -> None:
@@ -237,7 +237,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
                 ages.append(part)
             else:
                 self.restore_section(name, part)
-        self._restore_ages(ages)
+        self._restore_request_times(ages)
 
     def restore_section(self, name: str, part: FlatRows) -> None:
         """Load a snapshot part that a subclass added. Raise ValueError for an unknown section."""
@@ -253,5 +253,5 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
                 self._add_waiter(claim)
 
 
-def _snapshot_row(claim: PoolRequest) -> Row:
+def _request_to_snapshot_row(claim: PoolRequest) -> Row:
     return (*claim.key, 0 if claim.timer is None else claim.timer.id, claim.token, claim.terms)

@@ -13,14 +13,14 @@ STALE_HEAP_ENTRIES_ALLOWED: Final = 64
 T = TypeVar("T", int, tuple[int, int])
 
 
-class ReadyItems(list[int], Derived):
+class ReadyItemIdHeap(list[int], Derived):
     """A heap of the ids of the items that are ready to be taken.
 
     Since version 5 of the queue, items with a time to live are in `ExpiringItems` instead.
     """
 
 
-class DeadIds(list[int], Derived):
+class DeadItemIds(list[int], Derived):
     """The sorted ids of the dead-lettered items."""
 
 
@@ -35,7 +35,7 @@ class ExpiringItems(Derived):
 
     def __init__(self) -> None:
         self._ids_by_expiry: dict[int, list[int]] = {}  # expiry time -> heap of ids, never empty
-        self._group_heads: list[
+        self._lowest_id_per_expiry: list[
             tuple[int, int]
         ] = []  # heap of (lowest id, expiry time) of each group, and stale entries
 
@@ -44,48 +44,52 @@ class ExpiringItems(Derived):
         group = self._ids_by_expiry.setdefault(expires_at, [])
         heappush(group, id_)
         if group[0] == id_:
-            heappush(self._group_heads, (id_, expires_at))
+            heappush(self._lowest_id_per_expiry, (id_, expires_at))
 
     def peek(self, now: int) -> int | None:
         """Return the lowest id of an item that has not expired, or None."""
-        heads = self._group_heads
-        while heads and not self._is_valid(heads[0], now):
+        heads = self._lowest_id_per_expiry
+        while heads and not self._is_live_heap_entry(heads[0], now):
             heappop(heads)
         return heads[0][0] if heads else None
 
     def pop(self) -> int:
         """Remove and return the id that `peek` has just returned."""
-        id_, until = heappop(self._group_heads)
+        id_, until = heappop(self._lowest_id_per_expiry)
         group = self._ids_by_expiry[until]
         heappop(group)
         if group:
-            heappush(self._group_heads, (group[0], until))
+            heappush(self._lowest_id_per_expiry, (group[0], until))
         else:
             del self._ids_by_expiry[until]
         return id_
 
-    def in_order(self, now: int, limit: int) -> Iterator[int]:
+    def iter_unexpired_ids(self, now: int, limit: int) -> Iterator[int]:
         """Yield the lowest `limit` ids of items that have not expired, in order."""
-        heads = (head for head, _ in groupby(iter_heap_sorted(self._group_heads)) if self._is_valid(head, now))
+        heads = (
+            head
+            for head, _ in groupby(iter_heap_sorted(self._lowest_id_per_expiry))
+            if self._is_live_heap_entry(head, now)
+        )
         return islice(
             merge(*(iter_heap_sorted(self._ids_by_expiry[until]) for _, until in islice(heads, limit))), limit
         )
 
-    def drop_group(self, executor: Executor, expires_at: int) -> None:
+    def remove_expiring_at(self, executor: Executor, expires_at: int) -> None:
         """Remove all items that expire at exactly the log time `expires_at`."""
         executor.let_go(self._ids_by_expiry.pop(expires_at, []))
-        if len(self._group_heads) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(self._ids_by_expiry):
-            self._group_heads = [(group[0], each) for each, group in self._ids_by_expiry.items()]
-            heapify(self._group_heads)
+        if len(self._lowest_id_per_expiry) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(self._ids_by_expiry):
+            self._lowest_id_per_expiry = [(group[0], each) for each, group in self._ids_by_expiry.items()]
+            heapify(self._lowest_id_per_expiry)
 
     def clear(self, executor: Executor) -> None:
         """Remove all items from the index."""
         executor.let_go(self._ids_by_expiry)
-        executor.let_go(self._group_heads)
+        executor.let_go(self._lowest_id_per_expiry)
         self._ids_by_expiry = {}
-        self._group_heads = []
+        self._lowest_id_per_expiry = []
 
-    def _is_valid(self, head: tuple[int, int], now: int) -> bool:
+    def _is_live_heap_entry(self, head: tuple[int, int], now: int) -> bool:
         id_, until = head
         group = self._ids_by_expiry.get(until)
         return until > now and group is not None and group[0] == id_

@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from copycat.coordination.permit_pool import PoolMachine, PoolRequest
-from copycat.coordination.queue_index import DeadIds, ExpiringItems, ReadyItems, iter_heap_sorted
+from copycat.coordination.queue_index import DeadItemIds, ExpiringItems, ReadyItemIdHeap, iter_heap_sorted
 from copycat.coordination.wait_queue import DELETED, UNKNOWN_AGE, GrantField
 from copycat.raft.protocol.operations import BatchResults, WireOperation
 from copycat.resource import (
@@ -120,8 +120,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     requests in snapshots.
     """
 
-    frees = True
-    _ages_version = 5
+    acquire_frees_memory = True
+    _first_version_with_request_ages = 5
 
     def __init__(self) -> None:
         super().__init__()
@@ -131,9 +131,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._item_metadata = ItemMetadataTable(self._expire, self._forget_id)
         self._last_item_id = 0  # the id of the most recently put item
         self._audience = Audience(may_miss=True)
-        self._ready_ids = ReadyItems()
+        self._ready_ids = ReadyItemIdHeap()
         self._expiring_ids = ExpiringItems()
-        self._dead_ids = DeadIds()
+        self._dead_ids = DeadItemIds()
 
     def __len__(self) -> int:
         return len(self._items) + len(self._dead_items)
@@ -170,7 +170,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         if version == 5 and self._item_metadata:
             # Members may differ in which expired items they have skipped, so the indexes are rebuilt from the items.
             self._rebuild_indexes()
-            self._serve_waiters()
+            self._grant_waiting_requests()
 
     @found_sessions
     def close(self, session: Session) -> None:
@@ -213,9 +213,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         )
 
     def _is_snapshot_exact(self) -> bool:
-        return self._executor.version >= 5 or not self._executor.overdue(self._expire)  # see `_can_satisfy`
+        return self._executor.version >= 5 or not self._executor.overdue(self._expire)  # see `_can_satisfy_request`
 
-    def _count_ended_entries(self) -> int:
+    def _count_expired_entries(self) -> int:
         return self._executor.overdue(self._expire)
 
     def restore(self, parts: Iterable[Section]) -> None:
@@ -226,7 +226,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _rebuild_indexes(self) -> None:
         held = {claim.terms[2] for claim in self._grants_by_token.values()}
         ready = sorted([id_ for id_, item in self._items.items() if not item.ready_at and id_ not in held])
-        self._ready_ids = ReadyItems(() if self._item_metadata else ready)
+        self._ready_ids = ReadyItemIdHeap(() if self._item_metadata else ready)
         if self._item_metadata:
             for id_ in ready:
                 self._make_ready(id_, self._item_metadata.expires_at(id_))
@@ -260,8 +260,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             raise ValueError("the limit is how many may wait")
         if limit and self._size(commit) >= limit:
             return False
-        self._add(value, delay_ms)
-        self._serve_waiters()
+        self._add_item(value, delay_ms)
+        self._grant_waiting_requests()
         return True
 
     def _put_many(self, commit: Commit, operations: list[WireOperation], results: BatchResults) -> None:
@@ -289,14 +289,14 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         if limit and self._size(commit) >= limit:
             return QUEUE_FULL
         self._add_with_options(*item)
-        self._serve_waiters()
+        self._grant_waiting_requests()
         return True
 
     def _free_key_if_expired(self, key: bytes | None) -> None:
         """Free a deduplication key if its item or its reservation has expired. Call this before putting an item."""
         if key is not None:
-            self._item_metadata.free_key_if_due(self._executor, key)
-            holder = self._item_metadata.key_owner(key)
+            self._item_metadata.free_key_if_reservation_ended(self._executor, key)
+            holder = self._item_metadata.item_id_for_key(key)
             if holder is not None and self._item_metadata.is_expired(self._executor, holder):
                 self._remove_expired(holder)
 
@@ -305,15 +305,15 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
         The key of a dead-lettered item does not count as in use, so that the item can be submitted again.
         """
-        holder = None if key is None else self._item_metadata.key_owner(key)
+        holder = None if key is None else self._item_metadata.item_id_for_key(key)
         return holder is not None and holder not in self._dead_items
 
     def _add_with_options(self, value: bytes, delay_ms: int, ttl_ms: int, key: bytes | None, keep_ms: int) -> None:
         """Add an item with an optional time to live and deduplication key. It replaces a dead item with that key."""
-        holder = None if key is None else self._item_metadata.key_owner(key)
+        holder = None if key is None else self._item_metadata.item_id_for_key(key)
         if holder is not None:
             self._discard(None, holder)
-        self._add(value, delay_ms, self._executor.time + ttl_ms if ttl_ms else 0)
+        self._add_item(value, delay_ms, self._executor.time + ttl_ms if ttl_ms else 0)
         self._item_metadata.add(self._executor, self._last_item_id, key, keep_ms, ttl_ms)
 
     def _expire(self, id_: int) -> None:
@@ -326,17 +326,18 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
                 heappop(ready)
         if len(ready) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(items):
             ready[:] = sorted(items.keys() & ready)
-        self._serve_waiters()  # before version 5, a request may be waiting because it reached EXPIRED_SKIPS_MAX
+        # Before version 5, a request may be waiting because it reached EXPIRED_SKIPS_MAX.
+        self._grant_waiting_requests()
 
     def _forget_id(self, key: bytes) -> None:
         """Free the deduplication key of a completed item when its reservation ends. A timer calls this."""
         self._item_metadata.free_key(key)
 
     def _remove_expired(self, id_: int) -> None:
-        self._expiring_ids.drop_group(self._executor, self._item_metadata.expires_at(id_))
-        self._remove(id_)
+        self._expiring_ids.remove_expiring_at(self._executor, self._item_metadata.expires_at(id_))
+        self._remove_item(id_)
 
-    def _remove(self, id_: int, *, is_done: bool = False) -> None:
+    def _remove_item(self, id_: int, *, is_done: bool = False) -> None:
         del self._items[id_]
         self._item_metadata.remove(self._executor, id_, is_done=is_done)
         self._notify_if_empty()
@@ -345,7 +346,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         """Return the value for `QueueItem.state_changed_at`: the log time, or UNKNOWN_AGE before version 4."""
         return self._executor.time if self._executor.version >= 4 else UNKNOWN_AGE
 
-    def _add(self, value: bytes, delay_ms: int, expires_at: int = 0) -> None:
+    def _add_item(self, value: bytes, delay_ms: int, expires_at: int = 0) -> None:
         # Ids must increase even if several items are put at the same index.
         id_ = self._last_item_id = max(self._executor.index, self._last_item_id + 1)
         if delay_ms:
@@ -369,13 +370,13 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             return  # the item has been removed, for example by `clear`
         self._items[id_] = replace(item, ready_at=0)
         self._make_ready(id_, self._item_metadata.expires_at(id_))
-        self._serve_waiters()
+        self._grant_waiting_requests()
 
     def _complete_item(self, commit: Commit, token: int) -> bool:
         if self._check_done(commit, token) is not None:
             return False
         claim = self._grants_by_token[token]
-        self._remove(claim.terms[2], is_done=True)
+        self._remove_item(claim.terms[2], is_done=True)
         self._end_grant(claim)
         return True
 
@@ -384,8 +385,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         if refusal is None:
             self._complete_item(commit, token)
             for item in rows(items, 2):
-                self._add(*item)
-            self._serve_waiters()
+                self._add_item(*item)
+            self._grant_waiting_requests()
         return refusal
 
     def _check_write(self, commit: Commit, token: int, items: FlatRows) -> int | None:
@@ -397,15 +398,15 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         refusal = self._check_done_and_put(commit, token, items)
         if refusal is None:
             self._complete_item(commit, token)
-            self._add_all(items)
+            self._add_items(items)
         return refusal
 
-    def _add_all(self, items: FlatRows) -> None:
+    def _add_items(self, items: FlatRows) -> None:
         for item in rows(items, ITEM_WIDTH):
             self._free_key_if_expired(item[3])
             if not self._is_duplicate(item[3]):
                 self._add_with_options(*item)
-        self._serve_waiters()
+        self._grant_waiting_requests()
 
     def _check_done_and_put(self, commit: Commit, token: int, items: FlatRows) -> int | None:
         for item in rows(items, ITEM_WIDTH):
@@ -425,7 +426,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         if refusal is None:
             for token in tokens:
                 self._complete_item(commit, token)
-            self._add_all(items)
+            self._add_items(items)
         return refusal
 
     def _check_done_all_and_put(self, commit: Commit, tokens: list[int], items: FlatRows) -> int | None:
@@ -446,12 +447,12 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         item = self._items[id_]
         if counts and item.attempts >= attempts:
             self._failure_reasons[id_] = why
-            self._dead_letter(id_)
+            self._move_to_dead_letters(id_)
         else:
             due = self._executor.time + delay_ms if delay_ms else 0
             self._items[id_] = QueueItem(item.value, item.attempts - (not counts), due)
         self._end_grant(claim)
-        self._serve_waiters()
+        self._grant_waiting_requests()
         return True
 
     def _clear(self, commit: Commit) -> int:
@@ -466,7 +467,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._executor.cancel_all(self._expire)
         self._item_metadata.retain_only(self._executor, held | self._dead_items.keys())
         self._executor.let_go(self._ready_ids)
-        self._ready_ids = ReadyItems()
+        self._ready_ids = ReadyItemIdHeap()
         self._expiring_ids.clear(self._executor)
         self._notify_if_empty()
         return size
@@ -493,7 +494,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         for each, item in dead.items():
             self._items[each] = QueueItem(item.value, state_changed_at=self._item_timestamp())
             heappush(self._ready_ids, each)
-        self._serve_waiters()
+        self._grant_waiting_requests()
         return len(dead)
 
     def _discard(self, _commit: Commit | None, id_: int) -> int:
@@ -517,7 +518,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._dead_ids.clear()
         return dead
 
-    def _dead_letter(self, id_: int) -> None:
+    def _move_to_dead_letters(self, id_: int) -> None:
         item = self._dead_items[id_] = replace(self._items.pop(id_), state_changed_at=UNKNOWN_AGE)
         insort(self._dead_ids, id_)
         self._item_metadata.clear_ttl(id_)
@@ -528,10 +529,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     # -- queries and listeners -----------------------------------------------------------------------------------------
 
     def _listen(self, commit: Commit, event: int) -> None:
-        self._audience.add(commit, _checked_event(event))
+        self._audience.add(commit, _validate_event_id(event))
 
     def _unlisten(self, commit: Commit, event: int) -> None:
-        self._audience.remove(commit, _checked_event(event))
+        self._audience.remove(commit, _validate_event_id(event))
 
     def _notify_if_empty(self) -> None:
         if not self._items:
@@ -556,7 +557,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         """Return a page of the waiting items: the ready items in delivery order, and then the delayed items by id."""
         items = self._items
         now = self._executor.time
-        ready = merge(iter_heap_sorted(self._ready_ids), self._expiring_ids.in_order(now, min(limit, PAGE_ITEMS_MAX)))
+        ready = merge(
+            iter_heap_sorted(self._ready_ids), self._expiring_ids.iter_unexpired_ids(now, min(limit, PAGE_ITEMS_MAX))
+        )
         places = chain(ready, (id_ for id_, item in items.items() if item.ready_at))
         waiting = (id_ for id_ in places if id_ in items and not self._item_metadata.is_expired(self._executor, id_))
         return self._build_page(((id_, max(0, items[id_].ready_at - now)) for id_ in waiting), limit)
@@ -618,7 +621,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         if lease_ms < 0 or attempts < 1:
             raise ValueError("a lease is not negative, and an item has one attempt at least")
 
-    def _can_satisfy(self, claim: PoolRequest) -> bool:
+    def _can_satisfy_request(self, claim: PoolRequest) -> bool:
         ready = self._ready_ids
         items = self._items
         # Only before version 5 does `_ready_ids` contain expired items. Snapshots do not record which of them earlier
@@ -660,7 +663,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _end_lease(self, token: int) -> None:
         """Take a held item back from its worker because the lease has expired. A timer calls this."""
         self._end_grant(self._grants_by_token[token])
-        self._serve_waiters()
+        self._grant_waiting_requests()
 
     def _return_to_pool(self, claim: PoolRequest) -> None:
         """Requeue or dead-letter the item of a request that has ended, unless the item was completed."""
@@ -671,13 +674,13 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         if item is None:
             return
         if not item.ready_at and item.attempts >= attempts:
-            self._dead_letter(id_)
+            self._move_to_dead_letters(id_)
             return
         if self._executor.version >= 4:
             self._item_metadata.clear_ttl(id_)
             self._items[id_] = replace(item, state_changed_at=self._executor.time)
         elif not self._item_metadata.schedule_expiry(self._executor, id_):
-            self._remove(id_)
+            self._remove_item(id_)
             return
         if item.ready_at:
             self._executor.schedule(item.ready_at - self._executor.time, self._ripen, id_)
@@ -685,7 +688,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             heappush(self._ready_ids, id_)
 
 
-def _checked_event(event: object) -> int:
+def _validate_event_id(event: object) -> int:
     if type(event) is not int or event not in (DEAD_LETTERED, EMPTIED):
         raise ValueError("a queue tells of items that are set aside, and that it is empty")
     return event
@@ -759,7 +762,7 @@ class ItemMetadataTable:
             self._by_item_id[item_id] = ItemMetadata(key, keep_ms, executor.time + ttl_ms if ttl_ms else 0)
             self.schedule_expiry(executor, item_id)
 
-    def key_owner(self, key: bytes) -> int | None:
+    def item_id_for_key(self, key: bytes) -> int | None:
         """Return the id of the item that owns `key`, 0 if a completed item still reserves it, or None if it is free."""
         return 0 if key in self._reserved_keys else self._item_ids_by_key.get(key)
 
@@ -773,7 +776,7 @@ class ItemMetadataTable:
         mark = self._by_item_id.get(item_id)
         return mark is not None and mark.timer != 0 and mark.expires_at <= executor.time
 
-    def free_key_if_due(self, executor: Executor, key: bytes) -> None:
+    def free_key_if_reservation_ended(self, executor: Executor, key: bytes) -> None:
         """Free the key of a completed item if its reservation has ended, even if its timer has not fired yet."""
         timer = executor.timer(self._reserved_keys.get(key, 0))
         if timer is not None and timer.due <= executor.time:

@@ -53,7 +53,7 @@ UNKNOWN_AGE: Final = -1
 RequestKey = tuple[int, int, int]  # session id, instance, request id
 
 
-Terms = tuple[Any, ...]
+RequestParameters = tuple[Any, ...]
 """The parameters of an acquire request, which depend on the resource: a lock's key, or a number of permits."""
 
 GrantField = int | bytes
@@ -104,7 +104,9 @@ class WaitQueueMachine(StateMachine, Generic[C]):
     """
 
     _executor: Executor
-    _ages_version: ClassVar[int] = 2  # the first version whose snapshots include the ages of requests
+    _first_version_with_request_ages: ClassVar[int] = (
+        2  # the first version whose snapshots include the ages of requests
+    )
 
     def __init__(self) -> None:
         # The queue does not include holders. It is an OrderedDict because a plain dict is slow to pop from the front.
@@ -113,16 +115,16 @@ class WaitQueueMachine(StateMachine, Generic[C]):
         self._request_times = _RequestTimes()
 
     def upgrade(self, version: int) -> None:
-        if version == self._ages_version:
+        if version == self._first_version_with_request_ages:
             # A member that was restored from a snapshot lacks some of the times, so all members discard them.
             self._request_times.clear()
 
-    def _snapshot_ages(self) -> Iterator[Section]:
+    def _snapshot_request_times(self) -> Iterator[Section]:
         """Return the snapshot parts that record when each request started to wait, or was granted."""
-        known = self._request_times if self._executor.version >= self._ages_version else {}
+        known = self._request_times if self._executor.version >= self._first_version_with_request_ages else {}
         return section("ages", iter_parts((*key, since) for key, since in self._executor.copy(known)))
 
-    def _restore_ages(self, parts: list[FlatRows]) -> None:
+    def _restore_request_times(self, parts: list[FlatRows]) -> None:
         """Load the request times from a snapshot, replacing the provisional times of the restored requests."""
         self._request_times = _RequestTimes((row[:3], row[3]) for part in parts for row in rows(part, 4))
 
@@ -238,7 +240,9 @@ class ExclusiveLockMachine(WaitQueueMachine[AcquireRequest]):
         """Return the newest fencing token, the holder or None, the wait queue, and the ages of the requests."""
         holder = self._holder
         line = [[*key, 0 if claim.timer is None else claim.timer.id] for key, claim in self._wait_queue.items()]
-        return chain([self._fencing_token, None if holder is None else holder.key], line, self._snapshot_ages())
+        return chain(
+            [self._fencing_token, None if holder is None else holder.key], line, self._snapshot_request_times()
+        )
 
     def restore(self, parts: SnapshotParts) -> None:
         self._fencing_token, holder, *rest = parts
@@ -247,7 +251,7 @@ class ExclusiveLockMachine(WaitQueueMachine[AcquireRequest]):
             claim = AcquireRequest(self._restored_session(session_id), instance, request)
             claim.timer = self._executor.timer(timer_id)
             self._add_waiter(claim)
-        self._restore_ages([part[1] for part in rest if part[0] == "ages"])
+        self._restore_request_times([part[1] for part in rest if part[0] == "ages"])
 
     def _acquire(self, commit: Commit, request: int, wait_ms: int) -> int:
         if type(request) is not int or type(wait_ms) is not int:

@@ -41,7 +41,7 @@ class CopycatConfig(AppConfig):
 # -- settings ----------------------------------------------------------------------------------------------------------
 
 
-def shared_location(*, is_for_requests: bool = False) -> Location:
+def sessions_and_locks_location(*, is_for_requests: bool = False) -> Location:
     """Return the location for sessions and command locks: the `COPYCAT` setting, or else the first Copycat cache.
 
     Args:
@@ -95,7 +95,7 @@ def _configured_locations() -> Iterator[tuple[Location | None, ConfigurationErro
         if cache.get("BACKEND") == BACKEND
     ]
     if hasattr(settings, "COPYCAT") or settings.SESSION_ENGINE == "copycat.django":
-        factories.append(shared_location)
+        factories.append(sessions_and_locks_location)
     for make in factories:
         try:
             yield make(), None
@@ -155,7 +155,7 @@ class LockedCommand(BaseCommand):
             CopycatError: If the cluster stays unreachable.
         """
         name = self.lock or type(self).__module__.rpartition(".")[2]
-        lock = shared_location().handle(f"django/commands/{name}", DistributedLock)
+        lock = sessions_and_locks_location().handle(f"django/commands/{name}", DistributedLock)
         with ExitStack() as stack:
             self.held = self._acquire(lock, stack)
             if self.held is None:

@@ -73,9 +73,9 @@ PARTS_REFERENCE_PREFIX: Final = pickle.dumps(None, 5) + b"!"
 The cache's state machine recognises this prefix too. It starts with a pickled None, so release 0.8 reads such an entry
 as None.
 """
-BATCH_BYTES: Final = 2 << 20
+SET_MANY_BATCH_BYTES: Final = 2 << 20
 """The approximate limit on the bytes that `set_many` has in flight, so that no command queues for long."""
-READ_ATTEMPTS: Final = 5
+LARGE_VALUE_READ_ATTEMPTS: Final = 5
 """The number of attempts to read a large value that other processes keep replacing, before it counts as a miss."""
 
 
@@ -102,18 +102,18 @@ class Cache(BaseCache):
         options = params.get("OPTIONS") or {}
         self._location = cache_location("…", {**params, "LOCATION": location})
         self._path: str = options.get("PATH", DEFAULT_CACHE_PATH)
-        self._limit: int | None = options.get("LIMIT")
+        self._size_limit_bytes: int | None = options.get("LIMIT")
         self._uses_live_copy = bool(options.get("LIVE_COPY"))
         self._stale_keys = StaleKeys.for_cache(self._location, self._path)
         reverse = params.get("REVERSE_KEY_FUNCTION")
-        self._reverse_key: Callable[[str], str] | None = reverse and get_key_func(reverse)
+        self._reverse_key_function: Callable[[str], str] | None = reverse and get_key_func(reverse)
 
     # -- running operations --------------------------------------------------------------------------------------------
 
     def _entries(self) -> CacheHandle:
         """Return the asynchronous handle of the cache, or its `LiveCopy` wrapper. Calls must run on Copycat's loop."""
-        if self._limit is not None:
-            self._location.once(_apply_size_limit, self._path, self._limit)
+        if self._size_limit_bytes is not None:
+            self._location.once(_apply_size_limit, self._path, self._size_limit_bytes)
         if self._uses_live_copy:
             return self._location.once(LiveCopy, self._path)
         return self._location.handle(self._path, CacheEntries)
@@ -323,7 +323,7 @@ class Cache(BaseCache):
             return await self._delete(entries, key)
         value, touched = await gather(entries.get(key), entries.touch(key, ttl=lifetime or NO_EXPIRY_TTL_SECONDS))
         if name := _referenced_parts_name(value):
-            await self._parts(entries).keep(name, lifetime)
+            await self._large_value_store(entries).keep(name, lifetime)
         return touched
 
     async def _incr(self, entries: CacheHandle, key: str, delta: int, may_create: bool) -> int | None:
@@ -370,7 +370,7 @@ class Cache(BaseCache):
     def _is_large(self, value: StoredValue) -> TypeGuard[bytes]:
         return isinstance(value, bytes) and len(value) > SINGLE_ENTRY_BYTES_MAX and self._splits_large_values
 
-    def _parts(self, entries: CacheHandle) -> Parts:
+    def _large_value_store(self, entries: CacheHandle) -> Parts:
         return Parts(self._location.loop, entries)
 
     async def _write_in_parts(
@@ -380,14 +380,14 @@ class Cache(BaseCache):
         if len(value) > (await entries.figures()).limit_bytes * 0.99:  # parts cost a little more than their bytes
             raise TooLargeError("the value is too large for the size limit of the cache")
 
-        async def refer(name: str) -> bool:
+        async def put_reference(name: str) -> bool:
             try:
                 return await put(key, PARTS_REFERENCE_PREFIX + name.encode(), ttl=lifetime)
             except IndeterminateError:  # if the reference was not written, nothing else removes the parts
                 self._stale_keys.add(Parts.keys_of(name), self._entries)
                 raise
 
-        return await self._parts(entries).write(value, refer, ttl=lifetime)
+        return await self._large_value_store(entries).write(value, put_reference, ttl=lifetime)
 
     async def _write_and_remove_old_parts(self, entries: CacheHandle, key: str, write: Callable[[], Awaitable[T]]) -> T:
         """Replace or remove an entry by calling `write`, and then remove the parts of its old value.
@@ -396,15 +396,15 @@ class Cache(BaseCache):
         """
         old, result = await gather(entries.get(key), write())
         if name := _referenced_parts_name(old):
-            await self._parts(entries).remove(name)
+            await self._large_value_store(entries).remove(name)
         return result
 
     async def _resolve_reference(self, entries: CacheHandle, key: str, value: StoredValue | None) -> Any:
         """Return `value`, or the reassembled large value if it refers to parts. Return None if a part is missing."""
-        for _ in range(READ_ATTEMPTS):
+        for _ in range(LARGE_VALUE_READ_ATTEMPTS):
             if (name := _referenced_parts_name(value)) is None:
                 return value
-            if data := self._read_parts_from_live_copy(name) or await self._parts(entries).read(name):
+            if data := self._read_parts_from_live_copy(name) or await self._large_value_store(entries).read(name):
                 return data
             latest = await entries.get(key)
             # A part was evicted. Delete the reference too, so that `add` also finds no entry.
@@ -507,7 +507,7 @@ class Cache(BaseCache):
                     None, self._incr, name, int(delta), ignore_key_check, keys=(name,), allow_direct=True
                 )
                 return _require_found(key, number)
-        return self._incr_locally(key, name, delta)
+        return self._incr_by_read_modify_write(key, name, delta)
 
     async def aincr(self, key: Hashable, delta: int = 1, version: int | None = None) -> int:
         name = self._to_stored_key(key, version)
@@ -516,9 +516,9 @@ class Cache(BaseCache):
                 return _require_found(
                     key, await self._acall_or_default(None, self._incr, name, int(delta), False, keys=(name,))
                 )
-        return await to_thread(self._incr_locally, key, name, delta)
+        return await to_thread(self._incr_by_read_modify_write, key, name, delta)
 
-    def _incr_locally(self, key: Hashable, name: str, delta: Any) -> int:
+    def _incr_by_read_modify_write(self, key: Hashable, name: str, delta: Any) -> int:
         """Increment by read-modify-write, for numbers that the cluster cannot add, such as floats.
 
         As in django-redis, this is not atomic.
@@ -630,7 +630,7 @@ class Cache(BaseCache):
         """Return the keys that match a glob pattern with `*`, `?` and `[a-c]`. A backslash escapes a wildcard."""
         pattern = self._compile_pattern(search, version, None)
         beginning = self.make_key("", version)
-        reverse = self._reverse_key or (lambda key: key.removeprefix(beginning))
+        reverse = self._reverse_key_function or (lambda key: key.removeprefix(beginning))
         found: list[str] = self._call_or_default(
             [], self._list_keys, pattern.prefix, pattern.matches, keys=self._stale_keys.snapshot()
         )
@@ -759,13 +759,13 @@ def _is_int64(number: object) -> bool:
 
 
 def _split_into_batches(values: dict[str, StoredValue]) -> Iterator[list[str]]:
-    """Split the keys of `set_many` into batches of at most BATCH_SIZE values and about BATCH_BYTES."""
+    """Split the keys of `set_many` into batches of at most BATCH_SIZE values and about SET_MANY_BATCH_BYTES."""
     batch: list[str] = []
     size_bytes = 0
     for key, value in values.items():
         batch.append(key)
         size_bytes += len(value) if isinstance(value, bytes) else 0
-        if len(batch) == BATCH_SIZE or size_bytes >= BATCH_BYTES:
+        if len(batch) == BATCH_SIZE or size_bytes >= SET_MANY_BATCH_BYTES:
             yield batch
             batch = []
             size_bytes = 0

@@ -23,7 +23,7 @@ UNSYNCED_KEYS_MAX: Final = 1000
 
 Beyond this number, all reads go to the cluster until the local copy has caught up.
 """
-ALL_KEYS: Final = ""
+ALL_KEYS_SENTINEL: Final = ""
 """A sentinel that marks all keys as written, for example after `clear`. No Django cache key is empty."""
 
 
@@ -67,9 +67,9 @@ class LiveCopy:
             except CopycatError as error:
                 _log.info("cannot load the live copy of the cache, retrying in a minute: %s", error)
                 await backoff.pause()
-        self._unsynced_writes[ALL_KEYS] += 1  # bypass the copy until it contains the writes made so far
+        self._unsynced_writes[ALL_KEYS_SENTINEL] += 1  # bypass the copy until it contains the writes made so far
         self._mirror = copy
-        self._on_write_finished(ALL_KEYS)
+        self._on_write_finished(ALL_KEYS_SENTINEL)
 
     def read_local(self, keys: Collection[str]) -> dict[str, StoredValue] | None:
         """Return the locally cached values of `keys`, omitting absent keys, or None if the cluster must be queried."""
@@ -77,9 +77,9 @@ class LiveCopy:
         newer = self._unsynced_writes
         if copy is None:
             return None
-        # Check for unsynced writes before reading the copy, which can only become newer. Check ALL_KEYS last, because
-        # another thread may replace the individual keys with it.
-        if newer and (any(key in newer for key in keys) or ALL_KEYS in newer):
+        # Check for unsynced writes before reading the copy, which can only become newer. Check ALL_KEYS_SENTINEL last,
+        # because another thread may replace the individual keys with it.
+        if newer and (any(key in newer for key in keys) or ALL_KEYS_SENTINEL in newer):
             return None
         try:
             return {key: value for key in keys if (value := copy.get(key)) is not None}
@@ -123,7 +123,7 @@ class LiveCopy:
         return await self._track_write(key, self._entries.remove(key))
 
     async def clear(self) -> None:
-        await self._track_write(ALL_KEYS, self._entries.clear())
+        await self._track_write(ALL_KEYS_SENTINEL, self._entries.clear())
 
     async def _track_write(self, key: str, writing: Awaitable[T]) -> T:
         self._unsynced_writes[key] += 1
@@ -137,9 +137,9 @@ class LiveCopy:
         self._finished_writes[key] += 1
         # During an outage the copy does not catch up, so the keys would accumulate without this limit.
         if len(self._finished_writes) > UNSYNCED_KEYS_MAX:
-            self._unsynced_writes[ALL_KEYS] += 1
+            self._unsynced_writes[ALL_KEYS_SENTINEL] += 1
             self._unsynced_writes -= self._finished_writes
-            self._finished_writes = Counter([ALL_KEYS])
+            self._finished_writes = Counter([ALL_KEYS_SENTINEL])
         if not self._is_catching_up:
             self._is_catching_up = True
             self._tasks.start(self._catch_up())

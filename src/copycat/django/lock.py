@@ -240,13 +240,13 @@ class _Acquisition:
 
     def insert(self, locks: LockMap) -> bool:
         """Try to take the lock, and return whether that succeeded."""
-        return self._loop.wait(self._insert, locks)
+        return self._loop.wait(self._insert_lock_entry, locks)
 
     def abandon(self) -> None:
         """Release the lock in the background if the last attempt has acquired it, or acquires it later."""
         self._loop.tell(self._undo_last_attempt)
 
-    def _insert(self, locks: LockMap) -> Future[bool]:
+    def _insert_lock_entry(self, locks: LockMap) -> Future[bool]:
         if self._timeout is None:
             inserted = locks.insert(self._name, self.token, mode=PersistenceMode.EPHEMERAL)
         else:

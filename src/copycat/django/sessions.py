@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 from django.contrib.sessions.backends.cache import SessionStore as CachedSessionStore
 
 from copycat.collections import DistributedMap
-from copycat.django.apps import shared_location
+from copycat.django.apps import sessions_and_locks_location
 from copycat.django.cache import Cache
 from copycat.django.live_copy import StoredValue
 from copycat.plugins import TROUBLE
@@ -77,7 +77,7 @@ class SessionCache(Cache):
 
     def __init__(self) -> None:
         super().__init__("/", {"TIMEOUT": None})
-        self._location = shared_location(is_for_requests=True)
+        self._location = sessions_and_locks_location(is_for_requests=True)
 
     def make_key(self, key: str, version: int | None = None) -> str:
         """Return the session key unchanged, without a prefix or version."""

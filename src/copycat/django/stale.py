@@ -56,7 +56,7 @@ class StaleKeys:
     def for_cache(location: Location, path: str) -> "StaleKeys":
         """Return the process-wide instance for a cache. Unlike `Location.once`, this does not open the location."""
         key = location.identity, path
-        return _instances.get(key) or _instances.setdefault(key, StaleKeys(location, path))
+        return _stale_keys_by_cache.get(key) or _stale_keys_by_cache.setdefault(key, StaleKeys(location, path))
 
     def __contains__(self, key: str) -> bool:
         # This needs no lock, because `add` sets the overflow mark before it drops the keys.
@@ -144,7 +144,7 @@ class StaleKeys:
         atexit.register(try_before_exit)
         backoff = Backoff(0.05, 0.25)
         while True:
-            backoff.block()
+            backoff.sleep_blocking()
             with self._lock:
                 if self._is_empty or is_exiting.is_set():
                     self._is_retrying = False
@@ -170,12 +170,12 @@ def _key_memory_bytes(key: str) -> int:
     return KEY_OVERHEAD_BYTES + len(key) * (1 if key.isascii() else 4)
 
 
-_instances: Final[dict[tuple[object, str], StaleKeys]] = {}
+_stale_keys_by_cache: Final[dict[tuple[object, str], StaleKeys]] = {}
 
 
 def _reset_after_fork() -> None:
     """Reset all instances in a forked child: the parent removes its own stale entries, and may have held a lock."""
-    for instance in _instances.values():
+    for instance in _stale_keys_by_cache.values():
         instance.reset()
 
 

@@ -40,7 +40,7 @@ from copycat.etcd.calls import CallError, to_grpc_status
 from copycat.etcd.messages import GrpcStatusCode
 from copycat.io.http import (
     HEADER_BYTES_MAX,
-    REQUEST_PROGRESS_BYTES,
+    REQUEST_TIMEOUT_RESET_BYTES,
     REQUEST_TIMEOUT_SECONDS,
     SEND_TIMEOUT_SECONDS,
     Scope,
@@ -185,7 +185,7 @@ class GrpcStream:
             CallError: If the request stalls, or ends in the middle of a message.
         """
         if not self.is_request_complete:
-            await self._wait_for_rest(lambda: self.is_request_complete)
+            await self._wait_for_rest_of_request(lambda: self.is_request_complete)
         self._check_no_partial_message()
         return self._pop_message() if self._complete_messages else b""
 
@@ -199,7 +199,7 @@ class GrpcStream:
             if self._complete_messages:
                 yield self._pop_message()
             elif self._partial_message:
-                await self._wait_for_rest(lambda: bool(self._complete_messages) or self.is_request_complete)
+                await self._wait_for_rest_of_request(lambda: bool(self._complete_messages) or self.is_request_complete)
             else:
                 await self._wait_for_data()
         self._check_no_partial_message()
@@ -208,7 +208,7 @@ class GrpcStream:
         if self._partial_message:
             raise CallError(GrpcStatusCode.INVALID_ARGUMENT, "grpc: the request ends in the middle of a message")
 
-    async def _wait_for_rest(self, has_arrived: Callable[[], bool]) -> None:
+    async def _wait_for_rest_of_request(self, has_arrived: Callable[[], bool]) -> None:
         """Wait for the rest of a partly received request, until `has_arrived` returns True.
 
         Raises:
@@ -216,7 +216,7 @@ class GrpcStream:
         """
         try:
             while not has_arrived():
-                enough = self._received_bytes + REQUEST_PROGRESS_BYTES
+                enough = self._received_bytes + REQUEST_TIMEOUT_RESET_BYTES
                 async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
                     while not has_arrived() and self._received_bytes < enough:
                         await self._wait_for_data()
@@ -284,7 +284,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def __init__(self, serve: GrpcHandler, principal: Principal | None, connections: set[Any]) -> None:
         self.transport: asyncio.Transport
-        self._serve = serve
+        self._handle_call = serve
         self._principal = principal
         self._connections = connections
         self._loop = asyncio.get_running_loop()
@@ -299,11 +299,11 @@ class GrpcConnection(asyncio.Protocol):
         self._unwritten_bytes = 0  # message bytes that wait for the next write
         self._bytes_since_window_update = 0
         self._buffered_request_bytes = 0  # summed over all streams
-        self._reset_count = 0
-        self._idle_intervals = 0  # keep-alive checks since the client last sent data
+        self._stream_reset_count = 0
+        self._idle_keep_alive_checks = 0  # keep-alive checks since the client last sent data
         self._keep_alive_timer: asyncio.TimerHandle | None = None
         self._partial_frame_bytes = 0  # received since the last complete frame
-        self._frame_timer: asyncio.TimerHandle | None = None  # set while a frame is incomplete
+        self._partial_frame_timer: asyncio.TimerHandle | None = None  # set while a frame is incomplete
         self._unread_response_bytes = 0  # total size of the unary responses that wait for the client to read
         self._last_send_progress_at = 0.0  # when a waiting response last advanced, or the first started to wait
 
@@ -340,7 +340,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._connections.discard(self)
-        for timer in (self._keep_alive_timer, self._frame_timer):
+        for timer in (self._keep_alive_timer, self._partial_frame_timer):
             if timer is not None:
                 timer.cancel()
         self._streams.clear()
@@ -348,14 +348,14 @@ class GrpcConnection(asyncio.Protocol):
 
     def _check_keep_alive(self) -> None:
         """Ping an idle client, and disconnect it if it stays silent, so that its watches do not last forever."""
-        if self._idle_intervals == 2:
+        if self._idle_keep_alive_checks == 2:
             _log.info("disconnecting an etcd client that does not respond to pings: %s", self._scope["client"])
             self.transport.abort()
             return
-        if self._idle_intervals == 1:
+        if self._idle_keep_alive_checks == 1:
             self._h2.ping(b"copycat?")
             self._write_soon()
-        self._idle_intervals += 1
+        self._idle_keep_alive_checks += 1
         self._keep_alive_timer = self._loop.call_later(KEEP_ALIVE_INTERVAL_SECONDS, self._check_keep_alive)
 
     def shutdown(self) -> None:
@@ -381,7 +381,7 @@ class GrpcConnection(asyncio.Protocol):
     # -- receiving -----------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        self._idle_intervals = 0
+        self._idle_keep_alive_checks = 0
         frames = self._h2.frames_received
         try:
             for event in self._h2.receive_data(data):
@@ -395,9 +395,9 @@ class GrpcConnection(asyncio.Protocol):
             self._write_soon()
             if self._h2.frames_received == frames:
                 self._limit_partial_frame(len(data))
-            elif self._frame_timer is not None:
-                self._frame_timer.cancel()
-                self._frame_timer = None
+            elif self._partial_frame_timer is not None:
+                self._partial_frame_timer.cancel()
+                self._partial_frame_timer = None
                 self._partial_frame_bytes = 0
 
     def _limit_partial_frame(self, size: int) -> None:
@@ -408,8 +408,8 @@ class GrpcConnection(asyncio.Protocol):
         self._partial_frame_bytes += size
         if self._partial_frame_bytes > PARTIAL_FRAME_BYTES_MAX:
             self.transport.abort()
-        elif self._frame_timer is None:
-            self._frame_timer = self._loop.call_later(REQUEST_TIMEOUT_SECONDS, self.transport.abort)
+        elif self._partial_frame_timer is None:
+            self._partial_frame_timer = self._loop.call_later(REQUEST_TIMEOUT_SECONDS, self.transport.abort)
 
     def _handle_event(self, event: Event) -> None:
         if isinstance(event, DataReceived):
@@ -424,8 +424,8 @@ class GrpcConnection(asyncio.Protocol):
                 self._remove_stream(stream)
                 if stream.task is not None:
                     stream.task.cancel()
-                self._reset_count += 1
-                if self._reset_count > STREAM_RESETS_MAX:
+                self._stream_reset_count += 1
+                if self._stream_reset_count > STREAM_RESETS_MAX:
                     self._close_with_goaway(ErrorCodes.ENHANCE_YOUR_CALM)
         elif isinstance(event, WindowUpdated | RemoteSettingsChanged):
             self._wake_senders()
@@ -485,12 +485,12 @@ class GrpcConnection(asyncio.Protocol):
 
     async def _run_handler(self, stream: GrpcStream) -> None:
         try:
-            await self._serve(stream)
+            await self._handle_call(stream)
         except Exception as error:
             self._finish_with_error(stream, error)
         else:
             self._finish_stream(stream, _OK_TRAILERS if stream.has_sent_headers else _OK_TRAILERS_ONLY)
-        self._reset_count = max(0, self._reset_count - 1)
+        self._stream_reset_count = max(0, self._stream_reset_count - 1)
 
     def _finish_with_error(self, stream: GrpcStream, error: Exception) -> None:
         code, text = to_grpc_status(error)
@@ -517,7 +517,7 @@ class GrpcConnection(asyncio.Protocol):
     async def send(self, stream: GrpcStream, data: bytes) -> None:
         """Send all of `data` on a stream, and wait without a time limit whenever flow control blocks it."""
         at = 0
-        while (at := self._send_available(stream, data, at)) < len(data):
+        while (at := self._send_within_window(stream, data, at)) < len(data):
             await self._wait_until_writable()
 
     async def send_unary_response(self, stream: GrpcStream, size: int, chunks: Iterable[bytes]) -> None:
@@ -533,7 +533,7 @@ class GrpcConnection(asyncio.Protocol):
         left = size
         try:
             for data in chunks:
-                at = self._send_available(stream, data, 0)
+                at = self._send_within_window(stream, data, 0)
                 if stall_timeout is None and at < len(data):
                     if not self._unread_response_bytes:
                         self._last_send_progress_at = self._loop.time()
@@ -546,7 +546,7 @@ class GrpcConnection(asyncio.Protocol):
                 if stall_timeout is not None:
                     if at:
                         self._last_send_progress_at = self._loop.time()
-                    await self._send_rest(stream, data, at, stall_timeout)
+                    await self._send_remaining_data(stream, data, at, stall_timeout)
                 left -= len(data)
                 if left:
                     await asyncio.sleep(0)  # a client that keeps up must not delay the others
@@ -554,7 +554,7 @@ class GrpcConnection(asyncio.Protocol):
             if stall_timeout is not None:
                 self._unread_response_bytes -= size
 
-    async def _send_rest(self, stream: GrpcStream, data: bytes, offset: int, stall_timeout: float) -> None:
+    async def _send_remaining_data(self, stream: GrpcStream, data: bytes, offset: int, stall_timeout: float) -> None:
         """Send `data[offset:]` as the client reads it.
 
         Raises:
@@ -565,7 +565,7 @@ class GrpcConnection(asyncio.Protocol):
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(self._last_send_progress_at + stall_timeout - self._loop.time(), 0.1)):
                     await self._wait_until_writable()
-            if (sent := self._send_available(stream, data, offset)) > offset:
+            if (sent := self._send_within_window(stream, data, offset)) > offset:
                 offset = sent
                 self._last_send_progress_at = self._loop.time()
             elif self._loop.time() >= self._last_send_progress_at + stall_timeout:
@@ -575,7 +575,7 @@ class GrpcConnection(asyncio.Protocol):
         self._send_waiter = self._send_waiter or self._loop.create_future()
         await asyncio.shield(self._send_waiter)
 
-    def _send_available(self, stream: GrpcStream, data: bytes, offset: int) -> int:
+    def _send_within_window(self, stream: GrpcStream, data: bytes, offset: int) -> int:
         """Send as much of `data[offset:]` as flow control allows, and return the offset of the unsent rest."""
         if stream.id not in self._streams:
             return len(data)
@@ -641,7 +641,7 @@ calls on the connection could not be decoded.
 CLOSED_STREAM_CLEANUP_BATCH: Final = 100
 """The minimum number of closed streams that accumulate before h2 removes them, because removal scans all streams."""
 
-_CONFIGURATION: Final = H2Configuration(  # headers are only inspected here, and never forwarded
+_H2_CONFIGURATION: Final = H2Configuration(  # headers are only inspected here, and never forwarded
     client_side=False,
     header_encoding=None,
     validate_inbound_headers=False,
@@ -650,7 +650,7 @@ _CONFIGURATION: Final = H2Configuration(  # headers are only inspected here, and
     normalize_outbound_headers=False,
 )
 
-_DATA, _HEADERS, _LAST_HEADERS = b"\0\0", b"\1\4", b"\1\5"
+_DATA, _HEADERS, _HEADERS_WITH_END_STREAM = b"\0\0", b"\1\4", b"\1\5"
 """The type and flags bytes of the HTTP/2 frames that this module encodes itself."""
 
 
@@ -664,7 +664,7 @@ class Http2Connection(H2Connection):
     """
 
     def __init__(self, stream_bytes: int) -> None:
-        super().__init__(_CONFIGURATION)
+        super().__init__(_H2_CONFIGURATION)
         settings = {
             SettingCodes.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
             SettingCodes.INITIAL_WINDOW_SIZE: stream_bytes,
@@ -673,7 +673,7 @@ class Http2Connection(H2Connection):
         self.local_settings = Settings(client=False, initial_values=settings)
         self.decoder = CachingHeaderDecoder(DECODED_HEADER_BYTES_MAX)
         self.frames_received = 0  # headers count once, with their continuations
-        self._next_cleanup_at_count = CLOSED_STREAM_CLEANUP_BATCH
+        self._stream_cleanup_threshold = CLOSED_STREAM_CLEANUP_BATCH
         self._outgoing_chunks: list[bytes] = []
 
     @property
@@ -682,8 +682,8 @@ class Http2Connection(H2Connection):
 
         h2's exact count scans all streams and removes the closed ones, so it runs only occasionally.
         """
-        if len(self.streams) >= self._next_cleanup_at_count:
-            self._next_cleanup_at_count = min(
+        if len(self.streams) >= self._stream_cleanup_threshold:
+            self._stream_cleanup_threshold = min(
                 2 * super().open_inbound_streams + CLOSED_STREAM_CLEANUP_BATCH, STREAMS_MAX
             )
         return len(self.streams)
@@ -704,7 +704,7 @@ class Http2Connection(H2Connection):
             block = self.encoder.encode(headers.headers)
         else:
             block = headers.block
-        self._queue_frame(_LAST_HEADERS if end_stream else _HEADERS, stream_id, block)
+        self._queue_frame(_HEADERS_WITH_END_STREAM if end_stream else _HEADERS, stream_id, block)
         if end_stream:
             self.streams[stream_id].state_machine.process_input(StreamInputs.SEND_END_STREAM)
 

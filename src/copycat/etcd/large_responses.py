@@ -103,7 +103,7 @@ class RangesInFlight:
         """Make a range's records available for sharing. Only a weak reference to the list is kept."""
         self._ranges[id(records)] = records
 
-    def share(self, page: Sequence[KeyValue]) -> list[KeyValue]:
+    def deduplicate_records(self, page: Sequence[KeyValue]) -> list[KeyValue]:
         """Return the records of a page, reusing an equal record from another range wherever there is one."""
         missing = set(page)
         found: dict[KeyValue, KeyValue] = {}
@@ -131,6 +131,6 @@ class RangeRecords(list[KeyValue]):
     def add_page(self, page: Sequence[KeyValue], more: bool) -> None:
         """Append the next page of records. They are shared with other ranges only if the range has several pages."""
         if self._in_flight is not None and (more or self):
-            page = self._in_flight.share(page)
+            page = self._in_flight.deduplicate_records(page)
             self._in_flight.add(self)
         self.extend(page)

@@ -61,7 +61,7 @@ from copycat.resource import (
     rows,
     section,
 )
-from copycat.resource.state import ChangeHistory, ChangePage, FlatRows, Oversized, fits_in_response
+from copycat.resource.state import ChangeHistory, ChangePage, FlatRows, OversizedValue, changes_fit_in_response
 
 # Requests and responses are encoded bytes. An integer result is the number of an EtcdRefusal, and means that the
 # operation had no effect.
@@ -217,7 +217,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
 
     # -- transactions --------------------------------------------------------------------------------------------------
 
-    def _write(self, commit: Commit, data: bytes) -> bytes | int | Oversized:
+    def _write(self, commit: Commit, data: bytes) -> bytes | int | OversizedValue:
         step = self._choose_branches(_decode_request(data), 1)
         refusal = self._find_refusal(step)
         if refusal is not None:
@@ -226,7 +226,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         self._finish_revision()
         return result
 
-    def _read(self, commit: Commit, data: bytes) -> bytes | int | Oversized:
+    def _read(self, commit: Commit, data: bytes) -> bytes | int | OversizedValue:
         step = self._choose_branches(_decode_request(data), 1)
         if not all(isinstance(each, RangeRequest) for each in _flatten_operations(step)):
             raise TypeError("a query of etcd cannot write")
@@ -283,7 +283,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
                     refusal = refusal or EtcdRefusal.COMPACTED
         return refusal
 
-    def _execute_and_encode(self, step: TxnStep) -> bytes | Oversized:
+    def _execute_and_encode(self, step: TxnStep) -> bytes | OversizedValue:
         """Execute a request, and return its encoded response, or only the size if the response is too large."""
         budget = ResponseBudget(self._keys)
         return budget.encode(self._execute_step(step, budget))
@@ -379,7 +379,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             self._keys.delete(key)
         self._finish_revision()
 
-    def _time_to_live(self, commit: Commit, id_: int) -> bytes | Oversized:
+    def _time_to_live(self, commit: Commit, id_: int) -> bytes | OversizedValue:
         lease = self._leases.get(id_)
         if lease is None:
             return encode_message(TimeToLiveResponse(self._keys.revision))
@@ -429,7 +429,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             raise TypeError("a member announces URLs")
         self._urls[member] = urls
 
-    def _list_urls(self, commit: Commit) -> bytes | Oversized:
+    def _list_urls(self, commit: Commit) -> bytes | OversizedValue:
         return encode_response(UrlsResponse(self._keys.revision, self._urls))
 
     def _size(self, commit: Commit) -> bytes:
@@ -492,12 +492,12 @@ class KeySpace:
         """Return the key of each change in the unfinished revision, skipping the first `start` changes."""
         return [key for _, key, _, _ in self._pending_changes[start:]]
 
-    def boundaries(self) -> list[bytes]:
+    def key_block_boundaries(self) -> list[bytes]:
         """Return keys that split the key space into short runs of consecutive keys.
 
         The split points differ between members, so they must not affect the result of any operation.
         """
-        return self._sorted_keys.boundaries()
+        return self._sorted_keys.chunk_boundaries()
 
     def get(self, key: bytes) -> KeyValue | None:
         """Return the current record of a key, or None if the key does not exist."""
@@ -584,7 +584,7 @@ class KeySpace:
             self._history.add(revision, key, before, after)
             if self.history_revisions:
                 size += len(key) + len(before or b"") + len(after or b"")
-                if not fits_in_response(len(self._pending_changes), size):
+                if not changes_fit_in_response(len(self._pending_changes), size):
                     self._history.discard_through(revision)
                     break
         if self.history_revisions:
@@ -606,7 +606,7 @@ class KeySpace:
     def set_history_length(self, revisions: int) -> None:
         """Set the number of revisions whose changes are retained. 0 restores the default limits."""
         self.history_revisions = revisions
-        self._history.is_limited = not revisions
+        self._history.trims_automatically = not revisions
         if revisions:
             self._history.discard_through(self.revision - revisions)
         else:
@@ -678,7 +678,7 @@ class SortedKeys(Derived):
             self._chunks = [[key]]
             self._first_keys = [key]
             return
-        at = self._chunk_of(key)
+        at = self._chunk_index_for(key)
         chunk = self._chunks[at]
         insort(chunk, key)
         self._first_keys[at] = chunk[0]
@@ -688,7 +688,7 @@ class SortedKeys(Derived):
 
     def remove(self, key: bytes) -> None:
         """Remove a key, which must be in the set."""
-        at = self._chunk_of(key)
+        at = self._chunk_index_for(key)
         chunk = self._chunks[at]
         del chunk[bisect_left(chunk, key)]
         if chunk:
@@ -700,31 +700,31 @@ class SortedKeys(Derived):
         """Return the number of keys from `key` (inclusive) to `range_end` (exclusive)."""
         if not self._chunks or (range_end <= key and range_end != UNBOUNDED_RANGE_END):
             return 0
-        (first, start), (last, end) = self._position_of(key), self._end_position(range_end)
+        (first, start), (last, end) = self._chunk_and_offset_for(key), self._end_position(range_end)
         return end - start + sum(map(len, self._chunks[first:last]))
 
     def iterate(self, key: bytes, range_end: bytes) -> Iterator[bytes]:
         """Yield the keys of a range in order. The set must not change during the iteration."""
         if not self._chunks:
             return
-        (first, start), (last, end) = self._position_of(key), self._end_position(range_end)
+        (first, start), (last, end) = self._chunk_and_offset_for(key), self._end_position(range_end)
         for at in range(first, last + 1):
             yield from self._chunks[at][start if at == first else 0 : end if at == last else None]
 
-    def boundaries(self) -> list[bytes]:
+    def chunk_boundaries(self) -> list[bytes]:
         """Return the first key of every chunk except the first chunk."""
         return self._first_keys[1:]
 
-    def _chunk_of(self, key: bytes) -> int:
+    def _chunk_index_for(self, key: bytes) -> int:
         return max(bisect_right(self._first_keys, key) - 1, 0)
 
-    def _position_of(self, key: bytes) -> tuple[int, int]:
-        at = self._chunk_of(key)
+    def _chunk_and_offset_for(self, key: bytes) -> tuple[int, int]:
+        at = self._chunk_index_for(key)
         return at, bisect_left(self._chunks[at], key)
 
     def _end_position(self, range_end: bytes) -> tuple[int, int]:
         return (
             (len(self._chunks) - 1, len(self._chunks[-1]))
             if range_end == UNBOUNDED_RANGE_END
-            else self._position_of(range_end)
+            else self._chunk_and_offset_for(range_end)
         )

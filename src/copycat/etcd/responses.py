@@ -25,8 +25,8 @@ from copycat.etcd.messages import (
     without_value,
 )
 from copycat.io.msgpack import READABLE_DEPTH_MAX, array_header, bytes_header
-from copycat.io.sizes import PlainSizeCalculator, encode_if_fits
-from copycat.resource.state import RESULT_BYTES_MAX, Oversized
+from copycat.io.sizes import MessagePackSizeCalculator, encode_if_fits
+from copycat.resource.state import RESULT_BYTES_MAX, OversizedValue
 
 RECORD_OVERHEAD_BYTES_MIN: Final = 9
 """The minimum number of bytes that an encoded record needs in addition to its key and value."""
@@ -54,7 +54,7 @@ RangeReader = Callable[[RangeRequest], RangeResponse]
 
 _get_key: Final = attrgetter("key")
 
-_VIEW_FIELD_DEFAULTS: Final[dict[str, Any]] = {
+_NON_FILTER_FIELD_DEFAULTS: Final[dict[str, Any]] = {
     "key": b"",
     "range_end": b"",
     "limit": 0,
@@ -64,11 +64,13 @@ _VIEW_FIELD_DEFAULTS: Final[dict[str, Any]] = {
 }
 
 
-def encode_response(response: EtcdMessage) -> bytes | Oversized:
-    """Encode a response, or return an `Oversized` marker with its size if it exceeds the result limit."""
+def encode_response(response: EtcdMessage) -> bytes | OversizedValue:
+    """Encode a response, or return an `OversizedValue` with its size if it exceeds the result limit."""
     data = encode_if_fits(response, RESULT_BYTES_MAX)
     return (
-        Oversized(BIN32_HEADER_BYTES + PlainSizeCalculator(response, READABLE_DEPTH_MAX).size) if data is None else data
+        OversizedValue(BIN32_HEADER_BYTES + MessagePackSizeCalculator(response, READABLE_DEPTH_MAX).size)
+        if data is None
+        else data
     )
 
 
@@ -91,7 +93,7 @@ class KeySpaceReader(Protocol):
 
     def changed_keys(self, start: int) -> list[bytes]: ...
 
-    def boundaries(self) -> list[bytes]: ...
+    def key_block_boundaries(self) -> list[bytes]: ...
 
 
 class _KeyBlock(NamedTuple):
@@ -99,12 +101,12 @@ class _KeyBlock(NamedTuple):
 
     Attributes:
         keys: All keys of the run, in order.
-        matches: The keys whose revisions are within the filters' bounds.
+        matching_keys: The keys whose revisions are within the filters' bounds.
         prefix_sums: The total encoded size of the first 0, 1, 2, ... matching records.
     """
 
     keys: list[bytes]
-    matches: list[bytes]
+    matching_keys: list[bytes]
     prefix_sums: list[int]
 
 
@@ -118,10 +120,10 @@ class _RangeSizeCalculator:
 
     def __init__(self, keys: KeySpaceReader) -> None:
         self._keys = keys
-        self._block_starts = [b"", *(key for key in keys.boundaries() if key > UNBOUNDED_RANGE_END)]
+        self._block_starts = [b"", *(key for key in keys.key_block_boundaries() if key > UNBOUNDED_RANGE_END)]
         self._block_ends = [*self._block_starts[1:], UNBOUNDED_RANGE_END]
-        self._blocks_by_view: dict[RangeRequest, dict[int, _KeyBlock]] = {}
-        self._changes_seen = 0
+        self._blocks_by_filter: dict[RangeRequest, dict[int, _KeyBlock]] = {}
+        self._processed_change_count = 0
         self._cached_results: dict[RangeRequest, tuple[RangeResponse, int]] = {}  # since the last write
 
     def measure(self, request: RangeRequest, read: RangeReader) -> tuple[RangeResponse, int]:
@@ -129,22 +131,24 @@ class _RangeSizeCalculator:
         self._invalidate_changed_blocks()
         known = self._cached_results.get(request)
         if known is None:
-            known = self._cached_results[request] = self._calculate(request) or _without_records(read(request))
+            known = self._cached_results[request] = self._measure_from_prefix_sums(
+                request
+            ) or _strip_and_measure_records(read(request))
         return known
 
     def _invalidate_changed_blocks(self) -> None:
-        changed = self._keys.changed_keys(self._changes_seen)
+        changed = self._keys.changed_keys(self._processed_change_count)
         if not changed:
             return
-        self._changes_seen += len(changed)
+        self._processed_change_count += len(changed)
         self._cached_results.clear()
         numbers = {bisect_right(self._block_starts, key) - 1 for key in changed}
-        for view, blocks in self._blocks_by_view.items():
+        for view, blocks in self._blocks_by_filter.items():
             if not view.revision:
                 for number in numbers:
                     blocks.pop(number, None)
 
-    def _calculate(self, request: RangeRequest) -> tuple[RangeResponse, int] | None:
+    def _measure_from_prefix_sums(self, request: RangeRequest) -> tuple[RangeResponse, int] | None:
         """Compute the result of `measure` from prefix sums, or return None if the range must be read instead.
 
         That is the case if the range is short, or if sorting decides which records are within its limit.
@@ -158,13 +162,13 @@ class _RangeSizeCalculator:
         if not revision and (request.count_only or self._keys.find(key, range_end)[0] <= SHORT_RANGE_KEYS_MAX):
             return None
         limit = max(request.limit, 0)
-        view = replace(request, **_VIEW_FIELD_DEFAULTS, revision=revision)
+        view = replace(request, **_NON_FILTER_FIELD_DEFAULTS, revision=revision)
         first = bisect_right(self._block_starts, key) - 1
         last = len(self._block_starts) - 1 if is_open else bisect_left(self._block_starts, range_end) - 1
         count = 0
         matched = 0
         size = 0
-        for number, (keys, matches, sums) in enumerate(self._blocks(view, first, last), first):
+        for number, (keys, matches, sums) in enumerate(self._get_key_blocks(view, first, last), first):
             start = 0
             end = len(matches)
             count += len(keys)
@@ -184,13 +188,15 @@ class _RangeSizeCalculator:
         more = 0 < limit < matched
         if more and (request.sort_target or request.sort_order == SortOrder.DESCEND):
             return None
-        return RangeResponse(self._keys.revision, (), more, count), _array_growth(limit if more else matched) + size
+        return RangeResponse(self._keys.revision, (), more, count), _extra_array_header_bytes(
+            limit if more else matched
+        ) + size
 
-    def _blocks(self, view: RangeRequest, first: int, last: int) -> list[_KeyBlock]:
+    def _get_key_blocks(self, view: RangeRequest, first: int, last: int) -> list[_KeyBlock]:
         """Return the key blocks numbered `first` to `last`, and compute the prefix sums of those not yet cached."""
-        if view not in self._blocks_by_view and len(self._blocks_by_view) >= CACHED_VIEWS_MAX:
-            del self._blocks_by_view[next(iter(self._blocks_by_view))]
-        blocks = self._blocks_by_view.setdefault(view, {})
+        if view not in self._blocks_by_filter and len(self._blocks_by_filter) >= CACHED_VIEWS_MAX:
+            del self._blocks_by_filter[next(iter(self._blocks_by_filter))]
+        blocks = self._blocks_by_filter.setdefault(view, {})
         numbers = range(first, last + 1)
         for is_there, run in groupby(numbers, blocks.__contains__):
             if not is_there:
@@ -213,40 +219,40 @@ class _RangeSizeCalculator:
             yield number, _KeyBlock(list(map(_get_key, records)), list(map(_get_key, matches)), [0, *accumulate(sizes)])
 
 
-def _array_growth(count: int) -> int:
+def _extra_array_header_bytes(count: int) -> int:
     """Return how many bytes longer the MessagePack header for `count` items is than that of an empty array."""
     return len(array_header(count)) - 1
 
 
-def _size_of(records: tuple[KeyValue, ...]) -> int:
-    return _array_growth(len(records)) + sum(map(_record_size, records))
+def _records_size_bytes(records: tuple[KeyValue, ...]) -> int:
+    return _extra_array_header_bytes(len(records)) + sum(map(_record_size, records))
 
 
-def _without_records(response: RangeResponse) -> tuple[RangeResponse, int]:
-    return replace(response, kvs=()), _size_of(response.kvs)
+def _strip_and_measure_records(response: RangeResponse) -> tuple[RangeResponse, int]:
+    return replace(response, kvs=()), _records_size_bytes(response.kvs)
 
 
 class ResponseBudget:
     """Tracks the size of the records in one response. Beyond the size limit, it drops them and only sums sizes."""
 
-    __slots__ = ("_included_bytes_min", "_keys", "_omitted_bytes", "_size_calculator")
+    __slots__ = ("_included_bytes_lower_bound", "_keys", "_omitted_bytes", "_size_calculator")
 
     def __init__(self, keys: KeySpaceReader) -> None:
         self._keys = keys
         self._size_calculator: _RangeSizeCalculator | None = None
-        self._included_bytes_min = 0
+        self._included_bytes_lower_bound = 0
         self._omitted_bytes = 0
 
     def admit_records(self, records: tuple[KeyValue, ...]) -> tuple[KeyValue, ...]:
         """Return `records` if they fit into the response. Otherwise add up their size, and return an empty tuple."""
         if not self._omitted_bytes:
-            size = self._included_bytes_min
+            size = self._included_bytes_lower_bound
             for each in records:
                 size += RECORD_OVERHEAD_BYTES_MIN + len(each.key) + len(each.value)
             if size <= RESULT_BYTES_MAX:
-                self._included_bytes_min = size
+                self._included_bytes_lower_bound = size
                 return records
-        self._omitted_bytes += _size_of(records)
+        self._omitted_bytes += _records_size_bytes(records)
         return ()
 
     def admit_record(self, record: KeyValue) -> KeyValue | None:
@@ -273,7 +279,7 @@ class ResponseBudget:
         self._omitted_bytes += size
         return response
 
-    def encode(self, response: EtcdMessage) -> bytes | Oversized:
-        """Encode the final response, or return an `Oversized` marker with its full size if records were dropped."""
+    def encode(self, response: EtcdMessage) -> bytes | OversizedValue:
+        """Encode the final response, or return an `OversizedValue` with its full size if records were dropped."""
         data = encode_message(response)
-        return Oversized(BIN32_HEADER_BYTES + len(data) + self._omitted_bytes) if self._omitted_bytes else data
+        return OversizedValue(BIN32_HEADER_BYTES + len(data) + self._omitted_bytes) if self._omitted_bytes else data

@@ -18,7 +18,7 @@ from copycat.errors import ConfigurationError
 from copycat.etcd.calls import CallError, EtcdRpcHandlers, SendResponse
 from copycat.etcd.machine import HISTORY_REVISIONS_MAX
 from copycat.etcd.messages import GrpcStatusCode, Message
-from copycat.etcd.session import RecheckedSession, StoreSession, UndecidedError
+from copycat.etcd.session import PermissionCheckingSession, StoreSession, UndecidedError
 from copycat.handle import Copycat
 from copycat.io.http import Scope, get_header, is_loopback_client, request_host
 from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal
@@ -73,12 +73,12 @@ class EtcdService:
             )
         self._urls = tuple(urls)
         self._insecure = insecure
-        self._check = check
+        self._permission_check = check
         self._allowed_hosts = {urlsplit(url).hostname for url in urls}
         self._random = random
-        self._history = history
+        self._history_revisions = history
         self._cc = cc
-        self._calls: EtcdRpcHandlers | None = None  # None while the service is closed
+        self._rpc_handlers: EtcdRpcHandlers | None = None  # None while the service is closed
         # The last revision at which each caller was confirmed to have the right to read.
         self._checked_revision_by_caller: dict[Principal | None, int] = {}
 
@@ -88,18 +88,18 @@ class EtcdService:
         A closed service may be opened again. Errors from `Copycat.open` and `Copycat.create` propagate, and leave the
         service closed.
         """
-        if self._calls is None:
-            calls = EtcdRpcHandlers(self._cc, self._random, history=self._history)
+        if self._rpc_handlers is None:
+            calls = EtcdRpcHandlers(self._cc, self._random, history=self._history_revisions)
             try:
                 await calls.open(self._urls)
             except BaseException:
                 await calls.close()
                 raise
-            self._calls = calls
+            self._rpc_handlers = calls
 
     async def close(self) -> None:
         """Close the sessions. It is safe to call this twice."""
-        calls, self._calls = self._calls, None
+        calls, self._rpc_handlers = self._rpc_handlers, None
         if calls is not None:
             await calls.close()
 
@@ -122,8 +122,8 @@ class EtcdService:
         is_stream = call in STREAMING_RPCS
         # The cluster authorizes each operation in a caller's own session, but not the operations that the gateway makes
         # in its own session on a caller's behalf.
-        may_be_revoked = bool(needed) and calls is self._calls and scope.get(PRINCIPAL_SCOPE_KEY) is not None
-        if self._check is None or not (is_stream or may_be_revoked):
+        may_be_revoked = bool(needed) and calls is self._rpc_handlers and scope.get(PRINCIPAL_SCOPE_KEY) is not None
+        if self._permission_check is None or not (is_stream or may_be_revoked):
             return calls
         loop = asyncio.get_running_loop()
         valid_until = loop.time() + ADMISSION_VALID_SECONDS
@@ -136,15 +136,15 @@ class EtcdService:
             return calls._session
 
         rechecked = copy(calls)
-        rechecked._session = RecheckedSession(find_session)  # type: ignore[assignment]  # the handlers use only `call`
+        rechecked._session = PermissionCheckingSession(find_session)  # type: ignore[assignment]  # the handlers use only `call`
         rechecked._build_rpc_tables()
         return rechecked
 
     async def _handlers_for(self, scope: Scope, needed: Right) -> EtcdRpcHandlers:
-        cc = None if self._check is None else await self._check(scope, needed)
-        if self._calls is None:
+        cc = None if self._permission_check is None else await self._permission_check(scope, needed)
+        if self._rpc_handlers is None:
             raise CallError(GrpcStatusCode.UNAVAILABLE, "etcdserver: no leader")
-        return self._calls if cc is None else self._calls.for_caller(cc)
+        return self._rpc_handlers if cc is None else self._rpc_handlers.for_caller(cc)
 
     def _check_caller(self, scope: Scope, check_host: bool) -> None:
         """Raise CallError for a request from a web page, or from another host without TLS.
@@ -170,12 +170,12 @@ class EtcdService:
 
         async def send_if_allowed(answer: Message) -> None:
             if answer.get("events"):
-                await self._check_permission_at(answer["header"]["revision"], scope, call)
+                await self._check_permission_at_revision(answer["header"]["revision"], scope, call)
             await send(answer)
 
-        return send if self._check is None else send_if_allowed
+        return send if self._permission_check is None else send_if_allowed
 
-    async def _check_permission_at(self, revision: int, scope: Scope, call: str) -> None:
+    async def _check_permission_at_revision(self, revision: int, scope: Scope, call: str) -> None:
         """Check the caller's rights once per revision, and raise if they were revoked. Retry while that is unknown."""
         caller = scope.get(PRINCIPAL_SCOPE_KEY)
         while self._checked_revision_by_caller.get(caller) != revision:
@@ -188,7 +188,7 @@ class EtcdService:
 
     async def recheck_permission_forever(self, scope: Scope, call: str) -> None:
         """Periodically check the caller's rights during a long-running request, and raise once they are revoked."""
-        while self._check is not None:
+        while self._permission_check is not None:
             await asyncio.sleep(RECHECK_INTERVAL_SECONDS)
             with suppress(UndecidedError):  # the request survives an outage, in which it cannot read or write
                 await (await self._handlers_for(scope, REQUIRED_RIGHTS[call])).check_read_permission()

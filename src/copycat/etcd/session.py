@@ -131,7 +131,7 @@ class StoreSession:
         return self._client.leader is not None and self._client.is_connected
 
     @property
-    def leader_notice(self) -> LeaderNotice:
+    def latest_leader_info(self) -> LeaderNotice:
         """The latest `LeaderNotice`, which names the leader, the term and the members."""
         return self._client.notice
 
@@ -214,19 +214,19 @@ class CallerSession(StoreSession):
 
     def __init__(self, cc: Copycat, tasks: TaskOwner, gateway: StoreSession) -> None:
         super().__init__(cc, tasks)
-        self._gateway = gateway
+        self._gateway_session = gateway
         self._open_lock = asyncio.Lock()
         # The gateway's store handle from which this session's handle was derived, or None while the session is not
         # open.
         self._gateway_store: EtcdStore | None = None
         # Start the idle time now, because the request that needs this session may not have used it yet.
-        self.used_at = asyncio.get_running_loop().time()
+        self.last_used_at = asyncio.get_running_loop().time()
 
     async def open(self, urls: Sequence[str] = ()) -> EtcdStore:
         """Open the caller's session, and return its handle for the store. Errors from `Copycat.open` propagate."""
-        await self._gateway.wait_for_store()  # without a leader, fail after a second as any other request does
+        await self._gateway_session.wait_for_store()  # without a leader, fail after a second as any other request does
         await self._client.open(REQUEST_TIMEOUT_SECONDS)
-        self._gateway_store = await self._gateway.wait_for_store()
+        self._gateway_store = await self._gateway_session.wait_for_store()
         self._store = self._gateway_store.as_client(self._client)
         return self._store
 
@@ -237,7 +237,7 @@ class CallerSession(StoreSession):
         self._client, self._copycat = create_separate_session(self._cc, REQUEST_TIMEOUT_SECONDS)
 
     async def wait_for_store(self) -> EtcdStore:
-        self.used_at = asyncio.get_running_loop().time()
+        self.last_used_at = asyncio.get_running_loop().time()
         if self._gateway_store is None:
             async with self._open_lock:
                 if self._gateway_store is None:
@@ -255,8 +255,8 @@ class CallerSession(StoreSession):
             PermissionDeniedError: If the store still exists. It appears not to exist to a caller who has no right to
                 it.
         """
-        await self._gateway.call(EtcdStore.size)
-        if self._gateway._store is self._gateway_store:
+        await self._gateway_session.call(EtcdStore.size)
+        if self._gateway_session._store is self._gateway_store:
             raise PermissionDeniedError(f"no right {describe_scope(STORE_PATH)}")
         self._abandon_session(store, f"{STORE_PATH!r} was deleted and created again")
 
@@ -273,7 +273,7 @@ class CallerSession(StoreSession):
             raise UndecidedError(str(error)) from error
 
 
-class RecheckedSession:
+class PermissionCheckingSession:
     """A session proxy that checks the caller's rights again, and selects the session, before each operation.
 
     A request may have been admitted to the gateway's own session before rights were enforced for its caller, or before

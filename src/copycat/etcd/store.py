@@ -106,9 +106,9 @@ class EtcdStore(Resource, machine=EtcdMachine):
             OverloadedError: If the store changes so fast that the revision is always compacted before the last page is
                 read.
         """
-        return await self._range_into(RangeRecords(), request, consistency, timeout)
+        return await self._read_range_into_records(RangeRecords(), request, consistency, timeout)
 
-    async def _range_into(
+    async def _read_range_into_records(
         self, kvs: RangeRecords, request: RangeRequest, consistency: ConsistencyLevel | None, timeout: Timeout = ...
     ) -> RangeResponse:
         """Read a range like `range`, and collect the pages in `kvs`."""

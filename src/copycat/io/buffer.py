@@ -40,12 +40,12 @@ class _SharedBytes:
 class _BufferBase:
     """The base class of buffers, which tracks a position, a limit and a mark within a range of shared bytes."""
 
-    __slots__ = ("_is_read_only", "_limit", "_mark", "_offset", "_position", "_store", "max_capacity")
+    __slots__ = ("_is_read_only", "_limit", "_mark", "_offset", "_position", "_shared_bytes", "max_capacity")
 
     def __init__(
         self, store: _SharedBytes, offset: int, max_capacity: int, limit: int | None, is_read_only: bool
     ) -> None:
-        self._store = store
+        self._shared_bytes = store
         self._offset = offset
         self._position = 0
         self._limit = limit
@@ -56,7 +56,7 @@ class _BufferBase:
     @property
     def capacity(self) -> int:
         """The number of bytes currently allocated, which grows up to `max_capacity`."""
-        return min(len(self._store.data) - self._offset, self.max_capacity)
+        return min(len(self._shared_bytes.data) - self._offset, self.max_capacity)
 
     @property
     def position(self) -> int:
@@ -147,7 +147,7 @@ class _BufferBase:
         The view becomes stale when the buffer grows.
         """
         start = self._offset + self._position
-        view = memoryview(self._store.data)[start : max(start, self._offset + self._readable_end())]
+        view = memoryview(self._shared_bytes.data)[start : max(start, self._offset + self._readable_end())]
         return view.toreadonly() if self._is_read_only else view
 
     def __bytes__(self) -> bytes:
@@ -159,7 +159,7 @@ class _BufferBase:
     def _readable_end(self) -> int:
         return self.capacity if self._limit is None else min(self._limit, self.capacity)
 
-    def _locate_range(self, size: int, offset: int | None, end: int, error: type[CopycatError]) -> int:
+    def _begin_access(self, size: int, offset: int | None, end: int, error: type[CopycatError]) -> int:
         """Check the bounds of a `size`-byte access, and return its start index in the underlying bytes.
 
         If `offset` is None, the access is relative and advances the position.
@@ -185,8 +185,8 @@ def _make_read_method(struct_format: str) -> Any:
     packed = struct.Struct(struct_format)
 
     def read(self: "BufferReader", offset: int | None = None) -> Any:
-        start = self._locate_range(packed.size, offset, self._readable_end(), BufferUnderflow)
-        return packed.unpack_from(self._store.data, start)[0]
+        start = self._begin_access(packed.size, offset, self._readable_end(), BufferUnderflow)
+        return packed.unpack_from(self._shared_bytes.data, start)[0]
 
     return read
 
@@ -229,8 +229,8 @@ class BufferReader(_BufferBase):
         """Return a copy of the next `count` bytes, or of all bytes up to the limit if `count` is None."""
         if count is None:
             count = max(0, self._readable_end() - (self._position if offset is None else offset))
-        start = self._locate_range(count, offset, self._readable_end(), BufferUnderflow)
-        return bytes(self._store.data[start : start + count])
+        start = self._begin_access(count, offset, self._readable_end(), BufferUnderflow)
+        return bytes(self._shared_bytes.data[start : start + count])
 
     def read_string(self, offset: int | None = None) -> str:
         """Read a string that is stored as a u32 length followed by that many bytes of UTF-8.
@@ -276,13 +276,13 @@ class BufferWriter(_BufferBase):
         """Write `data` without a length prefix."""
         if self._is_read_only:
             raise TypeError("the buffer is read-only")
-        start = self._locate_range(len(data), offset, self._effective_limit(), BufferOverflow)
+        start = self._begin_access(len(data), offset, self._effective_limit(), BufferOverflow)
         end = start + len(data)
-        old = self._store.data
+        old = self._shared_bytes.data
         if end > len(old):
-            self._store.data = bytearray(min(max(len(old) * 2, end), self._offset + self.max_capacity))
-            self._store.data[: len(old)] = old
-        self._store.data[start:end] = data
+            self._shared_bytes.data = bytearray(min(max(len(old) * 2, end), self._offset + self.max_capacity))
+            self._shared_bytes.data[: len(old)] = old
+        self._shared_bytes.data[start:end] = data
         return self
 
     def write_string(self, value: str, offset: int | None = None) -> Self:
@@ -344,11 +344,11 @@ class Buffer(BufferReader, BufferWriter):
         if not 0 <= start <= end <= self._effective_limit():
             raise IndexError(f"a slice {start}..{end} is outside 0..{self._effective_limit()}")
         limit = None if length is None and self._limit is None else end - start
-        return Buffer(self._store, self._offset + start, end - start, limit, self._is_read_only)
+        return Buffer(self._shared_bytes, self._offset + start, end - start, limit, self._is_read_only)
 
     def as_read_only(self) -> "Buffer":
         """Return a buffer with the same bytes, position and limit, whose write methods raise TypeError."""
-        other = Buffer(self._store, self._offset, self.max_capacity, self._limit, True)
+        other = Buffer(self._shared_bytes, self._offset, self.max_capacity, self._limit, True)
         other._position = self._position
         other._mark = self._mark
         return other

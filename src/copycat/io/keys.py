@@ -29,8 +29,8 @@ KEY_DEPTH_MAX: Final = 16
 
 _UINT16: Final = struct.Struct(">H")
 _UINT32: Final = struct.Struct(">I")
-_SORT_SIZE_BIAS: Final = 1 << 31
-_KEY_TYPES_TEXT: Final = "str, bytes, int, bool, UUID, an Enum registered with an id, and tuples of these"
+_INT_LENGTH_SORT_BIAS: Final = 1 << 31
+_ALLOWED_KEY_TYPES_TEXT: Final = "str, bytes, int, bool, UUID, an Enum registered with an id, and tuples of these"
 
 
 def encode_key(key: Key, registry: TypeRegistry) -> bytes:
@@ -73,7 +73,7 @@ def _key_sort_order(data: bytes, depth: int) -> bytes:
     # A longer integer is further from zero. Integers of the same length and sign sort in two's complement order.
     if tag == b"i":
         size = len(data) if data[1:2] < b"\x80" else -len(data)
-        return tag + _UINT32.pack(_SORT_SIZE_BIAS + size) + data[1:]
+        return tag + _UINT32.pack(_INT_LENGTH_SORT_BIAS + size) + data[1:]
     if tag == b"t":
         return b"ft"  # right after False
     if tag != b"(" or depth == 0:
@@ -145,7 +145,7 @@ def _encode(key: Any, depth: int, registry: TypeRegistry) -> bytes:
         raise SerializationError(
             f"key {key!r} is a {type_name(cls)}, which would come back as {base.__name__}; convert it first"
         )
-    raise SerializationError(f"{key!r} of type {type_name(cls)} cannot be a key; allowed are {_KEY_TYPES_TEXT}")
+    raise SerializationError(f"{key!r} of type {type_name(cls)} cannot be a key; allowed are {_ALLOWED_KEY_TYPES_TEXT}")
 
 
 def _encode_tuple(key: tuple[Key, ...], depth: int, registry: TypeRegistry) -> bytes:

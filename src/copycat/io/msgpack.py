@@ -104,13 +104,13 @@ NATIVELY_ENCODED_TYPES: Final = frozenset(
     {*SCALAR_OR_NONE_TYPES, *EXTENSION_ENCODERS, list, tuple, dict, set, frozenset, object}
 )
 
-_ARRAY_HEADER_BYTES: Final = (0x90, 0xDC, 0xDD)
-_MAP_HEADER_BYTES: Final = (0x80, 0xDE, 0xDF)
+_ARRAY_FORMAT_CODES: Final = (0x90, 0xDC, 0xDD)
+_MAP_FORMAT_CODES: Final = (0x80, 0xDE, 0xDF)
 _ARRAY_EXTENSION_CODES: Final = tuple(bytes((code,)) for code in (TUPLE, SET, FROZENSET, REGISTERED_TYPE))
-CONTAINER_HEADER_BYTES: Final = frozenset(
+CONTAINER_FORMAT_CODES: Final = frozenset(
     {*range(0x80, 0xA0), *range(0xC7, 0xCA), *range(0xD4, 0xD9), *range(0xDC, 0xE0)}
 )
-_NON_CONTAINER_BYTES: Final = bytes(sorted(set(range(256)) - CONTAINER_HEADER_BYTES))
+_NON_CONTAINER_FORMAT_CODES: Final = bytes(sorted(set(range(256)) - CONTAINER_FORMAT_CODES))
 # The total size of an item, indexed by its first byte. It is 0 for containers and items with a length field.
 _ITEM_SIZE_BY_FIRST_BYTE: Final = (
     *(1 for _ in range(0x80)),  # small ints
@@ -137,12 +137,12 @@ def are_all_scalars(members: Iterable[object]) -> bool:
 
 def array_header(count: int) -> bytes:
     """Encode the header of an array of `count` items."""
-    return _encode_header(_ARRAY_HEADER_BYTES, count)
+    return _encode_header(_ARRAY_FORMAT_CODES, count)
 
 
 def map_header(count: int) -> bytes:
     """Encode the header of a map of `count` keys, each followed by its value."""
-    return _encode_header(_MAP_HEADER_BYTES, count)
+    return _encode_header(_MAP_FORMAT_CODES, count)
 
 
 def bytes_header(size: int) -> bytes:
@@ -175,13 +175,17 @@ def parse_extension_header(data: bytes) -> tuple[int, int, int]:
     return 0, 0, 0
 
 
-def is_nested_deeper(data: bytes, depth: int) -> bool:
+def exceeds_nesting_depth(data: bytes, depth: int) -> bool:
     """Return whether the MessagePack `data` nests containers more than `depth` levels deep, without decoding it."""
     # Data with at most `depth` container header bytes cannot be nested too deeply, so it needs no scan.
-    return len(data) > depth and len(data.translate(None, _NON_CONTAINER_BYTES)) > depth and _scan_nesting(data, depth)
+    return (
+        len(data) > depth
+        and len(data.translate(None, _NON_CONTAINER_FORMAT_CODES)) > depth
+        and _scan_exceeds_depth(data, depth)
+    )
 
 
-def _scan_nesting(data: bytes, depth: int) -> bool:
+def _scan_exceeds_depth(data: bytes, depth: int) -> bool:
     """Scan MessagePack `data` item by item, without recursion, and return whether its nesting exceeds `depth`.
 
     The scan descends into extensions that contain an array, and skips other extensions. It does not report malformed

@@ -19,14 +19,14 @@ KEY_BYTES_MAX: Final = KEY_SIZE_BYTES_MAX - 1
 """The maximum length of a text key in UTF-8 bytes. One byte of an encoded key is used for its type tag."""
 
 # These three define the stored form of a key. If they change, stored keys are no longer found.
-_DIGEST_MARK: Final = "~sha256~"
-_DIGEST_SUFFIX_BYTES: Final = len(_DIGEST_MARK) + 64
-_NEEDS_ESCAPE: Final = re.compile("[\ud800-\udfff\ufffd]")
+_DIGEST_SEPARATOR: Final = "~sha256~"
+_DIGEST_SUFFIX_BYTES: Final = len(_DIGEST_SEPARATOR) + 64
+_CHARACTER_TO_ESCAPE_PATTERN: Final = re.compile("[\ud800-\udfff\ufffd]")
 
 _ESCAPE_PATTERN: Final = re.compile("\ufffd([0-9a-f]{4})")
-_TRUNCATED_ESCAPE: Final = re.compile("\ufffd[0-9a-f]{0,3}\\Z")
-_SHORTENED_KEY_PATTERN: Final = re.compile(f"(.*){_DIGEST_MARK}([0-9a-f]{{64}})", re.DOTALL)
-_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+_TRUNCATED_ESCAPE_PATTERN: Final = re.compile("\ufffd[0-9a-f]{0,3}\\Z")
+_SHORTENED_KEY_PATTERN: Final = re.compile(f"(.*){_DIGEST_SEPARATOR}([0-9a-f]{{64}})", re.DOTALL)
+_SCALAR_TYPES: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
 
 def key_text(key: object) -> str:
@@ -72,9 +72,9 @@ def stored_key(key: object, limit_bytes: int = KEY_BYTES_MAX) -> str:
             return text
     except UnicodeEncodeError:
         pass  # it has a lone surrogate
-    escaped = _NEEDS_ESCAPE.sub(lambda found: f"\ufffd{ord(found[0]):04x}", text[:limit_bytes])
-    beginning = _TRUNCATED_ESCAPE.sub("", _truncate(escaped, limit_bytes - _DIGEST_SUFFIX_BYTES))
-    return f"{beginning}{_DIGEST_MARK}{_digest(text)}"
+    escaped = _CHARACTER_TO_ESCAPE_PATTERN.sub(lambda found: f"\ufffd{ord(found[0]):04x}", text[:limit_bytes])
+    beginning = _TRUNCATED_ESCAPE_PATTERN.sub("", _truncate(escaped, limit_bytes - _DIGEST_SUFFIX_BYTES))
+    return f"{beginning}{_DIGEST_SEPARATOR}{_digest(text)}"
 
 
 class OriginalKey(NamedTuple):
@@ -91,7 +91,7 @@ def original_key(stored: str) -> OriginalKey:
 
     To read or delete the entry of a shortened key, use `stored` itself.
     """
-    found = _SHORTENED_KEY_PATTERN.fullmatch(stored) if _DIGEST_MARK in stored else None
+    found = _SHORTENED_KEY_PATTERN.fullmatch(stored) if _DIGEST_SEPARATOR in stored else None
     if found is None:
         return OriginalKey(stored, True)
     text = _ESCAPE_PATTERN.sub(lambda escape: chr(int(escape[1], 16)), found[1])
@@ -104,7 +104,9 @@ def stored_prefix(prefix: str) -> str:
     `stored_key` shortens long keys and escapes some characters, so the prefix is cut off before any part that may have
     been changed. The search may therefore find extra keys. Filter those out by checking `original_key`.
     """
-    return _truncate(_NEEDS_ESCAPE.split(key_text(prefix), maxsplit=1)[0], KEY_BYTES_MAX - _DIGEST_SUFFIX_BYTES)
+    return _truncate(
+        _CHARACTER_TO_ESCAPE_PATTERN.split(key_text(prefix), maxsplit=1)[0], KEY_BYTES_MAX - _DIGEST_SUFFIX_BYTES
+    )
 
 
 def _truncate(text: str, size_bytes: int) -> str:
@@ -139,7 +141,7 @@ def plain_value(value: Any, keep: Callable[[type], bool] | None = None) -> Any:
 
 def _to_builtin_types(value: Any, keep: Callable[[type], bool] | None) -> Any:
     cls = type(value)
-    if cls in _SCALARS:
+    if cls in _SCALAR_TYPES:
         return value
     if keep is not None and cls is not dict and cls is not list and any(map(keep, cls.__mro__)):
         return value

@@ -123,12 +123,12 @@ class TypeRegistry:
         self._inherited_lookup_cache.clear()
 
 
-def is_record(cls: type) -> bool:
+def is_struct_or_dataclass(cls: type) -> bool:
     """Return whether a class is a msgspec Struct or a dataclass."""
     return issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls)
 
 
-def is_serializable(cls: type) -> bool:
+def is_copycat_serializable(cls: type) -> bool:
     """Return whether a class implements the `CopycatSerializable` protocol."""
     return hasattr(cls, "write_object") and hasattr(cls, "read_object")
 
@@ -163,9 +163,9 @@ def enum_member_by_name(cls: type, name: str) -> enum.Enum:
 
 
 def _check_serializable(cls: type) -> None:
-    if is_serializable(cls) or issubclass(cls, enum.Enum):
+    if is_copycat_serializable(cls) or issubclass(cls, enum.Enum):
         return
-    if not is_record(cls):
+    if not is_struct_or_dataclass(cls):
         raise RegistrationError(
             f"{type_name(cls)} is no Enum, dataclass, Struct or CopycatSerializable: register it with a serializer"
         )

@@ -32,7 +32,7 @@ from copycat.io.msgpack import (
     SCALAR_TYPES,
     TUPLE,
     array_header,
-    is_nested_deeper,
+    exceeds_nesting_depth,
     map_header,
     parse_extension_header,
 )
@@ -42,12 +42,12 @@ from copycat.io.registry import (
     Resolver,
     TypeRegistry,
     TypeSerializer,
-    is_record,
+    is_struct_or_dataclass,
     type_name,
 )
 from copycat.io.resolvers import PrimitiveTypeResolver, StdlibTypeResolver
-from copycat.io.sizes import PlainSizeCalculator, ValueSizeCalculator, encode_if_fits, may_exceed_size
-from copycat.io.values import EncodingWithoutDefaults, PreEncodedValue, StoredEncoding, ValueEncoding, encode_plain
+from copycat.io.sizes import MessagePackSizeCalculator, ValueSizeCalculator, encode_if_fits, may_exceed_size
+from copycat.io.values import EncodingWithoutDefaults, LossWarningEncoding, PreEncodedValue, ValueEncoding, encode_plain
 from copycat.util.typedefs import Decoder, Encoder, TypeHint
 
 __all__ = [
@@ -67,7 +67,7 @@ VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
 VALUE_DEPTH_MAX: Final = 64
 STRING_HEADER_BYTES_MAX: Final = 5  # the longest MessagePack header of a string or byte string
 
-_ROUND_TRIP_TYPES: Final = (
+_CLASS_PRESERVING_TYPES: Final = (
     str, int, bytes, float, bool, dict, list, tuple, set, frozenset, datetime, date, time, timedelta, Decimal, UUID,
 )  # fmt: skip
 """The built-in classes whose instances are always decoded as the same class. Instances of their subclasses are not."""
@@ -285,10 +285,10 @@ class Serializer:
         itself.
         """
         if value.__class__ not in SCALAR_TYPES and may_exceed_size(value, self.max_size):
-            self._check_size(self._value_encoding, value)
+            self._check_size_without_encoding(self._value_encoding, value)
         return self.encode_value(value)
 
-    def _check_size(self, encoding: ValueEncoding, value: object) -> None:
+    def _check_size_without_encoding(self, encoding: ValueEncoding, value: object) -> None:
         """Raise an error if the encoding of `value` would exceed `max_size`, without building that encoding."""
         counted = ValueSizeCalculator(encoding)
         try:
@@ -341,9 +341,9 @@ class Serializer:
             TooLargeError: If the encoding is larger than `max_size` bytes.
         """
         if may_exceed_size(value, self.max_size):
-            self._check_size(self._enums_by_value_encoding, value)
+            self._check_size_without_encoding(self._enums_by_value_encoding, value)
         data = self._enforce_max_size(self._enums_by_value_encoding.encode(value))
-        if is_nested_deeper(data, READABLE_DEPTH_MAX):
+        if exceeds_nesting_depth(data, READABLE_DEPTH_MAX):
             return None
         try:
             return data if self.decode_value(data, type) == value else None
@@ -364,7 +364,7 @@ class Serializer:
         decode = self.decode_value
         if type is Any:
             return encode
-        same = _scalar_classes_in(type) or tuple(each for each in _ROUND_TRIP_TYPES if type is each)
+        same = _scalar_classes_in(type) or tuple(each for each in _CLASS_PRESERVING_TYPES if type is each)
 
         def encode_checked(value: Any) -> bytes:
             cls = value.__class__
@@ -396,17 +396,17 @@ class Serializer:
             type: The type that the values will be decoded as.
             where: A prefix for error messages, as in `key_encoder`.
         """
-        storing = self._serializer_for_storing(type)
+        storing = self._serializer_with_loss_warnings(type)
         return storing._make_value_encoder(type, where) if where else storing.value_encoder(type)
 
     @cached_per_type
-    def _serializer_for_storing(self, type: TypeHint) -> "Serializer":
+    def _serializer_with_loss_warnings(self, type: TypeHint) -> "Serializer":
         clone = copy(self)
         clone._type_cache = {}
-        clone._value_encoding = StoredEncoding(self, self._registry, type)
+        clone._value_encoding = LossWarningEncoding(self, self._registry, type)
         return clone
 
-    def _with_unknown_fields(self, type: TypeHint, stored: bytes | None, value: T) -> T:
+    def _preserve_unknown_fields(self, type: TypeHint, stored: bytes | None, value: T) -> T:
         """Prepare a modified value to be written back without losing stored fields that this program does not know.
 
         A newer version of the program may have stored dataclass or Struct fields that this version's classes lack.
@@ -433,7 +433,7 @@ class Serializer:
 
     def _encode_with_depth_limit(self, value: object) -> bytes:
         data = self.encode_value(value)
-        if is_nested_deeper(data, READABLE_DEPTH_MAX):
+        if exceeds_nesting_depth(data, READABLE_DEPTH_MAX):
             raise SerializationError(
                 f"a value nested deeper than {READABLE_DEPTH_MAX}, which not every Python can read"
             )
@@ -500,11 +500,11 @@ class Serializer:
         try:
             data = encode_if_fits(value, size_max)
             if data is None:
-                measured = PlainSizeCalculator(value, READABLE_DEPTH_MAX)
+                measured = MessagePackSizeCalculator(value, READABLE_DEPTH_MAX)
                 if not (is_depth_limited and measured.is_too_deep):
                     return measured.size
             elif not (
-                is_depth_limited and len(data) > READABLE_DEPTH_MAX and is_nested_deeper(data, READABLE_DEPTH_MAX)
+                is_depth_limited and len(data) > READABLE_DEPTH_MAX and exceeds_nesting_depth(data, READABLE_DEPTH_MAX)
             ):
                 return data
         except RecursionError:
@@ -561,18 +561,18 @@ class Serializer:
         count = CHUNK_ITEMS_INITIAL
         while chunk := value.__class__(islice(remaining, count)):
             # The first chunk is always encoded immediately, to estimate the size of the items.
-            copied = None if len(pieces) == 1 else self._enums_by_value_encoding.copy_for_encoding(chunk)
+            copied = None if len(pieces) == 1 else self._enums_by_value_encoding.copy_for_deferred_encoding(chunk)
             if copied is None:
                 data = self._enums_by_value_encoding.encode(chunk)[len(header(len(chunk))) :]
                 count = max(1, min(SNAPSHOT_CHUNK_ITEMS_MAX, count * CHUNK_TARGET_BYTES // len(data)))
                 pieces.append(data)
             else:
-                pieces.append(partial(self._encode_copied, copied, len(header(len(chunk)))))
+                pieces.append(partial(self._encode_copied_chunk, copied, len(header(len(chunk)))))
             yield
         return (each if isinstance(each, bytes) else each() for each in pieces)
 
-    def _encode_copied(self, copied: _Chunkable, skipped: int) -> bytes:
-        return self._enums_by_value_encoding.encode_copied(copied)[skipped:]
+    def _encode_copied_chunk(self, copied: _Chunkable, skipped: int) -> bytes:
+        return self._enums_by_value_encoding.encode_copied_items(copied)[skipped:]
 
     def encode_comparable(self, value: object) -> bytes:
         """Encode a value like `encode_state`, but omit dataclass and Struct fields that have their default value.
@@ -593,7 +593,7 @@ class Serializer:
             TooLargeError: If the encoding is larger than `max_size` bytes.
         """
         if may_exceed_size(value, self.max_size):
-            self._check_size(self._encoding_without_defaults, value)
+            self._check_size_without_encoding(self._encoding_without_defaults, value)
         data = self._enforce_max_size(self._encoding_without_defaults.encode(value))
         try:
             self.decode_value(data, type)
@@ -660,7 +660,7 @@ class Serializer:
         if obj is None:
             return obj
         cls = obj.__class__
-        return cast(T, self.decode_value(self.encode_value(obj), cls if is_record(cls) else Any))
+        return cast(T, self.decode_value(self.encode_value(obj), cls if is_struct_or_dataclass(cls) else Any))
 
 
 def _needs_chunking(value: object) -> TypeGuard[_Chunkable]:

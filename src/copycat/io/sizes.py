@@ -16,13 +16,13 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from copycat.io.msgpack import SCALAR_OR_NONE_TYPES, array_header, bytes_header, is_nested_deeper, map_header
+from copycat.io.msgpack import SCALAR_OR_NONE_TYPES, array_header, bytes_header, exceeds_nesting_depth, map_header
 from copycat.io.values import ValueEncoding, encode_plain
 
 INITIAL_BUFFER_BYTES: Final = 1 << 10
 BUFFER_GROWTH_FACTOR: Final = 4
 
-CACHED_SIZE_BYTES_MIN: Final = 256
+SIZE_CACHE_THRESHOLD_BYTES: Final = 256
 """The encoded size above which an object's size is cached, so that repeated references to it are measured only once."""
 
 _SizeCache: TypeAlias = dict[tuple[int, int], tuple[int, Any]]
@@ -73,7 +73,7 @@ def encode_if_fits(value: Any, size_max: int) -> bytes | None:
         capacity = min(capacity * BUFFER_GROWTH_FACTOR, size_max + INITIAL_BUFFER_BYTES)
 
 
-class PlainSizeCalculator:
+class MessagePackSizeCalculator:
     """Calculates the size of a value as plain MessagePack, without building the encoding.
 
     Exceptions that msgspec raises for unsupported objects propagate from the constructor.
@@ -99,7 +99,7 @@ class PlainSizeCalculator:
             return known[0]
         if isinstance(value, msgspec.Struct):
             size = self._measure_struct(value, depth)
-        elif (container := _split_container(value)) is None:
+        elif (container := _container_header_and_items(value)) is None:
             size = self._measure_by_encoding(value, depth)
         else:
             header, members = container
@@ -107,14 +107,14 @@ class PlainSizeCalculator:
             size = len(header)
             for member in members:
                 size += self._measure(member, depth - 1)
-        if size > CACHED_SIZE_BYTES_MIN:
+        if size > SIZE_CACHE_THRESHOLD_BYTES:
             self._size_cache[id(value), depth] = size, value
         return size
 
     def _measure_by_encoding(self, value: Any, depth: int) -> int:
         data = encode_plain(value)
         if value.__class__ not in SCALAR_OR_NONE_TYPES:
-            self.is_too_deep |= is_nested_deeper(data, depth)
+            self.is_too_deep |= exceeds_nesting_depth(data, depth)
         return len(data)
 
     def _measure_struct(self, value: msgspec.Struct, depth: int) -> int:
@@ -132,7 +132,7 @@ class PlainSizeCalculator:
                 continue
             was_too_deep = self.is_too_deep
             size = self._measure(member, depth - 1)
-            if size > CACHED_SIZE_BYTES_MIN:
+            if size > SIZE_CACHE_THRESHOLD_BYTES:
                 msgspec.structs.force_setattr(shell, name, _NIL)
                 omitted += size - len(_NIL)
             else:
@@ -140,7 +140,7 @@ class PlainSizeCalculator:
         return self._measure_by_encoding(shell, depth) + omitted
 
 
-def _split_container(value: Any) -> tuple[bytes, Iterable[Any]] | None:
+def _container_header_and_items(value: Any) -> tuple[bytes, Iterable[Any]] | None:
     """Return a container's MessagePack header and its items as msgspec writes them, or None for a non-container."""
     if isinstance(value, list | tuple | set | frozenset):
         return array_header(len(value)), value
@@ -212,7 +212,7 @@ class ValueSizeCalculator:
             self.size += _extension_header_bytes(self.size - before)
         else:
             self.size += len(encode_plain(plain))
-        if self.size - before > CACHED_SIZE_BYTES_MIN:
+        if self.size - before > SIZE_CACHE_THRESHOLD_BYTES:
             self._size_cache[id(value), depth] = self.size - before, value
         return _EMPTY_PLACEHOLDER
 

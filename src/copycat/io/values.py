@@ -39,7 +39,7 @@ from copycat.errors import DecodeError, SerializationError
 from copycat.io.buffer import Buffer
 from copycat.io.msgpack import (
     BIG_INT,
-    CONTAINER_HEADER_BYTES,
+    CONTAINER_FORMAT_CODES,
     EXTENSION_DECODERS,
     EXTENSION_ENCODERS,
     FROZENSET,
@@ -53,8 +53,8 @@ from copycat.io.msgpack import (
     TUPLE,
     are_all_scalars,
     array_header,
+    exceeds_nesting_depth,
     is_from_signal_handler,
-    is_nested_deeper,
     map_header,
     parse_extension_header,
     unwrap_freezegun_class,
@@ -64,8 +64,8 @@ from copycat.io.registry import (
     TypeRegistry,
     enum_member_by_name,
     enum_member_name,
-    is_record,
-    is_serializable,
+    is_copycat_serializable,
+    is_struct_or_dataclass,
     type_name,
 )
 from copycat.util.typedefs import TypeHint
@@ -79,7 +79,7 @@ T = TypeVar("T")
 
 _NAN: Final = float("nan")
 _CONVERT_PASSTHROUGH_TYPES: Final = (bytes, bytearray, *EXTENSION_ENCODERS)
-_VALUE_TYPES_TEXT: Final = (
+_ALLOWED_VALUE_TYPES_TEXT: Final = (
     "str, bytes, int, float, bool, list, tuple, dict, set, frozenset, Decimal, UUID, datetime, date, time, timedelta, "
     "dataclasses, msgspec Structs and registered types"
 )
@@ -107,14 +107,14 @@ class _RecordLayout(msgspec.Struct, frozen=True, dict=True):
         tag: The name and value of a tagged Struct's tag field, or an empty tuple.
         is_array: Whether the record is encoded as an array instead of a map.
         defaults: The default values, by attribute name, of the fields that have a default.
-        is_native: Whether msgspec's own encoding of the record is identical to Copycat's.
+        matches_msgspec_encoding: Whether msgspec's own encoding of the record is identical to Copycat's.
     """
 
     fields: tuple[tuple[str, str], ...]
     tag: tuple[tuple[str, str | int], ...]
     is_array: bool
     defaults: dict[str, Any]
-    is_native: bool
+    matches_msgspec_encoding: bool
 
     @cached_property
     def getters(self) -> list[Callable[[Any], Any]]:
@@ -147,12 +147,12 @@ class ValueEncoding:
         with_defaults: bool = True,
         enums_by_value: bool = False,
     ) -> None:
-        self._with_defaults = with_defaults
+        self._includes_default_fields = with_defaults
         self._enums_by_value = enums_by_value
         self._serializer = serializer
         self._registry = registry
         self._layout_by_class: dict[type, _RecordLayout] = {}
-        self._nesting = _RecursionDepth()
+        self._custom_serializer_depth = _RecursionDepth()
         self._decode_raw_list = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
         self._decode_any = msgspec.msgpack.Decoder(ext_hook=self._decode_extension).decode
 
@@ -228,7 +228,7 @@ class ValueEncoding:
         """
         if len(members) < BULK_ITEMS_MIN or depth <= 0:
             return None
-        if not self._with_defaults:
+        if not self._includes_default_fields:
             return self._records_to_columns(members, depth, use_fast_path)
         return members if use_fast_path and self._can_encode_directly(members, depth) else None
 
@@ -246,10 +246,10 @@ class ValueEncoding:
         (cls,) = classes
         if cls is list:
             return self._can_encode_directly([*chain.from_iterable(members)], depth - 1)
-        if not is_record(cls) or self._registry.find_for_encoding(cls) is not None:
+        if not is_struct_or_dataclass(cls) or self._registry.find_for_encoding(cls) is not None:
             return False
         shape = self._record_layout(cls)
-        return shape.is_native and all(
+        return shape.matches_msgspec_encoding and all(
             set(map(type, map(get, members))) <= NON_FLOAT_SCALAR_TYPES
             or self._can_encode_directly([*map(get, members)], depth - 1)
             for get in shape.getters
@@ -267,7 +267,7 @@ class ValueEncoding:
         """
         classes = set(map(type, members))
         cls = classes.pop()
-        if classes or not is_record(cls) or self._registry.find_for_encoding(cls) is not None:
+        if classes or not is_struct_or_dataclass(cls) or self._registry.find_for_encoding(cls) is not None:
             return None
         shape = self._record_layout(cls)
         columns = {}
@@ -285,10 +285,10 @@ class ValueEncoding:
             converted = self._convert_in_bulk(value.values(), depth - 1, use_fast_path)
             if converted is None:
                 return {key: self._to_encodable(each, depth - 1, use_fast_path) for key, each in value.items()}
-            return value if self._with_defaults else [[*value], converted]
+            return value if self._includes_default_fields else [[*value], converted]
         parts = [map_header(len(value))]  # encoded directly, because an Ext cannot be a dict key
         for key, each in value.items():
-            if is_record(key.__class__) and self._registry.find_for_encoding(key.__class__) is None:
+            if is_struct_or_dataclass(key.__class__) and self._registry.find_for_encoding(key.__class__) is None:
                 raise SerializationError(f"register {type_name(key.__class__)} to use it as the key of a dict")
             parts.append(encode_plain(self._to_encodable(key, depth - 1, use_fast_path)))
             parts.append(encode_plain(self._to_encodable(each, depth - 1, use_fast_path)))
@@ -298,27 +298,27 @@ class ValueEncoding:
         cls = value.__class__
         registration = self._registry.find_for_encoding(cls)
         if registration is None:
-            if is_record(cls):
+            if is_struct_or_dataclass(cls):
                 return self._record_to_encodable(value, depth, use_fast_path)
-            if self._enums_by_value and isinstance(value, enum.Enum) and _has_plain_values(cls):
+            if self._enums_by_value and isinstance(value, enum.Enum) and _enum_has_str_or_int_values(cls):
                 enum_member_name(value)  # refuses a combination of flags, which could not be read
                 return value.value
             if (leaf := EXTENSION_ENCODERS.get(unwrap_freezegun_class(cls))) is not None:
                 return msgspec.msgpack.Ext(leaf[0], leaf[1](value))
             raise SerializationError(_unsupported_type_message(value))
         body: bytes | str | _Encodable
-        if registration.serializer is not None or is_serializable(cls):
+        if registration.serializer is not None or is_copycat_serializable(cls):
             writer = Buffer.allocate(64)
-            self._nesting.level += 1
+            self._custom_serializer_depth.level += 1
             try:
-                if self._nesting.level > self._serializer.max_depth:
+                if self._custom_serializer_depth.level > self._serializer.max_depth:
                     raise self._too_deep_error()
                 if registration.serializer is not None:
                     registration.serializer.write(value, writer, self._serializer)
                 else:
                     value.write_object(writer, self._serializer)
             finally:
-                self._nesting.level -= 1
+                self._custom_serializer_depth.level -= 1
             body = bytes(writer.flip())
         elif isinstance(value, enum.Enum):
             body = enum_member_name(value)
@@ -333,17 +333,17 @@ class ValueEncoding:
         plain: dict[str, Any] = dict(shape.tag)
         for attribute, name in shape.fields:
             member = getattr(value, attribute)
-            if member is msgspec.UNSET or (not self._with_defaults and _is_default(shape, attribute, member)):
+            if member is msgspec.UNSET or (not self._includes_default_fields and _is_default(shape, attribute, member)):
                 continue
             plain[name] = self._to_encodable(member, depth - 1, use_fast_path)
-        return list(plain.values()) if shape.is_array and self._with_defaults else plain
+        return list(plain.values()) if shape.is_array and self._includes_default_fields else plain
 
     def _record_layout(self, cls: type) -> _RecordLayout:
         shape = self._layout_by_class.get(cls)
         if shape is None:
             self._on_new_record_class(cls)
             shape = self._layout_by_class[cls] = _build_record_layout(
-                cls, {} if self._with_defaults else _field_defaults(cls)
+                cls, {} if self._includes_default_fields else _field_defaults(cls)
             )
         return shape
 
@@ -379,10 +379,16 @@ class ValueEncoding:
         body = self._unwrap_extension(data)
         old_body = self._unwrap_extension(stored)
         if _is_map(body) and _is_map(old_body):
-            members = self._preserve_unknown_in_map(value, self._split_map(body), old_value, self._split_map(old_body))
+            members = self._preserve_unknown_fields_in_map(
+                value, self._split_map(body), old_value, self._split_map(old_body)
+            )
             body = map_header(len(members)) + b"".join(chain.from_iterable(members.items()))
         elif _is_array(body) and _is_array(old_body):
-            keep = self._preserve_unknown_in_array_struct if is_record(cls) else self._preserve_unknown_in_list
+            keep = (
+                self._preserve_unknown_fields_in_array_struct
+                if is_struct_or_dataclass(cls)
+                else self._preserve_unknown_fields_in_list
+            )
             parts = keep(value, self._split_array(body), old_value, self._split_array(old_body))
             body = array_header(len(parts)) + b"".join(parts)
         start, _, code = parse_extension_header(data)
@@ -393,9 +399,9 @@ class ValueEncoding:
     def _is_ordered_container(self, cls: type) -> bool:
         """Return whether `cls` is a list, tuple, dict, dataclass or Struct, and has no custom serializer."""
         registration = self._registry.find_for_encoding(cls)
-        if registration is not None and (registration.serializer is not None or is_serializable(cls)):
+        if registration is not None and (registration.serializer is not None or is_copycat_serializable(cls)):
             return False
-        return cls in (list, tuple, dict) or is_record(cls)
+        return cls in (list, tuple, dict) or is_struct_or_dataclass(cls)
 
     def _unwrap_extension(self, data: bytes) -> bytes:
         """Return the array or map inside the MessagePack extension for a tuple or registered class, or else `data`."""
@@ -411,7 +417,7 @@ class ValueEncoding:
         parts = self._split_array(_map_to_flat_array(data))
         return dict(zip(parts[::2], parts[1::2], strict=True))
 
-    def _preserve_unknown_in_map(
+    def _preserve_unknown_fields_in_map(
         self, value: Any, new_parts: dict[bytes, bytes], old_value: Any, old_parts: dict[bytes, bytes]
     ) -> dict[bytes, bytes]:
         if value.__class__ is dict:
@@ -430,7 +436,7 @@ class ValueEncoding:
             )
         return new_parts
 
-    def _preserve_unknown_in_array_struct(
+    def _preserve_unknown_fields_in_array_struct(
         self, value: msgspec.Struct, new_parts: list[bytes], old_value: msgspec.Struct, old_parts: list[bytes]
     ) -> list[bytes]:
         """Preserve the unknown fields of an `array_like` Struct, which are at the end of its encoded array."""
@@ -443,7 +449,7 @@ class ValueEncoding:
             )
         return new_parts + old_parts[len(new_parts) :]
 
-    def _preserve_unknown_in_list(
+    def _preserve_unknown_fields_in_list(
         self, value: Sequence[object], new_parts: list[bytes], old_value: Sequence[object], old_parts: list[bytes]
     ) -> list[bytes]:
         """Preserve the unknown fields of a list's items, by matching each new item with a stored item.
@@ -468,7 +474,7 @@ class ValueEncoding:
 
     # --- deferred encoding --------------------------------------------------------------------------------------------
 
-    def copy_for_encoding(self, members: Any) -> Any:
+    def copy_for_deferred_encoding(self, members: Any) -> Any:
         """Copy the items of a dict or list, so that they can be encoded later even if the originals change.
 
         This works only for scalars, and for dataclasses and Structs whose fields are annotated as immutable. A
@@ -484,9 +490,9 @@ class ValueEncoding:
             return members
         classes = set(map(type, values))
         cls = classes.pop()
-        if classes or not is_record(cls) or self._registry.find_for_encoding(cls) is not None:
+        if classes or not is_struct_or_dataclass(cls) or self._registry.find_for_encoding(cls) is not None:
             return None
-        copy = _bulk_copy_type(cls)
+        copy = _struct_list_type_for_copying(cls)
         if copy is None:
             return None
         try:
@@ -495,8 +501,8 @@ class ValueEncoding:
             return None
         return dict(zip(members, rows, strict=True)) if members.__class__ is dict else rows
 
-    def encode_copied(self, members: Any) -> bytes:
-        """Encode the items that `copy_for_encoding` returned.
+    def encode_copied_items(self, members: Any) -> bytes:
+        """Encode the items that `copy_for_deferred_encoding` returned.
 
         Raises:
             SerializationError: If `encode` would refuse the items, or a field that is annotated as immutable contains a
@@ -529,7 +535,7 @@ class ValueEncoding:
         """
         if data.__class__ is not bytes:
             data = _as_bytes(data)
-        if data and data[0] in CONTAINER_HEADER_BYTES and is_nested_deeper(data, self._serializer.max_depth):
+        if data and data[0] in CONTAINER_FORMAT_CODES and exceeds_nesting_depth(data, self._serializer.max_depth):
             raise DecodeError(f"a value nested deeper than {self._serializer.max_depth}")
         return self.decode_trusted(data)
 
@@ -619,26 +625,26 @@ class ValueEncoding:
             return self._decode_with_custom_serializer(registration, body)
         if issubclass(cls, enum.Enum):
             return enum_member_by_name(cls, body)
-        if not is_record(cls):
+        if not is_struct_or_dataclass(cls):
             raise DecodeError(f"{type_name(cls)} wants bytes, not {body.__class__.__name__}")
         return self.convert(body, cls)
 
     def _decode_with_custom_serializer(self, registration: Registration, body: bytes) -> Any:
         cls = registration.cls
         reader = Buffer.wrap(body)
-        self._nesting.level += 1
+        self._custom_serializer_depth.level += 1
         try:
-            if self._nesting.level > self._serializer.max_depth:
+            if self._custom_serializer_depth.level > self._serializer.max_depth:
                 raise DecodeError(f"a value nested deeper than {self._serializer.max_depth}")
             if registration.serializer is not None:
                 value = registration.serializer.read(cls, reader, self._serializer)
-            elif is_serializable(cls):
+            elif is_copycat_serializable(cls):
                 value = cls()
                 value.read_object(reader, self._serializer)
             else:
                 raise DecodeError(f"{type_name(cls)} has no serializer that reads bytes")
         finally:
-            self._nesting.level -= 1
+            self._custom_serializer_depth.level -= 1
         if reader.remaining:
             raise DecodeError(f"{reader.remaining} bytes too many for {type_name(cls)}")
         return value
@@ -681,7 +687,7 @@ def _is_array(data: bytes) -> bool:
 
 
 class PreEncodedValue:
-    """A value that is already encoded, which `StoredEncoding` passes through unchanged."""
+    """A value that is already encoded, which `LossWarningEncoding` passes through unchanged."""
 
     __slots__ = ("data",)
 
@@ -689,7 +695,7 @@ class PreEncodedValue:
         self.data = data
 
 
-class StoredEncoding(ValueEncoding):
+class LossWarningEncoding(ValueEncoding):
     """A `ValueEncoding` for application data, which warns about objects that would not be read back as their own class.
 
     An unregistered dataclass or Struct that does not appear in `type` is decoded as a base class or a dict. One warning
@@ -736,7 +742,7 @@ def _record_classes_in(type: TypeHint) -> set[type] | None:
         left += get_args(each)
         if isinstance(cls, str | ForwardRef):
             return None
-        if isinstance(cls, builtins.type) and is_record(cls) and cls not in found:
+        if isinstance(cls, builtins.type) and is_struct_or_dataclass(cls) and cls not in found:
             found.add(cls)
             try:
                 left += get_type_hints(cls).values()
@@ -771,16 +777,16 @@ def _unsupported_type_message(value: object) -> str:
     cls = value.__class__
     if isinstance(value, enum.Enum):
         return f"{value!r}: register {type_name(cls)} to use its members as values"
-    if is_serializable(cls):
+    if is_copycat_serializable(cls):
         return f"{type_name(cls)} writes itself, but must be registered to be read again"
     base = next((each for each in cls.__mro__[1:] if each in NATIVELY_ENCODED_TYPES), None)
     if base is not None:
         return f"a {type_name(cls)} would come back as {base.__name__}: convert it, or register it with a serializer"
-    return f"a {type_name(cls)} cannot be a value; allowed are {_VALUE_TYPES_TEXT}"
+    return f"a {type_name(cls)} cannot be a value; allowed are {_ALLOWED_VALUE_TYPES_TEXT}"
 
 
 @lru_cache(maxsize=1024)
-def _has_plain_values(cls: type[enum.Enum]) -> bool:
+def _enum_has_str_or_int_values(cls: type[enum.Enum]) -> bool:
     """Return whether the values of an Enum are all strings, or all ints that fit in 64 bits."""
     values = [member.value for member in cls]
     return all(type(each) is str for each in values) or all(
@@ -798,14 +804,14 @@ def _field_defaults(cls: Any) -> dict[str, Any]:
     found: Any = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
     defaults: dict[str, Any] = {}
     for each in found:
-        if not _is_missing(each.default):
+        if not _is_no_default_sentinel(each.default):
             defaults[each.name] = each.default
-        elif not _is_missing(each.default_factory):
+        elif not _is_no_default_sentinel(each.default_factory):
             defaults[each.name] = each.default_factory()
     return defaults
 
 
-def _is_missing(default: Any) -> bool:
+def _is_no_default_sentinel(default: Any) -> bool:
     return default is msgspec.NODEFAULT or default is dataclasses.MISSING
 
 
@@ -823,14 +829,14 @@ def _build_record_layout(cls: Any, defaults: dict[str, Any]) -> _RecordLayout:
 
 
 @lru_cache(maxsize=1024)
-def _bulk_copy_type(cls: type) -> TypeHint | None:
+def _struct_list_type_for_copying(cls: type) -> TypeHint | None:
     """Return the type to pass to `msgspec.convert` to copy many instances of a dataclass or Struct in one call.
 
     The type is `list[S]`, where S is a new Struct with the same fields as `cls`. Return None if `cls` has a field that
     may be mutable, or if msgspec would encode it differently from Copycat.
     """
     shape = _build_record_layout(cls, {})
-    if not shape.is_native or any(attribute != name for attribute, name in shape.fields):
+    if not shape.matches_msgspec_encoding or any(attribute != name for attribute, name in shape.fields):
         return None
     try:
         hints = get_type_hints(cls)

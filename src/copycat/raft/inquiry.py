@@ -14,7 +14,7 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 
 from copycat.errors import (
-    NOT_ALLOWED,
+    NOT_ALLOWED_MESSAGE_PREFIX,
     AuthenticationError,
     ConfigurationError,
     ConnectError,
@@ -213,8 +213,8 @@ async def administer(
     what = str(asked.act)
     loop = asyncio.get_running_loop()
     began = loop.time()
-    if asked.act in REQUIRED_FEATURE_LEVELS:
-        await _require_level(transport, addresses, REQUIRED_FEATURE_LEVELS[asked.act], what, timeout)
+    if asked.act in FEATURE_LEVEL_BY_ADMIN_COMMAND:
+        await _require_feature_level(transport, addresses, FEATURE_LEVEL_BY_ADMIN_COMMAND[asked.act], what, timeout)
     return await _retry_until_decided(
         lambda address, seconds: request_admin_command(transport, address, asked, seconds),
         addresses,
@@ -224,7 +224,7 @@ async def administer(
     )
 
 
-REQUIRED_FEATURE_LEVELS: Final = {
+FEATURE_LEVEL_BY_ADMIN_COMMAND: Final = {
     AdminCommand.QUOTA: Level.QUOTAS,
     AdminCommand.QUOTAS: Level.QUOTAS,
     AdminCommand.OPEN_ETCD: Level.ETCD_STAYS_CLOSED,
@@ -235,7 +235,7 @@ A server on the first release with access control does not know these commands, 
 """
 
 
-async def _require_level(
+async def _require_feature_level(
     transport: Transport, addresses: Sequence[Address], level: Level, what: str, timeout: float | None
 ) -> None:
     """Wait until a server reports that feature level `level` is active, or until no server responds.
@@ -351,7 +351,7 @@ async def _retry_until_decided(
                 continue
             if not outcome.error:
                 return outcome
-            if outcome.error.startswith(NOT_ALLOWED):
+            if outcome.error.startswith(NOT_ALLOWED_MESSAGE_PREFIX):
                 raise PermissionDeniedError(outcome.error)
             if outcome.is_final:
                 raise ConfigurationError(outcome.error)
@@ -415,42 +415,42 @@ async def fetch_cluster_status(
         ConfigurationError: When `tls` cannot be used.
     """
 
-    async def fetch_each(asked: Sequence[Member]) -> StatusByMember:
+    async def fetch_statuses(asked: Sequence[Member]) -> StatusByMember:
         """Fetch the status of each given member concurrently, and return the results by address."""
         answers = await asyncio.gather(
             *(fetch_member_status(member, timeout, tls, transport, details) for member in asked)
         )
         return {member.address: answer for member, answer in zip(asked, answers, strict=True)}
 
-    answers = await fetch_each(members)
+    answers = await fetch_statuses(members)
     clusters = Counter(answer["cluster_id"] for answer in answers.values() if answer.get("cluster_id"))
     cluster = max(clusters, key=clusters.__getitem__, default="")
     answers = _mask_other_clusters(answers, cluster)
-    present = {answer["id"] for answer in answers.values() if is_status(answer)}
+    present = {answer["id"] for answer in answers.values() if is_real_status(answer)}
     known = {
         address: Member.parse(f"{name}={address}")
         for answer in answers.values()
         for name, address in answer.get("members", {}).items()
     }
     others = [each for each in known.values() if each.id not in present and each.address not in answers]
-    answers |= _mask_other_clusters(await fetch_each(others), cluster)
+    answers |= _mask_other_clusters(await fetch_statuses(others), cluster)
     names = {member.address: member.id for member in (*members, *known.values())}
     removed = {name for answer in answers.values() for name in answer.get("removed", ())}
     found: StatusByMember = {}
     for address, answer in answers.items():
         name = str(answer.get("id", names[address]))
-        if is_status(answer):
+        if is_real_status(answer):
             found[name] = answer
         elif name not in found:
             reason = answer["unreachable"].removeprefix(f"{name}: ")
             found[name] = {"unreachable": f"{reason}; {REMOVED_MEMBER_NOTE}" if name in removed else reason}
-    for name in [name for name, answer in found.items() if not is_status(answer)]:
-        if reached_by := [other for other, answer in sorted(found.items()) if _is_in_contact_with(answer, name)]:
+    for name in [name for name, answer in found.items() if not is_real_status(answer)]:
+        if reached_by := [other for other, answer in sorted(found.items()) if _reports_contact_with(answer, name)]:
             found[name]["reached_by"] = reached_by
     return dict(sorted(found.items()))
 
 
-def _is_in_contact_with(answer: StatusView, name: str) -> bool:
+def _reports_contact_with(answer: StatusView, name: str) -> bool:
     """Return whether the member with the status `answer` is in contact with the member `name`.
 
     Only contact between the leader and a follower counts. Followers exchange no regular messages, so they may take a
@@ -498,7 +498,7 @@ async def fetch_member_status(
         return {"unreachable": f"{member.address}: {connection_error_reason(error, member.address)}"}
 
 
-def is_status(answer: StatusView) -> bool:
+def is_real_status(answer: StatusView) -> bool:
     """Return whether `answer` is a real status, as opposed to the placeholder for an unreachable member.
 
     Both have an "unreachable" key. In a real status, it lists the peers that the member cannot reach.
@@ -520,7 +520,7 @@ def summary(answers: Mapping[str, StatusView]) -> JsonObject:
         last is the name of the problem that makes the leader refuse writes other than removals, or None if it accepts
         all writes.
     """
-    present = [answer for answer in answers.values() if is_status(answer)]
+    present = [answer for answer in answers.values() if is_real_status(answer)]
     term = max((answer["term"] for answer in present), default=0)
     newest = [answer for answer in present if answer["term"] == term]
     leader = next((answer["leader"] for answer in newest if answer["leader"]), None)
@@ -541,7 +541,7 @@ def why_certificate_refused(answers: Mapping[str, StatusView]) -> str | None:
 
     An unreachable member does not count as a rejection.
     """
-    reasons = [str(answer.get("unreachable", "")).partition(NOT_ALLOWED) for answer in answers.values()]
+    reasons = [str(answer.get("unreachable", "")).partition(NOT_ALLOWED_MESSAGE_PREFIX) for answer in answers.values()]
     return "".join(reasons[0][1:]) if reasons and all(label for _, label, _ in reasons) else None
 
 

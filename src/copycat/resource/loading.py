@@ -8,13 +8,13 @@ from typing import Any, get_origin
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.state_machine import StateMachine
 from copycat.resource.resource import Resource
-from copycat.util.options import attribute_errors_to
+from copycat.util.options import blame_errors_on_option
 
 RESOURCE_LIST_ATTRIBUTE = "COPYCAT_RESOURCES"
 
 
-@attribute_errors_to("resources")
-def machines_of(resources: Iterable[Any]) -> list[type[StateMachine]]:
+@blame_errors_on_option("resources")
+def state_machine_classes(resources: Iterable[Any]) -> list[type[StateMachine]]:
     """Return the state machine classes of `resources`, in order and without duplicates.
 
     Args:
@@ -26,7 +26,7 @@ def machines_of(resources: Iterable[Any]) -> list[type[StateMachine]]:
     """
     machines: dict[tuple[str, int], type[StateMachine]] = {}
     for resource in resources:
-        machine = _machine_of(resource)
+        machine = _state_machine_class(resource)
         known = machines.setdefault((machine.type_name, machine.type_version), machine)
         if known is not machine:
             raise ConfigurationError(
@@ -36,7 +36,7 @@ def machines_of(resources: Iterable[Any]) -> list[type[StateMachine]]:
     return list(machines.values())
 
 
-@attribute_errors_to("resources")
+@blame_errors_on_option("resources")
 def load_resources(where: str) -> list[Any]:
     """Import and return the resource classes that `where` names.
 
@@ -61,13 +61,13 @@ def load_resources(where: str) -> list[Any]:
     return [found] if name else list(found)
 
 
-def resources_in(*modules: ModuleType) -> tuple[type[Resource], ...]:
+def exported_resource_classes(*modules: ModuleType) -> tuple[type[Resource], ...]:
     """Return the Resource classes that the modules export in `__all__`."""
     exported = [getattr(module, name) for module in modules for name in module.__all__]
     return tuple(each for each in exported if isinstance(each, type) and issubclass(each, Resource))
 
 
-def _machine_of(resource: Any) -> type[StateMachine]:
+def _state_machine_class(resource: Any) -> type[StateMachine]:
     kind = get_origin(resource) or resource
     if isinstance(kind, type) and issubclass(kind, Resource):
         return kind.machine_class()

@@ -30,7 +30,7 @@ import msgspec
 
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.entries import RESULT_BYTES_MAX as RESULT_BYTES_MAX
-from copycat.raft.protocol.operations import Oversized as Oversized
+from copycat.raft.protocol.operations import OversizedValue as OversizedValue
 from copycat.raft.protocol.state_machine import GAP, Commit, Derived, Executor, Session, StatePart, found_sessions
 
 T = TypeVar("T")
@@ -172,16 +172,16 @@ class ChangeHistory:
     discarded together.
 
     Args:
-        is_requested: The initial value of `was_recently_watched`, which the owner sets when a watch starts, and clears
-            periodically.
-        is_limited: Whether changes beyond HISTORY_CHANGES_MAX and HISTORY_BYTES_MAX are discarded automatically. If
-            not, the owner calls `discard_through`.
+        was_recently_watched: The initial value of `was_recently_watched`, which the owner sets when a watch starts, and
+            clears periodically.
+        trims_automatically: Whether changes beyond HISTORY_CHANGES_MAX and HISTORY_BYTES_MAX are discarded
+            automatically. If not, the owner calls `discard_through`.
     """
 
     def __init__(self, start: int, is_requested: bool = True, *, is_limited: bool = True) -> None:
         self.start = start
-        self.is_requested = is_requested
-        self.is_limited = is_limited
+        self.was_recently_watched = is_requested
+        self.trims_automatically = is_limited
         self._changes: deque[Change] = deque()
         self._size_bytes = 0
 
@@ -189,7 +189,7 @@ class ChangeHistory:
         """Record a change. `index` must not be lower than the index of the previous change."""
         self._changes.append((index, key, old, new))
         self._size_bytes += _change_size(key, old, new)
-        if self.is_limited:
+        if self.trims_automatically:
             self.trim_to_limits()
 
     def trim_to_limits(self) -> None:
@@ -259,7 +259,8 @@ class ChangeHistory:
         The part named "history" has the arguments for the constructor. Pass the parts named "changes" to `restore`.
         """
         return chain(
-            section("history", [[self.start, self.is_requested]]), section("changes", iter_parts(self._changes.copy()))
+            section("history", [[self.start, self.was_recently_watched]]),
+            section("changes", iter_parts(self._changes.copy())),
         )
 
     def restore(self, part: FlatRows) -> None:
@@ -268,7 +269,7 @@ class ChangeHistory:
             self.add(*change)
 
 
-def fits_in_response(count: int, size: int) -> bool:
+def changes_fit_in_response(count: int, size: int) -> bool:
     """Return whether `count` changes with a total of `size` bytes fit in a single response.
 
     The changes at one log index are never split across responses.
@@ -280,7 +281,7 @@ def _change_size(key: bytes, old: bytes | None, new: bytes | None) -> int:
     return len(key) + len(old or b"") + len(new or b"")
 
 
-Handle = tuple[int, int]  # session id, instance
+HandleId = tuple[int, int]  # session id, instance
 
 
 class _TopicsBySession(dict[int, dict[tuple[Hashable, int], None]], Derived):
@@ -308,7 +309,7 @@ class Audience(StatePart):
 
     def __init__(self, *, may_miss: bool = False) -> None:
         self._may_miss = may_miss
-        self.by_topic: dict[Hashable, dict[Handle, Session]] = {}
+        self.by_topic: dict[Hashable, dict[HandleId, Session]] = {}
         self._topics_by_session = _TopicsBySession()
 
     def add(self, commit: Commit, topic: Hashable) -> None:
@@ -373,7 +374,7 @@ class Audience(StatePart):
                 raise ValueError(f"session {session_id} listens, and is not open")
             self._add(session, instance, topic)
 
-    def _remove_handle(self, topic: Hashable, handle: Handle) -> None:
+    def _remove_handle(self, topic: Hashable, handle: HandleId) -> None:
         handles = self.by_topic[topic]
         del handles[handle]
         if not handles:

@@ -53,7 +53,7 @@ def main(directory: str, **numbers: Any) -> None:
     disk = OsDisk()
     storage = SharedStorage(directory, disk)
 
-    async def keep() -> None:
+    async def run_keeper() -> None:
         loop = with_periodic_wakeup(asyncio.get_running_loop())
         keeper = Keeper(
             storage,
@@ -69,18 +69,18 @@ def main(directory: str, **numbers: Any) -> None:
             ),
         )
 
-        def end() -> None:
+        def on_stop_signal() -> None:
             loop.call_later(SHUTDOWN_TIMEOUT_SECONDS, os._exit, 0)  # the data on disk is consistent at any moment
             keeper.stop()
 
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            loop.add_signal_handler(number, end)
+            loop.add_signal_handler(number, on_stop_signal)
         await keeper.run()
         os._exit(0)  # faster than shutting down the event loop
 
     _detach_from_worker()
     try:
-        asyncio.run(keep())
+        asyncio.run(run_keeper())
     except Exception:  # a worker serves the directory instead
         logging.getLogger(__name__).exception("the keeper of %s ends", directory)
 

@@ -69,10 +69,10 @@ def check_delivery(history: History, *, settled: bool = True) -> list[str]:
     Raises:
         HistoryError: If a message is published twice, or an operation is not a topic operation.
     """
-    topics: dict[str, _Topic] = {}
+    topics: dict[str, _TopicChecker] = {}
     for place, event in enumerate(history.events):
         if event.process != NEMESIS:
-            topics.setdefault(event.resource, _Topic()).add_event(place, event)
+            topics.setdefault(event.resource, _TopicChecker()).add_event(place, event)
     return [
         f"{resource}: {violation}" if resource else violation
         for resource, topic in topics.items()
@@ -80,13 +80,13 @@ def check_delivery(history: History, *, settled: bool = True) -> list[str]:
     ]
 
 
-class _Topic:
+class _TopicChecker:
     """Collects the messages and listeners of one topic from a history, and finds delivery violations."""
 
     def __init__(self) -> None:
         self._messages: dict[Hashable, _Message] = {}
         self._listeners: dict[int | str, _Listener] = {}
-        self._publishing: dict[int | str, _Message] = {}  # by process
+        self._open_publish_by_process: dict[int | str, _Message] = {}  # by process
 
     def add_event(self, place: int, event: Event) -> None:
         """Update the messages and listeners from the event at position `place` in the history."""
@@ -108,9 +108,9 @@ class _Topic:
         if event.type == INVOKE:
             if event.value in self._messages:
                 raise HistoryError(f"{event.value!r} is published twice; messages must be unique", line=place + 2)
-            self._messages[event.value] = self._publishing[event.process] = _Message(place)
+            self._messages[event.value] = self._open_publish_by_process[event.process] = _Message(place)
             return
-        message = self._publishing.pop(event.process)
+        message = self._open_publish_by_process.pop(event.process)
         message.is_refused = event.type == FAIL
         if event.type == OK:
             message.acknowledged_at = place
@@ -122,7 +122,7 @@ class _Topic:
             for value, _, _ in listener.received:
                 if value in self._messages:
                     self._messages[value].is_known_published = True
-        predecessors = self._predecessors()
+        predecessors = self._build_happens_before_graph()
         for process, listener in self._listeners.items():
             for violation in (
                 *self._unexpected_deliveries(listener),
@@ -172,7 +172,7 @@ class _Topic:
             elif settled and listener.closed_at is None:
                 yield f"never received {value!r}"
 
-    def _predecessors(self) -> dict[Node, set[Node]]:
+    def _build_happens_before_graph(self) -> dict[Node, set[Node]]:
         """Return the happens-before graph, as a mapping from each node to its direct predecessors.
 
         The nodes are messages and positions in the history. Each position precedes the next position. A message comes
@@ -223,7 +223,7 @@ class ListenerRecorder:
 
     def __init__(self, recorder: Recorder, path: str) -> None:
         self._caller = recorder.caller(path)
-        self._early_values: list[JsonValue] = []
+        self._values_received_before_open: list[JsonValue] = []
         self._is_open = self._is_closed = False
 
     async def open(self, listen: Callable[[], Awaitable[R]], *, result: "Callable[[R], JsonValue] | None" = None) -> R:
@@ -244,7 +244,7 @@ class ListenerRecorder:
         """Call and record `listen` once, and return its result. Its exceptions propagate."""
         answer = await self._caller.record("listen", listen, result=result)
         self._is_open = True
-        waiting, self._early_values = self._early_values, []
+        waiting, self._values_received_before_open = self._values_received_before_open, []
         for value in waiting:
             self._record_receive(value)
         if self._is_closed:
@@ -258,7 +258,7 @@ class ListenerRecorder:
         if self._is_open:
             self._record_receive(value)
         else:
-            self._early_values.append(value)
+            self._values_received_before_open.append(value)
 
     def close(self) -> None:
         """Record that the listener need not receive any further values."""

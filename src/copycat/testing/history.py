@@ -46,7 +46,7 @@ INVOKE: Final = "invoke"
 OK: Final = "ok"
 FAIL: Final = "fail"
 INFO: Final = "info"
-TYPES: Final = (INVOKE, OK, FAIL, INFO)
+EVENT_TYPES: Final = (INVOKE, OK, FAIL, INFO)
 
 
 class _Unstated:
@@ -306,7 +306,7 @@ class EventOrderValidator:
     def __init__(self) -> None:
         self._last_time = 0
         self._open_invocations: dict[int | str, Event] = {}
-        self._retired_processes: set[int | str] = set()
+        self._processes_with_unknown_outcome: set[int | str] = set()
 
     def add_event(self, event: Event) -> None:
         """Validate and record the next event.
@@ -323,7 +323,7 @@ class EventOrderValidator:
                 raise HistoryError(f"the nemesis has lines of type {INFO} only, not {event.type}")
             return
         begun = self._open_invocations.get(process)
-        if process in self._retired_processes:
+        if process in self._processes_with_unknown_outcome:
             raise HistoryError(f"process {process} is used again after {INFO}; use a new process number")
         if event.type == INVOKE:
             if begun is not None:
@@ -339,7 +339,7 @@ class EventOrderValidator:
             )
         del self._open_invocations[process]
         if event.type == INFO:
-            self._retired_processes.add(process)
+            self._processes_with_unknown_outcome.add(process)
 
 
 # -- reading a line ----------------------------------------------------------------------------------------------------
@@ -380,8 +380,8 @@ def _parse_event(facts: "JsonObject") -> Event:
     if process != NEMESIS and not _is_non_negative_int(process):
         raise ValueError(f'process must be a number from 0 on, or "{NEMESIS}", not {process!r}')
     kind = facts.get("type")
-    if kind not in TYPES:
-        raise ValueError(f"type must be one of {', '.join(TYPES)}, not {kind!r}")
+    if kind not in EVENT_TYPES:
+        raise ValueError(f"type must be one of {', '.join(EVENT_TYPES)}, not {kind!r}")
     _validate_field("time", facts.get("time"), "a whole number from 0 on", _is_non_negative_int)
     _validate_field("f", facts.get("f"), "text, and not empty", lambda value: isinstance(value, str) and value)
     _validate_field("resource", facts.get("resource", ""), "text", lambda value: isinstance(value, str))

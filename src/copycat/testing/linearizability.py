@@ -44,7 +44,9 @@ IMPOSSIBLE: Final = _StepResult.IMPOSSIBLE
 
 Impossible: TypeAlias = Literal[_StepResult.IMPOSSIBLE]
 
-MoveChain: TypeAlias = "tuple[int, MoveChain] | None"  # a linked list of the ordered operations, last first
+PartialOrderChain: TypeAlias = (
+    "tuple[int, PartialOrderChain] | None"  # a linked list of the ordered operations, last first
+)
 
 
 class Whole(enum.Enum):
@@ -214,7 +216,7 @@ def check(history: History | Iterable[Operation], model: Model[S], *, steps_max:
         found = search.run()
         steps += search.steps
         if found is Conclusion.NOT_LINEARIZABLE:
-            failures.append(search.failure(part))
+            failures.append(search.build_failure(part))
         elif found is Conclusion.UNKNOWN:
             undecided.append(part)
     conclusion = Conclusion.LINEARIZABLE
@@ -255,31 +257,31 @@ class _Search(Generic[S]):
         self._model = model
         self._no_backtrack_operations = model.reads | model.early
         self._steps_max = steps_max
-        self._completed = [each for each in operations if each.ended is not None]
+        self._completed_operations = [each for each in operations if each.ended is not None]
         self._completion_positions = [each.ended for each in operations if each.ended is not None]
-        self._indeterminate = [each for each in operations if each.ended is None]
-        self._previous_equivalent = _find_previous_equivalents(self._indeterminate)
-        count = len(self._completed)
+        self._indeterminate_operations = [each for each in operations if each.ended is None]
+        self._previous_identical_indices = _find_previous_identical(self._indeterminate_operations)
+        count = len(self._completed_operations)
         # The circular linked list of unordered operations. Its sentinel node has the number `count`.
         self._next_links = [*range(1, count + 1), 0]
         self._previous_links = [count, *range(count)]
-        self._furthest_progress = (-1, -1)  # the completion that blocked the best order, and that order's length
-        self._dead_end: tuple[S, MoveChain, list[int]]
+        self._best_dead_end_rank = (-1, -1)  # the completion that blocked the best order, and that order's length
+        self._best_dead_end: tuple[S, PartialOrderChain, list[int]]
 
     def run(self) -> Conclusion:
         """Run the search, and count its steps in `steps`."""
         step = self._model.step
-        known = self._completed
-        unknown = self._indeterminate
+        known = self._completed_operations
+        unknown = self._indeterminate_operations
         count = left = len(known)
         state = self._model.initial()
         low = 0
         mask = 0
         extra = 0
         seen: dict[tuple[int, int, S], list[int]] = {(low, mask, state): [extra]}
-        line: MoveChain = None
-        back: list[tuple[int, S, int, int, int, MoveChain, Iterator[int]]] = []  # the backtracking stack
-        moves = iter(self._candidate_moves(extra))
+        line: PartialOrderChain = None
+        back: list[tuple[int, S, int, int, int, PartialOrderChain, Iterator[int]]] = []  # the backtracking stack
+        moves = iter(self._next_candidates(extra))
         while left:
             for move in moves:
                 self.steps += 1
@@ -300,14 +302,14 @@ class _Search(Generic[S]):
                 if any(each & used == each for each in before):
                     continue
                 before.append(used)
-                if self._operation(move).f in self._no_backtrack_operations:
+                if self._operation_by_number(move).f in self._no_backtrack_operations:
                     moves = iter(())  # if any valid order exists, one continues with this move
                 back.append((move, state, low, mask, extra, line, moves))
                 (low, mask, state), extra, line = place, used, (move, line)
                 if move < count:
                     self._unlink(move)
                     left -= 1
-                moves = iter(self._candidate_moves(extra))
+                moves = iter(self._next_candidates(extra))
                 break
             else:
                 self._record_dead_end(state, extra, line, len(back))
@@ -319,12 +321,12 @@ class _Search(Generic[S]):
                     left += 1
         return Conclusion.LINEARIZABLE
 
-    def _candidate_moves(self, extra: int) -> list[int]:
+    def _next_candidates(self, extra: int) -> list[int]:
         """Return the numbers of the operations that may be ordered next, with those of unknown outcome last.
 
         An operation is a candidate only if no other unordered operation completed before it was invoked.
         """
-        known = self._completed
+        known = self._completed_operations
         moves = []
         end = None
         count = len(known)
@@ -335,10 +337,10 @@ class _Search(Generic[S]):
             move = self._next_links[move]
         if late := self._model.late:
             moves = [each for each in moves if self._completion_positions[each] == end or known[each].f not in late]
-        for number, operation in enumerate(self._indeterminate):
+        for number, operation in enumerate(self._indeterminate_operations):
             if end is None or operation.begun > end:
                 break
-            twin = self._previous_equivalent[number]
+            twin = self._previous_identical_indices[number]
             if not extra >> number & 1 and (twin is None or extra >> twin & 1):
                 moves.append(count + number)
         return moves
@@ -351,43 +353,43 @@ class _Search(Generic[S]):
     def _relink(self, move: int) -> None:
         self._next_links[self._previous_links[move]] = self._previous_links[self._next_links[move]] = move
 
-    def _record_dead_end(self, state: S, extra: int, line: MoveChain, length: int) -> None:
+    def _record_dead_end(self, state: S, extra: int, line: PartialOrderChain, length: int) -> None:
         """Record the current partial order, which cannot be extended, if it is the best so far.
 
         The best order is the one that reaches furthest into the history. Among equals, the longest order wins.
         """
-        moves = self._candidate_moves(extra)
-        end = min(self._completion_positions[move] for move in moves if move < len(self._completed))
-        if (end, length) > self._furthest_progress:
-            self._furthest_progress = (end, length)
-            self._dead_end = (state, line, moves)
+        moves = self._next_candidates(extra)
+        end = min(self._completion_positions[move] for move in moves if move < len(self._completed_operations))
+        if (end, length) > self._best_dead_end_rank:
+            self._best_dead_end_rank = (end, length)
+            self._best_dead_end = (state, line, moves)
 
-    def _operation(self, move: int) -> Operation:
-        count = len(self._completed)
-        return self._completed[move] if move < count else self._indeterminate[move - count]
+    def _operation_by_number(self, move: int) -> Operation:
+        count = len(self._completed_operations)
+        return self._completed_operations[move] if move < count else self._indeterminate_operations[move - count]
 
-    def failure(self, part: tuple[str, Hashable]) -> Failure[S]:
+    def build_failure(self, part: tuple[str, Hashable]) -> Failure[S]:
         """Build the counterexample after `run` has found no valid order."""
-        state, line, moves = self._dead_end
+        state, line, moves = self._best_dead_end
         order = []
         while line is not None:
             move, line = line
-            order.append(self._operation(move))
+            order.append(self._operation_by_number(move))
         # A possible candidate would have extended the order, unless its outcome is unknown and it changes nothing.
-        stuck = [each for each in map(self._operation, moves) if self._model.step(state, each) is IMPOSSIBLE]
+        stuck = [each for each in map(self._operation_by_number, moves) if self._model.step(state, each) is IMPOSSIBLE]
         stuck.sort(key=lambda each: (each.ended is None, each.ended))
         return Failure(
             part=part,
             order=tuple(reversed(order)),
             state=state,
             stuck=tuple(stuck),
-            total=len(self._completed) + len(self._indeterminate),
+            total=len(self._completed_operations) + len(self._indeterminate_operations),
             reasons=tuple(self._model.expected(state, each) for each in stuck),
             described=self._model.describe(state),
         )
 
 
-def _find_previous_equivalents(operations: list[Operation]) -> list[int | None]:
+def _find_previous_identical(operations: list[Operation]) -> list[int | None]:
     """Return, for each operation, the index of the nearest earlier operation with the same name, key and argument.
 
     The index is None if there is no such operation. All `operations` have an unknown outcome, so the search can always

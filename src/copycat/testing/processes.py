@@ -131,12 +131,12 @@ class LocalCluster:
         """
         wanted = list(names if names is not None else self.members)
 
-        async def settled() -> "JsonObject | None":
+        async def summary_if_leader_agreed() -> "JsonObject | None":
             cluster = summary(await self.query_statuses())
             leaders = {cluster["members"][name].get("leader") for name in wanted}
             return cluster if cluster["leader"] in wanted and leaders == {cluster["leader"]} else None
 
-        return await self.wait_until(settled, f"{', '.join(wanted)} to follow a leader")
+        return await self.wait_until(summary_if_leader_agreed, f"{', '.join(wanted)} to follow a leader")
 
     async def wait_until(self, probe: Callable[[], Awaitable[T | None]], what: str) -> T:
         """Poll `probe` until it returns a value other than None, and return that value.

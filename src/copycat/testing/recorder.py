@@ -60,9 +60,9 @@ class Recorder:
         **facts: Any,
     ) -> None:
         self._clock = clock if clock is not None else SystemClock()
-        self._next_process = first
-        self._process_step = step
-        self._facts = facts
+        self._next_process_number = first
+        self._process_number_step = step
+        self._header_metadata = facts
         self._validator = EventOrderValidator()
         self._events: list[Event] = []
         self._lock = threading.Lock()  # keeps the lines in timestamp order
@@ -94,7 +94,7 @@ class Recorder:
         """
         if self._file is not None:
             raise HistoryError(f"this history is in the file {self._file.name}; read that")
-        return History(tuple(self._events), self._facts)
+        return History(tuple(self._events), self._header_metadata)
 
     def caller(self, resource: str = "") -> "Caller":
         """Create a Caller, whose operations address the resource path `resource` by default."""
@@ -122,8 +122,8 @@ class Recorder:
     def new_process(self) -> int:
         """Return an unused process number."""
         with self._lock:
-            process = self._next_process
-            self._next_process += self._process_step
+            process = self._next_process_number
+            self._next_process_number += self._process_number_step
             return process
 
 
@@ -137,7 +137,7 @@ class Caller:
     def __init__(self, recorder: Recorder, resource: str) -> None:
         self._recorder = recorder
         self._resource = resource
-        self._process: int | None = None
+        self._process_number: int | None = None
         self._open_operation: JsonObject | None = None
 
     async def record(
@@ -179,10 +179,10 @@ class Caller:
         Raises:
             HistoryError: If this caller already has an open operation.
         """
-        if self._process is None:
-            self._process = self._recorder.new_process()
+        if self._process_number is None:
+            self._process_number = self._recorder.new_process()
         path = self._resource if resource is None else resource
-        about: JsonObject = {"process": self._process, "f": f, "resource": path, "key": key}
+        about: JsonObject = {"process": self._process_number, "f": f, "resource": path, "key": key}
         self._recorder.take(type=INVOKE, value=value, **about)
         self._open_operation = about
 
@@ -197,7 +197,7 @@ class Caller:
     def info(self, error: str | None = None) -> None:
         """Record that the outcome of the open operation is unknown."""
         self._record_completion(INFO, error=error)
-        self._process = None
+        self._process_number = None
 
     def failed(self, error: BaseException) -> None:
         """Complete the open operation as `fail`, `ok` or `info`, according to the `outcome` of `error`."""

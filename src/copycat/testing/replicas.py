@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from copycat.errors import check
-from copycat.raft.machine.executor import LogExecutor, Machines, Outcome, Registered, SessionTerminated
+from copycat.raft.machine.executor import LogExecutor, Machines, Outcome, SessionRegistered, SessionTerminated
 from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.protocol.entries import REGISTER, BlockKind, ItemKind, SessionEndReason, pack_item
@@ -71,7 +71,7 @@ class ReplicatedLog(Generic[R]):
         self.blocks: list[Block] = []
         self.time = 1_000
         self.make = make
-        self._nonce_count = 0
+        self._registration_count = 0
         self._on_published = on_published
 
     @property
@@ -90,7 +90,7 @@ class ReplicatedLog(Generic[R]):
         outcomes = [replica.executor.apply(self.blocks[-1]) for replica in self.replicas]
         published = [replica.executor.take_published() for replica in self.replicas]
         first = outcomes[0]
-        if not isinstance(first[0] if first else None, Registered):  # sessions compare by identity
+        if not isinstance(first[0] if first else None, SessionRegistered):  # sessions compare by identity
             check(all(each == first for each in outcomes), "all replicas return the same results", *outcomes)
         check(all(each == published[0] for each in published), "all replicas publish the same events", *published)
         if published[0] and self._on_published is not None:
@@ -110,10 +110,10 @@ class ReplicatedLog(Generic[R]):
 
     def register(self) -> int:
         """Open a session, and return its id."""
-        self._nonce_count += 1
-        blob = REGISTER.pack(self._nonce_count.to_bytes(16, "big"), bytes(16), SESSION_TIMEOUT_MS)
+        self._registration_count += 1
+        blob = REGISTER.pack(self._registration_count.to_bytes(16, "big"), bytes(16), SESSION_TIMEOUT_MS)
         outcome = self.append(ItemKind.REGISTER, 0, 0, 0, 1, blob)
-        if not isinstance(outcome, Registered):
+        if not isinstance(outcome, SessionRegistered):
             raise TypeError(outcome)
         return outcome.session.id
 

@@ -27,8 +27,8 @@ from copycat.raft.machine.timers import Timer, Timers
 from copycat.raft.protocol import state_machine
 from copycat.raft.protocol.state_machine import Derived, StateMachine
 
-_IDENTITY_EQ: Any = object.__eq__
-_type: Any = type  # hides from mypy that the class is a cache key, which it considers unhashable
+_DEFAULT_OBJECT_EQ: Any = object.__eq__
+_untyped_type_of: Any = type  # hides from mypy that the class is a cache key, which it considers unhashable
 _CODE_TYPES = (FunctionType, MethodType, BuiltinMethodType, type)
 
 SHARED_OBJECT_HINT: Final = "(an object that is also referenced elsewhere: freeze its class, or store it only once)"
@@ -76,9 +76,9 @@ def _to_readable(dumped: Dump | None) -> Any:
         case (("items", _), *items):
             return [_to_readable(item) for item in items]
         case (("pairs", _), *pairs):
-            return {_hashable(_to_readable(key)): _to_readable(value) for key, value in pairs}
+            return {_hashable_or_repr(_to_readable(key)): _to_readable(value) for key, value in pairs}
         case (("members", _), members):
-            return {_hashable(_to_readable(member)) for member in members}
+            return {_hashable_or_repr(_to_readable(member)) for member in members}
         case (("fields", name), *fields):
             return f"{name}({', '.join(f'{field}={_to_readable(value)!r}' for field, value in fields)})"
         case ("seen before", _):
@@ -86,12 +86,12 @@ def _to_readable(dumped: Dump | None) -> Any:
     return dumped
 
 
-def _hashable(value: Any) -> Hashable:
+def _hashable_or_repr(value: Any) -> Hashable:
     return value if value.__hash__ is not None else repr(value)
 
 
 def _dump(value: Any, seen: _VisitedObjects) -> Dump:
-    return _dumper_for_type(_type(value))(value, seen)  # inlined in the loops below, for speed
+    return _dumper_for_type(_untyped_type_of(value))(value, seen)  # inlined in the loops below, for speed
 
 
 @cache
@@ -146,16 +146,22 @@ def _contents_dumper(cls: type, name: str) -> _Dumper:
         return lambda value, seen: (
             mark,
             *[
-                (_dumper_for_type(_type(key))(key, seen), _dumper_for_type(_type(held))(held, seen))
+                (
+                    _dumper_for_type(_untyped_type_of(key))(key, seen),
+                    _dumper_for_type(_untyped_type_of(held))(held, seen),
+                )
                 for key, held in value.items()
             ],
         )
     if issubclass(cls, (list, tuple, deque)):
         mark = ("items", name)
-        return lambda value, seen: (mark, *[_dumper_for_type(_type(held))(held, seen) for held in value])
+        return lambda value, seen: (mark, *[_dumper_for_type(_untyped_type_of(held))(held, seen) for held in value])
     if issubclass(cls, (set, frozenset)):
         mark = ("members", name)
-        return lambda value, seen: (mark, frozenset([_dumper_for_type(_type(held))(held, seen) for held in value]))
+        return lambda value, seen: (
+            mark,
+            frozenset([_dumper_for_type(_untyped_type_of(held))(held, seen) for held in value]),
+        )
     return _dump_fields
 
 
@@ -166,13 +172,13 @@ def _dump_timer(timer: Timer, seen: _VisitedObjects) -> Dump:
 
 def _dump_fields(value: Any, seen: _VisitedObjects) -> Dump:
     name = type(value).__qualname__
-    fields = _fields(value)
+    fields = _instance_attributes(value)
     if fields is None:
-        if _is_comparable(value):
+        if _has_value_equality(value):
             return ("value", name), value  # for example Decimal, UUID or datetime
         seen.has_opaque_object = True
         return "of another library", name
-    held = [(field, _dumper_for_type(_type(each))(each, seen)) for field, each in fields]
+    held = [(field, _dumper_for_type(_untyped_type_of(each))(each, seen)) for field, each in fields]
     if seen.has_opaque_object and _has_own_snapshot(value):
         held.append(("snapshot()", _dump(list(value.snapshot()), _VisitedObjects())))
     return (("fields", name), *held)
@@ -192,15 +198,15 @@ def _is_frozen(cls: type) -> bool:
     return parameters is not None and bool(parameters.frozen)
 
 
-def _is_comparable(value: Any) -> bool:
+def _has_value_equality(value: Any) -> bool:
     """Return whether `value` defines an `==` that compares contents and returns a bool."""
-    return type(value).__eq__ is not _IDENTITY_EQ and (value == value) is True
+    return type(value).__eq__ is not _DEFAULT_OBJECT_EQ and (value == value) is True
 
 
-def _fields(value: Any) -> list[tuple[str, Any]] | None:
+def _instance_attributes(value: Any) -> list[tuple[str, Any]] | None:
     """Return an object's attributes in a canonical order, or None if it has no inspectable attributes."""
-    cls = _type(value)
-    held = [(slot, getattr(value, slot)) for slot in _slots(cls) if hasattr(value, slot)]
+    cls = _untyped_type_of(value)
+    held = [(slot, getattr(value, slot)) for slot in _slot_names(cls) if hasattr(value, slot)]
     if not hasattr(value, "__dict__"):
         return held or None
     fields = sorted({**_class_defaults(cls), **vars(value)}.items())
@@ -224,7 +230,7 @@ def _class_defaults(cls: type) -> dict[str, int | float | str | bytes | None]:
 
 
 @cache
-def _slots(cls: type) -> tuple[str, ...]:
+def _slot_names(cls: type) -> tuple[str, ...]:
     all_slots = [base.__dict__.get("__slots__", ()) for base in cls.__mro__]
     return tuple(name for slots in all_slots for name in ((slots,) if isinstance(slots, str) else slots))
 
@@ -251,7 +257,7 @@ def dump_replica(executor: LogExecutor) -> ReplicaDump:
             session.timeout_ms,
             session.sequence,
             session.ack,
-            session.activity_index,
+            session.last_activity_index,
             [run[1:] for run in session.stored_results],
             _dump_event_queue(session),
         ]
@@ -260,7 +266,7 @@ def dump_replica(executor: LogExecutor) -> ReplicaDump:
     return ReplicaDump(
         clock=dump([context.time, context.wall_ms, context.timers]),
         sessions=dump(sessions),
-        machines=tuple((host.where, dump(host.machine)) for host in executor.hosts.values()),
+        machines=tuple((host.description, dump(host.machine)) for host in executor.hosts.values()),
     )
 
 
@@ -285,4 +291,4 @@ def _dump_event_queue(session: ServerSession) -> list[int | list[Hashable]]:
     if queue is None:
         return []
     head = [queue.index, queue.ack, queue.count, queue.size]
-    return [*head, *([batch.index, batch.previous, *batch.events] for batch in queue.unacknowledged_batches())]
+    return [*head, *([batch.index, batch.previous_index, *batch.events] for batch in queue.unacknowledged_batches())]

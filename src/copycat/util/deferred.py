@@ -59,8 +59,8 @@ class DeferredObject:
     """
 
     _build: Callable[[], Any]
-    _load: Callable[[], None]
-    _classes: Sequence[str]
+    _import_modules: Callable[[], None]
+    _class_names: Sequence[str]
 
     def __init__(self, build: Callable[[], Any], load: Callable[[], None], classes: Sequence[str]) -> None:
         vars(self).update(_build=build, _load=load, _classes=classes)
@@ -71,7 +71,7 @@ class DeferredObject:
 
         `asyncio.wait_for` reads this attribute, so it must not import anything.
         """
-        for full_name in self._classes:
+        for full_name in self._class_names:
             module, _, name = full_name.rpartition(".")
             if _is_loaded(module):
                 return cast(type, getattr(sys.modules[module], name))
@@ -118,14 +118,14 @@ class DeferredObject:
         setattr(_materialize(self), name, value)
 
     def __repr__(self) -> str:
-        return f"<{self._classes[0].rpartition('.')[2]}, not opened yet>"
+        return f"<{self._class_names[0].rpartition('.')[2]}, not opened yet>"
 
 
 async def _import_in_thread(deferred: DeferredObject) -> None:
     if type(deferred) is not DeferredObject:
         return
     try:
-        loading = run_in_new_thread(deferred._load, "copycat-loading")
+        loading = run_in_new_thread(deferred._import_modules, "copycat-loading")
     except RuntimeError:
         return  # no thread can be started, as in virtual time, so `build` imports the modules itself
     await loading

@@ -14,23 +14,23 @@ class FailFast(float):
         limit: The seconds after which the call fails in any case. It may be infinite.
     """
 
-    __slots__ = ("limit", "patience")
+    __slots__ = ("limit", "outage_seconds")
 
-    patience: float
+    outage_seconds: float
     limit: float
 
     @classmethod
-    def of(cls, patience: float, limit: float, *, left: float | None = None) -> Self:
+    def create(cls, outage_seconds: float, limit: float, *, remaining_seconds: float | None = None) -> Self:
         """Create a timeout that fails a call `outage_seconds` into an outage, and after `limit` seconds in any case.
 
         Args:
             remaining_seconds: The value of the timeout as a plain number. None means `outage_seconds`.
         """
-        timeout = cls(patience if left is None else left)
-        timeout.patience = patience
+        timeout = cls(outage_seconds if remaining_seconds is None else remaining_seconds)
+        timeout.outage_seconds = outage_seconds
         timeout.limit = limit
         return timeout
 
     def with_remaining(self, seconds: float) -> Self:
         """Return a copy of this timeout with only `seconds` remaining, for a call that has already waited."""
-        return self.of(self.patience, self.limit, left=seconds)
+        return self.create(self.outage_seconds, self.limit, remaining_seconds=seconds)

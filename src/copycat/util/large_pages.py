@@ -19,14 +19,14 @@ POLL_INTERVAL_SECONDS: Final = 10.0
 RESIDENT_BYTES_MIN: Final = 64 << 20
 """The resident size below which a process gains nothing from huge pages."""
 
-GROWTH_FACTOR: Final = 1.25  # request again once the process has grown by this factor
+GROWTH_FACTOR_BETWEEN_REQUESTS: Final = 1.25  # request again once the process has grown by this factor
 RESIDENT_FRACTION_MIN: Final = 0.95
 """The fraction of a memory region that must be resident before huge pages are requested for the region.
 
 A huge page occupies memory in full, so converting a sparsely used region would waste memory.
 """
 
-REQUEST_BYTES: Final = 32 << 20
+MADVISE_RANGE_BYTES: Final = 32 << 20
 """The number of bytes that one `madvise` call converts to huge pages.
 
 A call of this size takes about 50 ms. The background thread checks between calls whether it should exit.
@@ -55,11 +55,11 @@ def use_large_pages() -> None:
 
 def monitor_memory_growth(ended: threading.Event) -> None:
     """Request huge pages whenever this process has grown, until `ended` is set or the kernel proves unsupported."""
-    asked_at = RESIDENT_BYTES_MIN / GROWTH_FACTOR
+    asked_at = RESIDENT_BYTES_MIN / GROWTH_FACTOR_BETWEEN_REQUESTS
     with suppress(OSError, ImportError):  # /proc or ctypes is missing; huge pages are optional
         while not ended.wait(POLL_INTERVAL_SECONDS):
             used = int(STATM_PATH.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-            if used >= asked_at * GROWTH_FACTOR:
+            if used >= asked_at * GROWTH_FACTOR_BETWEEN_REQUESTS:
                 asked_at = used
                 with SMAPS_PATH.open() as lines:
                     pieces = list(eligible_ranges(lines))
@@ -78,8 +78,8 @@ def eligible_ranges(lines: Iterable[str]) -> Iterator[tuple[int, int]]:
                 end = start
         elif name == "Rss:" and int(rest[0]) << 10 >= RESIDENT_FRACTION_MIN * (end - start):
             last = end - end % PAGE_BYTES
-            for at in range(start + -start % PAGE_BYTES, last, REQUEST_BYTES):
-                yield at, min(REQUEST_BYTES, last - at)
+            for at in range(start + -start % PAGE_BYTES, last, MADVISE_RANGE_BYTES):
+                yield at, min(MADVISE_RANGE_BYTES, last - at)
 
 
 def request_huge_pages(start: int, size: int) -> bool:

@@ -67,7 +67,7 @@ GROUP_MARKER_FILE: Final = "group-{}"
 A marker is needed because the directory's mode proves nothing: container volumes may be group-writable by accident.
 """
 
-UNCHANGED: Final = -1
+KEEP_OWNER_ID: Final = -1
 
 OPEN_MAX = 10_240
 """The maximum number of open files on macOS when the hard limit is unlimited, as it usually is.
@@ -147,12 +147,12 @@ def find_inheriting_processes(path: str, owner: int) -> list[int]:
     with suppress(OSError):
         file = os.stat(path)
         for process in os.listdir("/proc"):
-            if process.isdigit() and int(process) != os.getpid() and _has_open(process, file):
+            if process.isdigit() and int(process) != os.getpid() and _process_has_file_open(process, file):
                 found.append(int(process))
     return found
 
 
-def _has_open(process: str, file: os.stat_result) -> bool:
+def _process_has_file_open(process: str, file: os.stat_result) -> bool:
     with suppress(OSError):  # the process has exited, or belongs to another user
         for descriptor in os.listdir(f"/proc/{process}/fd"):
             with suppress(OSError):  # it was closed just now
@@ -177,7 +177,7 @@ def _redirect_descriptors_to_devnull() -> None:
     _protected_descriptors.clear()
 
 
-def _allow_forks() -> None:
+def _release_fork_lock() -> None:
     with suppress(RuntimeError):  # the hooks were installed while this fork was in progress
         _fork_lock.release()
 
@@ -187,21 +187,23 @@ def install_fork_hooks() -> None:
     """Install the fork hooks that protect descriptors and imports. Python offers no way to remove them."""
     # The hook that is registered last runs first. An importing thread may need the locks that the other hooks take, so
     # the fork waits before it takes them. It waits again afterwards, for imports that have begun in the meantime.
-    os.register_at_fork(before=_wait_for_own_imports, after_in_child=_redirect_descriptors_to_devnull)
-    os.register_at_fork(before=_fork_lock.acquire, after_in_parent=_allow_forks, after_in_child=_allow_forks)
-    os.register_at_fork(before=_wait_for_own_imports)
+    os.register_at_fork(before=_wait_for_copycat_imports, after_in_child=_redirect_descriptors_to_devnull)
+    os.register_at_fork(
+        before=_fork_lock.acquire, after_in_parent=_release_fork_lock, after_in_child=_release_fork_lock
+    )
+    os.register_at_fork(before=_wait_for_copycat_imports)
 
 
-def _wait_for_own_imports() -> None:
+def _wait_for_copycat_imports() -> None:
     now = SystemClock().monotonic
     until = now() + IMPORT_WAIT_SECONDS
-    while modules := _own_imports() - _timed_out_imports:
+    while modules := _copycat_imports_in_progress() - _timed_out_imports:
         if now() > until:
             _timed_out_imports.update(modules)
         time.sleep(0.001)
 
 
-def _own_imports() -> set[str]:
+def _copycat_imports_in_progress() -> set[str]:
     """Return the modules that other threads are currently importing on behalf of Copycat.
 
     These are all imports in Copycat's own threads, and imports of LAZILY_IMPORTED_PACKAGES in any thread.
@@ -249,7 +251,7 @@ class ThreadPrivateFile:
     """
 
     def __init__(self, descriptor: int) -> None:
-        close = _close_range()
+        close = _load_close_range()
         self._process_id = os.getpid()  # 0 once it is closed
         self._close_requested = allocate_lock()
         self._close_finished = allocate_lock()
@@ -288,7 +290,7 @@ class ThreadPrivateFile:
             self._close_finished.acquire(timeout=HELPER_THREAD_TIMEOUT_SECONDS)
 
 
-def _close_range() -> Callable[[int, int, int], int]:
+def _load_close_range() -> Callable[[int, int, int], int]:
     """Return a function that calls close_range(2) without releasing the GIL.
 
     Raises:
@@ -315,7 +317,7 @@ class Owner(NamedTuple):
 
     user: int
     group: int
-    is_group: bool = False
+    grants_group_access: bool = False
 
     def apply_to(self, file: int) -> None:
         """Change the ownership of an open file or directory, and grant the group access if `is_group` is true.
@@ -324,7 +326,7 @@ class Owner(NamedTuple):
             OSError: If the ownership or mode cannot be changed.
         """
         os.fchown(file, self.user, self.group)
-        if self.is_group:
+        if self.grants_group_access:
             mode = os.fstat(file).st_mode
             os.fchmod(file, stat.S_IMODE(mode) | (stat.S_ISGID | 0o770 if stat.S_ISDIR(mode) else 0o660))
 
@@ -336,12 +338,12 @@ def owner_for_new_files(directory: int) -> Owner | None:
         OSError: If the directory cannot be inspected.
     """
     there = os.fstat(directory)
-    user = there.st_uid if there.st_uid and os.geteuid() == 0 else UNCHANGED
+    user = there.st_uid if there.st_uid and os.geteuid() == 0 else KEEP_OWNER_ID
     if there.st_mode & stat.S_IWGRP:
         with suppress(FileNotFoundError):
             os.stat(GROUP_MARKER_FILE.format(there.st_gid), dir_fd=directory, follow_symlinks=False)
-            return Owner(user, there.st_gid, is_group=True)
-    return None if user == UNCHANGED else Owner(user, there.st_gid)
+            return Owner(user, there.st_gid, grants_group_access=True)
+    return None if user == KEEP_OWNER_ID else Owner(user, there.st_gid)
 
 
 def resolve_group_id(group: object) -> int:
@@ -425,7 +427,7 @@ def set_owner_by_name(name: str, directory: int, owner: Owner) -> None:
     Raises:
         OSError: If the ownership or mode cannot be changed.
     """
-    mode = 0o660 if owner.is_group else 0o600
+    mode = 0o660 if owner.grants_group_access else 0o600
     if not hasattr(os, "O_PATH"):  # as on macOS, where a socket cannot be opened
         os.chown(name, owner.user, owner.group, dir_fd=directory, follow_symlinks=False)
         os.chmod(name, mode, dir_fd=directory, follow_symlinks=False)

@@ -68,17 +68,17 @@ class Range(NamedTuple):
 
     Attributes:
         unit: The name of the unit, for error messages.
-        zero: A description of what 0 means. If it is set, 0 is valid even below the minimum.
+        zero_meaning: A description of what 0 means. If it is set, 0 is valid even below the minimum.
     """
 
     minimum: float
     maximum: float = inf
     unit: str = ""
-    zero: str = ""
+    zero_meaning: str = ""
 
     def contains(self, number: float) -> bool:
         """Return whether `number` is a valid value for the option."""
-        return (self.minimum <= number <= self.maximum and number < inf) or (number == 0 and bool(self.zero))
+        return (self.minimum <= number <= self.maximum and number < inf) or (number == 0 and bool(self.zero_meaning))
 
     def require(self, name: str, number: float) -> None:
         """Raise ConfigurationError if `number` is not a valid value for the option called `name`."""
@@ -88,7 +88,7 @@ class Range(NamedTuple):
             words = f"{self.minimum} to {self.maximum} {self.unit}"
         else:
             words = f"{self.minimum} or more" if self.minimum else f"a number of {self.unit}"
-        zero = f", or 0: {self.zero}" if self.zero else ""
+        zero = f", or 0: {self.zero_meaning}" if self.zero_meaning else ""
         raise ConfigurationError(f"{name} is {number!r}; it must be {words}{zero}", option=name)
 
 
@@ -126,7 +126,7 @@ class Options:
 
         A ConfigurationError from `reader` is marked as concerning that option.
         """
-        with attribute_errors_to(name):
+        with blame_errors_on_option(name):
             self.set_normalized(name, reader(getattr(self, name)))
 
     def set_normalized(self, name: str, value: object) -> None:
@@ -139,7 +139,7 @@ class Options:
 
 
 @contextmanager
-def attribute_errors_to(option: str) -> Iterator[None]:
+def blame_errors_on_option(option: str) -> Iterator[None]:
     """Set the `option` attribute of any ConfigurationError raised inside the block, unless it is already set."""
     try:
         yield

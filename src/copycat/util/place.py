@@ -22,17 +22,17 @@ _log = logging.getLogger(__name__)
 SCHEME: Final = "copycat://"
 DIRECTORY_URL_PREFIX: Final = SCHEME + "/"
 """The prefix of a URL that names a local directory, which has three slashes."""
-PREFERENCES: Final = ("leader", "followers")
+SERVER_ROLE_PREFERENCES: Final = ("leader", "followers")
 
-_ADDRESSES: Final = re.compile(r"[^/\\\s]+:\d+(,[^/\\\s]+:\d+)*")
-_IP: Final = re.compile(r"(\d+\.){3}\d+|\[?(?P<six>[0-9A-Fa-f]*(:[0-9A-Fa-f.]*){2,})\]?")
-_MALFORMED_URL: Final = re.compile(r"copycat(:/+|(:(?!\d+(,|$))|//+)(?=[^/]+:\d))(?P<rest>.+)")
+_ADDRESS_LIST_PATTERN: Final = re.compile(r"[^/\\\s]+:\d+(,[^/\\\s]+:\d+)*")
+_IP_ADDRESS_PATTERN: Final = re.compile(r"(\d+\.){3}\d+|\[?(?P<six>[0-9A-Fa-f]*(:[0-9A-Fa-f.]*){2,})\]?")
+_MALFORMED_URL_PATTERN: Final = re.compile(r"copycat(:/+|(:(?!\d+(,|$))|//+)(?=[^/]+:\d))(?P<rest>.+)")
 """Matches a `copycat://` URL that lacks a colon or slash, for example because `Path` has collapsed its slashes.
 
 It does not match `copycat:5001`, which is an address.
 """
-_PORT: Final = re.compile(r":\d+\s*(,|$)")
-_UNEXPANDED: Final = re.compile(r"\$[A-Za-z_]\w*|\$\{[^}]+\}|\$\(\w+\)|%[A-Za-z_]\w*%|~[\w.-]*(?=/|$)")
+_PORT_SUFFIX_PATTERN: Final = re.compile(r":\d+\s*(,|$)")
+_UNEXPANDED_VARIABLE_PATTERN: Final = re.compile(r"\$[A-Za-z_]\w*|\$\{[^}]+\}|\$\(\w+\)|%[A-Za-z_]\w*%|~[\w.-]*(?=/|$)")
 _BYTE_ORDER_MARK: Final = "\ufeff"
 
 
@@ -52,15 +52,15 @@ class Servers(NamedTuple):
     """A parsed server URL, such as `copycat://h1:5001,h2:5001/orders?leader&tls=orders.pem`.
 
     Attributes:
-        prefers: The preferred role of the server, which is one of PREFERENCES or "".
-        is_only: Whether the client must use only the listed servers.
+        preferred_role: The preferred role of the server, which is one of PREFERENCES or "".
+        only_listed_servers: Whether the client must use only the listed servers.
     """
 
     members: str
     namespace: str = ""
-    prefers: str = ""
+    preferred_role: str = ""
     tls: str | None = None
-    is_only: bool = False
+    only_listed_servers: bool = False
 
 
 def parse_location(target: object) -> DataDirectory | Servers:
@@ -76,17 +76,17 @@ def parse_location(target: object) -> DataDirectory | Servers:
             f"copycat.open() takes a directory or a copycat:// URL, not {target!r}; without an argument it opens a "
             "replica in memory"
         )
-    text = _trimmed(given)
+    text = _strip_bom_and_space(given)
     if text.startswith(SCHEME) and not text.startswith(DIRECTORY_URL_PREFIX):
         return _parse_server_url(text, given[len(given.rstrip()) :])
     if not (text.startswith(DIRECTORY_URL_PREFIX) or os.path.exists(text)):
-        ip = _IP.fullmatch(text)
-        if slipped := _MALFORMED_URL.fullmatch(text):
+        ip = _IP_ADDRESS_PATTERN.fullmatch(text)
+        if slipped := _MALFORMED_URL_PATTERN.fullmatch(text):
             host, _, _ = slipped["rest"].partition("/")
-            if _PORT.search(host):
+            if _PORT_SUFFIX_PATTERN.search(host):
                 raise _ambiguity_error(given, SCHEME + slipped["rest"], text)
             raise _ambiguity_error(given, f"{SCHEME}{host}:5001", f"/{slipped['rest']}")
-        if isinstance(target, str) and (ip or _ADDRESSES.fullmatch(text)):
+        if isinstance(target, str) and (ip or _ADDRESS_LIST_PATTERN.fullmatch(text)):
             address = text if ip is None else f"[{ip['six']}]:5001" if ip["six"] else f"{text}:5001"
             raise _ambiguity_error(given, SCHEME + address, text)
     return DataDirectory(parse_directory(given), text.startswith(DIRECTORY_URL_PREFIX))
@@ -98,7 +98,7 @@ def parse_directory(given: str) -> str:
     Raises:
         ConfigurationError: If the text is empty, is not a directory, or is ambiguous.
     """
-    text = _trimmed(given)
+    text = _strip_bom_and_space(given)
     if not text:
         raise ConfigurationError(f"{given!r} names no place: a directory is /srv/data, servers are {SCHEME}host:5001")
     is_url = text.startswith(DIRECTORY_URL_PREFIX)
@@ -127,7 +127,7 @@ def parse_directory(given: str) -> str:
 @lru_cache(maxsize=64)  # a path is parsed several times on its way to the disk
 def warn_if_unexpanded(directory: str) -> None:
     """Warn, once per path, if `directory` starts with an unexpanded `$NAME`, `${NAME}`, `$(NAME)`, `%NAME%` or `~`."""
-    if found := _UNEXPANDED.match(directory):
+    if found := _UNEXPANDED_VARIABLE_PATTERN.match(directory):
         _log.warning(
             "the path %r begins with %s, which was not expanded and is taken as the name of a directory: pass the "
             "expanded path, or write ./ before it if that name is meant",
@@ -136,7 +136,7 @@ def warn_if_unexpanded(directory: str) -> None:
         )
 
 
-def _trimmed(text: str) -> str:
+def _strip_bom_and_space(text: str) -> str:
     """Strip the byte order mark and white space that an editor or a secrets file may have left around `text`."""
     return text.removeprefix(_BYTE_ORDER_MARK).strip()
 
@@ -165,7 +165,7 @@ def _parse_server_url(text: str, end: str) -> Servers:
     is_only = False
     for part in filter(None, query.split("&")):
         name, _, value = part.partition("=")
-        if part in PREFERENCES:
+        if part in SERVER_ROLE_PREFERENCES:
             prefers = part
         elif part == "only":
             is_only = True
@@ -183,7 +183,7 @@ def _parse_server_url(text: str, end: str) -> Servers:
             f"{text + end!r} has two readings: write {text!r}, or {text + quote(end)!r} for a namespace that ends in "
             "white space, as earlier releases read it"
         )
-    if members and not _PORT.search(members):
+    if members and not _PORT_SUFFIX_PATTERN.search(members):
         raise ConfigurationError(
             f"{text!r} names no port: a server is {SCHEME}{members}:5001, and a directory has three slashes, as "
             f"{DIRECTORY_URL_PREFIX}srv/shop/data"

@@ -6,7 +6,7 @@ from itertools import accumulate
 
 from copycat.util.data_struct import DataStruct
 
-BUCKETS = 65  # bucket n holds durations of n significant bits; 64 bits of nanoseconds are 584 years
+BUCKET_COUNT = 65  # bucket n holds durations of n significant bits; 64 bits of nanoseconds are 584 years
 
 
 class Latencies(DataStruct, frozen=True, kw_only=True):
@@ -29,7 +29,7 @@ class Histogram:
     __slots__ = ("_buckets", "count", "maximum_ns", "total_ns")
 
     def __init__(self) -> None:
-        self._buckets = [0] * BUCKETS
+        self._buckets = [0] * BUCKET_COUNT
         self.count = 0
         self.total_ns = 0
         self.maximum_ns = 0
@@ -38,7 +38,7 @@ class Histogram:
         """Record one duration in nanoseconds. A negative duration counts as 0."""
         if duration_ns < 0:
             duration_ns = 0
-        self._buckets[min(duration_ns.bit_length(), BUCKETS - 1)] += 1
+        self._buckets[min(duration_ns.bit_length(), BUCKET_COUNT - 1)] += 1
         self.count += 1
         self.total_ns += duration_ns
         if duration_ns > self.maximum_ns:
@@ -48,7 +48,7 @@ class Histogram:
         """Return the number of recorded durations of at least `2**bits` nanoseconds."""
         return sum(self._buckets[bits + 1 :])
 
-    def counts_up_to(self, bits: range) -> list[int]:
+    def cumulative_counts(self, bits: range) -> list[int]:
         """Return the cumulative number of durations below `2**n` nanoseconds for each `n` in the range `bits`."""
         first = sum(self._buckets[: bits.start + 1])
         return list(accumulate(self._buckets[bits.start + 1 : bits.stop], initial=first))

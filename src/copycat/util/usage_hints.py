@@ -171,10 +171,10 @@ def _init_with_hint(make: Callable[Concatenate[S, P], None], call: str) -> Calla
 
 
 def _unsupported_syntax_method(sign: str, call: str) -> Callable[..., NoReturn]:
-    def refuse(self: object, *_: object) -> NoReturn:
+    def raise_usage_hint(self: object, *_: object) -> NoReturn:
         raise TypeError(f"{sign!r} does not work with a {type(self).__name__}: write {call}")
 
-    return refuse
+    return raise_usage_hint
 
 
 def _always_true(_: object) -> bool:

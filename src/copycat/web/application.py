@@ -7,7 +7,7 @@ meant for other hosts: it serves metrics to authorized callers, and runbooks.
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from copycat.errors import NOT_ALLOWED, AuthenticationError, ClosedError
+from copycat.errors import NOT_ALLOWED_MESSAGE_PREFIX, AuthenticationError, ClosedError
 from copycat.handle import HEALTH_TIMEOUT_SECONDS
 from copycat.io.http import (
     Application,
@@ -28,8 +28,8 @@ from copycat.util.loop_thread import run_on_loop
 from copycat.util.typedefs import CoroutineOf
 from copycat.web import runbooks
 from copycat.web.metrics import (
+    PROMETHEUS_CONTENT_TYPE,
     READ_TIMEOUT_SECONDS,
-    TEXT_FORMAT,
     DurationHistogram,
     Meter,
     Metric,
@@ -39,7 +39,7 @@ from copycat.web.metrics import (
 T = TypeVar("T")
 
 NO_STORE_HEADERS: Final = (("cache-control", "no-store"),)
-SERVED_ELSEWHERE_MESSAGE: Final = "another process of this host runs the member"
+MEMBER_IN_OTHER_PROCESS_MESSAGE: Final = "another process of this host runs the member"
 
 
 class MemberApplication:
@@ -68,7 +68,7 @@ class MemberApplication:
                 await send_response(
                     send,
                     await self._monitor.metrics(is_direct_local_request(scope)),
-                    content_type=TEXT_FORMAT,
+                    content_type=PROMETHEUS_CONTENT_TYPE,
                     headers=NO_STORE_HEADERS,
                 )
             elif path in self._health_checks:
@@ -104,10 +104,16 @@ class MetricsApplication:
                 raise HttpError(404, "there is nothing here; there is /metrics")
             _require_get_or_head(scope)
             if (principal := scope.get(PRINCIPAL_SCOPE_KEY)) is None:
-                raise HttpError(403, f"{NOT_ALLOWED}show a certificate of this cluster: `copycat certificates --users`")
+                raise HttpError(
+                    403,
+                    f"{NOT_ALLOWED_MESSAGE_PREFIX}show a certificate of this cluster: `copycat certificates --users`",
+                )
             await self._monitor.require_metrics_right(principal)
             await send_response(
-                send, await self._monitor.metrics(is_trusted=True), content_type=TEXT_FORMAT, headers=NO_STORE_HEADERS
+                send,
+                await self._monitor.metrics(is_trusted=True),
+                content_type=PROMETHEUS_CONTENT_TYPE,
+                headers=NO_STORE_HEADERS,
             )
         except HttpError as error:
             await send_error(send, error)
@@ -221,10 +227,10 @@ class ServerMonitor:
             except AuthenticationError as error:
                 return str(error)
             driver = server.driver
-            if driver is None or not server.authorizer.knows_rules:
+            if driver is None or not server.authorizer.has_recent_access_rules:
                 raise HttpError(503, server.authorizer.rules_unknown_message)
             why = driver.requests.administration.why_metrics_denied(caller_of(principal))
-            return why and NOT_ALLOWED + why
+            return why and NOT_ALLOWED_MESSAGE_PREFIX + why
 
         if why := await self._run_on_server_loop(find_refusal_reason):
             raise HttpError(403, why)
@@ -283,7 +289,7 @@ class SharedDirectoryMonitor:
 
     async def check_liveness(self) -> str:
         return (
-            f"live: {SERVED_ELSEWHERE_MESSAGE}"
+            f"live: {MEMBER_IN_OTHER_PROCESS_MESSAGE}"
             if (member := self._local_monitor) is None
             else await member.check_liveness()
         )
@@ -299,10 +305,10 @@ class SharedDirectoryMonitor:
 
     async def metrics(self, is_trusted: bool) -> bytes:
         member = self._local_monitor
-        return f"# {SERVED_ELSEWHERE_MESSAGE}\n".encode() if member is None else await member.metrics(is_trusted)
+        return f"# {MEMBER_IN_OTHER_PROCESS_MESSAGE}\n".encode() if member is None else await member.metrics(is_trusted)
 
     async def require_metrics_right(self, principal: Principal) -> None:
         # Refuse rather than skip the check: the member could move to this process before the metrics are read.
         if (member := self._local_monitor) is None:
-            raise HttpError(503, SERVED_ELSEWHERE_MESSAGE)
+            raise HttpError(503, MEMBER_IN_OTHER_PROCESS_MESSAGE)
         await member.require_metrics_right(principal)

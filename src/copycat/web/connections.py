@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from copycat.io.http import (
     HEADER_BYTES_MAX,
-    REQUEST_PROGRESS_BYTES,
+    REQUEST_TIMEOUT_RESET_BYTES,
     REQUEST_TIMEOUT_SECONDS,
     SEND_TIMEOUT_SECONDS,
     TEXT_CONTENT_TYPE,
@@ -35,7 +35,7 @@ from copycat.io.http import (
     Send,
 )
 from copycat.io.transport.connection import describe_error
-from copycat.io.transport.group import DROP_WARNING_INTERVAL_SECONDS
+from copycat.io.transport.group import DROPPED_CONNECTION_LOG_INTERVAL_SECONDS
 from copycat.io.transport.tcp import enable_keep_alive
 from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal, principal_from_certificate
 from copycat.util.open_files import is_short_of_descriptors
@@ -124,11 +124,11 @@ class HttpListener:
         self.http2_factory = http2
         self.connections: set[HttpConnection] = set()
         self._sockets = sockets
-        self._name = f"port {sockets[0].getsockname()[1]}"
+        self._port_description = f"port {sockets[0].getsockname()[1]}"
         self._tls = tls
         self._connections_max = connections_max
         self._tasks = TaskOwner("http-handshake")
-        self._timer: asyncio.TimerHandle | None = None
+        self._timeout_check_timer: asyncio.TimerHandle | None = None
         self._last_warning_time = -inf
 
     def start(self) -> None:
@@ -139,8 +139,8 @@ class HttpListener:
 
     def close(self) -> None:
         """Close the listening sockets, and the connections that have sent nothing yet."""
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._timeout_check_timer is not None:
+            self._timeout_check_timer.cancel()
         for each in self._sockets:
             asyncio.get_running_loop().remove_reader(each.fileno())
             each.close()
@@ -155,7 +155,7 @@ class HttpListener:
 
     def _check_timeouts(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
+        self._timeout_check_timer = loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
         for each in self._sockets:
             # Register the socket again, because `_accept` unregisters it after an error.
             loop.add_reader(each.fileno(), self._accept, each)
@@ -205,9 +205,9 @@ class HttpListener:
 
     def _warn(self, text: str) -> None:
         now = asyncio.get_running_loop().time()
-        if now - self._last_warning_time >= DROP_WARNING_INTERVAL_SECONDS:
+        if now - self._last_warning_time >= DROPPED_CONNECTION_LOG_INTERVAL_SECONDS:
             self._last_warning_time = now
-            _log.warning("%s %s: check its clients, and the open-file limit (ulimit -n)", self._name, text)
+            _log.warning("%s %s: check its clients, and the open-file limit (ulimit -n)", self._port_description, text)
 
 
 class HttpConnection(asyncio.Protocol):
@@ -231,17 +231,17 @@ class HttpConnection(asyncio.Protocol):
         self._is_reading_paused = False
         # Set while uvicorn waits for the application to consume the buffered input.
         self._is_parsing_paused = False
-        self._wait_started_at = self._loop.time()
+        self._waiting_for_client_since = self._loop.time()
         # Bytes parsed since the parser last completed the headers, a body chunk or a request.
         self._header_bytes = 0
-        self._body_bytes = 0  # parsed since `_wait_started_at`
-        self._is_in_request = False  # a request has partially arrived
-        self._is_in_body = False
+        self._body_bytes = 0  # parsed since `_waiting_for_client_since`
+        self._is_receiving_request = False  # a request has partially arrived
+        self._is_receiving_body = False
         self._requests_received = 0  # counts only complete requests
         self._responses_completed = 0
         # uvicorn's state for each request whose response is not complete yet.
-        self._request_cycles: deque[RequestCycle] = deque()
-        self._last_progress = (0, 0, 0)  # at the last timeout check
+        self._pending_uvicorn_requests: deque[RequestCycle] = deque()
+        self._counters_at_last_timeout_check = (0, 0, 0)  # at the last timeout check
         self._stalled_since = inf
 
     async def open(self, tls: ssl.SSLContext | None) -> None:
@@ -268,7 +268,7 @@ class HttpConnection(asyncio.Protocol):
 
     def waiting_since(self) -> float:
         """Return the time at which the connection started waiting for its client, or infinity if it is not waiting."""
-        return self._stalled_since if self._is_busy else self._wait_started_at
+        return self._stalled_since if self._is_busy else self._waiting_for_client_since
 
     @property
     def _is_busy(self) -> bool:
@@ -279,12 +279,12 @@ class HttpConnection(asyncio.Protocol):
 
     @property
     def _is_responding(self) -> bool:
-        return bool(self._request_cycles and self._request_cycles[0].response_started)
+        return bool(self._pending_uvicorn_requests and self._pending_uvicorn_requests[0].response_started)
 
     def check_timeouts(self, now: float) -> None:
         """Close the connection if its client has exceeded a time limit."""
         if self._transport is None:
-            if now - self._wait_started_at > REQUEST_TIMEOUT_SECONDS:
+            if now - self._waiting_for_client_since > REQUEST_TIMEOUT_SECONDS:
                 self.abort()
             return
         if self._is_tls and self._transport.is_closing():
@@ -294,20 +294,20 @@ class HttpConnection(asyncio.Protocol):
         progress = (unsent, len(self._unparsed_input), self._responses_completed)
         if not (unsent or self._is_reading_paused):
             self._stalled_since = inf
-        elif progress != self._last_progress or self._stalled_since == inf:
+        elif progress != self._counters_at_last_timeout_check or self._stalled_since == inf:
             self._stalled_since = now
-        self._last_progress = progress
+        self._counters_at_last_timeout_check = progress
         # A watch may lag behind its events indefinitely, because it resumes from the history and buffers only one
         # message. But while reading is paused, its client could disconnect unnoticed.
         if now - self._stalled_since > SEND_TIMEOUT_SECONDS and (self._is_reading_paused or not self.is_streaming):
             self.abort()
         elif self._is_busy:
-            self._wait_started_at = now
+            self._waiting_for_client_since = now
         elif not self._transport.is_closing():
-            self._enforce_wait_limit(now - self._wait_started_at)
+            self._close_if_client_too_slow(now - self._waiting_for_client_since)
 
-    def _enforce_wait_limit(self, seconds: float) -> None:
-        if self._is_in_request:
+    def _close_if_client_too_slow(self, seconds: float) -> None:
+        if self._is_receiving_request:
             if seconds > REQUEST_TIMEOUT_SECONDS:
                 self._reject(
                     HTTPStatus.REQUEST_TIMEOUT, f"the request did not arrive within {REQUEST_TIMEOUT_SECONDS:g} s"
@@ -332,11 +332,11 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._listener.connections.discard(self)
         self._unparsed_input.clear()
-        for cycle in self._request_cycles:  # uvicorn notifies only the last of several pipelined requests
+        for cycle in self._pending_uvicorn_requests:  # uvicorn notifies only the last of several pipelined requests
             cycle.disconnected = True
             cycle.message_event.set()
         # Break reference cycles so that the buffers are freed now, because a server rarely collects garbage.
-        self._request_cycles.clear()
+        self._pending_uvicorn_requests.clear()
         protocol, self.protocol = self.protocol, None
         if protocol is not None:
             protocol.connection_lost(error)
@@ -352,7 +352,7 @@ class HttpConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_http2:
             if self.protocol.is_established:
-                self._wait_started_at = self._loop.time()
+                self._waiting_for_client_since = self._loop.time()
             self.protocol.data_received(data)
             return
         self._unparsed_input += data
@@ -398,7 +398,7 @@ class HttpConnection(asyncio.Protocol):
             self._header_bytes += len(chunk)
             self.protocol.data_received(chunk)
             if self._header_bytes >= HEADER_BYTES_MAX and not transport.is_closing():
-                what = "chunk extensions or trailers" if self._is_in_body else "request line and headers"
+                what = "chunk extensions or trailers" if self._is_receiving_body else "request line and headers"
                 text = f"the {what} have more than {HEADER_BYTES_MAX >> 10} KiB"
                 self._reject(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text)
         if transport.is_closing():
@@ -424,43 +424,43 @@ class HttpConnection(asyncio.Protocol):
 
     def on_request_started(self) -> None:
         """Record that a request has started to arrive. Repeated calls for the same request have no effect."""
-        if not self._is_in_request:
-            self._is_in_request = True
+        if not self._is_receiving_request:
+            self._is_receiving_request = True
             self._reset_wait_timer()
 
     def on_headers(self) -> None:
         """Record that a request's headers are complete."""
         self._header_bytes = 0
-        self._is_in_body = True
+        self._is_receiving_body = True
 
-    def on_cycle(self, cycle: "RequestCycle") -> None:
+    def on_uvicorn_request_created(self, cycle: "RequestCycle") -> None:
         """Track uvicorn's `RequestResponseCycle` for the request whose headers were just parsed."""
-        self._request_cycles.append(cycle)
+        self._pending_uvicorn_requests.append(cycle)
 
     def on_body(self, size: int) -> None:
         """Record that `size` bytes of a request body have arrived."""
         self._header_bytes = 0
         self._body_bytes += size
-        if self._body_bytes >= REQUEST_PROGRESS_BYTES:
+        if self._body_bytes >= REQUEST_TIMEOUT_RESET_BYTES:
             self._reset_wait_timer()
 
     def on_request_complete(self) -> None:
         """Record that a request has been received completely."""
         self._header_bytes = 0
-        self._is_in_request = False
-        self._is_in_body = False
+        self._is_receiving_request = False
+        self._is_receiving_body = False
         self._requests_received += 1
 
     def on_response_complete(self) -> None:
         """Record that a response is complete, which may happen before its request has fully arrived."""
-        if self._request_cycles:  # empty if the connection was lost
-            self._request_cycles.popleft()
+        if self._pending_uvicorn_requests:  # empty if the connection was lost
+            self._pending_uvicorn_requests.popleft()
         self._responses_completed += 1
         self._reset_wait_timer()
         self._parse_soon()
 
     def _reset_wait_timer(self) -> None:
-        self._wait_started_at = self._loop.time()
+        self._waiting_for_client_since = self._loop.time()
         self._body_bytes = 0
 
 
@@ -511,7 +511,7 @@ def _instrument_protocol(protocol: Any) -> Any:
         def cycle(self, cycle: "RequestCycle | None") -> None:
             self._cycle = cycle
             if cycle is not None:
-                self._connection.on_cycle(cycle)
+                self._connection.on_uvicorn_request_created(cycle)
 
         def on_response_complete(self) -> None:
             self._connection.on_response_complete()

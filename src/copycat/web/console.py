@@ -59,7 +59,7 @@ CONTENT_SECURITY_POLICY: Final = (
 )
 SECURITY_HEADERS: Final = (("content-security-policy", CONTENT_SECURITY_POLICY), ("referrer-policy", "no-referrer"))
 NO_STORE_HEADERS: Final = (*SECURITY_HEADERS, ("cache-control", "no-store"))
-ACTION_BYTES_MAX: Final = 4096
+ACTION_REQUEST_BYTES_MAX: Final = 4096
 
 STATIC_FILES: Final = {
     "": ("page.html", "text/html; charset=utf-8"),
@@ -70,7 +70,7 @@ STATIC_FILES: Final = {
     "icon.svg": ("icon.svg", "image/svg+xml"),
 }
 
-REMOTE_CALLER_MESSAGE: Final = (
+REMOTE_CALLER_REFUSED_MESSAGE: Final = (
     "the console answers programs of this host only: open it there, or through `ssh -L` or `kubectl port-forward`. "
     "To show it to others, mount Console(cc, allow=...) in a program that authenticates its users"
 )
@@ -146,7 +146,7 @@ class Console:
         """
         if scope["method"] != "POST" or not is_same_origin(scope):
             raise HttpError(403, "only the console's own page may request an action")
-        body = await read_json(scope, receive, ACTION_BYTES_MAX)
+        body = await read_json(scope, receive, ACTION_REQUEST_BYTES_MAX)
         name = body.get("action") if isinstance(body, dict) else None
         if not isinstance(name, str) or name not in ACTIONS:
             raise HttpError(400, f"there is no such action; there are {', '.join(ACTIONS)}")
@@ -166,7 +166,7 @@ class Console:
         if await self._is_allowed(scope, action):
             return
         if self._allow is None and not is_direct_local_request(scope):
-            raise HttpError(403, REMOTE_CALLER_MESSAGE)
+            raise HttpError(403, REMOTE_CALLER_REFUSED_MESSAGE)
         raise HttpError(403, f"you may not perform this action: {action}" if action else "you may not see the console")
 
     async def _is_allowed(self, scope: Scope, action: str | None) -> bool:
@@ -291,7 +291,7 @@ async def list_sessions(source: ConsoleBackend, parameters: QueryParameters) -> 
     for status in answers.values():
         for id_, member, silent_ms in status.get("details", {}).get("sessions", ()):
             shown[id_] |= {"member": member, "silent_ms": silent_ms}
-    for id_, paths in (await _find_held_paths(reader, shown)).items():
+    for id_, paths in (await _find_held_resources_by_session(reader, shown)).items():
         shown[id_]["holds"] = paths
     return {"sessions": list(shown.values()), "more": len(rows) > reader.rows_per_page}
 
@@ -300,7 +300,7 @@ CATALOG_PAGES_MAX: Final = 10
 """The maximum number of pages of the resource catalog that are scanned for the locks that sessions hold."""
 
 
-async def _find_held_paths(reader: PageReader, sessions: Container[int]) -> dict[int, list[str]]:
+async def _find_held_resources_by_session(reader: PageReader, sessions: Container[int]) -> dict[int, list[str]]:
     """Return the paths of the resources that each given session holds, by session id.
 
     Only the first `CATALOG_PAGES_MAX` pages of the resource catalog are scanned.
@@ -322,7 +322,7 @@ async def _find_held_paths(reader: PageReader, sessions: Container[int]) -> dict
 
 
 LONG_WAIT_MS: Final = 60_000
-WAITS_SHOWN_MAX: Final = 5
+LOCK_WAITS_SHOWN_MAX: Final = 5
 LOCK_TYPE_NAMES: Final = {
     name for name, kind in ADAPTERS.items() if kind.has_wait_queue and not kind.expects_long_waits
 }
@@ -345,15 +345,15 @@ async def list_long_waits(source: ConsoleBackend) -> dict[str, JsonValue]:
     found = [
         (path, line)
         for (path, _), line in zip(held, lines, strict=True)
-        if not isinstance(line, Exception) and _is_long_wait(*line)  # skip deleted or unreadable locks
+        if not isinstance(line, Exception) and _is_long_lock_wait(*line)  # skip deleted or unreadable locks
     ]
     found.sort(key=lambda each: -_first_request_age_ms(each[1][2]))
-    shown = found[:WAITS_SHOWN_MAX]
+    shown = found[:LOCK_WAITS_SHOWN_MAX]
     names = await PageReader(source.run_queries).session_names(line[2][0][0] for _, line in shown) if shown else {}
-    return {"waits": [_wait_as_json(path, line, names) for path, line in shown], "more": len(found) - len(shown)}
+    return {"waits": [_lock_wait_as_json(path, line, names) for path, line in shown], "more": len(found) - len(shown)}
 
 
-def _is_long_wait(_holding: int, _waiting: int, holders: list[list[int]], line: list[list[int]]) -> bool:
+def _is_long_lock_wait(_holding: int, _waiting: int, holders: list[list[int]], line: list[list[int]]) -> bool:
     return bool(holders and line) and min(_first_request_age_ms(holders), _first_request_age_ms(line)) >= LONG_WAIT_MS
 
 
@@ -363,7 +363,7 @@ def _first_request_age_ms(requests: list[list[int]]) -> float:
     return float("inf") if age_ms == UNKNOWN_AGE else age_ms
 
 
-def _wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dict[str, JsonValue]:
+def _lock_wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dict[str, JsonValue]:
     holding, waiting, ((session, _, age_ms, _), *_), _ = line
     return {
         "path": path,

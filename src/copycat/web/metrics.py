@@ -47,10 +47,10 @@ BUILTIN_TYPE_PREFIX, OTHER_TYPE_LABEL = "copycat.", "other"
 LABELLED_QUEUES_MAX = 100
 """The number of queues, in order of path, that get their own series. The rest are summed under the path ""."""
 
-BUCKET_EXPONENTS = range(16, 35)
+BUCKET_LOG2_NANOSECONDS = range(16, 35)
 """Histogram buckets end at 2**n nanoseconds for each n in this range, from 65 µs to 17 s."""
 
-BUCKET_BOUNDS_SECONDS = tuple((1 << bits) / 1e9 for bits in BUCKET_EXPONENTS)
+BUCKET_BOUNDS_SECONDS = tuple((1 << bits) / 1e9 for bits in BUCKET_LOG2_NANOSECONDS)
 """The upper bounds of the histogram buckets, in seconds."""
 
 BUCKET_LABELS = tuple(map(repr, BUCKET_BOUNDS_SECONDS))
@@ -92,8 +92,8 @@ class Meter:
     def __init__(self, server: RaftServer) -> None:
         self.server = server
         self._resource_counts: dict[str, int] = {}
-        self._queues: list[tuple[str, int]] = []  # (path, resource id), sorted
-        self._counted_state_key: object = None  # identifies the set of resources that was last counted
+        self._queue_paths_and_ids: list[tuple[str, int]] = []  # (path, resource id), sorted
+        self._last_counted_resource_set: object = None  # identifies the set of resources that was last counted
 
     def read(self, *, include_paths: bool = True) -> list[Metric | DurationHistogram]:
         """Return the current values of all metrics.
@@ -112,7 +112,10 @@ class Meter:
         return [
             *_health_metrics(server, status),
             _unlabelled_metric(
-                "entries_total", COUNTER, "Client entries written to the log", server.health.history.entries_written
+                "entries_total",
+                COUNTER,
+                "Client entries written to the log",
+                server.health.write_history.entries_written,
             ),
             *_consensus_metrics(status, driver),
             *_storage_metrics(status, driver),
@@ -129,7 +132,7 @@ class Meter:
         hosts = driver.executor.machines.hosts if driver is not None else {}
         waiting = Counter({"": 0})
         dead_lettered = Counter({"": 0})
-        for number, (path, target) in enumerate(self._queues):
+        for number, (path, target) in enumerate(self._queue_paths_and_ids):
             if isinstance(machine := hosts[target].machine, QueueMachine):
                 for counts, length in zip((waiting, dead_lettered), machine.lengths(), strict=True):
                     counts[path if number < named else ""] += length
@@ -147,16 +150,16 @@ class Meter:
         """
         hosts = driver.executor.machines.hosts if driver is not None else {}
         seen = (id(hosts), len(hosts), max(hosts, default=0))
-        if seen != self._counted_state_key:
+        if seen != self._last_counted_resource_set:
             names = Counter(host.machine.type_name for target, host in hosts.items() if target)
             own = {
                 name: names.pop(name, 0)
                 for name, _ in self.server.identity.types
                 if name.startswith(BUILTIN_TYPE_PREFIX)
             }
-            self._counted_state_key, self._resource_counts = seen, {**own, OTHER_TYPE_LABEL: names.total()}
+            self._last_counted_resource_set, self._resource_counts = seen, {**own, OTHER_TYPE_LABEL: names.total()}
             queues = (each for each in hosts.items() if isinstance(each[1].machine, QueueMachine))
-            self._queues = sorted((host.path, target) for target, host in queues)
+            self._queue_paths_and_ids = sorted((host.path, target) for target, host in queues)
 
 
 def _health_metrics(server: RaftServer, status: Status) -> Iterator[Metric | DurationHistogram]:
@@ -209,8 +212,8 @@ def _storage_metrics(status: Status, driver: Driver | None) -> Iterator[Metric |
     flushes = Histogram()
     if driver is not None:
         flushes = driver.flusher.durations
-        needed = driver.snapshots.space.upper_threshold_bytes
-        taken_ms = driver.snapshots.taker.newest_ms
+        needed = driver.snapshots.disk_space.upper_threshold_bytes
+        taken_ms = driver.snapshots.taker.newest_entry_wall_ms
     yield _unlabelled_metric("commit_index", GAUGE, "Index of the last committed entry", status.commit_index)
     yield _unlabelled_metric("applied_index", GAUGE, "Index of the last applied entry", status.applied_index)
     yield _unlabelled_metric("snapshot_index", GAUGE, "Last entry in the newest snapshot", status.snapshot_index)
@@ -240,7 +243,7 @@ def _memory_metrics(server: RaftServer) -> Iterator[Metric | DurationHistogram]:
 def _client_metrics(status: Status, driver: Driver | None) -> Iterator[Metric | DurationHistogram]:
     requests = driver.requests if driver is not None else None
     rejected = {
-        reason.name.lower(): requests.rejected_batches[reason] if requests is not None else 0
+        reason.name.lower(): requests.rejected_batch_counts[reason] if requests is not None else 0
         for reason in REJECTION_REASONS
     }
     expired = driver.requests.expired_session_count if driver is not None else 0
@@ -262,13 +265,13 @@ def _labelled_metric(name: str, kind: str, text: str, label: str, values: Mappin
 
 
 def _histogram_metric(name: str, text: str, histogram: Histogram) -> DurationHistogram:
-    buckets = histogram.counts_up_to(BUCKET_EXPONENTS)
+    buckets = histogram.cumulative_counts(BUCKET_LOG2_NANOSECONDS)
     return DurationHistogram(name, text, buckets, histogram.count, histogram.total_ns / 1e9)
 
 
 # -- the text format ---------------------------------------------------------------------------------------------------
 
-TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
+PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def format_prometheus_text(metrics: Sequence[Metric | DurationHistogram]) -> bytes:
@@ -294,14 +297,14 @@ def format_prometheus_text(metrics: Sequence[Metric | DurationHistogram]) -> byt
 
 SERIES_CACHE_SIZE = 1024  # formatted series names
 
-_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+_LABEL_VALUE_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 @lru_cache(SERIES_CACHE_SIZE)
 def _format_series_name(name: str, labels: tuple[str, ...], values: tuple[str, ...]) -> str:
     if not labels:
         return name
-    pairs = [f'{label}="{value.translate(_ESCAPES)}"' for label, value in zip(labels, values, strict=True)]
+    pairs = [f'{label}="{value.translate(_LABEL_VALUE_ESCAPES)}"' for label, value in zip(labels, values, strict=True)]
     return f"{name}{{{','.join(pairs)}}}"
 
 

@@ -32,7 +32,7 @@ from copycat.raft.inquiry import (
     administer,
     change_members,
     fetch_member_status,
-    is_status,
+    is_real_status,
     summary,
     why_certificate_refused,
 )
@@ -75,7 +75,7 @@ class ConsoleBackend(Protocol):
             The id of the local member ("" for a client), and the statuses by member id.
         """
 
-    async def fetch_own_quotas(self) -> list[QuotaUsageRow]:
+    async def fetch_user_quotas(self) -> list[QuotaUsageRow]:
         """Return the quotas that apply to the console's user, as rows of `Quotas.usage`.
 
         This is for users who lack permission to see all quotas. The list is empty if the quotas cannot be queried at
@@ -139,7 +139,7 @@ class MemberBackend:
         names = [each.id for each in others]
         return own["id"], dict(sorted({own["id"]: own, **dict(zip(names, answers, strict=True))}.items()))
 
-    async def fetch_own_quotas(self) -> list[QuotaUsageRow]:
+    async def fetch_user_quotas(self) -> list[QuotaUsageRow]:
         """Return an empty list, because a member's status already includes all quotas."""
         return []
 
@@ -201,7 +201,7 @@ class ClientBackend:
             loop, self._client.statuses(STATUS_TIMEOUT_SECONDS, details), seconds=QUERY_TIMEOUT_SECONDS
         )
 
-    async def fetch_own_quotas(self) -> list[QuotaUsageRow]:
+    async def fetch_user_quotas(self) -> list[QuotaUsageRow]:
         if not self._can_query_quotas:
             return []
         loop = _require_loop(self._client)
@@ -303,33 +303,33 @@ PROBLEM_TITLES: Final = {
 A problem that is not listed is titled with its name. `{member}` may stand for several members.
 """
 
-REFUSED_PROBLEM: Final = "refused"
+CERTIFICATE_REFUSED_PROBLEM: Final = "refused"
 """The name of the pseudo-problem that is shown when every member refuses the console user's certificate."""
 
 WRITES_BLOCKED_TITLES: Final = {
-    REFUSED_PROBLEM: "The cluster refuses your certificate",
+    CERTIFICATE_REFUSED_PROBLEM: "The cluster refuses your certificate",
     "no_leader": "Nothing can be written: there is no leader",
     "low_space": "Nothing can be written: there is too little free disk space",
     "low_memory": "Nothing can be written: {leader} has reached its memory limit",
 }
 """The titles that replace those in `PROBLEM_TITLES` while the problem blocks all writes."""
 
-REDUNDANT_PREFIXES: Final = {"no_spare": "one more loss stops all writes; "}
+DESCRIPTION_PREFIXES_TO_STRIP: Final = {"no_spare": "one more loss stops all writes; "}
 """For each problem, a prefix that is removed from its description because it repeats the title."""
 
 UNCAPITALIZED_PROBLEMS: Final = ("left_behind", "unreachable")
 """The problems whose description starts with a member id, and therefore must not be capitalized."""
 
 UNREACHABLE_ADVICE: Final = "Check whether its process runs, is suspended or hangs, and start it again."
-RUNBOOK_OVERRIDES: Final = {"unreachable": "a-member-does-not-answer", REFUSED_PROBLEM: ""}
+RUNBOOK_OVERRIDES: Final = {"unreachable": "a-member-does-not-answer", CERTIFICATE_REFUSED_PROBLEM: ""}
 """The runbook for each problem that has no runbook under its own name. An empty string means no runbook."""
 
 INCIDENTS_MAX: Final = 30
-SAMPLE_MS: Final = round(SAMPLE_INTERVAL_SECONDS * 1000)
+SAMPLE_INTERVAL_MS: Final = round(SAMPLE_INTERVAL_SECONDS * 1000)
 INCIDENT_MERGE_WINDOW_MS: Final = 5_000
 """Matching incidents that members report within this many milliseconds are shown as one."""
 
-TERM_PATTERN: Final = re.compile(r"\bterm \d+")
+RAFT_TERM_PATTERN: Final = re.compile(r"\bterm \d+")
 """Matches the term in the text of a leader change.
 
 Such incidents are merged by term rather than by time, because a term has only one leader, and a restarted or
@@ -344,7 +344,7 @@ async def build_overview(source: ConsoleBackend) -> dict[str, JsonValue]:
     """
     seen_from, answers = await source.fetch_statuses(StatusDetailsRequest(history=True, quotas=True))
     cluster = summary(answers)
-    present = {name: answer for name, answer in answers.items() if is_status(answer)}
+    present = {name: answer for name, answer in answers.items() if is_real_status(answer)}
     own = present.get(seen_from) or next(iter(present.values()), {})
     last = max((answer.get("last_index", 0) for answer in present.values()), default=0)
     addresses: Mapping[str, str] = own.get("members", {})
@@ -352,7 +352,7 @@ async def build_overview(source: ConsoleBackend) -> dict[str, JsonValue]:
     quota_lists = (answer.get("details", {}).get("quotas") for answer in present.values())
     quotas: list[QuotaUsageRow] = next(filter(None, quota_lists), [])
     if is_hidden and cluster["leader"] is not None:
-        quotas = await source.fetch_own_quotas()
+        quotas = await source.fetch_user_quotas()
     return {
         "cluster": own.get("cluster_id", "")[:8],
         "seen_from": seen_from,
@@ -378,13 +378,15 @@ def collect_problems(cluster: JsonObject) -> list[dict[str, JsonValue]]:
     names = {problem["name"] for problem in found}
     refused_for = "no_leader" if cluster["leader"] is None else cluster["refuses_for"]
     if refusal := why_certificate_refused(answers):
-        found = [{"name": REFUSED_PROBLEM, "member": "", "text": refusal, "todo": ""}]
-        names = {REFUSED_PROBLEM}
-        refused_for = REFUSED_PROBLEM
+        found = [{"name": CERTIFICATE_REFUSED_PROBLEM, "member": "", "text": refusal, "todo": ""}]
+        names = {CERTIFICATE_REFUSED_PROBLEM}
+        refused_for = CERTIFICATE_REFUSED_PROBLEM
     elif refused_for == "no_leader" and "no_leader" not in names:
         found.append({"name": "no_leader", "member": "", "text": cluster["why_no_leader"], "todo": ""})
         names.add("no_leader")
-    if names.isdisjoint(("no_leader", "no_spare", REFUSED_PROBLEM)):  # these already name the unreachable members
+    if names.isdisjoint(
+        ("no_leader", "no_spare", CERTIFICATE_REFUSED_PROBLEM)
+    ):  # these already name the unreachable members
         found += [
             {
                 "name": "unreachable",
@@ -393,7 +395,7 @@ def collect_problems(cluster: JsonObject) -> list[dict[str, JsonValue]]:
                 "todo": UNREACHABLE_ADVICE,
             }
             for name, answer in answers.items()
-            if not is_status(answer)
+            if not is_real_status(answer)
         ]
     alike: dict[tuple[str, str], list[Report]] = {}
     for each in found:
@@ -436,7 +438,9 @@ def _problem_description(name: str, reports: list[Report]) -> str:
     is_of_cluster = "{member}" not in PROBLEM_TITLES.get(name, "") or name == "no_leader"
     text = merge_problem_texts(each["text"] for each in (reports[:1] if is_of_cluster else reports))
     label, _, rest = text.partition(": ")
-    description = (rest if rest and label.count(" ") < 4 else text).removeprefix(REDUNDANT_PREFIXES.get(name, ""))
+    description = (rest if rest and label.count(" ") < 4 else text).removeprefix(
+        DESCRIPTION_PREFIXES_TO_STRIP.get(name, "")
+    )
     return description if name in UNCAPITALIZED_PROBLEMS else description[:1].upper() + description[1:]
 
 
@@ -451,7 +455,7 @@ def collect_incidents(answers: Iterable[StatusView]) -> list[dict[str, JsonValue
         (each for answer in answers for each in answer.get("incidents", ())), key=lambda it: it["time_ms"]
     ):
         is_problem = each["name"].removesuffix(RESOLVED_SUFFIX) in PROBLEM_TITLES
-        term = TERM_PATTERN.search(each["text"]) if each["name"] == "leader_changed" else None
+        term = RAFT_TERM_PATTERN.search(each["text"]) if each["name"] == "leader_changed" else None
         what = term[0] if term else each["name"] if is_problem else each["text"]
         if what not in latest or (not term and each["time_ms"] - latest[what][0]["time_ms"] > INCIDENT_MERGE_WINDOW_MS):
             latest[what] = []
@@ -484,7 +488,9 @@ def merge_write_history(answers: Iterable[StatusView]) -> list[list[float | None
     found: dict[int, list[float | None]] = {}
     for answer in answers:
         for time_ms, writes, safe_ms in answer.get("details", {}).get("history", ()):
-            sample = found.setdefault(time_ms // SAMPLE_MS, [time_ms // SAMPLE_MS * SAMPLE_MS, 0.0, None])
+            sample = found.setdefault(
+                time_ms // SAMPLE_INTERVAL_MS, [time_ms // SAMPLE_INTERVAL_MS * SAMPLE_INTERVAL_MS, 0.0, None]
+            )
             sample[1] = max(sample[1] or 0.0, round(writes, 1))
             if safe_ms is not None:
                 sample[2] = max(sample[2] or 0.0, round(safe_ms, 2))
@@ -506,7 +512,7 @@ def quotas_as_json(rows: Iterable[QuotaUsageRow]) -> list[dict[str, JsonValue]]:
 
 
 def _member_as_json(name: str, answer: StatusView, address: str, last_index: int) -> dict[str, JsonValue]:
-    if not is_status(answer):
+    if not is_real_status(answer):
         return {"id": name, "address": address, "role": "unreachable", "why": answer["unreachable"]}
     return {
         "id": name,

@@ -33,7 +33,7 @@ _LINK: Final = re.compile(r"\[([^]]+)\]\((#?)([^)]+)\)")
 _INLINE_MARKUP: Final = re.compile(rf"`([^`]+)`|\*\*([^*]+)\*\*|{_LINK.pattern}")
 _LIST_ITEM: Final = re.compile(r"^(?:\d+\.|-) ", re.MULTILINE)
 
-_MEMBERS_HINT: Final = """\
+_MEMBER_ADDRESSES_HINT: Final = """\
 
 Tell the commands once where the members are and, with TLS, who you are (`COPYCAT_TLS`):
 
@@ -66,7 +66,7 @@ def render_html(name: str, addresses: str = "") -> str:
     """
     heading, text = _find_runbook(name)
     if addresses and "`copycat " in text:
-        text = text.rstrip() + "\n" + _MEMBERS_HINT.format(addresses=addresses)
+        text = text.rstrip() + "\n" + _MEMBER_ADDRESSES_HINT.format(addresses=addresses)
     blocks = map(_render_block, re.split(r"\n{2,}", text.strip()))
     return _HTML_HEAD.format(title=escape(heading.replace("_", " ").capitalize())) + "\n".join(blocks)
 

@@ -40,12 +40,12 @@ STOP_COMMAND = "rest"
 STOPPED_REPLY = "resting"
 
 PROCESS_NUMBER_STEP = 1000  # between the history process numbers of one client process
-LOCK_INTERVAL_SECONDS = 0.05  # short, because eras are short
+LOCK_CHECK_INTERVAL_SECONDS = 0.05  # short, because eras are short
 POLL_SECONDS = 0.05
 
 READERS_PER_SERVER = 3  # clients that only send SERIALIZABLE reads to one server
 READ_INTERVAL_SECONDS = 2.0  # the mean interval between one reader's requests
-READER_SESSION_SECONDS = 30.0
+READER_SESSION_TIMEOUT_SECONDS = 30.0
 """The session timeout of the clients that read from a single server.
 
 These clients exist to catch a stale response from a server that resumes after a pause. But a client abandons its
@@ -140,7 +140,9 @@ def create_workload_context(
     job: ChaosClientJob, environment: ProcessEnvironment, recorder: Recorder
 ) -> WorkloadContext:
     """Create the WorkloadContext for a client process, with the timing settings of `job`."""
-    return WorkloadContext(environment, recorder, pace=job.pace, hold_interval=LOCK_INTERVAL_SECONDS, era=job.era)
+    return WorkloadContext(
+        environment, recorder, pace=job.pace, lock_check_interval_max=LOCK_CHECK_INTERVAL_SECONDS, era=job.era
+    )
 
 
 class ClientWorker:
@@ -161,28 +163,28 @@ class ClientWorker:
         try:
             await self._workload.start_client(name, session_timeout=self._job.session)
             for number, server in enumerate(self._job.members.split(",") * READERS_PER_SERVER):
-                self._environment.run_on(name, self._poll_server(server, f"{name}/{number}"))
+                self._environment.run_on(name, self._read_from_server_repeatedly(server, f"{name}/{number}"))
             while self._workload.active_clients or not self._workload.context.is_stopped:
-                await self._check_and_sleep()
+                await self._raise_on_problems_and_sleep()
             print(STOPPED_REPLY, flush=True)  # noqa: T201 – to the process that started this one
             while not self._workload.is_settled():
-                await self._check_and_sleep()
+                await self._raise_on_problems_and_sleep()
         finally:
             await self._environment.close()
 
-    async def _check_and_sleep(self) -> None:
+    async def _raise_on_problems_and_sleep(self) -> None:
         if self._environment.problems:
             raise CopycatError("; ".join(self._environment.problems))
         await asyncio.sleep(POLL_SECONDS)
 
-    async def _poll_server(self, server: str, name: str) -> None:
+    async def _read_from_server_repeatedly(self, server: str, name: str) -> None:
         """Repeatedly read the ledger's length from one server, through a dedicated client."""
         work = self._workload.workloads["reads"]
         rng = self._environment.streams[name]
-        reach = partial(self._environment.client, name, members=server, session_timeout=READER_SESSION_SECONDS)
+        reach = partial(self._environment.client, name, members=server, session_timeout=READER_SESSION_TIMEOUT_SECONDS)
         client = await work.retry_until_success(reach)
         ledger: Ledger = await work.create(client, work.path, Ledger)
-        share = self._workload.context.pace / READ_INTERVAL_SECONDS
+        share = self._workload.context.mean_call_interval / READ_INTERVAL_SECONDS
         await work.repeat(rng, lambda _: record_read(work, name, ledger, ConsistencyLevel.SERIALIZABLE), share=share)
 
     def stop_requests(self) -> None:

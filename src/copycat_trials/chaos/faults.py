@@ -17,7 +17,7 @@ from copycat.util.tasks import TaskOwner
 from copycat_trials.chaos.proxy import Direction, Link
 from copycat_trials.chaos.servers import ChaosServers, TracingError, client_name, strace_unavailable_reason
 from copycat_trials.faults import FAULTS, draw_link
-from copycat_trials.nemesis import Action, Arguments, EndFault, Fault, FaultPicker, Nemesis
+from copycat_trials.nemesis import Action, Arguments, EndFaultCallback, Fault, FaultArgumentPicker, Nemesis
 
 if TYPE_CHECKING:
     from copycat.util.typedefs import CoroutineOf
@@ -65,7 +65,7 @@ class ProcessFaultTarget:
         self._recorder = recorder
         self._servers = servers
         self._clients = clients
-        self._leader = leader
+        self._get_known_leader = leader
         self._loop = asyncio.get_running_loop()
         self._started_at = 0.0
         self._failures: list[BaseException] = []
@@ -73,9 +73,9 @@ class ProcessFaultTarget:
         self._serial_lock = asyncio.Lock()
 
     async def inject_faults(
-        self, seed: int, seconds: float, kinds: Iterable[str], excluded: Iterable[str] = ()
+        self, seed: int, seconds: float, categories: Iterable[str], excluded: Iterable[str] = ()
     ) -> None:
-        """Inject and record faults of the categories `kinds` for `seconds`. Call `heal` afterwards.
+        """Inject and record faults of the categories `categories` for `seconds`. Call `heal` afterwards.
 
         Args:
             excluded: The faults to skip, as returned by `find_unsupported_faults`.
@@ -93,7 +93,7 @@ class ProcessFaultTarget:
                 self._recorder.fault(kind, {**facts, "number": number, "state": state})
 
         self._started_at, rng = self._loop.time(), Random(f"{seed}/faults")
-        names = cycle_fault_names(rng, kinds, excluded)
+        names = cycle_fault_names(rng, categories, excluded)
         nemesis.start_random(
             rng, names, pause=FAULT_INTERVAL_SECONDS, length=FAULT_SECONDS_MAX, first=1.0, before=seconds - 0.5
         )
@@ -148,7 +148,7 @@ class ProcessFaultTarget:
 
     def leader(self) -> str:
         """Return the name of the leader, or of the first member if no leader is known."""
-        return self._leader() or self.there()[0]
+        return self._get_known_leader() or self.there()[0]
 
     def there(self) -> list[str]:
         """Return the names of all members."""
@@ -179,7 +179,7 @@ class ProcessFaultTarget:
         for slot in self._client_slots(names):
             await self._clients.restart(slot)
 
-    def pause(self, name: str) -> EndFault:
+    def pause(self, name: str) -> EndFaultCallback:
         """Send SIGSTOP to the named process, and return a function that resumes it."""
         for slot in self._client_slots([name]):
             self._clients.pause(slot)
@@ -187,7 +187,7 @@ class ProcessFaultTarget:
         self._servers.pause(name)
         return lambda: self._servers.resume(name)
 
-    def pause_while_busy(self, host: str) -> EndFault:
+    def pause_while_busy(self, host: str) -> EndFaultCallback:
         """Send SIGSTOP to a server as soon as it is busy, and return a function that resumes it."""
 
         async def pause() -> None:
@@ -210,7 +210,7 @@ class ProcessFaultTarget:
         yield from ((link, Direction.FORWARD) for link in self._servers.links_between(some, others))
         yield from ((link, Direction.BACKWARD) for link in self._servers.links_between(others, some))
 
-    def partition(self, side: Sequence[str], other: Sequence[str], *, one_way: bool = False) -> EndFault:
+    def partition(self, side: Sequence[str], other: Sequence[str], *, one_way: bool = False) -> EndFaultCallback:
         """Block traffic from `side` to `other`, and back unless `one_way`. Return a function that unblocks it."""
         held = [*self.link_directions(side, other), *(() if one_way else self.link_directions(other, side))]
         for link, direction in held:
@@ -222,11 +222,11 @@ class ProcessFaultTarget:
 
         return end
 
-    def isolate(self, name: str) -> EndFault:
+    def isolate(self, name: str) -> EndFaultCallback:
         """Partition one host from all other hosts, and return a function that heals the partition."""
         return self.partition([name], [other for other in (*self.there(), *self.living_clients()) if other != name])
 
-    def slow_link(self, source: str, target: str, latency: float, rate: float) -> EndFault:
+    def slow_link(self, source: str, target: str, latency: float, rate: float) -> EndFaultCallback:
         """Slow down the traffic between two hosts, and return a function that restores it.
 
         Args:
@@ -247,21 +247,21 @@ class ProcessFaultTarget:
 
     # -- disks and clocks --------------------------------------------------------------------------------------------
 
-    def slow_disk(self, name: str, seconds: float) -> EndFault:
+    def slow_disk(self, name: str, seconds: float) -> EndFaultCallback:
         """Delay each of a server's syncs by `seconds`, and return a function that removes the delay."""
         return self._inject_syscall_fault(name, "slow sync", f"fdatasync:delay_enter={int(seconds * 1e6)}")
 
-    def fail_disk(self, name: str) -> EndFault:
+    def fail_disk(self, name: str) -> EndFaultCallback:
         """Make a server's next sync fail, and return a function that repairs the disk and restarts the server."""
         return self._inject_syscall_fault(name, "sync error", "fdatasync:error=EIO:when=1")
 
-    def fill_disk(self, name: str, free: float) -> EndFault:
+    def fill_disk(self, name: str, free: float) -> EndFaultCallback:
         """Limit a server's files to `free` bytes each, and return a function that removes the limit."""
         self._servers.limit_file_size(name, int(free))
         self._servers.expect_disk_exit(name)
         return lambda: self.run_serially(self._repair_disk(name))
 
-    def _inject_syscall_fault(self, name: str, what: str, injection: str) -> EndFault:
+    def _inject_syscall_fault(self, name: str, what: str, injection: str) -> EndFaultCallback:
         async def trace() -> None:
             try:
                 await self._servers.trace(name, injection)
@@ -288,11 +288,11 @@ class ProcessFaultTarget:
 # -- the table of faults -----------------------------------------------------------------------------------------------
 
 
-def _draw_leader(picker: FaultPicker[ProcessFaultTarget]) -> Arguments:
+def _draw_leader(picker: FaultArgumentPicker[ProcessFaultTarget]) -> Arguments:
     return {"host": picker.cluster.leader()}
 
 
-def _draw_leader_apart_from_members(picker: FaultPicker[ProcessFaultTarget]) -> Arguments:
+def _draw_leader_isolation_from_members(picker: FaultArgumentPicker[ProcessFaultTarget]) -> Arguments:
     """Draw a partition that separates the leader from the other members, but not from the clients.
 
     This exposes a leader that acknowledges writes without a quorum, because such writes would be lost.
@@ -328,7 +328,7 @@ FAULTS_BY_CATEGORY: Final[Mapping[str, Mapping[str, Fault]]] = {
     },
     "partition": {
         "leader": replace(FAULTS["isolate"], draw=_draw_leader),
-        "leader with clients": replace(PARTITION, draw=_draw_leader_apart_from_members),
+        "leader with clients": replace(PARTITION, draw=_draw_leader_isolation_from_members),
         "halves": PARTITION,
         "one way": FAULTS["one-way-partition"],
         "bridge": FAULTS["bridge"],

@@ -48,10 +48,10 @@ def is_acknowledged_write(event: Event) -> bool:
 def longest_write_outage(history: History, until: int) -> float:
     """Return the longest gap between two acknowledged writes, in seconds, up to the time `until` in nanoseconds."""
     times = [each.time for each in history.events if is_acknowledged_write(each) and each.time <= until]
-    return max(_intervals(times), default=0) / 1e9
+    return max(_gaps_between(times), default=0) / 1e9
 
 
-def _intervals(times: Iterable[int]) -> Iterator[int]:
+def _gaps_between(times: Iterable[int]) -> Iterator[int]:
     last = None
     for time in times:
         if last is not None:
@@ -76,7 +76,7 @@ def compare_members(
     violations = []
     for name, directory in directories.items():
         try:
-            states[name] = _state_at(directory, index, machines)
+            states[name] = _replay_member_state(directory, index, machines)
         except CopycatError as error:
             violations.append(f"{name}: {error}")
     for name, (chain, state) in list(states.items())[1:]:
@@ -90,7 +90,7 @@ def compare_members(
     return CheckResult(name="members: equal", checked=index, parts=len(states), breaches=tuple(violations))
 
 
-def _state_at(directory: Path, index: int, machines: Sequence[type[StateMachine]]) -> MemberState:
+def _replay_member_state(directory: Path, index: int, machines: Sequence[type[StateMachine]]) -> MemberState:
     """Replay a data directory up to `index`, and return the log's chained checksum and the resulting state.
 
     Raises:

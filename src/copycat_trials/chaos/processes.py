@@ -48,7 +48,7 @@ class ClientProcesses:
     ) -> None:
         self._directory = directory
         self._servers = servers
-        self._job = job
+        self._job_template = job
         self._now = now
         self.count = count
         self.all_processes: list[ClientProcess] = []
@@ -59,9 +59,9 @@ class ClientProcesses:
     async def start(self, slot: int) -> None:
         """Start a client process in an empty slot."""
         start_number = len(self.all_processes)
-        view = self._servers.members_seen_by(client_name(slot))
+        view = self._servers.proxied_member_list_for(client_name(slot))
         file = self._directory / f"{start_number}.jsonl"
-        job = replace(self._job, members=view, slot=slot, start_number=start_number, file=str(file))
+        job = replace(self._job_template, members=view, slot=slot, start_number=start_number, file=str(file))
         with (self._directory / f"{start_number}.log").open("ab") as log:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", "copycat_trials.chaos.clients", job.to_json()),

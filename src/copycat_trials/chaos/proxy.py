@@ -15,7 +15,7 @@ from copycat.util.tasks import TaskOwner
 
 CHUNK_BYTES = 64 * 1024
 THROTTLED_CHUNK_BYTES = 1024  # so that a throttled link delivers data steadily instead of in bursts
-BACKLOG = 128
+LISTEN_BACKLOG = 128
 
 
 class Direction(enum.Enum):
@@ -33,13 +33,13 @@ class DirectionState:
     """The injected faults in one direction of a link.
 
     Attributes:
-        hold_count: The number of active faults that block this direction. It is open if that is 0.
+        active_block_count: The number of active faults that block this direction. It is open if that is 0.
         pending_cuts: The number of upcoming chunks to cut in half, which also closes their connections.
         pending_bit_flips: The number of upcoming chunks in which to flip a bit.
     """
 
     open: asyncio.Event
-    hold_count: int = 0
+    active_block_count: int = 0
     pending_cuts: int = 0
     pending_bit_flips: int = 0
 
@@ -83,7 +83,7 @@ class Link:
         """Start accepting connections. It is safe to call this twice."""
         if self._server is None:
             self._server = await asyncio.start_server(
-                self._on_accept, self.address.host, self.address.port, backlog=BACKLOG, limit=CHUNK_BYTES
+                self._on_accept, self.address.host, self.address.port, backlog=LISTEN_BACKLOG, limit=CHUNK_BYTES
             )
 
     def refuse(self) -> None:
@@ -104,15 +104,15 @@ class Link:
         """Block traffic in the given directions, by default both. Connections stay open, and new connections hang."""
         for direction in directions or BOTH_DIRECTIONS:
             lane = self._directions[direction]
-            lane.hold_count += 1
+            lane.active_block_count += 1
             lane.open.clear()
 
     def release(self, *directions: Direction) -> None:
         """Undo one `hold`. The held data is delivered once no hold remains."""
         for direction in directions or BOTH_DIRECTIONS:
             lane = self._directions[direction]
-            lane.hold_count = max(0, lane.hold_count - 1)
-            if not lane.hold_count:
+            lane.active_block_count = max(0, lane.active_block_count - 1)
+            if not lane.active_block_count:
                 lane.open.set()
 
     def reset_connections(self) -> None:
@@ -138,7 +138,7 @@ class Link:
         self.delay = 0.0
         self.bytes_per_second = None
         for lane in self._directions.values():
-            lane.hold_count = lane.pending_cuts = lane.pending_bit_flips = 0
+            lane.active_block_count = lane.pending_cuts = lane.pending_bit_flips = 0
             lane.open.set()
         for wire in list(self._connections):
             if wire.is_half_open:

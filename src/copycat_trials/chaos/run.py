@@ -38,11 +38,11 @@ from copycat_trials.workload.workload import WorkloadRunner
 if TYPE_CHECKING:
     from copycat.util.typedefs import JsonObject
 
-RECOVERY_SECONDS = 60.0  # the time limit for each step of the recovery
+RECOVERY_STEP_TIMEOUT_SECONDS = 60.0  # the time limit for each step of the recovery
 ACKNOWLEDGED_PER_CLIENT_MIN = 20  # operations that each client must complete after the faults
 POLL_SECONDS = 0.25
 OK_FRACTION_MIN = 0.5  # a run with fewer acknowledged operations proves little
-FINAL_READER_PROCESS = (
+FINAL_READER_PROCESS_NUMBER = (
     PROCESS_NUMBER_STEP - 1
 )  # the first history process number of the client that reads the final state
 
@@ -129,7 +129,7 @@ class _ChaosRun:
         self._tasks = TaskOwner("chaos")
         self._recorder = Recorder(
             directory / "clients" / "nemesis.jsonl",
-            first=FINAL_READER_PROCESS,
+            first=FINAL_READER_PROCESS_NUMBER,
             step=PROCESS_NUMBER_STEP,
             seed=settings.seed,
             seconds=settings.seconds,
@@ -143,7 +143,7 @@ class _ChaosRun:
             random=Random(f"{settings.seed}/links"),
             clock_library=library,
         )
-        self._job = ChaosClientJob(
+        self._client_job_template = ChaosClientJob(
             members="",
             slot=0,
             start_number=0,
@@ -154,7 +154,9 @@ class _ChaosRun:
             pace=settings.pace,
             session=settings.session,
         )
-        self._clients = ClientProcesses(directory / "clients", self._servers, settings.clients, self._job, self._now)
+        self._clients = ClientProcesses(
+            directory / "clients", self._servers, settings.clients, self._client_job_template, self._now
+        )
         self._leader: str | None = None
         self._leaders_by_term: list[tuple[int, str]] = []
         self._healed_at = 0
@@ -187,7 +189,7 @@ class _ChaosRun:
                 settings.seed, settings.seconds, settings.kinds, self.verdict.impossible
             )
             await self._recover()
-            await self._drain_and_read_back()
+            await self._drain_restart_and_read_final_state()
         except (CopycatError, OSError) as error:
             self.verdict.problems.append(str(error))
         finally:
@@ -204,11 +206,14 @@ class _ChaosRun:
         before = self._clients.acknowledged_counts()
         await self._wait_with_timeout("every client to be served again", self._wait_for_client_progress(before))
 
-    async def _drain_and_read_back(self) -> None:
+    async def _drain_restart_and_read_final_state(self) -> None:
         """Wait for pending calls and events, then kill and restart all servers, and read the final state."""
         await self._wait_with_timeout("the pending calls to complete", self._clients.stop_requests())
         workload = WorkloadRunner(
-            create_workload_context(self._job, ProcessEnvironment(self._job), self._recorder), CHAOS_WORKLOADS
+            create_workload_context(
+                self._client_job_template, ProcessEnvironment(self._client_job_template), self._recorder
+            ),
+            CHAOS_WORKLOADS,
         )
         async with create_client(self._servers.addresses, session_timeout=30.0) as client:
             await workload.send_final_messages(client)
@@ -223,10 +228,10 @@ class _ChaosRun:
 
     async def _wait_with_timeout(self, what: str, work: Awaitable[object]) -> None:
         try:
-            async with asyncio.timeout(RECOVERY_SECONDS):
+            async with asyncio.timeout(RECOVERY_STEP_TIMEOUT_SECONDS):
                 await work
         except TimeoutError:
-            raise CopycatError(f"timed out after {RECOVERY_SECONDS:g} s of waiting for {what}") from None
+            raise CopycatError(f"timed out after {RECOVERY_STEP_TIMEOUT_SECONDS:g} s of waiting for {what}") from None
 
     async def _wait_for_client_progress(self, before: Sequence[int]) -> None:
         while any(
@@ -285,7 +290,7 @@ class _ChaosRun:
         verdict.leader_changes = max(0, len(self._leaders_by_term) - 1)
         verdict.longest_stop_seconds = round(longest_write_outage(history, self._healed_at), 3)
         verdict.oldest_answer_seconds = round(max_read_staleness(history), 3)
-        verdict.ended_by_their_disk = self._servers.stopped_by_disk
+        verdict.ended_by_their_disk = self._servers.disk_fault_exit_count
         verdict.clients_started = len(self._clients.all_processes)
         verdict.problems += find_coverage_problems(verdict, settings)
         text = json.dumps(verdict.as_dict(), indent=2)

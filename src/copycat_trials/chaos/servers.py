@@ -30,7 +30,7 @@ from copycat_trials.chaos.proxy import Link
 if TYPE_CHECKING:
     from copycat.raft.protocol.status import StatusView
 
-RESOURCES = "copycat_trials.workload.ledger:LedgerMachine"
+RESOURCES_OPTION_VALUE = "copycat_trials.workload.ledger:LedgerMachine"
 BUSY_POLL_SECONDS, BUSY_POLLS_MAX = 0.001, 300
 
 
@@ -58,11 +58,11 @@ class ChaosServers(LocalCluster):
         self._clock_library = clock_library
         self._options = options
         self._size_limited_pids: set[int] = set()
-        self._tracers: dict[str, subprocess.Popen[str]] = {}
+        self._strace_processes: dict[str, subprocess.Popen[str]] = {}
         self.disk_fault_counts: Counter[str] = Counter()  # active disk faults, by member
         self._disk_faulted_pids: set[int] = set()
         self.unexpected_exits: list[str] = []
-        self.stopped_by_disk = 0  # servers that exited, correctly, because of a disk fault
+        self.disk_fault_exit_count = 0  # servers that exited, correctly, because of a disk fault
         pairs = [
             *permutations(self.members, 2),
             *((client_name(n), name) for n in range(clients) for name in self.members),
@@ -82,13 +82,13 @@ class ChaosServers(LocalCluster):
 
     async def close(self) -> None:
         """Stop all tracers, servers and proxies."""
-        for name in list(self._tracers):
+        for name in list(self._strace_processes):
             self.untrace(name)
         self.kill()
         for link in self.links.values():
             await link.close()
 
-    def members_seen_by(self, source: str) -> str:
+    def proxied_member_list_for(self, source: str) -> str:
         """Return the member list for the member or client `source`, with the addresses of its own proxies."""
         return ",".join(
             str(member if name == source else Member(name, LOOPBACK, self.links[source, name].address.port))
@@ -97,8 +97,8 @@ class ChaosServers(LocalCluster):
 
     def command(self, name: str) -> list[str]:
         command = super().command(name)
-        command[command.index("--members") + 1] = self.members_seen_by(name)
-        return [*command, "--resources", RESOURCES, *self._options]
+        command[command.index("--members") + 1] = self.proxied_member_list_for(name)
+        return [*command, "--resources", RESOURCES_OPTION_VALUE, *self._options]
 
     def environment(self, name: str) -> dict[str, str]:
         environment = clean_environment()
@@ -187,7 +187,7 @@ class ChaosServers(LocalCluster):
             # A disk failure during startup produces the same exit status as any other startup error.
             is_starting = process.returncode in (1, HALTED_EXIT_STATUS) and self.disk_fault_counts[name] > 0
             if is_starting or (process.returncode == EXIT_STATUS and process.pid in self._disk_faulted_pids):
-                self.stopped_by_disk += 1
+                self.disk_fault_exit_count += 1
             else:
                 lines = self.log_file(name).read_text(errors="replace").strip().splitlines()
                 words = lines[-1] if lines else "nothing was logged"
@@ -234,12 +234,12 @@ class ChaosServers(LocalCluster):
         Raises:
             TracingError: If strace cannot attach.
         """
-        if self.is_up(name) and self._processes[name].poll() is None and name not in self._tracers:
-            self._tracers[name] = await asyncio.to_thread(attach_strace, self.process_id(name), injection)
+        if self.is_up(name) and self._processes[name].poll() is None and name not in self._strace_processes:
+            self._strace_processes[name] = await asyncio.to_thread(attach_strace, self.process_id(name), injection)
 
     def untrace(self, name: str) -> None:
         """Detach strace from the named server, if it is attached."""
-        tracer = self._tracers.pop(name, None)
+        tracer = self._strace_processes.pop(name, None)
         if tracer is not None:
             detach_strace(tracer)
 
@@ -265,7 +265,7 @@ def client_name(slot: int) -> str:
 # -- clocks ------------------------------------------------------------------------------------------------------------
 
 CLOCK_SHIFT_FILE_VARIABLE = "CHAOS_CLOCK_FILE"  # names the file that contains the clock offset in seconds
-_SHIFT = struct.Struct("=q")
+_CLOCK_SHIFT_STRUCT = struct.Struct("=q")
 
 CLOCK_LIBRARY_SOURCE = f"""\
 #define _GNU_SOURCE
@@ -356,7 +356,7 @@ def build_clock_library(directory: Path) -> Path:
 def set_clock_shift(file: Path, seconds: int) -> None:
     """Set the wall clock offset of the process that was started with `file`. It takes effect immediately."""
     with file.open("r+b" if file.exists() else "wb") as target:  # in place: processes have it mapped
-        target.write(_SHIFT.pack(seconds))
+        target.write(_CLOCK_SHIFT_STRUCT.pack(seconds))
 
 
 def clock_environment(library: Path, file: Path) -> dict[str, str]:

@@ -17,23 +17,23 @@ from copycat.testing.history import FAIL, INVOKE, NEMESIS, OK, History
 from copycat_trials.chaos.clients import PROCESS_NUMBER_STEP
 from copycat_trials.chaos.faults import FAULTS_BY_CATEGORY
 from copycat_trials.chaos.judge import is_acknowledged_write
-from copycat_trials.workload.work import strip_era
+from copycat_trials.workload.work import strip_rotation_suffix
 
 if TYPE_CHECKING:
     from copycat.util.typedefs import JsonObject
 
-ROWS = ("map", "value", "counter", "lock", "ledger", "topic", "reads")
+DISPLAYED_RESOURCE_TYPES = ("map", "value", "counter", "lock", "ledger", "topic", "reads")
 OUTCOMES = (OK, FAIL, "unknown")
 
-WIDTH = 1200
+SVG_WIDTH = 1200
 LEFT_MARGIN = 84
 RIGHT_MARGIN = 16
-RATE_HEIGHT = 90
+WRITE_RATE_CHART_HEIGHT = 90
 LEADER_HEIGHT = 20
 FAULT_HEIGHT = 16
 ROW_HEIGHT = 5
-GAP = 14
-RATE_BINS = 240
+SECTION_GAP_PIXELS = 14
+WRITE_RATE_BIN_COUNT = 240
 AXIS_TICKS_MAX = 12
 NS_PER_SECOND = 1e9
 
@@ -54,12 +54,12 @@ class OperationSpan:
     """The time span of one client operation, in nanoseconds.
 
     Attributes:
-        slot: The slot of the client.
-        row: The resource type, which determines the row.
+        client_slot: The slot of the client.
+        resource_type: The resource type, which determines the row.
     """
 
-    slot: int
-    row: str
+    client_slot: int
+    resource_type: str
     outcome: str
     begins: int
     ends: int
@@ -70,8 +70,8 @@ class Timeline:
     """The data that the timeline of a chaos run displays. Times are in nanoseconds.
 
     Attributes:
-        leaders: The time of each change of leader, and the new leader or None.
-        writes: The time at which each write was acknowledged.
+        leader_changes: The time of each change of leader, and the new leader or None.
+        write_ack_times: The time at which each write was acknowledged.
         healed_at: The time at which all faults were removed.
     """
 
@@ -79,8 +79,8 @@ class Timeline:
     ends: int
     operations: list[OperationSpan]
     faults: list[FaultSpan]
-    leaders: list[tuple[int, str | None]]
-    writes: list[int]
+    leader_changes: list[tuple[int, str | None]]
+    write_ack_times: list[int]
     healed_at: int | None
 
 
@@ -115,18 +115,24 @@ def _operation_spans(history: History, slots: Mapping[int, int], end: int) -> It
         if not isinstance(event.process, int) or event.f in ("receive", "lost", "listen", "close"):
             continue
         slot = slots.get(event.process % PROCESS_NUMBER_STEP)
-        row = strip_era(event.resource)
-        if slot is None or row not in ROWS:
+        row = strip_rotation_suffix(event.resource)
+        if slot is None or row not in DISPLAYED_RESOURCE_TYPES:
             continue
         if event.type == INVOKE:
             begun[event.process], what[event.process] = event.time, (slot, row)
         else:
             outcome = event.type if event.type in (OK, FAIL) else "unknown"
-            yield OperationSpan(slot=slot, row=row, outcome=outcome, begins=begun.pop(event.process), ends=event.time)
+            yield OperationSpan(
+                client_slot=slot, resource_type=row, outcome=outcome, begins=begun.pop(event.process), ends=event.time
+            )
     for process, since in begun.items():  # never completed, because the client was killed
         slot, row = what[process]
         yield OperationSpan(
-            slot=slot, row=row, outcome="unknown", begins=since, ends=min(end, since + int(NS_PER_SECOND / 2))
+            client_slot=slot,
+            resource_type=row,
+            outcome="unknown",
+            begins=since,
+            ends=min(end, since + int(NS_PER_SECOND / 2)),
         )
 
 
@@ -166,7 +172,7 @@ def render(history: History, *, slots: Mapping[int, int], members: Sequence[str]
         "longest stop of writes": f"{verdict['longest_stop_seconds']:g} s",
         "seed": verdict["settings"]["seed"],
     }
-    return _PAGE.substitute(
+    return _PAGE_TEMPLATE.substitute(
         title="Everything held" if verdict["ok"] else "Checks failed",
         state="good" if verdict["ok"] else "bad",
         figures="".join(
@@ -174,13 +180,13 @@ def render(history: History, *, slots: Mapping[int, int], members: Sequence[str]
             for name, each in figures.items()
         ),
         drawing=drawing.svg(),
-        checks="".join(_check_row(each) for each in verdict["checks"]),
-        rows=", ".join(ROWS),
-        problems="".join(f"<li>{escape(each)}</li>" for each in _problems(verdict)),
+        checks="".join(_render_check_table_row(each) for each in verdict["checks"]),
+        rows=", ".join(DISPLAYED_RESOURCE_TYPES),
+        problems="".join(f"<li>{escape(each)}</li>" for each in _problem_messages(verdict)),
     )
 
 
-def _check_row(check: "JsonObject") -> str:
+def _render_check_table_row(check: "JsonObject") -> str:
     mark = "kept" if check["ok"] else "BROKEN"
     return (
         f'<tr class="{"good" if check["ok"] else "bad"}"><td>{escape(check["name"])}</td>'
@@ -188,7 +194,7 @@ def _check_row(check: "JsonObject") -> str:
     )
 
 
-def _problems(verdict: "JsonObject") -> Iterator[str]:
+def _problem_messages(verdict: "JsonObject") -> Iterator[str]:
     for check in verdict["checks"]:
         yield from (f"{check['name']}: {violation}" for violation in check["breaches"])
     yield from verdict["problems"]
@@ -196,125 +202,130 @@ def _problems(verdict: "JsonObject") -> Iterator[str]:
 
 
 class _SvgRenderer:
-    """Draws a Timeline as SVG, from top to bottom. `_top` is the y coordinate of the next section."""
+    """Draws a Timeline as SVG, from top to bottom. `_next_section_y` is the y coordinate of the next section."""
 
     def __init__(self, picture: Timeline, members: Sequence[str], clients: int) -> None:
         self._timeline = picture
         self._members = list(members)
-        self._clients = clients
-        self._scale = (WIDTH - LEFT_MARGIN - RIGHT_MARGIN) / (picture.ends - picture.begins)
-        self._top = 10
-        self._parts: list[str] = []
+        self._client_count = clients
+        self._pixels_per_ns = (SVG_WIDTH - LEFT_MARGIN - RIGHT_MARGIN) / (picture.ends - picture.begins)
+        self._next_section_y = 10
+        self._svg_elements: list[str] = []
 
     def svg(self) -> str:
         """Draw all sections, and return the SVG element."""
-        self._draw_rate()
+        self._draw_write_rate()
         self._draw_leaders()
         self._draw_faults()
         self._draw_clients()
         self._draw_time_axis()
-        body = "\n".join([*self._fault_backgrounds(), *self._parts])
-        size = f'viewBox="0 0 {WIDTH} {self._top}"'
+        body = "\n".join([*self._fault_backgrounds(), *self._svg_elements])
+        size = f'viewBox="0 0 {SVG_WIDTH} {self._next_section_y}"'
         return f'<svg {size} role="img" aria-label="operations, leaders and faults over time">\n{body}\n</svg>'
 
-    def _x(self, time: int) -> float:
+    def _time_to_x(self, time: int) -> float:
         inside = min(max(time, self._timeline.begins), self._timeline.ends)
-        return round(LEFT_MARGIN + (inside - self._timeline.begins) * self._scale, 1)
+        return round(LEFT_MARGIN + (inside - self._timeline.begins) * self._pixels_per_ns, 1)
 
-    def _label(self, text: str, y: float) -> None:
-        self._parts.append(f'<text class="label" x="{LEFT_MARGIN - 8}" y="{y:g}">{escape(text)}</text>')
+    def _draw_label(self, text: str, y: float) -> None:
+        self._svg_elements.append(f'<text class="label" x="{LEFT_MARGIN - 8}" y="{y:g}">{escape(text)}</text>')
 
     def _fault_backgrounds(self) -> Iterator[str]:
         """Yield a faint, full-height background rectangle for each fault."""
         for band in self._timeline.faults:
-            x = self._x(band.begins)
-            width = max(1.0, self._x(band.ends) - self._x(band.begins))
+            x = self._time_to_x(band.begins)
+            width = max(1.0, self._time_to_x(band.ends) - self._time_to_x(band.begins))
             yield (
-                f'<rect class="shine k-{band.category}" x="{x:g}" y="0" width="{width:.1f}" height="{self._top - 18}"/>'
+                f'<rect class="shine k-{band.category}" x="{x:g}" y="0" width="{width:.1f}" '
+                f'height="{self._next_section_y - 18}"/>'
             )
 
-    def _draw_rate(self) -> None:
+    def _draw_write_rate(self) -> None:
         picture = self._timeline
-        length = (picture.ends - picture.begins) / RATE_BINS
-        bins = [0] * RATE_BINS
-        for time in picture.writes:
+        length = (picture.ends - picture.begins) / WRITE_RATE_BIN_COUNT
+        bins = [0] * WRITE_RATE_BIN_COUNT
+        for time in picture.write_ack_times:
             if picture.begins <= time <= picture.ends:
-                bins[min(RATE_BINS - 1, int((time - picture.begins) / length))] += 1
+                bins[min(WRITE_RATE_BIN_COUNT - 1, int((time - picture.begins) / length))] += 1
         rates = [count / (length / NS_PER_SECOND) for count in bins]
         highest = max(rates) or 1.0
-        bottom = self._top + RATE_HEIGHT
-        step = (WIDTH - LEFT_MARGIN - RIGHT_MARGIN) / RATE_BINS
+        bottom = self._next_section_y + WRITE_RATE_CHART_HEIGHT
+        step = (SVG_WIDTH - LEFT_MARGIN - RIGHT_MARGIN) / WRITE_RATE_BIN_COUNT
         points = [
-            f"{LEFT_MARGIN + (at + 0.5) * step:.1f},{bottom - rate / highest * RATE_HEIGHT:.1f}"
+            f"{LEFT_MARGIN + (at + 0.5) * step:.1f},{bottom - rate / highest * WRITE_RATE_CHART_HEIGHT:.1f}"
             for at, rate in enumerate(rates)
         ]
-        self._parts.append(
+        self._svg_elements.append(
             f'<polygon class="rate" points="{LEFT_MARGIN},{bottom} {" ".join(points)} '
-            f'{WIDTH - RIGHT_MARGIN},{bottom}"/>'
+            f'{SVG_WIDTH - RIGHT_MARGIN},{bottom}"/>'
         )
-        self._label("writes/s", self._top + RATE_HEIGHT / 2)
-        self._label(f"{highest:,.0f}", self._top + 8)
-        self._label("0", bottom)
-        self._line(bottom)
-        self._top = bottom + GAP
+        self._draw_label("writes/s", self._next_section_y + WRITE_RATE_CHART_HEIGHT / 2)
+        self._draw_label(f"{highest:,.0f}", self._next_section_y + 8)
+        self._draw_label("0", bottom)
+        self._draw_horizontal_line(bottom)
+        self._next_section_y = bottom + SECTION_GAP_PIXELS
 
     def _draw_leaders(self) -> None:
         picture = self._timeline
-        starts = [*picture.leaders, (picture.ends, None)]
-        self._label("leader", self._top + LEADER_HEIGHT * 0.7)
+        starts = [*picture.leader_changes, (picture.ends, None)]
+        self._draw_label("leader", self._next_section_y + LEADER_HEIGHT * 0.7)
         for (since, leader), (until, _) in pairwise(starts):
-            x = self._x(since)
-            width = self._x(until) - self._x(since)
+            x = self._time_to_x(since)
+            width = self._time_to_x(until) - self._time_to_x(since)
             if leader is None or width <= 0:
                 continue
             number = self._members.index(leader) if leader in self._members else 0
-            self._rect(f"m-{number % 6}", x, width, LEADER_HEIGHT, f"{leader} leads", leader if width > 12 else "")
-        self._top += LEADER_HEIGHT + GAP
+            self._draw_rect(f"m-{number % 6}", x, width, LEADER_HEIGHT, f"{leader} leads", leader if width > 12 else "")
+        self._next_section_y += LEADER_HEIGHT + SECTION_GAP_PIXELS
 
     def _draw_faults(self) -> None:
         kinds = [kind for kind in FAULTS_BY_CATEGORY if any(band.category == kind for band in self._timeline.faults)]
         for kind in kinds:
-            self._label(kind, self._top + FAULT_HEIGHT * 0.72)
+            self._draw_label(kind, self._next_section_y + FAULT_HEIGHT * 0.72)
             for band in self._timeline.faults:
                 if band.category == kind:
-                    x = self._x(band.begins)
-                    width = max(2.0, self._x(band.ends) - self._x(band.begins))
+                    x = self._time_to_x(band.begins)
+                    width = max(2.0, self._time_to_x(band.ends) - self._time_to_x(band.begins))
                     words = f"{band.variant} {band.hosts}" if len(band.hosts) < 14 else band.variant
                     title = f"{kind}, {band.variant}: {band.hosts}, {(band.ends - band.begins) / NS_PER_SECOND:.1f} s"
                     shown = words if len(words) * 5.2 < width else ""
-                    self._rect(f"fault k-{kind}", x, width, FAULT_HEIGHT - 3, title, shown)
-            self._top += FAULT_HEIGHT
-        self._top += GAP
+                    self._draw_rect(f"fault k-{kind}", x, width, FAULT_HEIGHT - 3, title, shown)
+            self._next_section_y += FAULT_HEIGHT
+        self._next_section_y += SECTION_GAP_PIXELS
 
-    def _rect(self, style: str, x: float, width: float, height: float, title: str, text: str) -> None:
-        self._parts.append(
-            f'<rect class="{style}" x="{x:g}" y="{self._top}" width="{width:.1f}" height="{height}" rx="2">'
+    def _draw_rect(self, style: str, x: float, width: float, height: float, title: str, text: str) -> None:
+        self._svg_elements.append(
+            f'<rect class="{style}" x="{x:g}" y="{self._next_section_y}" width="{width:.1f}" height="{height}" rx="2">'
             f"<title>{escape(title)}</title></rect>"
         )
         if text:
-            y = self._top + height - 3.5 if height < LEADER_HEIGHT else self._top + height - 6
-            self._parts.append(f'<text class="on" x="{x + 4:g}" y="{y:g}">{escape(text)}</text>')
+            y = self._next_section_y + height - 3.5 if height < LEADER_HEIGHT else self._next_section_y + height - 6
+            self._svg_elements.append(f'<text class="on" x="{x + 4:g}" y="{y:g}">{escape(text)}</text>')
 
     def _draw_clients(self) -> None:
-        for slot in range(self._clients):
-            self._line(self._top - 4)
-            self._label(f"client {slot}", self._top + len(ROWS) * ROW_HEIGHT / 2 + 3)
+        for slot in range(self._client_count):
+            self._draw_horizontal_line(self._next_section_y - 4)
+            self._draw_label(
+                f"client {slot}", self._next_section_y + len(DISPLAYED_RESOURCE_TYPES) * ROW_HEIGHT / 2 + 3
+            )
             for outcome in OUTCOMES:
                 moves = []
-                for number, row in enumerate(ROWS):
-                    y = self._top + (number + 0.5) * ROW_HEIGHT
+                for number, row in enumerate(DISPLAYED_RESOURCE_TYPES):
+                    y = self._next_section_y + (number + 0.5) * ROW_HEIGHT
                     moves += [f"M{x:g} {y:g}h{width:.1f}" for x, width in self._merged_spans(slot, row, outcome)]
                 if moves:
-                    title = f"client {slot}: {outcome}; rows: {', '.join(ROWS)}"
-                    self._parts.append(f'<path class="o-{outcome}" d="{"".join(moves)}"><title>{title}</title></path>')
-            self._top += len(ROWS) * ROW_HEIGHT + GAP - 4
+                    title = f"client {slot}: {outcome}; rows: {', '.join(DISPLAYED_RESOURCE_TYPES)}"
+                    self._svg_elements.append(
+                        f'<path class="o-{outcome}" d="{"".join(moves)}"><title>{title}</title></path>'
+                    )
+            self._next_section_y += len(DISPLAYED_RESOURCE_TYPES) * ROW_HEIGHT + SECTION_GAP_PIXELS - 4
 
     def _merged_spans(self, slot: int, row: str, outcome: str) -> Iterable[tuple[float, float]]:
         """Return the (x, width) of one row's operations, widened to be visible and merged where they touch."""
         spans = sorted(
-            (self._x(each.begins), self._x(each.ends))
+            (self._time_to_x(each.begins), self._time_to_x(each.ends))
             for each in self._timeline.operations
-            if (each.slot, each.row, each.outcome) == (slot, row, outcome)
+            if (each.client_slot, each.resource_type, each.outcome) == (slot, row, outcome)
         )
         found: list[list[float]] = []
         for left, right in spans:
@@ -325,8 +336,8 @@ class _SvgRenderer:
                 found.append([left, right])
         return [(left, right - left) for left, right in found]
 
-    def _line(self, y: float) -> None:
-        self._parts.append(f'<path class="line" d="M{LEFT_MARGIN} {y:g}H{WIDTH - RIGHT_MARGIN}"/>')
+    def _draw_horizontal_line(self, y: float) -> None:
+        self._svg_elements.append(f'<path class="line" d="M{LEFT_MARGIN} {y:g}H{SVG_WIDTH - RIGHT_MARGIN}"/>')
 
     def _draw_time_axis(self) -> None:
         picture = self._timeline
@@ -334,19 +345,19 @@ class _SvgRenderer:
         step = next(
             each for each in (0.1, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 3600) if length / each <= AXIS_TICKS_MAX
         )
-        bottom = self._top
+        bottom = self._next_section_y
         for number in range(ceil(length / step)):
-            x = self._x(picture.begins + round(number * step * NS_PER_SECOND))
-            self._parts.append(f'<path class="line" d="M{x:g} 0V{bottom}"/>')
-            self._parts.append(f'<text class="tick" x="{x:g}" y="{bottom + 12}">{number * step:g} s</text>')
+            x = self._time_to_x(picture.begins + round(number * step * NS_PER_SECOND))
+            self._svg_elements.append(f'<path class="line" d="M{x:g} 0V{bottom}"/>')
+            self._svg_elements.append(f'<text class="tick" x="{x:g}" y="{bottom + 12}">{number * step:g} s</text>')
         if picture.healed_at is not None:
-            x = self._x(picture.healed_at)
-            self._parts.append(f'<path class="healed" d="M{x:g} 0V{bottom}"><title>all is healed</title></path>')
-            self._parts.append(f'<text class="tick" x="{x:g}" y="{bottom - 2}">healed</text>')
-        self._top = bottom + 18
+            x = self._time_to_x(picture.healed_at)
+            self._svg_elements.append(f'<path class="healed" d="M{x:g} 0V{bottom}"><title>all is healed</title></path>')
+            self._svg_elements.append(f'<text class="tick" x="{x:g}" y="{bottom - 2}">healed</text>')
+        self._next_section_y = bottom + 18
 
 
-_PAGE = Template("""\
+_PAGE_TEMPLATE = Template("""\
 <!doctype html>
 <html lang="en">
 <meta charset="utf-8">

@@ -13,23 +13,23 @@ from copycat.testing.simulator.disk import FaultyDisk
 from copycat.testing.simulator.loop import Host
 from copycat.testing.simulator.network import ADMIN_CERTIFICATE
 
-HOST = "backups"  # no fault kills this host
-PATH = f"{HOST}/latest.backup"
+BACKUP_HOST_NAME = "backups"  # no fault kills this host
+PATH = f"{BACKUP_HOST_NAME}/latest.backup"
 TIMEOUT_SECONDS = 3.0
 
 
 def start_backups(cluster: SimulatedCluster, interval: float) -> "asyncio.Task[None]":
     """Take a backup about every `interval` seconds, until the returned task is cancelled."""
-    host = Host(cluster.loop, HOST)
+    host = Host(cluster.loop, BACKUP_HOST_NAME)
     return host.start(_take_backups(cluster, host, interval))
 
 
 async def _take_backups(cluster: SimulatedCluster, host: Host, interval: float) -> None:
     transport = cluster.network.transport(host, ADMIN_CERTIFICATE)
     disk = FaultyDisk()
-    disk.make_directory(HOST)
+    disk.make_directory(BACKUP_HOST_NAME)
     while True:
-        await asyncio.sleep(cluster.streams[HOST].uniform(0, 2 * interval))
+        await asyncio.sleep(cluster.streams[BACKUP_HOST_NAME].uniform(0, 2 * interval))
         addresses = [str(member.address) for member in cluster.membership.members]
         acknowledged = cluster.invariants.reads.acknowledged_index
         try:

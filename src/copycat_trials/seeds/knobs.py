@@ -79,10 +79,10 @@ KNOBS: Final = {
     "event-frame-bytes": Knob("FRAME_BYTES_MAX", ("raft.server.event_delivery",), 64),
 }
 
-LOWERING_PROBABILITIES: Final = (0.0, 0.4, 0.8, 1.0)
+KNOB_LOWERING_PROBABILITIES: Final = (0.0, 0.4, 0.8, 1.0)
 """The candidates for the probability that a simulation lowers any given limit. Each seed picks one candidate."""
 
-SKEW_EXPONENT: Final = 4
+BIAS_TO_MINIMUM_EXPONENT: Final = 4
 """The exponent that biases a randomly lowered limit towards its minimum.
 
 A simulated state is so small that it would never reach a limit from the upper part of the range.
@@ -91,11 +91,11 @@ A simulated state is so small that it would never reach a limit from the upper p
 
 def draw_knobs(rng: Random) -> tuple[str, ...]:
     """Choose which of the limits in KNOBS to lower, and return each with its new value as a `name=value` string."""
-    share = rng.choice(LOWERING_PROBABILITIES)
+    share = rng.choice(KNOB_LOWERING_PROBABILITIES)
     drawn = []
     for name, knob in KNOBS.items():
         is_lowered = rng.random() < share
-        value = knob.minimum * (knob.default / knob.minimum) ** (rng.random() ** SKEW_EXPONENT)
+        value = knob.minimum * (knob.default / knob.minimum) ** (rng.random() ** BIAS_TO_MINIMUM_EXPONENT)
         if is_lowered:
             drawn.append(f"{name}={round(value) if isinstance(knob.minimum, int) else round(value, 6)}")
     return tuple(drawn)

@@ -36,13 +36,13 @@ from copycat.testing.simulator.loop import SimulatedClock
 from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.releases import Release
 from copycat.util.lazy_import import paused_collector
-from copycat_trials.faults import DRIFT_MAX, FAULTS
+from copycat_trials.faults import CLOCK_DRIFT_FRACTION_MAX, FAULTS
 from copycat_trials.nemesis import Action, Nemesis, random_fault_names
 from copycat_trials.seeds.backups import start_backups
 from copycat_trials.seeds.knobs import override_knobs
 from copycat_trials.seeds.settings import Settings
-from copycat_trials.workload.reads import STALENESS_FACT, staleness_seconds
-from copycat_trials.workload.work import FINAL_READER, WorkloadContext
+from copycat_trials.workload.reads import STALENESS_METADATA_KEY, staleness_seconds
+from copycat_trials.workload.work import FINAL_READER_CLIENT_NAME, WorkloadContext
 from copycat_trials.workload.workload import BURST_WORKLOAD, MACHINES, UPGRADED_MACHINES, WorkloadRunner
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ __all__ = ["Report", "Settings", "run_seed"]
 FAULT_PHASE_SECONDS = 60.0
 """The default time for which faults are injected, in simulated seconds."""
 
-LIVENESS_SECONDS = 60.0
+RECOVERY_TIMEOUT_SECONDS = 60.0
 """The time within which a healed cluster must recover fully."""
 
 BOOTSTRAP_FAULTS = ("kill", "stop", "renew")
@@ -62,12 +62,12 @@ BOOTSTRAP_FAULTS = ("kill", "stop", "renew")
 PERMANENT_FAULT_LEAD_SECONDS = 8.0  # permanent faults start this long before the fault phase ends
 UPGRADE_INTERVALS_PER_RUN = 8  # the mean interval between upgrades is the fault phase divided by this
 
-CHECK_SECONDS = 0.25
+PROBLEM_POLL_SECONDS = 0.25
 """The interval at which a run checks for recorded problems while faults are injected."""
 
 EARLIER_RELEASE = Release.of(*MACHINES, level=Level.FIRST)
 
-REPORT_COUNTERS = ("checked", "marks", "messages", "faults")
+REPORT_COUNTER_FIELDS = ("checked", "marks", "messages", "faults")
 """The fields of Report that are Counter objects."""
 
 
@@ -113,7 +113,7 @@ class Report:
 
     def as_dict(self) -> "JsonObject":
         """Return the report as JSON-compatible values, without `actions`."""
-        counters = {name: dict(sorted(getattr(self, name).items())) for name in REPORT_COUNTERS}
+        counters = {name: dict(sorted(getattr(self, name).items())) for name in REPORT_COUNTER_FIELDS}
         known = {**asdict(self), **counters}
         del known["actions"]
         return known
@@ -137,12 +137,12 @@ def run_seed(
     """
     report = Report(seed=seed, settings=settings or Settings.of_seed(seed), fault_seconds=seconds)
 
-    async def play(cluster: SimulatedCluster, workload: WorkloadRunner) -> None:
+    async def run_faults_and_checks(cluster: SimulatedCluster, workload: WorkloadRunner) -> None:
         nemesis = Nemesis(cluster, FAULTS)
         report.actions = nemesis.actions
         await _run_fault_phase_and_check(cluster, workload, nemesis, report, actions)
 
-    return run_scenario(report, play, options)
+    return run_scenario(report, run_faults_and_checks, options)
 
 
 async def _run_fault_phase_and_check(
@@ -172,12 +172,14 @@ async def _run_fault_phase_and_check(
         )
         nemesis.start_in_order(rng, settings.last, at=last, length=length)
         if settings.upgrade:
-            _draw_upgrades(cluster, nemesis, settings, seconds)
+            _schedule_rolling_upgrade(cluster, nemesis, settings, seconds)
     else:
         nemesis.replay([action for action in actions if action.at >= settings.forming])
     backups = start_backups(cluster, settings.backup_interval) if settings.backup_interval else None
     try:
-        await cluster.until(lambda: cluster.loop.now >= end, 2 * seconds, "the end of the faults", every=CHECK_SECONDS)
+        await cluster.until(
+            lambda: cluster.loop.now >= end, 2 * seconds, "the end of the faults", every=PROBLEM_POLL_SECONDS
+        )
     finally:
         nemesis.stop()
         if backups is not None:
@@ -208,11 +210,13 @@ async def _bootstrap_with_faults(
         nemesis.replay([action for action in actions if action.at < settings.forming])
     await cluster.until(lambda: cluster.loop.now >= settings.forming, 2 * settings.forming, "the last member to start")
     cluster.start(*settings.late_members)
-    await cluster.until(lambda: all(node.is_up for node in cluster.nodes.values()), LIVENESS_SECONDS, "all members")
-    await cluster.elected(LIVENESS_SECONDS)
+    await cluster.until(
+        lambda: all(node.is_up for node in cluster.nodes.values()), RECOVERY_TIMEOUT_SECONDS, "all members"
+    )
+    await cluster.elected(RECOVERY_TIMEOUT_SECONDS)
 
 
-def _draw_upgrades(cluster: SimulatedCluster, nemesis: Nemesis, settings: Settings, seconds: float) -> None:
+def _schedule_rolling_upgrade(cluster: SimulatedCluster, nemesis: Nemesis, settings: Settings, seconds: float) -> None:
     """Schedule a rolling upgrade at random times, and one promotion or demotion of a member.
 
     The number of upgrades may be one less or one more than the number of members. With one less, a member stays on the
@@ -244,9 +248,9 @@ def run_scenario(report: Report, play: Scenario, options: Mapping[str, Any] | No
 
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.invariants.replays_snapshots = bool(settings.knobs)
-        staleness = staleness_seconds(cluster.config) / (1 - DRIFT_MAX)
+        staleness = staleness_seconds(cluster.config) / (1 - CLOCK_DRIFT_FRACTION_MAX)
         clock = SimulatedClock(lambda: cluster.now)
-        facts: JsonObject = {"seed": report.seed, STALENESS_FACT: staleness}
+        facts: JsonObject = {"seed": report.seed, STALENESS_METADATA_KEY: staleness}
         recorder = Recorder(clock=clock, **facts)
         workload = WorkloadRunner(
             WorkloadContext(cluster, recorder, pace=settings.pace), (*settings.work, BURST_WORKLOAD)
@@ -309,7 +313,7 @@ def _fill_report(cluster: SimulatedCluster, workload: WorkloadRunner, report: Re
     report.ok = counts.ok
     report.fail = counts.fail
     report.unknown = counts.unknown
-    report.checked = workload.checked_counts
+    report.checked = workload.items_checked_by_check
 
 
 # -- final liveness checks (reliability §1, invariant 34) --------------------------------------------------------------
@@ -328,8 +332,10 @@ async def heal_and_restart(cluster: SimulatedCluster) -> None:
     for name in (*cluster.forsaken(), *(name for name in removed if cluster.nodes[name].is_wiped)):
         cluster.crash(name)
         cluster.nodes[name].has_left = True
-    await cluster.elected(LIVENESS_SECONDS)
-    await cluster.until(lambda: not cluster.membership.is_changing, LIVENESS_SECONDS, "a committed configuration")
+    await cluster.elected(RECOVERY_TIMEOUT_SECONDS)
+    await cluster.until(
+        lambda: not cluster.membership.is_changing, RECOVERY_TIMEOUT_SECONDS, "a committed configuration"
+    )
 
 
 async def check_recovery(cluster: SimulatedCluster, workload: WorkloadRunner, settings: Settings) -> None:
@@ -345,16 +351,16 @@ async def check_recovery(cluster: SimulatedCluster, workload: WorkloadRunner, se
         await _finish_upgrade(cluster, settings)
     hosts = [node.host for node in cluster.nodes.values() if node.host is not None]
     await cluster.until(
-        lambda: all(each.is_running or each.is_dead for each in hosts), LIVENESS_SECONDS, "all hosts to run"
+        lambda: all(each.is_running or each.is_dead for each in hosts), RECOVERY_TIMEOUT_SECONDS, "all hosts to run"
     )
     await asyncio.sleep(settings.election_timeout_ms / 500)
-    await cluster.elected(LIVENESS_SECONDS)  # the leader may have stepped down just as the cluster was healed
+    await cluster.elected(RECOVERY_TIMEOUT_SECONDS)  # the leader may have stepped down just as the cluster was healed
     term = max(map(cluster.term, cluster.nodes))
     calm = cluster.loop.now + settings.stable_leader_seconds
     before, calls = workload.counts.ok, 5 * len(settings.work)
-    await cluster.until(lambda: workload.counts.ok > before + calls, LIVENESS_SECONDS, "calls to be answered")
-    await check_all_clients_served(cluster, LIVENESS_SECONDS)
-    await cluster.until(lambda: cluster.loop.now >= calm, LIVENESS_SECONDS, "the stable period")
+    await cluster.until(lambda: workload.counts.ok > before + calls, RECOVERY_TIMEOUT_SECONDS, "calls to be answered")
+    await check_all_clients_served(cluster, RECOVERY_TIMEOUT_SECONDS)
+    await cluster.until(lambda: cluster.loop.now >= calm, RECOVERY_TIMEOUT_SECONDS, "the stable period")
     if elections := max(map(cluster.term, cluster.nodes)) - term:
         raise SimulationError(f"34: the cluster had no faults, but there were {elections} elections")
 
@@ -371,9 +377,9 @@ async def _finish_upgrade(cluster: SimulatedCluster, settings: Settings) -> None
         cluster.releases.upgrade(name)
         # Like an operator, wait for the leader to notice each restart before upgrading the next member.
         await asyncio.sleep(settings.election_timeout_ms / 500)
-        await cluster.elected(LIVENESS_SECONDS)
+        await cluster.elected(RECOVERY_TIMEOUT_SECONDS)
     if all(cluster.nodes[member.id].may_start for member in cluster.membership.members):
-        await cluster.until(cluster.releases.are_level, LIVENESS_SECONDS, "levels to rise")
+        await cluster.until(cluster.releases.are_level, RECOVERY_TIMEOUT_SECONDS, "levels to rise")
 
 
 async def finish_and_check(cluster: SimulatedCluster, workload: WorkloadRunner, settings: Settings) -> list[str]:
@@ -384,25 +390,25 @@ async def finish_and_check(cluster: SimulatedCluster, workload: WorkloadRunner, 
     """
     await check_recovery(cluster, workload, settings)
     workload.stop()
-    await cluster.until(lambda: not workload.active_clients, LIVENESS_SECONDS, "pending calls to end")
+    await cluster.until(lambda: not workload.active_clients, RECOVERY_TIMEOUT_SECONDS, "pending calls to end")
     await _read_final_state(cluster, workload)
-    await cluster.until(workload.is_settled, LIVENESS_SECONDS, "all events to be received")
+    await cluster.until(workload.is_settled, RECOVERY_TIMEOUT_SECONDS, "all events to be received")
     await cluster.level()
     return workload.find_violations()
 
 
 async def _read_final_state(cluster: SimulatedCluster, workload: WorkloadRunner) -> None:
     """Send the final messages, and read the final state of all resources through a new client."""
-    client = await cluster.client(FINAL_READER)
+    client = await cluster.client(FINAL_READER_CLIENT_NAME)
     try:
-        await cluster.run_on(FINAL_READER, workload.send_final_messages(client))
-        await cluster.run_on(FINAL_READER, workload.read_final_state(client))
+        await cluster.run_on(FINAL_READER_CLIENT_NAME, workload.send_final_messages(client))
+        await cluster.run_on(FINAL_READER_CLIENT_NAME, workload.read_final_state(client))
     except CopycatError as error:
         raise SimulationError(f"the final state cannot be read in the end: {error}") from error
 
 
 WRITER_CLIENT = "writer"
-MINORITY_CHECK_WRITES = 20
+WRITES_WHILE_MINORITY_DOWN = 20
 FULL_DISK_EXTRA_WRITES = 30  # to reveal unbounded growth while a member's disk is full
 WRITE_BYTES = 8000
 SHORT_PAUSE_SECONDS = 0.2
@@ -412,11 +418,11 @@ WRITE_TIMEOUT_SECONDS = 12.0
 It allows for several elections, or for a few megabytes on a slow link, but is far shorter than the client lives.
 """
 
-LEADER_LOG_FACTOR_MAX = 3
+LEADER_TO_FOLLOWER_LOG_RATIO_MAX = 3
 LEADER_LOG_SLACK_BYTES = 64 << 10
 """The number of bytes by which a leader's log may exceed its normal limit, for followers that are catching up.
 
-The normal limit is LEADER_LOG_FACTOR_MAX times the log size of a healthy follower.
+The normal limit is LEADER_TO_FOLLOWER_LOG_RATIO_MAX times the log size of a healthy follower.
 """
 
 
@@ -432,7 +438,7 @@ async def check_progress_without_minority(cluster: SimulatedCluster) -> None:
     client = await cluster.client(WRITER_CLIENT, session_timeout=WRITE_TIMEOUT_SECONDS)
     hindered = cluster.hindrances.members
     why = ", ".join(f"{name} is {hindrance} for good" for name, hindrance in hindered.items())
-    writes = MINORITY_CHECK_WRITES + (FULL_DISK_EXTRA_WRITES if Hindrance.FULL in hindered.values() else 0)
+    writes = WRITES_WHILE_MINORITY_DOWN + (FULL_DISK_EXTRA_WRITES if Hindrance.FULL in hindered.values() else 0)
 
     async def write() -> None:
         values = await client.create(WRITER_CLIENT, DistributedMap[int, str])
@@ -488,7 +494,7 @@ def find_excess_backlog(cluster: SimulatedCluster) -> Iterator[str]:
         return
     kept = {name: raft.log.size_after(raft.log.base_index) for name, raft in rafts.items()}
     well = [size for other, size in kept.items() if other != name]
-    if well and kept[name] > LEADER_LOG_FACTOR_MAX * max(well) + LEADER_LOG_SLACK_BYTES:
+    if well and kept[name] > LEADER_TO_FOLLOWER_LOG_RATIO_MAX * max(well) + LEADER_LOG_SLACK_BYTES:
         yield f"{name}, which leads, keeps {kept[name]} bytes of its log, the others {max(well)} at most"
     config = rafts[name].config
     for member, progress in role.members.items():

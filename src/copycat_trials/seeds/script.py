@@ -34,7 +34,7 @@ from copycat_trials.workload.workload import WORKLOADS
 FORMAT = "copycat-simulation/1"
 FAULT_GENERATION_SETTINGS = ("fault_pause", "fault_length", "faults", "last")
 """The settings that only control how faults are drawn. Scripts omit them, because they list the faults."""
-SETTINGS: dict[str, "Field[Any]"] = {
+SETTING_FIELDS_BY_NAME: dict[str, "Field[Any]"] = {
     field.name.replace("_", "-"): field for field in fields(Settings) if field.name not in FAULT_GENERATION_SETTINGS
 }
 
@@ -110,7 +110,7 @@ class Script:
         lines += [FORMAT, f"seed {self.seed}", f"seconds {_format_number(self.seconds)}"]
         lines += [
             f"{name} {' '.join(_format_values(value))}"
-            for name, field in SETTINGS.items()
+            for name, field in SETTING_FIELDS_BY_NAME.items()
             if (value := getattr(self.settings, field.name)) != field.default
         ]
         actions = [_action_text(action) for action in self.actions]
@@ -202,11 +202,11 @@ def _read_setting(words: list[str], found: dict[str, Any]) -> None:
     if name in ("seed", "seconds"):
         key = name
         kind = int if name == "seed" else float
-    elif name in SETTINGS:
-        key = SETTINGS[name].name
-        kind = SETTINGS[name].type
+    elif name in SETTING_FIELDS_BY_NAME:
+        key = SETTING_FIELDS_BY_NAME[name].name
+        kind = SETTING_FIELDS_BY_NAME[name].type
     else:
-        raise ValueError(f"there is no setting {name}; there are seed, seconds, {', '.join(SETTINGS)}")
+        raise ValueError(f"there is no setting {name}; there are seed, seconds, {', '.join(SETTING_FIELDS_BY_NAME)}")
     if key in found:
         raise ValueError(f"{name} was set before")
     if len(values) != 1 and get_origin(kind) is not tuple:
@@ -238,14 +238,14 @@ def _parse_action(words: list[str]) -> Action:
     for word in rest:
         key, equals, value = word.partition("=")
         if not equals or key not in fault.argument_names:
-            raise ValueError(f"{name} takes {_usage(fault.argument_names)}, not {word}")
+            raise ValueError(f"{name} takes {_format_argument_usage(fault.argument_names)}, not {word}")
         arguments[key] = ARGUMENT_PARSERS.get(key, _parse_number)(value)
     if missing := [key for key in fault.argument_names if key not in arguments]:
-        raise ValueError(f"{name} takes {_usage(missing)}, which is missing")
+        raise ValueError(f"{name} takes {_format_argument_usage(missing)}, which is missing")
     return Action(at=at, fault=name, arguments={key: arguments[key] for key in fault.argument_names}, until=until)
 
 
-def _usage(names: tuple[str, ...] | list[str]) -> str:
+def _format_argument_usage(names: tuple[str, ...] | list[str]) -> str:
     return " ".join(f"{name}=…" for name in names)
 
 

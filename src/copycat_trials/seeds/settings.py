@@ -41,7 +41,7 @@ MEMBERSHIP_CHANGE_FRACTION = 0.3
 """The fraction of seeds that concentrate on membership changes while leadership is unstable."""
 
 BOOTSTRAP_DELAY_SECONDS = (3.0, 12.0)
-DELAYED_BOOTSTRAP_FRACTION, SLOW_COMMANDS_FRACTION, FORMER_MEMBERS_FRACTION, MIXED_SETTINGS_FRACTION = (
+DELAYED_BOOTSTRAP_FRACTION, SLOW_COMMANDS_FRACTION, FORMER_MEMBERS_FRACTION, PER_MEMBER_CONFIG_FRACTION = (
     0.2,
     0.3,
     0.2,
@@ -72,7 +72,7 @@ SLOW_NETWORK_FRACTION = 0.16
 
 Seeds that use DUAL_LEADER_FAULTS never get a slow network.
 """
-BANDWIDTH = 800_000  # bytes per election timeout
+SLOW_LINK_BYTES_PER_ELECTION_TIMEOUT = 800_000  # bytes per election timeout
 
 OPTIONAL_WORKLOADS = tuple(kind for kind in WORKLOADS if kind not in (*STANDARD_WORKLOADS, "bulk", "slow-commands"))
 """The workloads that only some seeds run.
@@ -87,14 +87,14 @@ UPGRADE_FRACTION = 0.29
 
 Seeds with data loss are never upgraded, so about a quarter of all seeds include an upgrade.
 """
-QUIET_SECONDS = (0.1, 0.5, 2.0)
+LEVEL_RAISE_DELAY_SECONDS = (0.1, 0.5, 2.0)
 
-LISTING_KNOBS = ("page-keys=", "page-bytes=", "page-scanned-keys=")
+PAGE_SIZE_KNOB_PREFIXES = ("page-keys=", "page-bytes=", "page-scanned-keys=")
 
 FORMER_MEMBER_COUNT = 3000
 """The number of removed members in a long-lived cluster that replaces its machines every few hours."""
 
-SEED_CONDITIONS: dict[str, Callable[["Settings"], bool]] = {
+SETTINGS_PREDICATES_BY_CONDITION: dict[str, Callable[["Settings"], bool]] = {
     "a last member that comes late": lambda settings: settings.forming > 0,
     "members that have come and gone": lambda settings: settings.former > 0,
     "members with settings of their own": lambda settings: settings.mixed > 0,
@@ -176,7 +176,7 @@ class Settings:
     def of_seed(cls, seed: int) -> "Settings":
         """Return the random settings that `seed` determines."""
         drawn = cls.draw(Random(f"{seed}/settings")).with_upgrade(Random(f"{seed}/upgrade"))
-        return drawn.with_optional_workloads(seed).with_incremental_work(Random(f"{seed}/incremental"))
+        return drawn.with_optional_workloads(seed).with_random_knobs_and_intervals(Random(f"{seed}/incremental"))
 
     @classmethod
     def draw(cls, rng: Random) -> "Settings":
@@ -301,7 +301,7 @@ class Settings:
             times,
             clients=4,
             latency=(0.0005, 0.005),
-            bandwidth=BANDWIDTH * 1000 / election,
+            bandwidth=SLOW_LINK_BYTES_PER_ELECTION_TIMEOUT * 1000 / election,
             append_bytes_max=1 << 20,
             install_bytes_max=256 << 10,
             snapshot_log_size=32 << 20,
@@ -322,7 +322,7 @@ class Settings:
             if chances[1] < DELAYED_BOOTSTRAP_FRACTION and self.members > 1
             else 0.0,
             former=FORMER_MEMBER_COUNT if chances[2] < FORMER_MEMBERS_FRACTION else 0,
-            mixed=int(chances[4] < MIXED_SETTINGS_FRACTION),
+            mixed=int(chances[4] < PER_MEMBER_CONFIG_FRACTION),
             last=self._draw_final_faults(rng),
             work=(*self.work, *busy),
         )
@@ -335,14 +335,14 @@ class Settings:
         more = [work for work in OPTIONAL_WORKLOADS if Random(f"{seed}/{work}").random() < OPTIONAL_WORKLOAD_FRACTION]
         return replace(self, work=(*self.work, *more))
 
-    def with_incremental_work(self, rng: Random) -> "Settings":
+    def with_random_knobs_and_intervals(self, rng: Random) -> "Settings":
         """Return a copy with randomly lowered size limits and random intervals for snapshots, state checks and backups.
 
         These background jobs then take several steps each, and overlap with one another.
         """
         # A listing is atomic only within one page, and the group checker expects `members` to be atomic.
         knobs = tuple(
-            knob for knob in draw_knobs(rng) if "group" not in self.work or not knob.startswith(LISTING_KNOBS)
+            knob for knob in draw_knobs(rng) if "group" not in self.work or not knob.startswith(PAGE_SIZE_KNOB_PREFIXES)
         )
         return replace(
             self,
@@ -361,7 +361,7 @@ class Settings:
         loss.
         """
         is_upgraded = rng.random() < UPGRADE_FRACTION and self.faults != DATA_LOSS_FAULTS
-        return replace(self, upgrade=rng.choice(QUIET_SECONDS) if is_upgraded else 0.0)
+        return replace(self, upgrade=rng.choice(LEVEL_RAISE_DELAY_SECONDS) if is_upgraded else 0.0)
 
     def config(self) -> RaftConfig:
         """Return the RaftConfig for these settings.

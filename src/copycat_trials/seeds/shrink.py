@@ -16,12 +16,12 @@ from copycat.errors import UsageError
 from copycat_trials.faults import FAULTS
 from copycat_trials.nemesis import DECIMAL_PLACES, Action, ArgumentValue
 from copycat_trials.seeds.run import Report, Settings
-from copycat_trials.seeds.script import SETTINGS, Script, ScriptError, initial_host_names
+from copycat_trials.seeds.script import SETTING_FIELDS_BY_NAME, Script, ScriptError, initial_host_names
 
 SHRINK_RUNS_MAX = 200
 """The default limit on candidate runs. For a one-minute simulation, they take a few minutes."""
 DEFAULT_SETTINGS = Settings()
-MINIMIZED_SETTINGS = ("members", "clients", "work")  # reduced, instead of being reset to their defaults
+SETTINGS_REDUCED_INSTEAD_OF_RESET = ("members", "clients", "work")  # reduced, instead of being reset to their defaults
 WARM_UP_SECONDS = 1.0  # by then, most clusters have a leader and active clients
 
 _LOCATION_PREFIX = re.compile(r"^(seed -?\d+: )?(at [\d.]+ s(, member \w+)?: )?")
@@ -64,11 +64,11 @@ class _Shrinker:
         report = run(script)
         if not report.problems:
             raise UsageError(f"there is nothing to shrink: with seed {script.seed} and these faults nothing fails")
-        self._best = script
+        self._smallest_failing_script = script
         self._original = script
-        self._signature = problem_signature(report.problems[0])
+        self._failure_signature = problem_signature(report.problems[0])
         self._report = report
-        self._run = run
+        self._run_script = run
         self._report_progress = tell
         self._runs_max = tries
         self._run_count = 0
@@ -90,13 +90,15 @@ class _Shrinker:
             self._remove_knobs,
         )
         before = None
-        while before != str(self._best) and self._run_count < self._runs_max:
-            before = str(self._best)
+        while before != str(self._smallest_failing_script) and self._run_count < self._runs_max:
+            before = str(self._smallest_failing_script)
             for step in steps:
                 step()
-        said = next(problem for problem in self._report.problems if problem_signature(problem) == self._signature)
+        said = next(
+            problem for problem in self._report.problems if problem_signature(problem) == self._failure_signature
+        )
         about = f"{said}\nShrunk from seed {self._original.seed}, which fails in the same way."
-        return replace(self._best, about=about)
+        return replace(self._smallest_failing_script, about=about)
 
     def _try_candidate(self, candidate: Script, what: str) -> bool:
         """Run `candidate`, and adopt it as the best script if it fails in the same way. Return whether it did."""
@@ -109,10 +111,10 @@ class _Shrinker:
         except ScriptError:
             return False  # a cluster is not required to survive this script
         self._run_count += 1
-        report = self._run(candidate)
-        if self._signature not in map(problem_signature, report.problems):
+        report = self._run_script(candidate)
+        if self._failure_signature not in map(problem_signature, report.problems):
             return False
-        self._best = candidate
+        self._smallest_failing_script = candidate
         self._report = report
         settings = candidate.settings
         self._report_progress(
@@ -125,84 +127,108 @@ class _Shrinker:
 
     def _shorten_run(self) -> None:
         failed_at = math.ceil(self._report.seconds)
-        for seconds in (failed_at, *(self._best.seconds * part for part in (0.25, 0.5, 0.75))):
+        for seconds in (failed_at, *(self._smallest_failing_script.seconds * part for part in (0.25, 0.5, 0.75))):
             seconds = round(seconds, 1)
-            if WARM_UP_SECONDS <= seconds < self._best.seconds:
-                kept = tuple(action for action in self._best.actions if action.at < seconds)
-                if self._try_candidate(replace(self._best, seconds=seconds, actions=kept), "less time"):
+            if WARM_UP_SECONDS <= seconds < self._smallest_failing_script.seconds:
+                kept = tuple(action for action in self._smallest_failing_script.actions if action.at < seconds)
+                if self._try_candidate(
+                    replace(self._smallest_failing_script, seconds=seconds, actions=kept), "less time"
+                ):
                     break
 
     def _remove_fault_types(self) -> None:
-        for name, _ in Counter(action.fault for action in self._best.actions).most_common():
-            kept = tuple(action for action in self._best.actions if action.fault != name)
-            self._try_candidate(replace(self._best, actions=kept), f"without {name}")
+        for name, _ in Counter(action.fault for action in self._smallest_failing_script.actions).most_common():
+            kept = tuple(action for action in self._smallest_failing_script.actions if action.fault != name)
+            self._try_candidate(replace(self._smallest_failing_script, actions=kept), f"without {name}")
 
     def _remove_faults(self) -> None:
         """Try removing all faults, then each half, and so on down to single faults (ddmin, Zeller and Hildebrandt)."""
-        size = len(self._best.actions)
+        size = len(self._smallest_failing_script.actions)
         while size:
             start = 0
-            while start < len(self._best.actions):
-                actions = self._best.actions
+            while start < len(self._smallest_failing_script.actions):
+                actions = self._smallest_failing_script.actions
                 kept = actions[:start] + actions[start + size :]
-                if not self._try_candidate(replace(self._best, actions=kept), "fewer faults"):
+                if not self._try_candidate(replace(self._smallest_failing_script, actions=kept), "fewer faults"):
                     start += size
             size //= 2
 
     def _remove_hosts_from_faults(self) -> None:
         number = 0
-        while number < len(self._best.actions):
-            for smaller in _variants_without_one_host(self._best.actions[number]):
-                actions = (*self._best.actions[:number], smaller, *self._best.actions[number + 1 :])
-                if self._try_candidate(replace(self._best, actions=actions), "fewer hosts hit"):
+        while number < len(self._smallest_failing_script.actions):
+            for smaller in _variants_without_one_host(self._smallest_failing_script.actions[number]):
+                actions = (
+                    *self._smallest_failing_script.actions[:number],
+                    smaller,
+                    *self._smallest_failing_script.actions[number + 1 :],
+                )
+                if self._try_candidate(replace(self._smallest_failing_script, actions=actions), "fewer hosts hit"):
                     break
             else:
                 number += 1
 
     def _remove_workloads(self) -> None:
-        for gone in self._best.settings.work:
-            work = tuple(kind for kind in self._best.settings.work if kind != gone)
+        for gone in self._smallest_failing_script.settings.work:
+            work = tuple(kind for kind in self._smallest_failing_script.settings.work if kind != gone)
             self._try_candidate(
-                replace(self._best, settings=replace(self._best.settings, work=work)), f"without {gone}"
+                replace(
+                    self._smallest_failing_script, settings=replace(self._smallest_failing_script.settings, work=work)
+                ),
+                f"without {gone}",
             )
 
     def _remove_knobs(self) -> None:
-        for gone in self._best.settings.knobs:
-            knobs = tuple(knob for knob in self._best.settings.knobs if knob != gone)
+        for gone in self._smallest_failing_script.settings.knobs:
+            knobs = tuple(knob for knob in self._smallest_failing_script.settings.knobs if knob != gone)
             self._try_candidate(
-                replace(self._best, settings=replace(self._best.settings, knobs=knobs)), f"without {gone}"
+                replace(
+                    self._smallest_failing_script, settings=replace(self._smallest_failing_script.settings, knobs=knobs)
+                ),
+                f"without {gone}",
             )
 
     def _reduce_host_count(self, hosts: str) -> None:
-        for count in range(1, getattr(self._best.settings, hosts)):
-            if self._try_candidate(resize_cluster(self._best, **{hosts: count}), f"fewer {hosts}"):
+        for count in range(1, getattr(self._smallest_failing_script.settings, hosts)):
+            if self._try_candidate(resize_cluster(self._smallest_failing_script, **{hosts: count}), f"fewer {hosts}"):
                 break
 
     # -- simplifying values ------------------------------------------------------------------------------------------
 
     def _shift_faults_earlier(self) -> None:
-        early = min((action.at for action in self._best.actions), default=0.0) - WARM_UP_SECONDS
+        early = min((action.at for action in self._smallest_failing_script.actions), default=0.0) - WARM_UP_SECONDS
         if early > 0:
             actions = tuple(
-                _map_times(action, lambda time: round(time - early, DECIMAL_PLACES)) for action in self._best.actions
+                _map_times(action, lambda time: round(time - early, DECIMAL_PLACES))
+                for action in self._smallest_failing_script.actions
             )
-            seconds = round(max(self._best.seconds - early, WARM_UP_SECONDS), DECIMAL_PLACES)
-            self._try_candidate(replace(self._best, actions=actions, seconds=seconds), "sooner")
+            seconds = round(max(self._smallest_failing_script.seconds - early, WARM_UP_SECONDS), DECIMAL_PLACES)
+            self._try_candidate(replace(self._smallest_failing_script, actions=actions, seconds=seconds), "sooner")
 
     def _round_times(self) -> None:
         for digits in (0, 1):
-            actions = tuple(_map_times(action, partial(round, ndigits=digits)) for action in self._best.actions)
-            seconds = float(math.ceil(self._best.seconds))
-            if self._try_candidate(replace(self._best, actions=actions, seconds=seconds), "round numbers"):
+            actions = tuple(
+                _map_times(action, partial(round, ndigits=digits)) for action in self._smallest_failing_script.actions
+            )
+            seconds = float(math.ceil(self._smallest_failing_script.seconds))
+            if self._try_candidate(
+                replace(self._smallest_failing_script, actions=actions, seconds=seconds), "round numbers"
+            ):
                 break
 
     def _reset_settings_to_defaults(self) -> None:
         """Try resetting all settings to their defaults at once, and otherwise each setting individually."""
-        names = [field.name for field in SETTINGS.values() if field.name not in MINIMIZED_SETTINGS]
+        names = [
+            field.name
+            for field in SETTING_FIELDS_BY_NAME.values()
+            if field.name not in SETTINGS_REDUCED_INSTEAD_OF_RESET
+        ]
         for group in (names, *([name] for name in names)):
             usual = {name: getattr(DEFAULT_SETTINGS, name) for name in group}
-            settings = replace(self._best.settings, **usual)
-            if self._try_candidate(replace(self._best, settings=settings), "usual settings") and group is names:
+            settings = replace(self._smallest_failing_script.settings, **usual)
+            if (
+                self._try_candidate(replace(self._smallest_failing_script, settings=settings), "usual settings")
+                and group is names
+            ):
                 break
 
 

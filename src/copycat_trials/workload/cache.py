@@ -25,7 +25,7 @@ from copycat_trials.workload.work import (
 )
 
 KEY_COUNT = 6
-LIMIT_BYTES = 3 * (ENTRY_OVERHEAD_BYTES + 20)  # enough for about half of the keys
+CACHE_CAPACITY_BYTES = 3 * (ENTRY_OVERHEAD_BYTES + 20)  # enough for about half of the keys
 EXPECTED_FINAL_KEYS = "acd"
 
 
@@ -71,7 +71,7 @@ class CacheWorkload(ResourceWorkload):
         )
         if cache is None:
             return
-        await self.retry_until_success(partial(cache.set_limit, LIMIT_BYTES))
+        await self.retry_until_success(partial(cache.set_limit, CACHE_CAPACITY_BYTES))
         caller = self.recorder.caller(self.path)
         number = 0
 
@@ -106,7 +106,7 @@ class CacheWorkload(ResourceWorkload):
         if not self.is_resource_created:
             return
         cache: DistributedCache[str, str] = await client.create(f"{self.path}/last", DistributedCache[str, str])
-        await cache.set_limit(LIMIT_BYTES)
+        await cache.set_limit(CACHE_CAPACITY_BYTES)
         for key in "ab":
             await cache.put(key, "")
         try:

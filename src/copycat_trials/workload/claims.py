@@ -33,7 +33,7 @@ from copycat.testing.linearizability import Model
 from copycat.testing.models import LockModel, SemaphoreModel
 from copycat.testing.recorder import Caller
 from copycat_trials.workload.work import (
-    FINAL_READER,
+    FINAL_READER_CLIENT_NAME,
     CheckResult,
     H,
     HoldRecorder,
@@ -50,47 +50,47 @@ FINAL_ACQUIRE_TIMEOUT_SECONDS = 60.0  # longer than any session timeout
 
 PermitRequest = tuple[int, int]  # permits, and their limit
 
-Claimant = TypeVar("Claimant", bound=LockRequester)
-Request = TypeVar("Request", bound=PermitRequest | None)
+LockResourceT = TypeVar("LockResourceT", bound=LockRequester)
+AcquireRequestT = TypeVar("AcquireRequestT", bound=PermitRequest | None)
 
 
-class ExclusionWorkload(ResourceWorkload, Generic[Claimant, Request]):
+class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRequestT]):
     """The base of workloads in which every client repeatedly acquires, uses and releases a lock-like resource.
 
     Attributes:
         resource_class: The type of the resource.
-        invariant: The invariant number with which violation messages start.
-        use_counts: The values from which the number of uses of each grant is drawn.
+        invariant_number: The invariant number with which violation messages start.
+        hold_check_count_choices: The values from which the number of uses of each grant is drawn.
         model: The linearizability model of the resource.
-        largest_request: The request that excludes all other holders, in the format of `choose_request`.
+        exclusive_request: The request that excludes all other holders, in the format of `choose_request`.
         is_shared: Whether several clients may hold the resource at once.
     """
 
-    resource_class: type[Claimant]
-    invariant: ClassVar[str]
-    use_counts: ClassVar[tuple[int, ...]]
+    resource_class: type[LockResourceT]
+    invariant_number: ClassVar[str]
+    hold_check_count_choices: ClassVar[tuple[int, ...]]
     model: ClassVar[type[Model[Any]]] = LockModel
-    largest_request: Request
+    exclusive_request: AcquireRequestT
     is_shared: ClassVar[bool] = False
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
         self.hold_recorder = HoldRecorder(context.recorder, self.path)
 
-    def choose_request(self, rng: Random) -> Request:
+    def choose_request(self, rng: Random) -> AcquireRequestT:
         """Choose the argument of the next acquisition, or return None if the resource takes no argument."""
-        return self.largest_request
+        return self.exclusive_request
 
-    def permits_and_limit(self, ask: Request) -> tuple[int, int]:
+    def permits_and_limit(self, ask: AcquireRequestT) -> tuple[int, int]:
         """Return the number of permits that a request takes, and the total number of permits."""
         return 1, 1
 
-    def hold_scope(self, claimant: Claimant, timeout: float, ask: Request) -> HeldScope[Any]:
+    def hold_context_manager(self, claimant: LockResourceT, timeout: float, ask: AcquireRequestT) -> HeldScope[Any]:
         """Return a context manager that acquires and holds the resource."""
         raise NotImplementedError
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
-        handle = self.era_resource_getter(client, self.path, self.resource_class)
+        handle = self.current_resource_getter(client, self.path, self.resource_class)
         if await handle() is None:
             return  # a member never supported this resource type
         caller, loss = self.recorder.caller(), self.recorder.caller()
@@ -100,7 +100,9 @@ class ExclusionWorkload(ResourceWorkload, Generic[Claimant, Request]):
 
         await self.repeat(rng, lambda _: self.call_and_count(run_step))
 
-    async def acquire_and_hold(self, name: str, claimant: Any, rng: Random, caller: Caller, loss: Caller) -> None:
+    async def acquire_and_hold(
+        self, name: str, claimant: Any, rng: Random, caller: Caller, loss_caller: Caller
+    ) -> None:
         """Acquire, use and release the resource once.
 
         Args:
@@ -112,9 +114,11 @@ class ExclusionWorkload(ResourceWorkload, Generic[Claimant, Request]):
         try:
             async with AsyncExitStack() as scopes:
                 ask = self.choose_request(rng)
-                enter = partial(scopes.enter_async_context, self.hold_scope(claimant, rng.uniform(1, 15), ask))
+                enter = partial(
+                    scopes.enter_async_context, self.hold_context_manager(claimant, rng.uniform(1, 15), ask)
+                )
                 grant: Grant = await record("lock", enter, value=ask, result=lambda grant: grant.token)
-                loss.invoke("lost", value=grant.token, resource=claimant.path)
+                loss_caller.invoke("lost", value=grant.token, resource=claimant.path)
                 was_held = False
                 try:
                     await self.hold(name, claimant, grant, ask, rng)
@@ -124,78 +128,80 @@ class ExclusionWorkload(ResourceWorkload, Generic[Claimant, Request]):
                         was_held = await record("unlock", give_back, value=grant.token)
                 finally:
                     if was_held:
-                        loss.fail("it was given back")
+                        loss_caller.fail("it was given back")
                     else:
-                        loss.info("it may have ended")
+                        loss_caller.info("it may have ended")
         except LostError:
             pass
 
-    async def hold(self, name: str, claimant: Claimant, grant: Grant, ask: Request, rng: Random) -> None:
+    async def hold(self, name: str, claimant: LockResourceT, grant: Grant, ask: AcquireRequestT, rng: Random) -> None:
         """Hold the resource for a random time, and repeatedly record that it is still held.
 
         Raises:
             LostError: If the client has lost the resource.
         """
         share, limit = self.permits_and_limit(ask)
-        use = partial(self.hold_recorder.record_use, name, grant, thing=claimant.path, share=share, limit=limit)
+        use = partial(self.hold_recorder.record_still_held, name, grant, thing=claimant.path, share=share, limit=limit)
         self.hold_recorder.record_grant(name, grant.token, thing=claimant.path)
-        for _ in range(rng.choice(self.use_counts)):
+        for _ in range(rng.choice(self.hold_check_count_choices)):
             if not use():
                 grant.check()  # raises
-            await asyncio.sleep(rng.uniform(0, self.context.hold_interval))
+            await asyncio.sleep(rng.uniform(0, self.context.lock_check_interval_max))
         use()
 
     async def read_final_state(self, client: Copycat) -> None:
         """Acquire every resource that the run used, to check that no departed client still holds it (invariant 20)."""
-        for path in self.era_paths(self.path):
-            scope = self.hold_scope(
-                await client.create(path, self.resource_class), FINAL_ACQUIRE_TIMEOUT_SECONDS, self.largest_request
+        for path in self.rotated_paths_so_far(self.path):
+            scope = self.hold_context_manager(
+                await client.create(path, self.resource_class), FINAL_ACQUIRE_TIMEOUT_SECONDS, self.exclusive_request
             )
             async with AsyncExitStack() as scopes:
                 enter, record = partial(scopes.enter_async_context, scope), self.recorder.caller(path).record
-                grant: Grant = await record("lock", enter, value=self.largest_request, result=lambda grant: grant.token)
-                self.hold_recorder.record_grant(FINAL_READER, grant.token, thing=path)
+                grant: Grant = await record(
+                    "lock", enter, value=self.exclusive_request, result=lambda grant: grant.token
+                )
+                self.hold_recorder.record_grant(FINAL_READER_CLIENT_NAME, grant.token, thing=path)
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        yield check_linearizable(history, cls.path, cls.model(), cls.invariant)
-        yield check_mutual_exclusion(history, cls.path, cls.invariant, is_shared=cls.is_shared)
+        yield check_linearizable(history, cls.path, cls.model(), cls.invariant_number)
+        yield check_mutual_exclusion(history, cls.path, cls.invariant_number, is_shared=cls.is_shared)
 
 
-class LockWorkload(ExclusionWorkload[DistributedLock, None]):
+class LockWorkload(MutualExclusionWorkload[DistributedLock, None]):
     """A workload in which all clients compete for one lock."""
 
     path = "lock"
     resource_class = DistributedLock
-    invariant = "21"
-    use_counts = (1, 2, 10, 40)
-    largest_request = None
+    invariant_number = "21"
+    hold_check_count_choices = (1, 2, 10, 40)
+    exclusive_request = None
 
-    def hold_scope(self, claimant: DistributedLock, timeout: float, ask: None) -> HeldScope[HeldLock]:
+    def hold_context_manager(self, claimant: DistributedLock, timeout: float, ask: None) -> HeldScope[HeldLock]:
         return claimant.hold(timeout=timeout)
 
 
-class ElectionWorkload(ExclusionWorkload[DistributedLeaderElection, None]):
+class ElectionWorkload(MutualExclusionWorkload[DistributedLeaderElection, None]):
     """A workload in which every client campaigns in a leader election, through a context manager or a listener."""
 
     path = "election"
     resource_class = DistributedLeaderElection
-    invariant = "22"
-    use_counts = (1, 2, 10)
-    largest_request = None
+    invariant_number = "22"
+    hold_check_count_choices = (1, 2, 10)
+    exclusive_request = None
 
-    def hold_scope(self, claimant: DistributedLeaderElection, timeout: float, ask: None) -> HeldScope[Term]:
+    def hold_context_manager(self, claimant: DistributedLeaderElection, timeout: float, ask: None) -> HeldScope[Term]:
         return claimant.lead(timeout=timeout)
 
     async def acquire_and_hold(
-        self, name: str, claimant: DistributedLeaderElection, rng: Random, caller: Caller, loss: Caller
+        self, name: str, claimant: DistributedLeaderElection, rng: Random, caller: Caller, loss_caller: Caller
     ) -> None:
         if rng.random() < 0.3:
-            await self._listen(name, claimant, rng.uniform(0, 5))
+            await self._campaign_with_listener(name, claimant, rng.uniform(0, 5))
         else:
-            await super().acquire_and_hold(name, claimant, rng, caller, loss)
+            await super().acquire_and_hold(name, claimant, rng, caller, loss_caller)
 
-    async def _listen(self, name: str, election: DistributedLeaderElection, seconds: float) -> None:
+    async def _campaign_with_listener(self, name: str, election: DistributedLeaderElection, seconds: float) -> None:
         leading = 0  # the epoch in which this client leads, or 0
 
         def won(epoch: int) -> None:
@@ -225,11 +231,11 @@ class ElectionWorkload(ExclusionWorkload[DistributedLeaderElection, None]):
 # -- several holders at a time -----------------------------------------------------------------------------------------
 
 
-class PermitWorkload(ExclusionWorkload[Claimant, PermitRequest]):
+class PermitWorkload(MutualExclusionWorkload[LockResourceT, PermitRequest]):
     """The base of workloads for resources that grant permits to several holders at once."""
 
-    invariant = "21"
-    use_counts = (1, 2, 10, 40)
+    invariant_number = "21"
+    hold_check_count_choices = (1, 2, 10, 40)
     model = SemaphoreModel
     is_shared = True
 
@@ -250,13 +256,13 @@ class SemaphoreWorkload(PermitWorkload["DistributedSemaphore"]):
 
     path = "permits"
     resource_class = DistributedSemaphore
-    largest_request = (3, 3)
+    exclusive_request = (3, 3)
 
     def choose_request(self, rng: Random) -> PermitRequest:
-        permits, limit = self.largest_request
+        permits, limit = self.exclusive_request
         return rng.randint(1, permits), limit
 
-    def hold_scope(
+    def hold_context_manager(
         self, claimant: "DistributedSemaphore", timeout: float, ask: PermitRequest
     ) -> "HeldScope[HeldPermits]":
         permits, limit = ask
@@ -268,21 +274,21 @@ class ReadWriteWorkload(PermitWorkload["DistributedReadWriteLock"]):
 
     path = "rules"
     resource_class = DistributedReadWriteLock
-    largest_request = (LIMIT_MAX, LIMIT_MAX)
+    exclusive_request = (LIMIT_MAX, LIMIT_MAX)
 
     def choose_request(self, rng: Random) -> PermitRequest:
-        return rng.choice(((1, LIMIT_MAX), (1, LIMIT_MAX), self.largest_request))
+        return rng.choice(((1, LIMIT_MAX), (1, LIMIT_MAX), self.exclusive_request))
 
-    def hold_scope(
+    def hold_context_manager(
         self, claimant: "DistributedReadWriteLock", timeout: float, ask: PermitRequest
     ) -> HeldScope[HeldLock]:
-        enter = claimant.write if ask == self.largest_request else claimant.read
+        enter = claimant.write if ask == self.exclusive_request else claimant.read
         return enter(timeout=timeout)
 
 
 # -- keyed locks -------------------------------------------------------------------------------------------------------
 
-ACCOUNTS: Final = ("ann", "bob", "cid")
+LOCK_KEYS: Final = ("ann", "bob", "cid")
 
 
 class KeyedLocksWorkload(ResourceWorkload):
@@ -300,7 +306,7 @@ class KeyedLocksWorkload(ResourceWorkload):
             return
 
         async def run_step() -> None:
-            accounts = rng.sample(ACCOUNTS, rng.choice((1, 2, 2)))
+            accounts = rng.sample(LOCK_KEYS, rng.choice((1, 2, 2)))
             lease = rng.choice((None, None, 1.5))
             scopes = [locks.hold(account, timeout=rng.uniform(1, 15), lease=lease) for account in accounts]
             try:
@@ -316,7 +322,7 @@ class KeyedLocksWorkload(ResourceWorkload):
             self._hold_recorder.record_grant(name, grant.token, thing=account)
         for _ in range(rng.choice((1, 2, 10))):
             for account, grant in held.items():
-                if not self._hold_recorder.record_use(name, grant, thing=account):
+                if not self._hold_recorder.record_still_held(name, grant, thing=account):
                     grant.check()  # raises
             await asyncio.sleep(rng.uniform(0, 0.5))
 
@@ -324,9 +330,9 @@ class KeyedLocksWorkload(ResourceWorkload):
         """Lock all accounts, to check that no departed client still holds one (invariant 20)."""
         if self.is_resource_created:
             locks: DistributedLocks[str] = await client.create(self.path, DistributedLocks[str])
-            async with hold_all(*map(locks.hold, ACCOUNTS), timeout=FINAL_ACQUIRE_TIMEOUT_SECONDS) as held:
-                for account, grant in zip(ACCOUNTS, held, strict=True):
-                    self._hold_recorder.record_grant(FINAL_READER, grant.token, thing=account)
+            async with hold_all(*map(locks.hold, LOCK_KEYS), timeout=FINAL_ACQUIRE_TIMEOUT_SECONDS) as held:
+                for account, grant in zip(LOCK_KEYS, held, strict=True):
+                    self._hold_recorder.record_grant(FINAL_READER_CLIENT_NAME, grant.token, thing=account)
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:

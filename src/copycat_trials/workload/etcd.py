@@ -61,9 +61,9 @@ class EtcdWorkload(ResourceWorkload):
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
-        self._latest_by_client: dict[str, KeyEvent] = {}
+        self._latest_event_by_client: dict[str, KeyEvent] = {}
         self._lease_count = 0
-        self._is_last_written = False
+        self._is_final_key_written = False
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         store: EtcdStore | None = await self.create_when_supported(client, self.path, EtcdStore)
@@ -167,7 +167,7 @@ class EtcdWorkload(ResourceWorkload):
             try:
                 async for _, events in store.follow(latest.kv.mod_revision if latest is not None else 1):
                     for latest in events:
-                        self._latest_by_client[name] = latest
+                        self._latest_event_by_client[name] = latest
                         before = None if latest.prev_kv is None else repr(latest.prev_kv)
                         after = None if latest.is_delete else repr(latest.kv)
                         self.record_note(CHANGE_NOTE, [name, latest.kv.key.decode(), before, after])
@@ -195,13 +195,13 @@ class EtcdWorkload(ResourceWorkload):
             if kv.lease:
                 self.report_violation(f"20: {kv.key!r} still exists, although its lease {kv.lease} has ended")
         await store.put(PutRequest(FINAL_KEY))
-        self._is_last_written = True
+        self._is_final_key_written = True
 
     def is_settled(self) -> bool:
         """Return whether every live watcher has seen the final change."""
-        return not self._is_last_written or all(
+        return not self._is_final_key_written or all(
             latest.kv.key == FINAL_KEY or self.environment.is_dead(name)
-            for name, latest in self._latest_by_client.items()
+            for name, latest in self._latest_event_by_client.items()
         )
 
     @classmethod

@@ -22,13 +22,13 @@ from copycat_trials.workload.work import (
 )
 
 ENTRIES_PATH = "expiring/entries"
-TAKEN_NOTE = "taken"
+TAKEN_ITEM_NOTE = "taken"
 REMAINING_ENTRIES_NOTE = "left"
 
-BACKLOG_SIZES = (8, 24)
+EXPIRING_ITEM_COUNTS = (8, 24)
 TTL_SECONDS = 0.2
-FRESH_ITEMS = 2
-TAKES_PER_ROUND = 2 * FRESH_ITEMS
+NON_EXPIRING_ITEMS_PER_ROUND = 2
+TAKES_PER_ROUND = 2 * NON_EXPIRING_ITEMS_PER_ROUND
 """The number of items that a client tries to take in each round.
 
 It exceeds the number of non-expiring items that the client puts, so that none are left over. A leftover item would stay
@@ -55,13 +55,13 @@ class ExpiryWorkload(ResourceWorkload):
             item = await queue.get(timeout=2 * TTL_SECONDS)
             # Without contact, `get` returns before the cluster knows that the item is done, and the item may come back.
             if queue.session.is_connected and queue.session.session_id == session_id:
-                self.record_note(TAKEN_NOTE, item)
+                self.record_note(TAKEN_ITEM_NOTE, item)
 
         async def run_step(_calls: int) -> None:
             nonlocal rounds
             rounds += 1
-            backlog = [f"{name}-{rounds}-{number}" for number in range(rng.choice(BACKLOG_SIZES))]
-            fresh = [f"{name}-{rounds}-fresh-{number}" for number in range(FRESH_ITEMS)]
+            backlog = [f"{name}-{rounds}-{number}" for number in range(rng.choice(EXPIRING_ITEM_COUNTS))]
+            fresh = [f"{name}-{rounds}-fresh-{number}" for number in range(NON_EXPIRING_ITEMS_PER_ROUND)]
             await self.run_concurrently(
                 [
                     *(partial(queue.put, item, ttl=TTL_SECONDS, timeout=CALL_TIMEOUT_SECONDS) for item in backlog),
@@ -85,7 +85,7 @@ class ExpiryWorkload(ResourceWorkload):
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        taken = Counter(event.value for event in find_notes(history, cls.path, TAKEN_NOTE))
+        taken = Counter(event.value for event in find_notes(history, cls.path, TAKEN_ITEM_NOTE))
         twice = (f"21: {item} was processed {count} times" for item, count in taken.items() if count > 1)
         yield make_check_result(f"{cls.path}: each item done once", len(taken), twice)
         sizes = [event.value for event in find_notes(history, cls.path, REMAINING_ENTRIES_NOTE)]

@@ -28,8 +28,8 @@ from copycat_trials.workload.work import (
     reported_violations,
 )
 
-TEAM_NOTE = "seen"
-CONTESTED_NAME = "the one"  # belongs to whichever client joined under it last
+MEMBER_LIST_NOTE = "seen"
+SHARED_MEMBER_NAME = "the one"  # belongs to whichever client joined under it last
 FINAL_READ_TIMEOUT_SECONDS = 60.0  # longer than any session timeout
 
 
@@ -46,7 +46,7 @@ class GroupWorkload(ResourceWorkload):
         async def run_step() -> None:
             nonlocal number
             number += 1
-            member = rng.choice((name, name, CONTESTED_NAME))
+            member = rng.choice((name, name, SHARED_MEMBER_NAME))
             said = f"{name}-{number}"
             try:
                 async with AsyncExitStack() as scopes:
@@ -64,7 +64,7 @@ class GroupWorkload(ResourceWorkload):
         self, group: DistributedGroup[str], team: Team[str], rng: Random, caller: Caller
     ) -> None:
         for _ in range(rng.choice((1, 3, 10))):
-            self.record_note(TEAM_NOTE, [team.name, team.version, dict(team)])
+            self.record_note(MEMBER_LIST_NOTE, [team.name, team.version, dict(team)])
             ask = partial(group.members, timeout=CALL_TIMEOUT_SECONDS)
             await caller.record("members", ask, result=lambda members: sorted(members.values()))
             await asyncio.sleep(rng.uniform(0, 1))
@@ -92,7 +92,7 @@ class GroupWorkload(ResourceWorkload):
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         teams: dict[int, tuple[tuple[Hashable, Hashable], ...]] = {}  # by version
         violations = [*reported_violations(history, cls.path)]
-        seen = [event.value for event in find_notes(history, cls.path, TEAM_NOTE)]
+        seen = [event.value for event in find_notes(history, cls.path, MEMBER_LIST_NOTE)]
         for name, version, team in seen:
             known = teams.setdefault(version, team)
             if known != team:

@@ -151,7 +151,7 @@ class LedgerListener:
         if self._name in self._workload.listener_recorders:
             self._workload.listener_recorders[self._name].close()
 
-    def check_events_received(self, count: int, what: str) -> None:
+    def check_events_preceded_response(self, count: int, what: str) -> None:
         """Report a violation if a response arrived before the events that must precede it.
 
         Args:
@@ -185,7 +185,7 @@ class Appender:
             position = await self._workload.call_and_count(lambda: record("append", append, value=token))
         except CopycatError:
             return
-        self.listener.check_events_received(position + 1, f"was answered {position}")
+        self.listener.check_events_preceded_response(position + 1, f"was answered {position}")
 
 
 class LedgerWorkload(ResourceWorkload):
@@ -236,7 +236,7 @@ class LedgerWorkload(ResourceWorkload):
 
 # -- the checkers ------------------------------------------------------------------------------------------------------
 
-Append = tuple[Event, Event | None]
+AppendEventPair = tuple[Event, Event | None]
 """The invocation event of an append, and its completion event if there is one."""
 
 
@@ -252,7 +252,7 @@ def check_entries(history: History, path: str, client_of: Callable[[Hashable], s
     """
     ledger = filter_by_path(history, path)
     entries = final_entries(ledger)
-    appends = list(appends_of(ledger))
+    appends = list(pair_append_events(ledger))
     name = f"{path}: exactly once, nothing lost, in order"
     if entries is None:
         return make_check_result(name, 0, [f"25: no client read the final state of {path}"] if appends else [])
@@ -265,7 +265,7 @@ def final_entries(history: History) -> Sequence[Hashable] | None:
     return found[-1] if found else None
 
 
-def appends_of(history: History) -> Iterator[Append]:
+def pair_append_events(history: History) -> Iterator[AppendEventPair]:
     """Return the (invocation, completion) of each append, in order of invocation."""
     found: list[list[Event]] = []
     begun: dict[int | str, list[Event]] = {}
@@ -279,7 +279,7 @@ def appends_of(history: History) -> Iterator[Append]:
 
 
 def _entry_violations(
-    entries: Sequence[Hashable], appends: Sequence[Append], client_of: Callable[[Hashable], str]
+    entries: Sequence[Hashable], appends: Sequence[AppendEventPair], client_of: Callable[[Hashable], str]
 ) -> Iterator[str]:
     for token, count in Counter(entries).items():
         if count > 1:

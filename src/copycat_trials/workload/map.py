@@ -17,7 +17,7 @@ from copycat_trials.workload.work import (
     check_linearizable,
 )
 
-KEYS_PER_ERA = 4
+ACTIVE_KEY_COUNT = 4
 BURST_SIZES = (1, 1, 1, 2, 4)
 
 
@@ -35,7 +35,7 @@ class MapWorkload(ResourceWorkload):
         async def call(caller: Caller) -> None:
             nonlocal number
             number += 1
-            key = f"k{KEYS_PER_ERA * self.context.era + rng.randrange(KEYS_PER_ERA)}"
+            key = f"k{ACTIVE_KEY_COUNT * self.context.era + rng.randrange(ACTIVE_KEY_COUNT)}"
             new = f"{name}-{number}"
             old = seen.get(key)
             action = rng.choice(("put", "put", "get", "get", "cas", "put_if_absent", "remove"))
@@ -69,7 +69,7 @@ class MapWorkload(ResourceWorkload):
     async def read_final_state(self, client: Copycat) -> None:
         values: DistributedMap[str, str] = await client.create(self.path, DistributedMap[str, str])
         caller = self.recorder.caller(self.path)
-        for key in (f"k{number}" for number in range(KEYS_PER_ERA * (self.context.era + 1))):
+        for key in (f"k{number}" for number in range(ACTIVE_KEY_COUNT * (self.context.era + 1))):
             await caller.record("get", partial(values.get, key), key=key)
 
     @classmethod

@@ -21,8 +21,8 @@ from copycat_trials.workload.work import (
     reported_violations,
 )
 
-PRESENT_NOTE = "there"
-SUSPEND_PROBABILITY, SLEEP_SECONDS_MAX = 0.1, 10.0  # sessions time out after 1 to 5 s
+PRESENT_CLIENTS_NOTE = "there"
+SUSPEND_PROBABILITY, SUSPEND_SECONDS_MAX = 0.1, 10.0  # sessions time out after 1 to 5 s
 SETTLE_TIMEOUT_SECONDS = 30  # allows for sessions that are just starting or expiring
 
 
@@ -44,13 +44,13 @@ class PresenceWorkload(ResourceWorkload):
         while self.cluster.invariants.levels.get(machine.type_name, 1) < machine.latest_version:
             if self.context.is_stopped:  # the feature level never rose, so entries would not be restored
                 return
-            await asyncio.sleep(self.context.pace)
+            await asyncio.sleep(self.context.mean_call_interval)
         await self.retry_until_success(partial(online.add, name, mode=PersistenceMode.EPHEMERAL))
         self._registered_clients.append(name)
 
         async def run_step(_: int) -> None:
             if rng.random() < SUSPEND_PROBABILITY:
-                self.cluster.suspend(name, rng.uniform(0, SLEEP_SECONDS_MAX))
+                self.cluster.suspend(name, rng.uniform(0, SUSPEND_SECONDS_MAX))
             await self.call_and_count(partial(online.contains, name, timeout=CALL_TIMEOUT_SECONDS))
 
         await self.repeat(rng, run_step)
@@ -66,14 +66,14 @@ class PresenceWorkload(ResourceWorkload):
             away = self.cluster.stranded()
             alive = {name for name in self._registered_clients if name not in away and not self.cluster.is_dead(name)}
             if there - set(away) == alive:
-                self.record_note(PRESENT_NOTE, sorted(alive))
+                self.record_note(PRESENT_CLIENTS_NOTE, sorted(alive))
                 return
             await asyncio.sleep(1)
         self.report_violation(f"42: {sorted(alive)} are alive and registered, but the set has {sorted(there)}")
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        found = sum(len(event.value) for event in find_notes(history, cls.path, PRESENT_NOTE))
+        found = sum(len(event.value) for event in find_notes(history, cls.path, PRESENT_CLIENTS_NOTE))
         yield make_check_result(
             f"{cls.path}: all live clients are present", found, reported_violations(history, cls.path)
         )

@@ -33,12 +33,12 @@ from copycat_trials.workload.work import (
     make_check_result,
 )
 
-EFFECTS_PATH = "jobs/effects"
-COUNTS_NOTE = "counted"
+COMPLETION_COUNTS_PATH = "jobs/effects"
+COMPLETION_COUNTS_NOTE = "counted"
 REMAINING_ITEM_NOTE = "left"
-ATTEMPTS = 3
+DELIVERY_ATTEMPTS_MAX = 3
 # The fractions of taken items that a transaction completes, and that it tries to complete after their release.
-TRANSACTION_FRACTION, LATE_TRANSACTION_FRACTION = 0.4, 0.15
+TRANSACTION_FRACTION, TRANSACTION_AFTER_RELEASE_FRACTION = 0.4, 0.15
 FINAL_READ_TIMEOUT_SECONDS = 60.0  # longer than any session timeout
 
 
@@ -55,11 +55,11 @@ class QueueWorkload(ResourceWorkload):
         queue: DistributedQueue[str] | None = await self.create_when_supported(client, self.path, DistributedQueue[str])
         if queue is None:
             return
-        effects: DistributedMap[str, int] = await self.create(client, EFFECTS_PATH, DistributedMap[str, int])
+        effects: DistributedMap[str, int] = await self.create(client, COMPLETION_COUNTS_PATH, DistributedMap[str, int])
         caller, loss = self.recorder.caller(self.path), self.recorder.caller(self.path)
         number = 0
 
-        async def hand_on(job: HeldItem[str]) -> None:
+        async def complete_and_put_follow_ups(job: HeldItem[str]) -> None:
             """Complete `job`, count it, and put its follow-up items, all in one transaction."""
             items = [f"{job.item}{mark}" for mark in rng.choice(("a", "ab"))]
 
@@ -76,7 +76,7 @@ class QueueWorkload(ResourceWorkload):
         async def run_step() -> None:
             nonlocal number
             if rng.random() < 0.5:
-                await self._process_one_item(name, queue, rng, caller, loss, hand_on)
+                await self._process_one_item(name, queue, rng, caller, loss, complete_and_put_follow_ups)
                 return
             number += 1
             item = f"{name}-{number}"
@@ -91,7 +91,7 @@ class QueueWorkload(ResourceWorkload):
         queue: DistributedQueue[str],
         rng: Random,
         caller: Caller,
-        loss: Caller,
+        loss_caller: Caller,
         hand_on: Callable[[HeldItem[str]], Awaitable[None]],
     ) -> None:
         """Take one item, and complete or requeue it.
@@ -104,11 +104,11 @@ class QueueWorkload(ResourceWorkload):
         timeout = rng.uniform(0.5, 5)
         try:
             async with AsyncExitStack() as scopes:
-                scope = queue.take(timeout=timeout, attempts=ATTEMPTS, lease=lease)
+                scope = queue.take(timeout=timeout, attempts=DELIVERY_ATTEMPTS_MAX, lease=lease)
                 enter = partial(scopes.enter_async_context, scope)
                 job: HeldItem[str] = await caller.record("take", enter, result=lambda job: [job.token, job.item])
-                loss.invoke("lost", value=job.token)
-                was_held, is_late = False, rng.random() < LATE_TRANSACTION_FRACTION
+                loss_caller.invoke("lost", value=job.token)
+                was_held, is_late = False, rng.random() < TRANSACTION_AFTER_RELEASE_FRACTION
                 try:
                     await self._hold(name, job, rng.choice((0, 0.1, 2.0)))
                     if not is_late and rng.random() < TRANSACTION_FRACTION:
@@ -116,26 +116,26 @@ class QueueWorkload(ResourceWorkload):
                         was_held = True
                     else:
                         has_failed = is_late or rng.random() < 0.1
-                        was_held = await self._finish(queue, job, caller, rng, has_failed=has_failed)
+                        was_held = await self._complete_or_requeue(queue, job, caller, rng, has_failed=has_failed)
                 finally:
                     if was_held:
-                        loss.fail("it was given back, or done")
+                        loss_caller.fail("it was given back, or done")
                     else:
-                        loss.info("it may have ended")
+                        loss_caller.info("it may have ended")
             if is_late:
                 await hand_on(job)  # must be refused, because this client no longer holds the item
         except LostError:
             pass
 
     async def _hold(self, name: str, job: HeldItem[str], seconds: float) -> None:
-        use = partial(self._hold_recorder.record_use, name, job, thing=job.item)
+        use = partial(self._hold_recorder.record_still_held, name, job, thing=job.item)
         self._hold_recorder.record_grant(name, job.token, thing=job.item)
         use()
         await asyncio.sleep(seconds)
         if not use():
             job.check()  # raises
 
-    async def _finish(
+    async def _complete_or_requeue(
         self, queue: DistributedQueue[str], job: HeldItem[str], caller: Caller, rng: Random, *, has_failed: bool
     ) -> bool:
         finish: Callable[..., Awaitable[bool]] = getattr(queue, "finish")  # noqa: B009  # as every release calls it
@@ -157,8 +157,8 @@ class QueueWorkload(ResourceWorkload):
         if not self.is_resource_created:
             return
         queue: DistributedQueue[str] = await client.create(self.path, DistributedQueue[str])
-        effects: DistributedMap[str, int] = await client.create(EFFECTS_PATH, DistributedMap[str, int])
-        self.record_note(COUNTS_NOTE, {item: count async for item, count in effects.items()})
+        effects: DistributedMap[str, int] = await client.create(COMPLETION_COUNTS_PATH, DistributedMap[str, int])
+        self.record_note(COMPLETION_COUNTS_NOTE, {item: count async for item, count in effects.items()})
         missing = items_expected_in_queue(self.recorder.history.only(self.path))
         async for dead in queue.dead():
             self.record_note(REMAINING_ITEM_NOTE, dead.item)
@@ -177,7 +177,7 @@ class QueueWorkload(ResourceWorkload):
         yield check_mutual_exclusion(history, cls.path, "21")
         jobs = history.only(cls.path)
         left = {event.value for event in find_notes(history, cls.path, REMAINING_ITEM_NOTE)}
-        for event in find_notes(history, cls.path, COUNTS_NOTE):
+        for event in find_notes(history, cls.path, COMPLETION_COUNTS_NOTE):
             violations = [
                 f"25: {item} was put, but was not processed and is not in the queue"
                 for item in sorted(items_expected_in_queue(jobs) - left)

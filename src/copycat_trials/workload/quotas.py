@@ -22,12 +22,12 @@ from copycat_trials.workload.work import (
     make_check_result,
 )
 
-ENTRIES_MAX = 5
-KEYS = [f"key {number}" for number in range(4 * ENTRIES_MAX)]
-QUOTA_EXCEEDED_TEXT = f"quota of {ENTRIES_MAX} entries"
+ENTRY_QUOTA = 5
+KEYS = [f"key {number}" for number in range(4 * ENTRY_QUOTA)]
+QUOTA_EXCEEDED_TEXT = f"quota of {ENTRY_QUOTA} entries"
 SIZE_NOTE = "size"
-PUT_REFUSED = "put refused"
-REMOVAL_REFUSED = "removal refused"
+PUT_REFUSED_NOTE = "put refused"
+REMOVAL_REFUSED_NOTE = "removal refused"
 
 ATTEMPTS_MAX = 3
 """The number of consecutive refusals after which a write that fits the quota is reported as a violation.
@@ -46,19 +46,19 @@ class QuotasWorkload(ResourceWorkload):
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
-        self._is_limited = False
+        self._is_quota_set = False
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         limited: DistributedMap[str, int] = await self.create(client, self.path, DistributedMap[str, int])
         while not self.context.is_stopped:
             try:
-                await client.access.set_quota(path=self.path, entries=ENTRIES_MAX)
+                await client.access.set_quota(path=self.path, entries=ENTRY_QUOTA)
                 break
             except CopycatError:  # may never succeed, if late members keep the feature level down
                 await self.sleep_unless_stopped(RETRY_SECONDS)
         else:
             return
-        self._is_limited = True
+        self._is_quota_set = True
 
         async def put() -> None:
             try:
@@ -66,7 +66,7 @@ class QuotasWorkload(ResourceWorkload):
                 await limited.put(rng.choice(KEYS), 1, timeout=CALL_TIMEOUT_SECONDS)
             except OverloadedError as error:
                 if QUOTA_EXCEEDED_TEXT in str(error):
-                    self.record_note(PUT_REFUSED, name)
+                    self.record_note(PUT_REFUSED_NOTE, name)
 
         async def run_step(calls: int) -> None:
             if rng.random() < PUT_PROBABILITY:
@@ -80,13 +80,13 @@ class QuotasWorkload(ResourceWorkload):
                     if QUOTA_EXCEEDED_TEXT not in str(error):
                         break
             else:
-                self.record_note(REMOVAL_REFUSED, name)
+                self.record_note(REMOVAL_REFUSED_NOTE, name)
             self.record_note(SIZE_NOTE, await limited.size(timeout=CALL_TIMEOUT_SECONDS))
 
         await self.repeat(rng, run_step, bursts=(1, 1, 8))
 
     async def read_final_state(self, client: Copycat) -> None:
-        if self._is_limited:
+        if self._is_quota_set:
             limited: DistributedMap[str, int] = await client.create(self.path, DistributedMap[str, int])
             self.record_note(SIZE_NOTE, await limited.size())
 
@@ -94,10 +94,10 @@ class QuotasWorkload(ResourceWorkload):
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         sizes, refused, kept = (
             [event.value for event in find_notes(history, cls.path, f)]
-            for f in (SIZE_NOTE, PUT_REFUSED, REMOVAL_REFUSED)
+            for f in (SIZE_NOTE, PUT_REFUSED_NOTE, REMOVAL_REFUSED_NOTE)
         )
         beyond = (
-            f"43: there were {size} entries, but the quota is {ENTRIES_MAX}" for size in sizes if size > ENTRIES_MAX
+            f"43: there were {size} entries, but the quota is {ENTRY_QUOTA}" for size in sizes if size > ENTRY_QUOTA
         )
         yield make_check_result(f"{cls.path}: no more than the quota", len(sizes), beyond)
         yield make_check_result(
@@ -105,13 +105,13 @@ class QuotasWorkload(ResourceWorkload):
         )
 
 
-BYTES_MAX = 6000
-BALLAST_BYTES = 1000
+BYTE_QUOTA = 6000
+BASELINE_ENTRY_BYTES = 1000
 VALUE_BYTES = 400
 OVERWRITTEN_MAP_COUNT = 3
 """The number of maps in the byte quota workload. Each has one entry, which all clients overwrite."""
 
-USED_BYTES_MAX = BALLAST_BYTES + OVERWRITTEN_MAP_COUNT * VALUE_BYTES + 500  # including the snapshot's overhead
+USED_BYTES_MAX = BASELINE_ENTRY_BYTES + OVERWRITTEN_MAP_COUNT * VALUE_BYTES + 500  # including the snapshot's overhead
 
 USAGE_QUERY_PROBABILITY = 0.15
 """The probability that a client queries the quota usage after a burst of writes.
@@ -120,7 +120,7 @@ Each query makes the leader recount the usage. The probability is low, so that t
 reach the quota between queries.
 """
 
-OVERWRITE_REFUSED = "overwrite refused"
+OVERWRITE_REFUSED_NOTE = "overwrite refused"
 USED_BYTES_NOTE = "used"
 
 
@@ -138,10 +138,12 @@ class ByteQuotasWorkload(ResourceWorkload):
             await self.create(client, f"{self.path}/{number}", DistributedMap[int, bytes])
             for number in range(OVERWRITTEN_MAP_COUNT + 1)
         ]
-        await self.retry_until_success(partial(ballast.put, 0, bytes(BALLAST_BYTES), timeout=CALL_TIMEOUT_SECONDS))
+        await self.retry_until_success(
+            partial(ballast.put, 0, bytes(BASELINE_ENTRY_BYTES), timeout=CALL_TIMEOUT_SECONDS)
+        )
         while not self.context.is_stopped:
             try:
-                await client.access.set_quota(path=self.path, size_bytes=BYTES_MAX)
+                await client.access.set_quota(path=self.path, size_bytes=BYTE_QUOTA)
                 break
             except CopycatError:  # may never succeed, if late members keep the feature level down
                 await self.sleep_unless_stopped(RETRY_SECONDS)
@@ -154,7 +156,7 @@ class ByteQuotasWorkload(ResourceWorkload):
                 except OverloadedError as error:
                     if f"path {self.path}" not in str(error):
                         raise
-            self.record_note(OVERWRITE_REFUSED, name)
+            self.record_note(OVERWRITE_REFUSED_NOTE, name)
 
         async def run_step(calls: int) -> None:
             await self.run_concurrently([overwrite] * calls)
@@ -169,11 +171,11 @@ class ByteQuotasWorkload(ResourceWorkload):
         used = [event.value for event in find_notes(history, cls.path, USED_BYTES_NOTE)]
         violations = [
             f"43: {event.value} was refused a write that fits the quota"
-            for event in find_notes(history, cls.path, OVERWRITE_REFUSED)
+            for event in find_notes(history, cls.path, OVERWRITE_REFUSED_NOTE)
         ]
         violations += (
             f"43: the leader reported {size} bytes, which the path never held"
             for size in used
-            if not BALLAST_BYTES <= size <= USED_BYTES_MAX
+            if not BASELINE_ENTRY_BYTES <= size <= USED_BYTES_MAX
         )
         yield make_check_result(f"{cls.path}: only complete counts are seen", len(used), violations)

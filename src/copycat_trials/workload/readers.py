@@ -21,7 +21,7 @@ from copycat.raft.client.backup import fetch_backup
 from copycat.raft.protocol.rights import AdminCommand, Mode
 from copycat.testing.history import History
 from copycat.testing.simulator.cluster import SimulatedCluster
-from copycat_trials.workload.rights import LIVENESS_CHECK_PATH, open_guest
+from copycat_trials.workload.rights import LIVENESS_CHECK_PATH, open_unprivileged_client
 from copycat_trials.workload.work import (
     CALL_TIMEOUT_SECONDS,
     RETRY_SECONDS,
@@ -73,7 +73,7 @@ class ReadersWorkload(ResourceWorkload):
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
-        self._has_guests = False
+        self._has_opened_guest_clients = False
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         cluster = self.environment
@@ -91,8 +91,8 @@ class ReadersWorkload(ResourceWorkload):
             lambda: access.grant(guest, LIVENESS_CHECK_PATH, Right.READ | Right.WRITE | Right.CREATE)
         )
         await self.retry_until_success(lambda: access.grant(guest, path, Right.READ))
-        other = await open_guest(cluster, name, guest)
-        self._has_guests = True
+        other = await open_unprivileged_client(cluster, name, guest)
+        self._has_opened_guest_clients = True
         cluster.run_on(name, self._listen(guest, other, path))
         number = 0
 
@@ -152,7 +152,7 @@ class ReadersWorkload(ResourceWorkload):
             pass
 
     async def read_final_state(self, client: Copycat) -> None:
-        if self._has_guests:
+        if self._has_opened_guest_clients:
             for act in (await client.access.log()).acts:
                 self.record_note(ADMIN_COMMAND_NOTE, [act.index, act.caller, act.act, [*act.arguments]])
 
@@ -170,7 +170,7 @@ class ReadersWorkload(ResourceWorkload):
         )
 
 
-def _unreported_gap_violations(seen: Iterable[tuple[str, str, int]]) -> Iterator[str]:
+def _unreported_gap_violations(message_notes: Iterable[tuple[str, str, int]]) -> Iterator[str]:
     """Yield a violation for each listener that missed or reordered messages without being notified of a gap.
 
     Args:
@@ -178,7 +178,7 @@ def _unreported_gap_violations(seen: Iterable[tuple[str, str, int]]) -> Iterator
     """
     published: dict[str, set[int]] = {}
     spans: dict[str, list[list[int]]] = {}  # by guest: the messages received between two gaps
-    for what, guest, number in seen:
+    for what, guest, number in message_notes:
         if what == PUBLISHED:
             published.setdefault(guest, set()).add(number)
         elif what == GAP_REPORTED:

@@ -43,8 +43,8 @@ BURST_SIZES = (1, 2, 4)
 READ_FRACTION = 0.6
 READ_TIMEOUT_SECONDS = 5.0
 UNKNOWN_POSITION = -1  # for an append that was not acknowledged
-INDICES_NOTE: Final = "indices"
-STALENESS_FACT: Final = "staleness_seconds"
+ENTRY_LOG_INDICES_NOTE: Final = "indices"
+STALENESS_METADATA_KEY: Final = "staleness_seconds"
 """The key in a history's header that gives the allowed staleness of SERIALIZABLE reads, in seconds.
 
 If a history lacks this key, the allowed staleness is computed from the default Raft timeouts.
@@ -79,9 +79,9 @@ class ReadsWorkload(ResourceWorkload):
             record = self.recorder.caller(self.path).record
             await record("append", partial(ledger.append, token, timeout=CALL_TIMEOUT_SECONDS), value=token)
 
-        async def look() -> None:
+        async def read_summary() -> None:
             found = await record_read(self, name, ledger, rng.choice(list(INVARIANT_BY_CONSISTENCY)))
-            listener.check_events_received(found.count, f"saw {found.count} entries at {found.index}")
+            listener.check_events_preceded_response(found.count, f"saw {found.count} entries at {found.index}")
 
         async def run_step(call: Callable[[], Awaitable[object]], calls: int) -> None:
             await listener.listen()
@@ -89,26 +89,26 @@ class ReadsWorkload(ResourceWorkload):
 
         await asyncio.gather(
             self.repeat(rng, partial(run_step, append), bursts=BURST_SIZES, share=1 - READ_FRACTION),
-            self.repeat(rng, partial(run_step, look), bursts=BURST_SIZES, share=READ_FRACTION),
+            self.repeat(rng, partial(run_step, read_summary), bursts=BURST_SIZES, share=READ_FRACTION),
         )
 
     async def read_final_state(self, client: Copycat) -> None:
         ledger: Ledger = await client.create(self.path, Ledger)
-        self.record_note(INDICES_NOTE, await ledger.indices())
+        self.record_note(ENTRY_LOG_INDICES_NOTE, await ledger.indices())
         await self.recorder.caller(self.path).record("read", ledger.read)
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         knowledge = ReadAnalysis(history.only(cls.path))
-        staleness = history.facts.get(STALENESS_FACT, staleness_seconds(RaftConfig()))
-        indices = [index for event in find_notes(history, cls.path, INDICES_NOTE) for index in event.value]
+        staleness = history.facts.get(STALENESS_METADATA_KEY, staleness_seconds(RaftConfig()))
+        indices = [index for event in find_notes(history, cls.path, ENTRY_LOG_INDICES_NOTE) for index in event.value]
         entries = final_entries(history.only(cls.path))
         violations = [*reported_violations(history, cls.path), *knowledge.find_stale_reads(staleness)]
         if entries is not None:
             violations += knowledge.find_incorrect_reads(indices, [str(entry) for entry in entries])
         yield make_check_result(
             f"{cls.path}: reads are consistent and recent enough",
-            len(knowledge.reads) + len(knowledge.stale_reads),
+            len(knowledge.reads) + len(knowledge.single_member_reads),
             violations,
         )
 
@@ -142,7 +142,7 @@ class ReadResult:
     Attributes:
         seen_by_any_client: The newest state that any client had observed when the read was invoked.
         seen_by_this_client: The newest state that this client had observed when the read completed.
-        earlier_appends: The number of appends that this client had invoked before the read.
+        earlier_append_count: The number of appends that this client had invoked before the read.
         invoked_at: The time of the invocation, in nanoseconds.
     """
 
@@ -151,7 +151,7 @@ class ReadResult:
     summary: LedgerSummary
     seen_by_any_client: LedgerSummary
     seen_by_this_client: LedgerSummary
-    earlier_appends: int
+    earlier_append_count: int
     invoked_at: int
 
     def __str__(self) -> str:
@@ -163,18 +163,20 @@ class ReadAnalysis:
 
     def __init__(self, history: History) -> None:
         self.reads: list[ReadResult] = []
-        self._newest_seen = LedgerSummary()
-        self._newest_seen_history = [
-            (0, self._newest_seen)
+        self._newest_observed_summary = LedgerSummary()
+        self._newest_observed_summary_timeline = [
+            (0, self._newest_observed_summary)
         ]  # (time in ns, state) for each increase of the newest observed state
-        self._newest_seen_by_client: dict[str, LedgerSummary] = defaultdict(LedgerSummary)  # by client
+        self._newest_observed_summary_by_client: dict[str, LedgerSummary] = defaultdict(LedgerSummary)  # by client
         self._append_positions: dict[str, list[int]] = defaultdict(list)  # by client, in call order
         self._open_appends: dict[
             int | str, tuple[str, int]
         ] = {}  # by process: the client, and the number of its append
         # By process: the invocation, the newest state seen by then, and the client's number of earlier appends.
         self._open_reads: dict[int | str, tuple[Event, LedgerSummary, int]] = {}
-        self.stale_reads: list[tuple[ReadResult, float | None]] = []  # with the staleness that the member reported
+        self.single_member_reads: list[
+            tuple[ReadResult, float | None]
+        ] = []  # with the staleness that the member reported
         for event in history.events:
             if event.f == "append":
                 self._add_append_event(event)
@@ -195,7 +197,11 @@ class ReadAnalysis:
 
     def _add_read_event(self, event: Event) -> None:
         if event.type == INVOKE:
-            self._open_reads[event.process] = event, self._newest_seen, len(self._append_positions[event.value[0]])
+            self._open_reads[event.process] = (
+                event,
+                self._newest_observed_summary,
+                len(self._append_positions[event.value[0]]),
+            )
         elif event.type == OK:
             question, told, before = self._open_reads[event.process]
             name, level = question.value
@@ -204,8 +210,8 @@ class ReadAnalysis:
                 level=ConsistencyLevel[level],
                 summary=LedgerSummary(*event.value),
                 seen_by_any_client=told,
-                seen_by_this_client=self._newest_seen_by_client[name],
-                earlier_appends=before,
+                seen_by_this_client=self._newest_observed_summary_by_client[name],
+                earlier_append_count=before,
                 invoked_at=question.time,
             )
             self.reads.append(answer)
@@ -213,7 +219,7 @@ class ReadAnalysis:
 
     def _add_stale_read_event(self, event: Event) -> None:
         if event.type == INVOKE:
-            self._open_reads[event.process] = event, self._newest_seen, 0
+            self._open_reads[event.process] = event, self._newest_observed_summary, 0
         elif event.type == OK:
             question, told, _ = self._open_reads[event.process]
             *look, age = event.value
@@ -223,19 +229,19 @@ class ReadAnalysis:
                 summary=LedgerSummary(*look),
                 seen_by_any_client=told,
                 seen_by_this_client=LedgerSummary(),
-                earlier_appends=0,
+                earlier_append_count=0,
                 invoked_at=question.time,
             )
-            self.stale_reads.append((answer, age))
+            self.single_member_reads.append((answer, age))
 
     def _record_observation(self, client: str, look: LedgerSummary, time: int) -> None:
-        self._newest_seen_by_client[client], told = (
-            _newest_of(self._newest_seen_by_client[client], look),
-            _newest_of(self._newest_seen, look),
+        self._newest_observed_summary_by_client[client], told = (
+            _newest_of(self._newest_observed_summary_by_client[client], look),
+            _newest_of(self._newest_observed_summary, look),
         )
-        if told != self._newest_seen:
-            self._newest_seen = told
-            self._newest_seen_history.append((time, told))
+        if told != self._newest_observed_summary:
+            self._newest_observed_summary = told
+            self._newest_observed_summary_timeline.append((time, told))
 
     def staleness_of(self, answer: ReadResult) -> float:
         """Return how stale a read was, in seconds.
@@ -243,10 +249,12 @@ class ReadAnalysis:
         This is the time from the first observation of a newer state, by any client, to the invocation of the read. It
         is 0 if no newer state had been observed by then.
         """
-        at = bisect_right(self._newest_seen_history, False, key=lambda known: _is_older(answer.summary, known[1]))
+        at = bisect_right(
+            self._newest_observed_summary_timeline, False, key=lambda known: _is_older(answer.summary, known[1])
+        )
         return (
-            max(0, answer.invoked_at - self._newest_seen_history[at][0]) / 1e9
-            if at < len(self._newest_seen_history)
+            max(0, answer.invoked_at - self._newest_observed_summary_timeline[at][0]) / 1e9
+            if at < len(self._newest_observed_summary_timeline)
             else 0.0
         )
 
@@ -271,7 +279,7 @@ class ReadAnalysis:
                 )
             if _is_older(answer.summary, shown):
                 yield f"13: {answer}, after it had already seen {shown.count} entries at {shown.index}"
-        for answer, known_age in self.stale_reads:
+        for answer, known_age in self.single_member_reads:
             if known_age is not None and (age := self.staleness_of(answer)) > known_age + staleness:
                 yield f"46: {answer}, with a reported age of {known_age:.3f} s, but a true age of {age:.3f} s"
 
@@ -283,13 +291,15 @@ class ReadAnalysis:
         """
         # For each client and each n: the minimum length of the ledger after the client's first n appends.
         own = {name: [0, *accumulate((at + 1 for at in mine), max)] for name, mine in self._append_positions.items()}
-        for answer in [*self.reads, *(alone for alone, _ in self.stale_reads)]:
+        for answer in [*self.reads, *(alone for alone, _ in self.single_member_reads)]:
             look = answer.summary
             count = bisect_right(indices, look.index)
             if look.count != count or look.last != (entries[count - 1] if count else ""):
                 yield f"13: {answer}, ending with {look.last!r}, but the log has {count} entries up to that index"
-            if answer.earlier_appends and look.count < own[answer.client][answer.earlier_appends]:
-                yield f"13: {answer}, but it had already appended entry {own[answer.client][answer.earlier_appends]}"
+            if answer.earlier_append_count and look.count < own[answer.client][answer.earlier_append_count]:
+                yield (
+                    f"13: {answer}, but it had already appended entry {own[answer.client][answer.earlier_append_count]}"
+                )
 
 
 def _is_older(look: LedgerSummary, other: LedgerSummary) -> bool:

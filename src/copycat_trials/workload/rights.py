@@ -52,7 +52,7 @@ class RightsWorkload(ResourceWorkload):
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
-        self._has_guests = False
+        self._has_opened_guest_clients = False
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         guest = f"{name}-guest"
@@ -66,9 +66,9 @@ class RightsWorkload(ResourceWorkload):
             while not await self._try_call(begin):  # may never succeed, if late members keep the feature level down
                 if self.context.is_stopped:
                     return
-        ledger = await self.create(await open_guest(self.environment, name, guest), PATH, Ledger)
+        ledger = await self.create(await open_unprivileged_client(self.environment, name, guest), PATH, Ledger)
         number = 0
-        self._has_guests = True
+        self._has_opened_guest_clients = True
 
         async def append() -> None:
             nonlocal number
@@ -102,7 +102,7 @@ class RightsWorkload(ResourceWorkload):
         return True
 
     async def read_final_state(self, client: Copycat) -> None:
-        if not self._has_guests:
+        if not self._has_opened_guest_clients:
             return
         ledger: Ledger = await client.create(PATH, Ledger)
         for entry, index in zip(await ledger.read(), await ledger.indices(), strict=True):
@@ -125,7 +125,7 @@ class RightsWorkload(ResourceWorkload):
         yield make_check_result(f"{cls.path}: refused", sum(1 for _ in find_notes(history, cls.path, REFUSED_NOTE)), ())
 
 
-async def open_guest(environment: ClientEnvironment, name: str, guest: str) -> Copycat:
+async def open_unprivileged_client(environment: ClientEnvironment, name: str, guest: str) -> Copycat:
     """Open a client with the certificate of the user `guest`, in the process of the client `name`."""
     if not isinstance(environment, SimulatedCluster):
         raise ConfigurationError("guests need certificates, which only a simulated cluster provides")

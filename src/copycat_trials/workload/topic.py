@@ -12,7 +12,7 @@ from copycat.testing.history import OK, History
 from copycat.util.listeners import Listener
 from copycat_trials.workload.work import (
     CALL_TIMEOUT_SECONDS,
-    FINAL_READER,
+    FINAL_READER_CLIENT_NAME,
     CheckResult,
     ResourceWorkload,
     WorkloadContext,
@@ -34,7 +34,7 @@ class TopicWorkload(ResourceWorkload):
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
-        self._finished_clients: set[str] = set()
+        self._clients_with_final_message: set[str] = set()
         # `send_final_messages` sets this function.
         self._publish_final_message: Callable[[], CoroutineOf[None]] | None = None
         self._final_message_sent_at = 0.0
@@ -65,7 +65,7 @@ class TopicWorkload(ResourceWorkload):
         def on_message(message: str) -> None:
             listener_recorder.on_value(message)
             if message.startswith(FINAL_MESSAGE):
-                self._finished_clients.add(name)
+                self._clients_with_final_message.add(name)
 
         def listen_again() -> None:
             listener_recorder.close()
@@ -93,14 +93,17 @@ class TopicWorkload(ResourceWorkload):
 
     def is_settled(self) -> bool:
         """Return whether every live client has received a final message. If not, periodically publish another."""
-        if all(name in self._finished_clients or self.environment.is_dead(name) for name in self.listener_recorders):
+        if all(
+            name in self._clients_with_final_message or self.environment.is_dead(name)
+            for name in self.listener_recorders
+        ):
             return True
         if (
             self._publish_final_message is not None
             and self.environment.now >= self._final_message_sent_at + FINAL_MESSAGE_RETRY_SECONDS
         ):
             self._final_message_sent_at = self.environment.now
-            self.environment.run_on(FINAL_READER, self._publish_final_message())
+            self.environment.run_on(FINAL_READER_CLIENT_NAME, self._publish_final_message())
         return False
 
     @classmethod

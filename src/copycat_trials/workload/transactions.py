@@ -16,7 +16,7 @@ from copycat.testing.history import FAIL, OK, History
 from copycat.transaction import Transaction
 from copycat_trials.workload.work import (
     CALL_TIMEOUT_SECONDS,
-    FINAL_READER,
+    FINAL_READER_CLIENT_NAME,
     CheckResult,
     ResourceWorkload,
     WorkloadContext,
@@ -33,7 +33,7 @@ ACCOUNTS_PER_MAP = 3
 READ_ONLY_FRACTION = 0.3
 BURST_SIZES = (1, 1, 3)
 
-Account = DistributedMap[int, int]
+AccountBalanceMap = DistributedMap[int, int]
 
 
 class TransactionsWorkload(ResourceWorkload):
@@ -46,11 +46,11 @@ class TransactionsWorkload(ResourceWorkload):
         self._transfer_count = 0
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
-        left: Account = await self.create(client, LEFT_MAP_PATH, DistributedMap[int, int])
-        right: Account = await self.create(client, RIGHT_MAP_PATH, DistributedMap[int, int])
+        left: AccountBalanceMap = await self.create(client, LEFT_MAP_PATH, DistributedMap[int, int])
+        right: AccountBalanceMap = await self.create(client, RIGHT_MAP_PATH, DistributedMap[int, int])
         names: DistributedSet[str] = await self.create(client, TRANSFER_IDS_PATH, DistributedSet[str])
 
-        async def move() -> None:
+        async def transfer_amount() -> None:
             number = f"{name}-{self._transfer_count}"
             self._transfer_count += 1
             source, sink, amount = (
@@ -77,11 +77,13 @@ class TransactionsWorkload(ResourceWorkload):
             if rng.random() < READ_ONLY_FRACTION:
                 await self.call_and_count(lambda: self._record_total(name, client, left, right))
             else:
-                await asyncio.gather(*(move() for _ in range(calls)))
+                await asyncio.gather(*(transfer_amount() for _ in range(calls)))
 
         await self.repeat(rng, run_step, bursts=BURST_SIZES)
 
-    async def _record_total(self, name: str, client: Copycat, left: Account, right: Account) -> None:
+    async def _record_total(
+        self, name: str, client: Copycat, left: AccountBalanceMap, right: AccountBalanceMap
+    ) -> None:
         async def add_up(t: Transaction) -> int:
             maps = t.use(left), t.use(right)
             return sum([await each.get(account) or 0 for account in range(ACCOUNTS_PER_MAP) for each in maps])
@@ -90,12 +92,12 @@ class TransactionsWorkload(ResourceWorkload):
         self.record_note(SUM_NOTE, [name, found])
 
     async def read_final_state(self, client: Copycat) -> None:
-        left: Account = await client.create(LEFT_MAP_PATH, DistributedMap[int, int])
-        right: Account = await client.create(RIGHT_MAP_PATH, DistributedMap[int, int])
+        left: AccountBalanceMap = await client.create(LEFT_MAP_PATH, DistributedMap[int, int])
+        right: AccountBalanceMap = await client.create(RIGHT_MAP_PATH, DistributedMap[int, int])
         names: DistributedSet[str] = await client.create(TRANSFER_IDS_PATH, DistributedSet[str])
         self.record_note(APPLIED_TRANSFERS_NOTE, [name async for name in names.members()])
         amounts = [amount for each in (left, right) async for amount in each.values()]
-        self.record_note(SUM_NOTE, [FINAL_READER, sum(amounts)])
+        self.record_note(SUM_NOTE, [FINAL_READER_CLIENT_NAME, sum(amounts)])
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:

@@ -25,7 +25,7 @@ from copycat_trials.workload.work import (
 )
 
 KEY = "by mistake"
-MISTAKE_NOTE = "mistake"
+INVALID_CALL_NOTE = "mistake"
 REFUSAL_TIMEOUT_SECONDS = 1.0  # ample for a call that sends nothing
 LOCAL_ERROR_TYPES = (ConfigurationError, UsageError)
 """The errors that the client raises locally. Any other error means that the call reached a cluster."""
@@ -51,20 +51,20 @@ class TwoClustersWorkload(ResourceWorkload):
         theirs = await other.create(self.path, TextMap)
         lock = await other.create(f"lock of {name}", DistributedLock)
 
-        async def guard() -> None:
+        async def write_with_foreign_guard() -> None:
             async with lock.hold(timeout=1) as held:
                 await mine.put(KEY, name, guard=held)
 
         mistakes: dict[str, Callable[[], Awaitable[object]]] = {
-            "a handle of another cluster": lambda: _write(client, theirs, name),
-            "a handle in another cluster": lambda: _write(other, mine, name),
-            "a guard of another cluster": guard,
+            "a handle of another cluster": lambda: _write_in_transaction(client, theirs, name),
+            "a handle in another cluster": lambda: _write_in_transaction(other, mine, name),
+            "a guard of another cluster": write_with_foreign_guard,
             "a transaction that has ended": lambda: _write_after_commit(other, theirs, name),
         }
 
         async def run_step(_: int) -> None:
             what = rng.choice(list(mistakes))
-            self.record_note(MISTAKE_NOTE, what)
+            self.record_note(INVALID_CALL_NOTE, what)
             try:
                 async with asyncio.timeout(REFUSAL_TIMEOUT_SECONDS):
                     await mistakes[what]()
@@ -87,11 +87,11 @@ class TwoClustersWorkload(ResourceWorkload):
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        mistakes = sum(1 for _ in find_notes(history, cls.path, MISTAKE_NOTE))
+        mistakes = sum(1 for _ in find_notes(history, cls.path, INVALID_CALL_NOTE))
         yield make_check_result(f"{cls.path}: refused", mistakes, reported_violations(history, cls.path))
 
 
-async def _write(cc: Copycat, texts: TextMap, value: str) -> None:
+async def _write_in_transaction(cc: Copycat, texts: TextMap, value: str) -> None:
     async def write(t: Transaction) -> None:
         t.use(texts).put(KEY, value)
 

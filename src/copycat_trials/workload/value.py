@@ -33,8 +33,8 @@ class ValueWorkload(ResourceWorkload):
     path = "value"
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
-        find_value = self.era_resource_getter(client, self.path, DistributedAtomicValue[str])
-        find_counter = self.era_resource_getter(client, COUNTER_PATH, DistributedAtomicValue[int])
+        find_value = self.current_resource_getter(client, self.path, DistributedAtomicValue[str])
+        find_counter = self.current_resource_getter(client, COUNTER_PATH, DistributedAtomicValue[int])
         await find_value()
         await find_counter()
         caller = self.recorder.caller()
@@ -71,10 +71,10 @@ class ValueWorkload(ResourceWorkload):
 
     async def read_final_state(self, client: Copycat) -> None:
         record = self.recorder.caller().record
-        for path in self.era_paths(self.path):
+        for path in self.rotated_paths_so_far(self.path):
             value: DistributedAtomicValue[str] = await client.create(path, DistributedAtomicValue[str])
             await record("get", value.get, resource=path)
-        for path in self.era_paths(COUNTER_PATH):
+        for path in self.rotated_paths_so_far(COUNTER_PATH):
             counter: DistributedAtomicValue[int] = await client.create(path, DistributedAtomicValue[int])
             await record("get", counter.get, resource=path, result=zero_if_none)
 

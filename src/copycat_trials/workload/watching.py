@@ -19,7 +19,7 @@ from copycat.resource import PersistenceMode
 from copycat.testing.history import History
 from copycat_trials.workload.work import (
     CALL_TIMEOUT_SECONDS,
-    FINAL_READER,
+    FINAL_READER_CLIENT_NAME,
     RETRY_SECONDS,
     CheckResult,
     ResourceWorkload,
@@ -39,7 +39,7 @@ REWATCH_PROBABILITY = 0.05  # after each change, a watcher may restart its watch
 
 Change = tuple[str, str | None, str | None]
 """A change to a map, as (key, old value, new value)."""
-VersionChanges = tuple[int, Sequence[Change]]
+VersionWithChanges = tuple[int, Sequence[Change]]
 """A version of the map, and the changes that produced it."""
 
 
@@ -50,8 +50,8 @@ class WatchWorkload(ResourceWorkload):
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
-        self._latest_by_client: dict[str, VersionChanges] = {}
-        self._is_last_written = False
+        self._latest_changes_by_client: dict[str, VersionWithChanges] = {}
+        self._is_final_key_written = False
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         flags: DistributedMap[str, str] = await self.create(client, self.path, DistributedMap[str, str])
@@ -85,16 +85,16 @@ class WatchWorkload(ResourceWorkload):
         The watcher occasionally sleeps to fall behind, or starts a new watch from its last version, as a restarted
         program would.
         """
-        latest: VersionChanges | None = None
-        while latest is None or not _is_last(latest):
+        latest: VersionWithChanges | None = None
+        while latest is None or not _is_final_key_change(latest):
             try:
                 async for changes in flags.watch(after=latest[0] if latest is not None else None):
                     latest = changes[0].version, [(each.key, each.old, each.new) for each in changes]
-                    self._latest_by_client[name] = latest
+                    self._latest_changes_by_client[name] = latest
                     self.record_note(CHANGE_NOTE, [name, *latest])
                     if rng.random() < LAG_PROBABILITY:
                         await self.sleep_unless_stopped(rng.uniform(0, LAG_SECONDS_MAX))
-                    if rng.random() < REWATCH_PROBABILITY or _is_last(latest):
+                    if rng.random() < REWATCH_PROBABILITY or _is_final_key_change(latest):
                         break
             except WatchGapError as error:
                 self.report_violation(f"38: {name} was notified of a gap, although all changes are retained: {error}")
@@ -123,21 +123,22 @@ class WatchWorkload(ResourceWorkload):
         flags: DistributedMap[str, str] = await client.create(self.path, DistributedMap[str, str])
         try:
             async with flags.mirror() as local:
-                self._record_mirror(FINAL_READER, local)
+                self._record_mirror(FINAL_READER_CLIENT_NAME, local)
         except NotYetSupportedError:
             return
         await flags.put(FINAL_KEY, "")
-        self._is_last_written = True
+        self._is_final_key_written = True
 
     def is_settled(self) -> bool:
         """Return whether every live client that has seen any change has also seen the final change."""
-        return not self._is_last_written or all(
-            _is_last(latest) or self.environment.is_dead(name) for name, latest in self._latest_by_client.items()
+        return not self._is_final_key_written or all(
+            _is_final_key_change(latest) or self.environment.is_dead(name)
+            for name, latest in self._latest_changes_by_client.items()
         )
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        seen: dict[str, list[VersionChanges]] = {}  # by client
+        seen: dict[str, list[VersionWithChanges]] = {}  # by client
         for event in find_notes(history, cls.path, CHANGE_NOTE):
             name, version, changes = event.value
             seen.setdefault(name, []).append((version, changes))
@@ -151,7 +152,7 @@ class WatchWorkload(ResourceWorkload):
         )
 
 
-def _gap_violations(seen: Mapping[str, Sequence[VersionChanges]]) -> Iterator[str]:
+def _gap_violations(seen: Mapping[str, Sequence[VersionWithChanges]]) -> Iterator[str]:
     """Yield a violation for each watcher that missed a change which another watcher saw."""
     whole = dict(step for steps in seen.values() for step in steps)
     versions = sorted(whole)
@@ -162,7 +163,7 @@ def _gap_violations(seen: Mapping[str, Sequence[VersionChanges]]) -> Iterator[st
 
 
 def _consistency_violations(
-    seen: Mapping[str, Sequence[VersionChanges]], copies: Iterable[tuple[str, int, Iterable[tuple[str, str]]]]
+    seen: Mapping[str, Sequence[VersionWithChanges]], copies: Iterable[tuple[str, int, Iterable[tuple[str, str]]]]
 ) -> Iterator[str]:
     """Yield a violation for each inconsistency among the observed changes and mirrors of the map.
 
@@ -191,7 +192,7 @@ def _consistency_violations(
                 yield f"38: the copy of {name} at {version} is {copy}, and the map was {expected}"
 
 
-def _is_last(step: VersionChanges) -> bool:
+def _is_final_key_change(step: VersionWithChanges) -> bool:
     return step[1][0][0] == FINAL_KEY
 
 

@@ -76,8 +76,8 @@ class ClientEnvironment(Protocol):
 
 
 CALL_TIMEOUT_SECONDS = 20.0
-HOLD_INTERVAL_SECONDS = 0.5
-FINAL_READER = "judge"  # the name of the client that reads the final state
+LOCK_CHECK_INTERVAL_SECONDS_MAX = 0.5
+FINAL_READER_CLIENT_NAME = "judge"  # the name of the client that reads the final state
 LINEARIZABLE_LEVELS = (ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE)
 """The consistency levels whose reads must be linearizable.
 
@@ -101,8 +101,8 @@ class WorkloadContext:
     """The state that all workloads of a process share: the environment, the recorder and the pacing.
 
     Args:
-        pace: The mean interval between two calls of each workload, in seconds.
-        hold_interval: The maximum interval between two uses of a held lock, in seconds.
+        mean_call_interval: The mean interval between two calls of each workload, in seconds.
+        lock_check_interval_max: The maximum interval between two uses of a held lock, in seconds.
         era: The length of an era, in seconds. In each era, clients switch to new keys and resources, which keeps their
             histories short enough to check. 0 means a single era.
     """
@@ -113,16 +113,16 @@ class WorkloadContext:
         recorder: Recorder,
         *,
         pace: float,
-        hold_interval: float = HOLD_INTERVAL_SECONDS,
+        lock_check_interval_max: float = LOCK_CHECK_INTERVAL_SECONDS_MAX,
         era: float = 0.0,
     ) -> None:
         self.environment = environment
         self.recorder = recorder
         self.counts = OperationCounts()
-        self.pace = pace
-        self.hold_interval = hold_interval
+        self.mean_call_interval = pace
+        self.lock_check_interval_max = lock_check_interval_max
         self.is_stopped = False  # once set, clients start no new operations
-        self._era_seconds = era
+        self._resource_rotation_seconds = era
 
     @property
     def era(self) -> int:
@@ -131,10 +131,10 @@ class WorkloadContext:
         A long run is divided into periods called eras. Clients switch to new keys and resources in each era, which
         keeps each history short enough to check.
         """
-        return int(self.environment.now / self._era_seconds) if self._era_seconds else 0
+        return int(self.environment.now / self._resource_rotation_seconds) if self._resource_rotation_seconds else 0
 
 
-NOTES_SUFFIX: Final = "/notes"
+NOTES_PATH_SUFFIX: Final = "/notes"
 """The suffix that is added to a resource's path to record notes about the resource in the history.
 
 A note is any fact that a checker needs and that is not an operation. The separate path hides notes from the
@@ -161,7 +161,7 @@ class ResourceWorkload:
         self.recorder = context.recorder
         self.is_resource_created = False  # set by `create_when_supported`
         self.listener_recorders: dict[str, ListenerRecorder] = {}  # by client, for its newest session
-        self._note_caller = context.recorder.caller(f"{self.path}{NOTES_SUFFIX}")
+        self._note_recorder = context.recorder.caller(f"{self.path}{NOTES_PATH_SUFFIX}")
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         """Perform the named client's operations until the run is stopped."""
@@ -190,8 +190,8 @@ class ResourceWorkload:
         Args:
             f: The name of the note.
         """
-        self._note_caller.invoke(f, key=key)
-        self._note_caller.ok(value)
+        self._note_recorder.invoke(f, key=key)
+        self._note_recorder.ok(value)
 
     def report_violation(self, violation: str) -> None:
         """Record a violation that a client detected itself. The message starts with the invariant's number."""
@@ -203,14 +203,14 @@ class ResourceWorkload:
             if self.environment.is_dead(name):
                 listener_recorder.close()
 
-    def era_paths(self, path: str) -> list[str]:
+    def rotated_paths_so_far(self, path: str) -> list[str]:
         """Return all paths that a resource has had so far: `path`, `path-1`, `path-2`, and so on.
 
         A long run switches to a new resource at regular intervals, called eras, to keep each history short.
         """
         return [f"{path}-{era}" if era else path for era in range(self.context.era + 1)]
 
-    def era_resource_getter(self, client: Copycat, path: str, kind: type[H]) -> Callable[[], Awaitable[Any]]:
+    def current_resource_getter(self, client: Copycat, path: str, kind: type[H]) -> Callable[[], Awaitable[Any]]:
         """Return an async function that returns the resource that clients should currently use.
 
         A long run switches to a new resource at regular intervals, called eras. The function creates each new resource.
@@ -220,7 +220,7 @@ class ResourceWorkload:
 
         async def handle() -> H | None:
             nonlocal current, found
-            newest = self.era_paths(path)[-1]
+            newest = self.rotated_paths_so_far(path)[-1]
             if current != newest:
                 current, found = newest, await self.create(client, newest, kind)
             return found
@@ -278,7 +278,7 @@ class ResourceWorkload:
                 await act(calls)
             except CopycatError:
                 pass  # the outcome is already in the history
-            await self.sleep_unless_stopped(rng.expovariate(share / (self.context.pace * calls)))
+            await self.sleep_unless_stopped(rng.expovariate(share / (self.context.mean_call_interval * calls)))
 
     async def sleep_unless_stopped(self, seconds: float) -> None:
         """Sleep for `seconds`, or until the run is stopped."""
@@ -350,18 +350,20 @@ def make_check_result(name: str, count: int, violations: Iterable[str], *, parts
     return CheckResult(name=name, checked=count, parts=parts, breaches=tuple(islice(violations, VIOLATIONS_SHOWN_MAX)))
 
 
-_ERA_SUFFIX: Final = re.compile(r"-\d+(?=/|$)")
+_ROTATION_SUFFIX_PATTERN: Final = re.compile(r"-\d+(?=/|$)")
 
 
 @lru_cache(maxsize=1024)  # called for every event
-def strip_era(resource: str) -> str:
+def strip_rotation_suffix(resource: str) -> str:
     """Remove the sequence number from the path of a periodically replaced resource: `value-3` becomes `value`."""
-    return _ERA_SUFFIX.sub("", resource)
+    return _ROTATION_SUFFIX_PATTERN.sub("", resource)
 
 
 def filter_by_path(history: History, path: str) -> History:
     """Return the events of `history` on the resource at `path` and on its successors `path-1`, `path-2`, and so on."""
-    return replace(history, events=tuple(each for each in history.events if strip_era(each.resource) == path))
+    return replace(
+        history, events=tuple(each for each in history.events if strip_rotation_suffix(each.resource) == path)
+    )
 
 
 SEARCH_STEPS_MAX = 5_000_000  # per part of a history, which takes a few seconds
@@ -384,8 +386,12 @@ def check_linearizable(history: History, path: str, model: Model[S], invariant: 
 
 def find_notes(history: History, path: str, f: str) -> Iterator[Event]:
     """Return the events that `record_note` recorded under the name `f` for the resource at `path`."""
-    place = f"{path}{NOTES_SUFFIX}"
-    return (each for each in history.events if each.f == f and each.type == OK and strip_era(each.resource) == place)
+    place = f"{path}{NOTES_PATH_SUFFIX}"
+    return (
+        each
+        for each in history.events
+        if each.f == f and each.type == OK and strip_rotation_suffix(each.resource) == place
+    )
 
 
 def reported_violations(history: History, path: str) -> Iterator[str]:
@@ -395,13 +401,13 @@ def reported_violations(history: History, path: str) -> Iterator[str]:
 
 def is_client_operation(event: Event) -> bool:
     """Return whether `event` belongs to a client operation, as opposed to a fault or a note from `record_note`."""
-    return event.process != NEMESIS and not event.resource.endswith(NOTES_SUFFIX)
+    return event.process != NEMESIS and not event.resource.endswith(NOTES_PATH_SUFFIX)
 
 
 # -- mutual exclusion --------------------------------------------------------------------------------------------------
 
-GRANT_NOTE = "grant"
-USE_NOTE = "use"
+ACQUIRED_NOTE = "grant"
+STILL_HELD_NOTE = "use"
 
 
 class FencedGrant(Protocol):
@@ -427,16 +433,16 @@ class HoldRecorder:
     """
 
     def __init__(self, recorder: Recorder, path: str) -> None:
-        self._caller = recorder.caller(f"{path}{NOTES_SUFFIX}")
+        self._caller = recorder.caller(f"{path}{NOTES_PATH_SUFFIX}")
         self.latest_holder: tuple[int, str] = (0, "")  # the highest token, and its current or former holder
 
     def record_grant(self, who: str, token: int, *, thing: Hashable = None) -> None:
         """Record that the client `who` has received a grant with this fencing token."""
-        self._caller.invoke(GRANT_NOTE, key=thing)
+        self._caller.invoke(ACQUIRED_NOTE, key=thing)
         self._caller.ok([who, token])
         self.latest_holder = max(self.latest_holder, (token, who))
 
-    def record_use(
+    def record_still_held(
         self, who: str, held: FencedGrant, *, thing: Hashable = None, share: int = 1, limit: int = 1
     ) -> bool:
         """Record whether the client `who` still holds its grant, and return True if it does.
@@ -445,7 +451,7 @@ class HoldRecorder:
             share: The number of permits that the grant holds.
             limit: The total number of permits.
         """
-        self._caller.invoke(USE_NOTE, key=thing, value=[who, held.token, share, limit])
+        self._caller.invoke(STILL_HELD_NOTE, key=thing, value=[who, held.token, share, limit])
         if held.lost:
             self._caller.fail("it was lost")
             return False
@@ -457,13 +463,13 @@ class HoldRecorder:
 class _HoldHistory:
     """The checker's record of who acquired one lock, semaphore or queue item, and when each holder used it."""
 
-    owners: dict[int, str] = field(default_factory=dict)  # by token
+    client_by_token: dict[int, str] = field(default_factory=dict)  # by token
     latest_token_by_client: dict[str, int] = field(default_factory=dict)
     highest_token: int = 0
     # By token: the history positions of the first and the last use.
-    spans: dict[int, list[int]] = field(default_factory=dict)
+    held_interval_by_token: dict[int, list[int]] = field(default_factory=dict)
     # By token: the holder, its permits, and the limit.
-    shares: dict[int, tuple[str, int, int]] = field(default_factory=dict)
+    permits_by_token: dict[int, tuple[str, int, int]] = field(default_factory=dict)
 
 
 def check_mutual_exclusion(history: History, path: str, invariant: str, *, is_shared: bool = False) -> CheckResult:
@@ -484,17 +490,17 @@ def check_mutual_exclusion(history: History, path: str, invariant: str, *, is_sh
     # By process: its open use, the position of that use, and the highest token at that point.
     sure: dict[int | str, tuple[Event, int, int]] = {}
     for moment, event in enumerate(history.events):
-        if event.f not in (GRANT_NOTE, USE_NOTE) or event.resource != f"{path}{NOTES_SUFFIX}":
+        if event.f not in (ACQUIRED_NOTE, STILL_HELD_NOTE) or event.resource != f"{path}{NOTES_PATH_SUFFIX}":
             continue
         thing = things[event.key]
-        if event.f == GRANT_NOTE and event.type == OK:
+        if event.f == ACQUIRED_NOTE and event.type == OK:
             violations += (
                 f"{invariant}: {_display_name(path, event.key)}: {violation}"
                 for violation in _check_grant(thing, *event.value)
             )
-        elif event.f == USE_NOTE and event.type == INVOKE:
+        elif event.f == STILL_HELD_NOTE and event.type == INVOKE:
             sure[event.process] = event, moment, thing.highest_token
-        elif event.f == USE_NOTE and event.type == OK:
+        elif event.f == STILL_HELD_NOTE and event.type == OK:
             uses += 1
             begun, since, highest = sure[event.process]
             who, token, share, limit = begun.value
@@ -503,8 +509,8 @@ def check_mutual_exclusion(history: History, path: str, invariant: str, *, is_sh
                     f"{invariant}: {_display_name(path, event.key)}: {who} holds by token {token} while another has "
                     f"{highest}"
                 )
-            thing.spans.setdefault(token, [since, since])[1] = since
-            thing.shares[token] = who, share, limit
+            thing.held_interval_by_token.setdefault(token, [since, since])[1] = since
+            thing.permits_by_token[token] = who, share, limit
     if is_shared:
         for key, thing in things.items():
             violations += (
@@ -515,21 +521,21 @@ def check_mutual_exclusion(history: History, path: str, invariant: str, *, is_sh
 
 
 def _check_grant(thing: _HoldHistory, who: str, token: int) -> Iterator[str]:
-    if token in thing.owners:
-        yield f"{who} was granted token {token}, as {thing.owners[token]} was before"
+    if token in thing.client_by_token:
+        yield f"{who} was granted token {token}, as {thing.client_by_token[token]} was before"
     elif token < thing.latest_token_by_client.get(who, 0):
         yield f"{who} was granted token {token} after {thing.latest_token_by_client[who]}"
-    thing.owners[token], thing.latest_token_by_client[who] = who, token
+    thing.client_by_token[token], thing.latest_token_by_client[who] = who, token
     thing.highest_token = max(thing.highest_token, token)
 
 
 def _permit_limit_violations(thing: _HoldHistory) -> Iterator[str]:
     """Yield a violation whenever a hold starts and brings the number of held permits above the limit."""
     held: dict[int, int] = {}  # by token: the position of the last use
-    for token, (begins, ends) in sorted(thing.spans.items(), key=lambda each: each[1]):
+    for token, (begins, ends) in sorted(thing.held_interval_by_token.items(), key=lambda each: each[1]):
         held = {other: until for other, until in held.items() if until > begins} | {token: ends}
-        who, _, limit = thing.shares[token]
-        shares = [thing.shares[other][1] for other in held]
+        who, _, limit = thing.permits_by_token[token]
+        shares = [thing.permits_by_token[other][1] for other in held]
         if sum(shares) > limit:
             yield f"{who} holds by token {token} while {shares} of {limit} are held"
 

@@ -35,14 +35,14 @@ if TYPE_CHECKING:
 
 URGENT_QUEUE_PATH = "workers/urgent"
 NORMAL_QUEUE_PATH = "workers/usual"
-COUNTS_PATH = "workers/counts"
+COMPLETION_COUNTS_PATH = "workers/counts"
 ID_RETENTION_SECONDS: Final = 3600.0  # longer than a simulation lasts
 FINAL_READ_TIMEOUT_SECONDS: Final = 60.0  # longer than any session timeout
-RETRY: Final = Retry(attempts=3, pause=0.1, pause_max=1, blameless=(ConnectionError, CopycatError))
+WORKER_RETRY_POLICY: Final = Retry(attempts=3, pause=0.1, pause_max=1, blameless=(ConnectionError, CopycatError))
 OUTAGE_INTERVAL_SECONDS, OUTAGE_SECONDS = 10.0, 3.0  # of a simulated external service that the workers call
 POISON_ITEM_PREFIX: Final = "bad"  # processing these items always fails
 PUT_NOTE = "put"
-COUNTS_NOTE = "counted"
+COMPLETION_COUNTS_NOTE = "counted"
 REMAINING_ITEM_NOTE = "left"
 DEAD_LETTER_NOTE = "heard"
 
@@ -64,7 +64,7 @@ class WorkersWorkload(ResourceWorkload):
         queues = [queue for queue in created if queue is not None]
         if len(queues) < len(created):
             return
-        counts: DistributedMap[str, int] = await self.create(client, COUNTS_PATH, DistributedMap[str, int])
+        counts: DistributedMap[str, int] = await self.create(client, COMPLETION_COUNTS_PATH, DistributedMap[str, int])
         number = 0
 
         async def run_step() -> None:
@@ -73,7 +73,9 @@ class WorkersWorkload(ResourceWorkload):
             item = f"{POISON_ITEM_PREFIX if rng.random() < 0.1 else 'good'}-{name}-{number}"
             queue = rng.choice(queues)
             delay = rng.choice((0, 0, 1.5))
-            await self._put_once(partial(queue.put, item, delay=delay), item, is_unsure=rng.random() < 0.3)
+            await self._put_with_deduplication(
+                partial(queue.put, item, delay=delay), item, is_unsure=rng.random() < 0.3
+            )
 
         async def count(t: Transaction, jobs: list[HeldItem[str]]) -> None:
             seen = t.use(counts)
@@ -94,7 +96,7 @@ class WorkersWorkload(ResourceWorkload):
                 await asyncio.sleep(2)  # let several items accumulate
                 queue = rng.choice(queues)
                 with suppress(CopycatError):
-                    async with queue.take_many(4, timeout=0, retry=RETRY) as jobs:
+                    async with queue.take_many(4, timeout=0, retry=WORKER_RETRY_POLICY) as jobs:
                         for job in [job for job in jobs if job.item.startswith(POISON_ITEM_PREFIX)]:
                             await queue.put_back(job, delay=0.1, counts=True)
                         good = [job for job in jobs if not job.item.startswith(POISON_ITEM_PREFIX)]
@@ -106,7 +108,7 @@ class WorkersWorkload(ResourceWorkload):
             return (
                 process_batches()
                 if rng.random() < 0.4
-                else queues[0].run(process_item, then=queues[1:], at_once=2, retry=RETRY)
+                else queues[0].run(process_item, then=queues[1:], at_once=2, retry=WORKER_RETRY_POLICY)
             )
 
         for queue in queues:
@@ -116,7 +118,7 @@ class WorkersWorkload(ResourceWorkload):
             tasks.create_task(self._run_restarting_worker(work, rng))
             await self.repeat(rng, lambda _: run_step())
 
-    async def _put_once(self, put: partial[asyncio.Future[bool]], item: str, *, is_unsure: bool) -> None:
+    async def _put_with_deduplication(self, put: partial[asyncio.Future[bool]], item: str, *, is_unsure: bool) -> None:
         """Put an item with a deduplication id, retrying while the outcome is unknown.
 
         Args:
@@ -160,9 +162,9 @@ class WorkersWorkload(ResourceWorkload):
         if not self.is_resource_created:
             return
         queues = [await client.create(path, DistributedQueue[str]) for path in (URGENT_QUEUE_PATH, NORMAL_QUEUE_PATH)]
-        counts: DistributedMap[str, int] = await client.create(COUNTS_PATH, DistributedMap[str, int])
+        counts: DistributedMap[str, int] = await client.create(COMPLETION_COUNTS_PATH, DistributedMap[str, int])
         done = {item: count async for item, count in counts.items()}
-        self.record_note(COUNTS_NOTE, done)
+        self.record_note(COMPLETION_COUNTS_NOTE, done)
         missing = self._acknowledged_items - done.keys()
         for queue in queues:
             async for dead in queue.dead():
@@ -194,7 +196,7 @@ class WorkersWorkload(ResourceWorkload):
             {event.value for event in find_notes(history, cls.path, f)} for f in (PUT_NOTE, REMAINING_ITEM_NOTE)
         )
         violations = [*reported_violations(history, cls.path)]
-        for event in find_notes(history, cls.path, COUNTS_NOTE):
+        for event in find_notes(history, cls.path, COMPLETION_COUNTS_NOTE):
             counts: dict[str, int] = dict(event.value)
             missing = sorted(put - counts.keys() - left)
             violations += (f"25: {item} was put, but was not processed and is not in a queue" for item in missing)

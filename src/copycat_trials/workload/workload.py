@@ -123,7 +123,7 @@ class WorkloadRunner:
         self.context = context
         self.environment = context.environment
         self.workloads = {kind: ALL_WORKLOADS[kind](context) for kind in kinds}
-        self.checked_counts: Counter[str] = Counter()  # the number of items that each check examined
+        self.items_checked_by_check: Counter[str] = Counter()  # the number of items that each check examined
         self._running_tasks: dict[asyncio.Task[None], str] = {}
 
     async def start_client(self, name: str, **options: Any) -> None:
@@ -182,8 +182,8 @@ class WorkloadRunner:
         for work in self.workloads.values():
             work.close_dead_listeners()
         found = run_checkers(self.context.recorder.history, self.workloads)
-        self.checked_counts = Counter({each.name: each.checked for each in found})
-        self.checked_counts["unknown verdicts"] = sum(each.undecided for each in found)
+        self.items_checked_by_check = Counter({each.name: each.checked for each in found})
+        self.items_checked_by_check["unknown verdicts"] = sum(each.undecided for each in found)
         return found
 
     def find_violations(self) -> list[str]:

@@ -66,8 +66,8 @@ def next_block(log: BaseLog, body: bytes = b"body", *, count: int = 1, term: int
         1,
         log.last_time + 5,
         WALL_MS + log.last_index,
-        log.last_chain,
-        zlib.crc32(body, log.last_chain),
+        log.last_chain_checksum,
+        zlib.crc32(body, log.last_chain_checksum),
         body,
     )
 
@@ -79,7 +79,7 @@ def append(log: BaseLog, body: bytes = b"body", *, count: int = 1, term: int | N
 
 
 def flush(log: BaseLog) -> tuple[int, int]:
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     job.run()
     return log.complete_flush(job)

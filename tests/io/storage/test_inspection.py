@@ -46,10 +46,10 @@ def filled(disk: FaultyDisk, chooser: random.Random) -> None:
                 take(snapshots, header_at(base_after(last)))
             if chooser.random() < 0.5:
                 log.discard_before(snapshots.discardable_index + 1)
-                discard = log.take_discard()
+                discard = log.take_removal_job()
                 if discard is not None:
                     discard.run()
-                    log.complete_discard(discard)
+                    log.complete_removal(discard)
     if log.needs_flush:
         flush(log)
 
@@ -225,7 +225,7 @@ def test_inspect_file_verifies_a_snapshot_through_its_final_digest() -> None:
     newest = snapshots_on(disk).files[-1]
 
     found = inspect_file(disk, newest.path)
-    assert [(report.index, report.chunks) for report in found.snapshots] == [(3, len(CHUNKS))]
+    assert [(report.index, report.chunk_count) for report in found.snapshots] == [(3, len(CHUNKS))]
     assert not found.damages
 
     disk.flip_bit(newest.path, newest.size - 1)

@@ -9,7 +9,7 @@ import pytest
 from copycat.errors import ForeignDirectoryError
 from copycat.io.storage import Log
 from copycat.io.storage.log import MERGE_BYTES_MAX
-from copycat.io.storage.record import HEADER_BYTES, encode_record, record_bytes
+from copycat.io.storage.record import HEADER_BYTES, encode_record, record_size_for_body
 from copycat.io.storage.recovery import list_segments
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES, SegmentHeader, decode_segment_header, segment_file_name
 from copycat.testing.simulator.disk import FaultyDisk
@@ -71,12 +71,12 @@ def test_newer_segment_supersedes_older_segments_from_its_first_index() -> None:
     assert [(each.generation, each.first_index) for each in found.active_segments] == [(1, 1), (1, 5), (2, 6), (3, 8)]
     assert [each.path for each in found.active_segments] == [paths[0], paths[1], paths[3], paths[5]]
     assert found.superseded_paths == [paths[2], paths[4]]
-    assert found.generation == 3
+    assert found.highest_generation == 3
 
 
 def test_an_empty_directory_has_no_segments() -> None:
     found = list_segments(make_disk(), DIRECTORY, "copycat", b"")
-    assert (found.active_segments, found.superseded_paths, found.generation) == ([], [], 0)
+    assert (found.active_segments, found.superseded_paths, found.highest_generation) == ([], [], 0)
 
 
 def test_inventory_removes_only_temporary_segment_files_of_its_own_log() -> None:
@@ -142,7 +142,7 @@ def test_reopening_a_valid_log_starts_a_new_generation_marked_fully_synced() -> 
     log.close()
     again = open_log(disk, cluster_id=CLUSTER)
     assert (again.last_index, again.last_term, again.durable_index) == (3, 3, 3)
-    assert (again.last_time, again.last_chain, again.torn_path) == (blocks[1].time, blocks[1].chain, None)
+    assert (again.last_time, again.last_chain_checksum, again.torn_path) == (blocks[1].time, blocks[1].chain, None)
     newest = disk.contents(newest_segment(disk))
     assert decode_segment_header(newest, "") == SegmentHeader(
         generation=2,
@@ -166,7 +166,7 @@ def test_reopening_a_large_segment_copies_only_records_not_known_to_be_durable()
     again = open_log(disk)
     names = disk.list(DIRECTORY)
     assert names == [segment_file_name("copycat", 1, 1), segment_file_name("copycat", 2, 3)]
-    assert len(disk.contents(f"{DIRECTORY}/{names[1]}")) == SEGMENT_HEADER_BYTES + record_bytes(5)
+    assert len(disk.contents(f"{DIRECTORY}/{names[1]}")) == SEGMENT_HEADER_BYTES + record_size_for_body(5)
     assert [block.body for block in all_blocks(again)] == [b"one", much, b"three"]
     header = decode_segment_header(disk.contents(f"{DIRECTORY}/{names[1]}"), "")
     assert (header.previous_term, header.synced_index) == (1, 3)
@@ -180,7 +180,7 @@ def test_torn_bytes_are_saved_to_a_separate_file_and_logged(caplog: pytest.LogCa
     append(log, b"y" * 60)
     flush(log)
     path = newest_segment(disk)
-    place = SEGMENT_HEADER_BYTES + record_bytes(4)
+    place = SEGMENT_HEADER_BYTES + record_size_for_body(4)
     disk.flip_bit(path, place + HEADER_BYTES + 3)
     torn = disk.contents(path)[place:].rstrip(b"\0")
     left = put(disk, path.rpartition("/")[2].replace(".log", ".torn"), b"left by an opening that crashed" * 50)
@@ -269,7 +269,7 @@ def test_block_overlapping_the_next_segment_marks_the_log_faulty() -> None:
     append(log, b"long", count=5)
     flush(log)
     log.close()
-    header = SegmentHeader(generation=2, first_index=4, previous_term=1, chain=log.last_chain, synced_index=3)
+    header = SegmentHeader(generation=2, first_index=4, previous_term=1, chain=log.last_chain_checksum, synced_index=3)
     put(disk, segment_file_name("copycat", 2, 4), header.encode())
     again = open_log(disk)
     assert (again.last_index, again.faulty_from) == (0, 1)
@@ -380,7 +380,7 @@ def test_gap_is_corruption_if_a_later_record_shows_it_had_been_synced() -> None:
 def test_recovery_finds_a_valid_record_after_false_magic_bytes() -> None:
     disk = torn_log(0, 0, 2)
     path = newest_segment(disk)
-    second = SEGMENT_HEADER_BYTES + record_bytes(60)
+    second = SEGMENT_HEADER_BYTES + record_size_for_body(60)
     disk.overwrite(path, second + 1, b"\xca\xc7")
     disk.overwrite(path, second + 8, b"\xca\xc7")
     assert open_log(disk).faulty_from == 1
@@ -394,7 +394,7 @@ def test_duplicate_of_an_earlier_record_does_not_mark_the_log_faulty() -> None:
         flush(log)
     path = newest_segment(disk)
     data = disk.contents(path)
-    first, second = record_bytes(3), record_bytes(3)
+    first, second = record_size_for_body(3), record_size_for_body(3)
     third = data[SEGMENT_HEADER_BYTES + first : SEGMENT_HEADER_BYTES + first + second]
     disk.overwrite(path, SEGMENT_HEADER_BYTES + first + second, third)
     again = open_log(disk)
@@ -410,6 +410,6 @@ def test_segment_shorter_than_its_synced_index_marks_the_log_faulty() -> None:
     log.close()
     open_log(disk).close()
     path = newest_segment(disk)
-    disk.overwrite(path, SEGMENT_HEADER_BYTES + record_bytes(3), bytes(record_bytes(3)))
+    disk.overwrite(path, SEGMENT_HEADER_BYTES + record_size_for_body(3), bytes(record_size_for_body(3)))
     again = open_log(disk)
     assert (again.last_index, again.faulty_from) == (1, 2)

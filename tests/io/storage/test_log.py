@@ -11,7 +11,7 @@ from copycat.errors import InvariantError, LogError
 from copycat.io.storage import Log
 from copycat.io.storage.base import BaseLog
 from copycat.io.storage.disk import OsDisk
-from copycat.io.storage.log import Prewrite
+from copycat.io.storage.log import PreallocationJob
 from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.record import decode_records
 from tests.io.storage.helpers import DIRECTORY, all_blocks, append, flush, make_disk, next_block, open_log
@@ -28,18 +28,18 @@ def test_appended_block_is_readable_immediately_and_durable_after_flush(log: Bas
     assert (log.last_index, log.durable_index) == (3, 0)
     assert flush(log) == (3, 1)
     assert log.durable_index == 3
-    assert log.take_flush() is None
+    assert log.take_flush_job() is None
 
 
 @pytest.mark.parametrize("log", make_logs())
 def test_appends_during_a_flush_are_batched_into_the_next_flush(log: BaseLog) -> None:
     append(log)
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     assert log.is_flushing
     append(log)
     append(log)
-    assert log.take_flush() is None
+    assert log.take_flush_job() is None
     job.run()
     assert log.complete_flush(job) == (1, 1)
     assert flush(log) == (3, 1)
@@ -62,9 +62,13 @@ def test_term_is_available_at_every_index_and_chain_hash_only_at_block_ends(log:
     first = append(log, b"one", count=2, term=3)
     second = append(log, b"two", count=2, term=5)
     assert [log.term_at(index) for index in range(5)] == [0, 3, 3, 5, 5]
-    assert (log.chain_at(0), log.chain_at(2), log.chain_at(4)) == (0, first.chain, second.chain)
+    assert (log.chain_checksum_at(0), log.chain_checksum_at(2), log.chain_checksum_at(4)) == (
+        0,
+        first.chain,
+        second.chain,
+    )
     with pytest.raises(LogError):
-        log.chain_at(1)
+        log.chain_checksum_at(1)
     with pytest.raises(LogError):
         log.term_at(5)
 
@@ -100,7 +104,7 @@ def test_truncation_is_refused_for_committed_blocks_and_in_mid_block(log: BaseLo
 def test_in_flight_flush_does_not_mark_rewritten_blocks_as_durable(log: BaseLog) -> None:
     for _ in range(6):
         append(log)
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     log.truncate_after(2)
     for _ in range(6):
@@ -126,10 +130,10 @@ def test_old_blocks_are_read_from_disk_across_segments_and_generations() -> None
     assert [info[0] for info in log.iter_block_info()] == [block.first_index for block in blocks]
     for block in blocks:
         assert log.read(block.last_index, block.last_index, 1) == [block]
-        assert log.chain_at(block.last_index) == block.chain
+        assert log.chain_checksum_at(block.last_index) == block.chain
         assert log.term_at(block.first_index) == block.term
     log.truncate_after(blocks[3].last_index)
-    assert (log.last_time, log.last_chain) == (blocks[3].time, blocks[3].chain)
+    assert (log.last_time, log.last_chain_checksum) == (blocks[3].time, blocks[3].chain)
     assert all_blocks(log) == blocks[:4]
 
 
@@ -158,12 +162,12 @@ def test_preallocated_zeros_neither_overwrite_records_nor_count_as_records() -> 
     disk = make_disk()
     log = open_log(disk, segment=8 << 20)
     blocks = [append(log, b"a" * 5000)]
-    prewrite = log.take_prewrite()
+    prewrite = log.take_preallocation_job()
     assert prewrite is not None
-    assert log.take_prewrite() is None
+    assert log.take_preallocation_job() is None
     prewrite.run()
-    log.complete_prewrite(prewrite)
-    assert log.take_prewrite() is None
+    log.complete_preallocation(prewrite)
+    assert log.take_preallocation_job() is None
     flush(log)
     blocks.append(append(log, b"b" * 5000))
     flush(log)
@@ -180,7 +184,7 @@ def test_a_failed_flush_raises_and_is_never_retried(fault: str) -> None:
     append(log)
     flush(log)
     append(log, b"x" * 9000)
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     if fault == "eio":
         disk.fail_syncs = True
@@ -213,17 +217,17 @@ def test_preallocation_concurrent_with_flushes_loses_no_blocks(tmp_path: Path) -
     log = Log.open(OsDisk(), str(tmp_path), max_segment_size=3 << 20, cache_size=1 << 20)
     blocks = []
     workers = ThreadPoolExecutor(2)
-    prewriting: tuple[Prewrite, Future[None]] | None = None
+    prewriting: tuple[PreallocationJob, Future[None]] | None = None
     for n in range(150):
         blocks.append(append(log, random.Random(n).randbytes(70_000)))
         if prewriting is not None and prewriting[1].done():
             prewriting[1].result()
-            log.complete_prewrite(prewriting[0])
+            log.complete_preallocation(prewriting[0])
             prewriting = None
         if prewriting is None:
-            prewrite = log.take_prewrite()
+            prewrite = log.take_preallocation_job()
             prewriting = None if prewrite is None else (prewrite, workers.submit(prewrite.run))
-        job = log.take_flush()
+        job = log.take_flush_job()
         assert job is not None
         workers.submit(job.run).result()
         log.complete_flush(job)

@@ -47,7 +47,7 @@ class LogOnFaultyDisk(RuleBasedStateMachine):
 
     @rule()
     def flush(self) -> None:
-        job = self.log.take_flush()
+        job = self.log.take_flush_job()
         if job is not None:
             job.run()
             self.log.complete_flush(job)
@@ -56,10 +56,10 @@ class LogOnFaultyDisk(RuleBasedStateMachine):
 
     @rule()
     def prewrite(self) -> None:
-        job = self.log.take_prewrite()
+        job = self.log.take_preallocation_job()
         if job is not None:
             job.run()
-            self.log.complete_prewrite(job)
+            self.log.complete_preallocation(job)
 
     @rule(seed=st.integers(0, 2**32))
     def crash(self, seed: int) -> None:
@@ -73,7 +73,7 @@ class LogOnFaultyDisk(RuleBasedStateMachine):
             if reopening:
                 self.open()
             else:
-                job = self.log.take_flush()
+                job = self.log.take_flush_job()
                 if job is not None:
                     job.run()
         except PowerFailure:

@@ -68,7 +68,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
 
     @property
     def floor(self) -> int:
-        return max(self.snapshots.indices, default=0)
+        return max(self.snapshots.last_indices, default=0)
 
     # -- what a log is asked for
 
@@ -89,7 +89,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
 
     @rule()
     def flush(self) -> None:
-        job = self.log.take_flush()
+        job = self.log.take_flush_job()
         if job is not None:
             job.run()
             self.log.complete_flush(job)
@@ -99,7 +99,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
     @rule(others=st.integers(0, 2), installs=st.booleans(), jump=st.integers(0, 5))
     def truncate_or_reset_under_a_flush(self, others: int, installs: bool, jump: int) -> None:
         """What a flush proves of what was rewritten meanwhile is nothing."""
-        job = self.log.take_flush()
+        job = self.log.take_flush_job()
         for _ in range(others):
             self.append(300, 1, 7)
         if installs:
@@ -137,7 +137,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
     @rule(place=st.floats(0, 0.99))
     def rot(self, place: float) -> None:
         """The newest snapshot rots; if the log reaches back to the one before, nothing is lost."""
-        if len(self.snapshots.indices) == 2 and self.log.base.index <= self.snapshots.indices[0]:
+        if len(self.snapshots.last_indices) == 2 and self.log.base.index <= self.snapshots.last_indices[0]:
             newest = self.snapshots.find_newest_valid()
             assert newest is not None
             self.disk.flip_bit(newest.path, int(place * newest.size))
@@ -180,7 +180,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         except PowerFailure:
             pass
         self.disk.crash(random.Random(seed))
-        if work == "install" and base.index in open_snapshots(self.disk).indices:
+        if work == "install" and base.index in open_snapshots(self.disk).last_indices:
             self.installed(base)
         self.recover()
 
@@ -191,17 +191,17 @@ class LogOnSnapshots(RuleBasedStateMachine):
         self.history.append(content)
 
     def run_flush(self) -> None:
-        job = self.log.take_flush()
+        job = self.log.take_flush_job()
         if job is not None:
             job.run()
 
     def discard_files(self, back: int) -> None:
         self.log.discard_before(self.snapshots.discardable_index + 1 - back)
-        job = self.log.take_discard()
+        job = self.log.take_removal_job()
         if job is not None:
-            assert self.log.take_discard() is None
+            assert self.log.take_removal_job() is None
             job.run()
-            self.log.complete_discard(job)
+            self.log.complete_removal(job)
 
     def foreign_base(self, jump: int, lower: bool) -> LogBase:
         """A committed place above all snapshots that our log does not have. Its term may be lower than ours there."""
@@ -250,7 +250,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         assert log.first_index == log.base.index + 1
         assert log.last_index == self.model.last_index
         assert log.base.index <= log.durable_index <= log.last_index
-        assert (log.term_at(log.base.index), log.chain_at(log.base.index)) == (log.base.term, log.base.chain)
+        assert (log.term_at(log.base.index), log.chain_checksum_at(log.base.index)) == (log.base.term, log.base.chain)
 
     @precondition(lambda self: self.log.last_index > self.log.base.index)
     @rule(place=st.floats(0, 1))
@@ -258,7 +258,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         blocks = all_blocks(self.log)
         block = blocks[int(place * (len(blocks) - 1))]
         assert self.log.read(block.last_index, block.last_index, 1) == [block]
-        assert self.log.chain_at(block.last_index) == block.chain
+        assert self.log.chain_checksum_at(block.last_index) == block.chain
         assert self.log.term_at(block.first_index) == block.term
 
 

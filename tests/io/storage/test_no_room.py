@@ -23,7 +23,7 @@ SEGMENT = SEGMENT_HEADER_BYTES + 4_000  # four blocks of a test
 def fail(disk: FaultyDisk, log: Log, room: int) -> bool:
     """Flush with only so much room on the disk; whether it was too little."""
     disk.free_bytes = room
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     try:
         job.run()
@@ -78,7 +78,7 @@ def test_log_recovers_from_a_transient_os_error_at_any_step_of_a_flush(number: i
         held = [append(log, bytes([number]) * 900) for number in range(3)]
         flush(log)
         held += [append(log, bytes([number]) * 900) for number in range(3, 12)]
-        job = log.take_flush()
+        job = log.take_flush_job()
 
         disk.delay = partial(refuse_after, [refused], number)
         assert job is not None
@@ -107,7 +107,7 @@ def test_only_disk_full_is_transient_among_write_and_sync_errors(number: int, op
     disk = make_disk()
     log = open_log(disk)
     append(log)
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
 
     def refuse(step: str) -> None:
@@ -161,7 +161,7 @@ def test_preallocation_tolerates_enospc_and_edquot(monkeypatch: pytest.MonkeyPat
         log = open_log(disk)
         append(log)
         flush(log)
-        job = log.take_prewrite()
+        job = log.take_preallocation_job()
         assert job is not None
 
         def refuse(*_: object, number: int = number) -> None:
@@ -170,7 +170,7 @@ def test_preallocation_tolerates_enospc_and_edquot(monkeypatch: pytest.MonkeyPat
         with monkeypatch.context() as patch:
             patch.setattr(disk, "write", refuse)
             job.run()
-        log.complete_prewrite(job)
+        log.complete_preallocation(job)
         append(log)
         assert flush(log) == (2, 1)
 
@@ -180,7 +180,7 @@ def test_flush_is_never_retried_after_an_io_error() -> None:
     log = open_log(disk)
     append(log)
     disk.fail_syncs = True
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert isinstance(job, Flush)
     with pytest.raises(OSError, match="Input/output"):
         job.run()

@@ -40,7 +40,7 @@ def test_log_ending_before_the_snapshot_is_reset_to_the_snapshot() -> None:
     rolled(disk)
     log = reopened(disk, FAR)
     assert (log.base, log.last_index, log.durable_index, log.is_faulty) == (FAR, 100, 100, False)
-    assert (log.last_term, log.last_time, log.last_chain) == (7, 9_000, 4711)
+    assert (log.last_term, log.last_time, log.last_chain_checksum) == (7, 9_000, 4711)
     assert firsts(disk) == [101]
     block = append(log, b"new")
     flush(log)
@@ -234,6 +234,6 @@ def test_storage_open_log_accepts_a_snapshot_base() -> None:
     assert storage.open_log(base=FAR).base == FAR
     memory = Storage(level=StorageLevel.MEMORY).open_log(base=FAR)
     assert (memory.base, memory.last_index, memory.durable_index) == (FAR, 100, 100)
-    assert memory.take_discard() is None
+    assert memory.take_removal_job() is None
     block = append(memory, b"one")
     assert (block.first_index, all_blocks(memory)) == (101, [block])

@@ -5,12 +5,12 @@ import pytest
 from copycat.errors import InvariantError, LogError
 from copycat.io.storage import Log
 from copycat.io.storage.base import SPARSE_INDEX_INTERVAL_BYTES, Flush
-from copycat.io.storage.log import Prewrite
+from copycat.io.storage.log import PreallocationJob
 from copycat.io.storage.memory import MemoryLog
-from copycat.io.storage.record import record_bytes
+from copycat.io.storage.record import record_size_for_body
 from copycat.io.storage.segment import (
-    PREWRITE_BYTES_MAX,
-    PREWRITE_BYTES_MIN,
+    PREALLOCATION_BYTES_MAX,
+    PREALLOCATION_BYTES_MIN,
     SEGMENT_HEADER_BYTES,
     SegmentHeader,
     decode_segment_header,
@@ -44,8 +44,8 @@ def test_log_defaults_match_the_documented_values() -> None:
     assert (log.name, log.cluster_id, log.max_segment_size) == ("copycat", b"", 32 << 20)
     assert log._cache.limit_bytes == 16 << 20
     assert (SEGMENT_BYTES, CACHE_BYTES) == (32 << 20, 16 << 20)
-    assert (log.first_index, log.last_index, log.last_term, log.last_time, log.last_chain) == (1, 0, 0, 0, 0)
-    assert (log.durable_index, log.faulty_from, log.torn_path, log.pending_bytes) == (0, None, None, 0)
+    assert (log.first_index, log.last_index, log.last_term, log.last_time, log.last_chain_checksum) == (1, 0, 0, 0, 0)
+    assert (log.durable_index, log.faulty_from, log.torn_path, log.unflushed_bytes) == (0, None, None, 0)
     assert (log.is_faulty, log.is_flushing, log.needs_flush) == (False, False, False)
 
 
@@ -53,7 +53,7 @@ def test_log_defaults_match_the_documented_values() -> None:
 
 
 def test_new_segment_starts_only_when_a_record_exceeds_the_segment_size() -> None:
-    size = record_bytes(1000)
+    size = record_size_for_body(1000)
     for room, expected in ((3 * size, [(1, 1)]), (3 * size - 1, [(1, 1), (1, 3)])):
         disk = make_disk()
         log = open_log(disk, segment=SEGMENT_HEADER_BYTES + room)
@@ -87,7 +87,7 @@ def test_segment_is_synced_before_the_next_segment_is_created() -> None:
     disk = make_disk()
     log = open_log(disk, segment=9_000)
     blocks = [append(log, bytes([n]) * 4000) for n in range(4)]
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     done: list[str] = []
     disk.delay = done.append
@@ -107,7 +107,7 @@ def test_truncation_starts_a_new_generation_and_removes_old_segments_newest_firs
     assert names(disk) == [(1, 1), (1, 2), (1, 3), (1, 4)]
     log.truncate_after(1)
     assert flush(log) == (1, 1)
-    assert log.take_flush() is None
+    assert log.take_flush_job() is None
     assert names(disk) == [(1, 1), (2, 2)]
     assert [path[-6:-4] for path in disk.removed] == ["04", "03", "02"]
     append(log, b"new", term=2)
@@ -144,15 +144,26 @@ def test_truncation_restores_term_time_and_chain_hash_of_the_last_remaining_bloc
         append(log, b"two", term=4)
         flush(log)
         log.truncate_after(2)
-        assert (log.last_index, log.last_term, log.last_time, log.last_chain) == (2, 3, first.time, first.chain)
+        assert (log.last_index, log.last_term, log.last_time, log.last_chain_checksum) == (
+            2,
+            3,
+            first.time,
+            first.chain,
+        )
         assert log.durable_index == 2
         with pytest.raises(LogError):
             log.term_at(3)
         block = append(log, b"new", term=7)
         assert (log.term_at(3), all_blocks(log)) == (7, [first, block])
         log.truncate_after(0)
-        assert (log.last_index, log.last_term, log.last_time, log.last_chain, log.durable_index) == (0, 0, 0, 0, 0)
-        assert log.take_flush() is not None or isinstance(log, MemoryLog)
+        assert (log.last_index, log.last_term, log.last_time, log.last_chain_checksum, log.durable_index) == (
+            0,
+            0,
+            0,
+            0,
+            0,
+        )
+        assert log.take_flush_job() is not None or isinstance(log, MemoryLog)
 
 
 def test_truncated_tail_can_be_replaced_by_blocks_of_a_lower_term() -> None:
@@ -168,8 +179,8 @@ def test_sparse_index_records_offsets_at_regular_intervals_in_each_segment() -> 
     log = open_log(make_disk(), segment=SEGMENT_HEADER_BYTES + 5 * SPARSE_INDEX_INTERVAL_BYTES)
     for _ in range(80):
         append(log, bytes(SPARSE_INDEX_INTERVAL_BYTES // 8))
-    places = [*zip(log._offset_index._first_indices, log._offset_index._numbers, strict=True)]
-    size = record_bytes(SPARSE_INDEX_INTERVAL_BYTES // 8)
+    places = [*zip(log._offset_index._first_indices, log._offset_index._values, strict=True)]
+    size = record_size_for_body(SPARSE_INDEX_INTERVAL_BYTES // 8)
     a_segment = (log.max_segment_size - SEGMENT_HEADER_BYTES) // size
     apart = 1 + SPARSE_INDEX_INTERVAL_BYTES // size  # the first block that is so far from the last one noted
     expected = [at for at in range(80) if at % a_segment and at % a_segment % apart == 0]
@@ -183,12 +194,12 @@ def test_flush_job_covers_all_pending_blocks() -> None:
     for log in (open_log(make_disk()), MemoryLog()):
         append(log, b"12345")
         append(log, b"123456789", count=2)
-        assert log.pending_bytes == record_bytes(5) + record_bytes(9)
+        assert log.unflushed_bytes == record_size_for_body(5) + record_size_for_body(9)
         assert log.needs_flush
-        job = log.take_flush()
+        job = log.take_flush_job()
         assert job is not None
         assert job.last_index == 3
-        assert (log.pending_bytes, log.is_flushing, log.needs_flush) == (0, True, False)
+        assert (log.unflushed_bytes, log.is_flushing, log.needs_flush) == (0, True, False)
         job.run()
         log.complete_flush(job)
         assert not log.is_flushing
@@ -197,7 +208,7 @@ def test_flush_job_covers_all_pending_blocks() -> None:
 def test_flushed_accepts_only_the_outstanding_flush_job() -> None:
     log = MemoryLog()
     append(log)
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     with pytest.raises(InvariantError, match=r"is the .* in progress"):
         log.complete_flush(Flush(1))
@@ -225,14 +236,14 @@ def test_record_stores_the_durable_index_at_the_time_of_its_append() -> None:
     append(log, b"two")
     flush(log)
     data = disk.contents(newest_segment(disk))
-    second = SEGMENT_HEADER_BYTES + record_bytes(3)
+    second = SEGMENT_HEADER_BYTES + record_size_for_body(3)
     assert int.from_bytes(data[second + 44 : second + 52], "little") == 1
 
 
 def test_closing_the_log_during_a_flush_raises_invariant_error() -> None:
     log = open_log(make_disk())
     append(log)
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     with pytest.raises(InvariantError, match="no flush is outstanding"):
         log.close()
@@ -270,11 +281,11 @@ def test_close_also_closes_segments_removed_by_an_unflushed_truncation() -> None
 
 def prewrite(log: Log) -> bool:
     """Write the zeros that are wanted; whether any were."""
-    job = log.take_prewrite()
+    job = log.take_preallocation_job()
     if job is not None:
-        assert log.take_prewrite() is None
+        assert log.take_preallocation_job() is None
         job.run()
-        log.complete_prewrite(job)
+        log.complete_preallocation(job)
     return job is not None
 
 
@@ -288,7 +299,7 @@ def test_preallocation_doubles_and_is_renewed_when_a_quarter_remains() -> None:
     log = open_log(disk, segment=64 << 20)
     assert prewrite(log)
     seen = [zeros_ahead(disk, log)]
-    assert seen == [PREWRITE_BYTES_MIN]
+    assert seen == [PREALLOCATION_BYTES_MIN]
     while len(seen) < 7:
         append(log, bytes(32 << 10))
         flush(log)
@@ -297,8 +308,8 @@ def test_preallocation_doubles_and_is_renewed_when_a_quarter_remains() -> None:
             seen.append(zeros_ahead(disk, log))
             assert room < seen[-1] // 4
         else:
-            assert room >= min(2 * seen[-1], PREWRITE_BYTES_MAX) // 4
-    assert seen == [min(PREWRITE_BYTES_MIN << times, PREWRITE_BYTES_MAX) for times in range(7)]
+            assert room >= min(2 * seen[-1], PREALLOCATION_BYTES_MAX) // 4
+    assert seen == [min(PREALLOCATION_BYTES_MIN << times, PREALLOCATION_BYTES_MAX) for times in range(7)]
 
 
 def test_preallocation_continues_after_a_large_block() -> None:
@@ -307,7 +318,7 @@ def test_preallocation_continues_after_a_large_block() -> None:
     append(log, bytes(5 << 20))
     flush(log)
     assert prewrite(log)
-    assert zeros_ahead(disk, log) == PREWRITE_BYTES_MIN
+    assert zeros_ahead(disk, log) == PREALLOCATION_BYTES_MIN
 
 
 def test_preallocation_stops_at_the_maximum_segment_size() -> None:
@@ -326,10 +337,10 @@ def test_segment_is_not_preallocated_before_its_file_exists() -> None:
     append(log)
     flush(log)
     log.truncate_after(0)
-    assert log.take_prewrite() is None
+    assert log.take_preallocation_job() is None
 
 
 def test_prewritten_accepts_only_the_outstanding_prewrite_job() -> None:
     log = open_log(make_disk(), segment=8 << 20)
     with pytest.raises(InvariantError, match=r"is the .* in progress"):
-        log.complete_prewrite(Prewrite(log._segments[-1], 0))
+        log.complete_preallocation(PreallocationJob(log._segments[-1], 0))

@@ -65,14 +65,19 @@ def test_read_before_the_first_index_raises_invariant_error(log: BaseLog) -> Non
 
 
 def test_term_at_and_chain_at_reject_indices_outside_the_log(log: BaseLog) -> None:
-    assert (log.term_at(0), log.term_at(10), log.chain_at(0), log.chain_at(10)) == (0, 1, 0, log.last_chain)
+    assert (log.term_at(0), log.term_at(10), log.chain_checksum_at(0), log.chain_checksum_at(10)) == (
+        0,
+        1,
+        0,
+        log.last_chain_checksum,
+    )
     for index in (-1, 11):
         with pytest.raises(LogError, match=f"index {index} is outside the log, which ends at 10"):
             log.term_at(index)
         with pytest.raises(LogError, match=f"index {index} does not end a block"):
-            log.chain_at(index)
+            log.chain_checksum_at(index)
     with pytest.raises(LogError, match="index 3 does not end a block"):
-        log.chain_at(3)
+        log.chain_checksum_at(3)
 
 
 def test_blocks_info_lists_the_metadata_of_every_block(log: BaseLog) -> None:

@@ -18,7 +18,7 @@ from copycat.io.storage.record import (
     decode_record,
     decode_records,
     encode_record,
-    record_bytes,
+    record_size_for_body,
     verify_record,
 )
 from tests.io.storage.helpers import append, next_block
@@ -48,7 +48,7 @@ def test_record_is_zero_padded_to_eight_bytes_and_round_trips(size: int) -> None
     block = block_of(b"\xff" * size)
     record = encode_record(block, 4)
     end = HEADER_BYTES + size + 4
-    assert len(record) == record_bytes(size) == (end + 7) // 8 * 8
+    assert len(record) == record_size_for_body(size) == (end + 7) // 8 * 8
     assert record[end:] == bytes(len(record) - end)
     assert decode_record(record, 0, LIMIT) == block
     assert decode_record(memoryview(b"12345" + record), 5, LIMIT) == block
@@ -95,7 +95,7 @@ def test_encode_record_rejects_a_body_over_64_mib() -> None:
     assert BODY_BYTES_MAX == 64 * 1024 * 1024
     with pytest.raises(InvariantError, match="a block body is bounded"):
         encode_record(block_of(bytes(BODY_BYTES_MAX + 1)), 0)
-    assert len(encode_record(block_of(bytes(BODY_BYTES_MAX)), 0)) == record_bytes(BODY_BYTES_MAX)
+    assert len(encode_record(block_of(bytes(BODY_BYTES_MAX)), 0)) == record_size_for_body(BODY_BYTES_MAX)
 
 
 def test_decode_header_enforces_the_body_size_limit() -> None:
@@ -188,6 +188,6 @@ def test_decode_records_rejects_any_corrupted_byte_or_truncation() -> None:
             decode_records(bytes(changed), 100)
         if position:
             with pytest.raises(ProtocolError):
-                decode_records(run[: position if position != record_bytes(3) else position - 1], 100)
+                decode_records(run[: position if position != record_size_for_body(3) else position - 1], 100)
     with pytest.raises(ProtocolError):
         decode_records(run, 4)

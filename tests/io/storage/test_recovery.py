@@ -7,7 +7,7 @@ import zlib
 import pytest
 
 from copycat.errors import ForeignDirectoryError
-from copycat.io.storage.record import HEADER_BYTES, record_bytes
+from copycat.io.storage.record import HEADER_BYTES, record_size_for_body
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES
 from copycat.testing.simulator.disk import PowerFailure
 from tests.io.storage.helpers import (
@@ -32,7 +32,7 @@ def test_write_torn_at_any_byte_preserves_all_earlier_blocks() -> None:
     path = newest_segment(disk)
     whole = disk.contents(path)
     end = len(whole)
-    start = end - sum(record_bytes(block.size) for block in last)
+    start = end - sum(record_size_for_body(block.size) for block in last)
     for cut in range(start, end):
         torn = make_disk()
         file = torn.open(path, create=True)
@@ -112,12 +112,12 @@ def test_bit_flip_in_synced_records_marks_the_log_faulty_without_truncating(posi
         blocks.append(append(log, bytes([n + 1]) * 60))
         flush(log)
     path = newest_segment(disk)
-    disk.flip_bit(path, SEGMENT_HEADER_BYTES + record_bytes(60) + position)
+    disk.flip_bit(path, SEGMENT_HEADER_BYTES + record_size_for_body(60) + position)
     names = disk.list(DIRECTORY)
     recovered = open_log(disk)
     assert (recovered.is_faulty, recovered.faulty_from, recovered.last_index) == (True, 2, 1)
     assert disk.list(DIRECTORY) == names
-    assert recovered.take_flush() is None
+    assert recovered.take_flush_job() is None
     for block in blocks[1:]:
         recovered.append(block)
     flush(recovered)
@@ -141,7 +141,7 @@ def test_bit_flip_in_the_last_batch_is_treated_as_a_torn_write() -> None:
     append(log, b"y" * 60)
     flush(log)
     path = newest_segment(disk)
-    disk.flip_bit(path, SEGMENT_HEADER_BYTES + record_bytes(4) + 70)
+    disk.flip_bit(path, SEGMENT_HEADER_BYTES + record_size_for_body(4) + 70)
     recovered = open_log(disk)
     assert all_blocks(recovered) == [kept]
     assert not recovered.is_faulty
@@ -214,7 +214,7 @@ def test_blocks_recovered_from_page_cache_after_a_failed_sync_are_made_durable()
     append(log, b"durable")
     flush(log)
     append(log, b"only cached" * 1000)
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     disk.fail_syncs = True
     with pytest.raises(OSError, match="Input/output"):
@@ -234,6 +234,6 @@ def test_recovery_stops_at_a_valid_record_with_a_mismatched_chain_hash() -> None
         append(log, b"same")
         flush(log)
     path = newest_segment(disks[0])
-    second = SEGMENT_HEADER_BYTES + record_bytes(3)
+    second = SEGMENT_HEADER_BYTES + record_size_for_body(3)
     disks[0].overwrite(path, second, disks[1].contents(path)[second:])
     assert open_log(disks[0]).last_index == 1

@@ -11,9 +11,9 @@ from copycat.errors import CorruptionError, ForeignDirectoryError, InvariantErro
 from copycat.io.storage.segment import (
     FORMAT_VERSION,
     MAGIC,
-    PREWRITE_BYTES_MAX,
-    PREWRITE_BYTES_MIN,
-    PREWRITE_STEP_BYTES,
+    PREALLOCATION_BYTES_MAX,
+    PREALLOCATION_BYTES_MIN,
+    PREALLOCATION_STEP_BYTES,
     SEGMENT_HEADER_BYTES,
     Segment,
     SegmentHeader,
@@ -33,7 +33,7 @@ HEADER = SegmentHeader(
     faulty_from=6,
     cluster_id=b"c" * 16,
     previous_time=9,
-    supersedes_all=True,
+    supersedes_older_segments=True,
 )
 
 
@@ -180,7 +180,7 @@ def test_preallocated_space_is_measured_from_the_end_of_planned_records() -> Non
     segment.write(segment.end_offset, b"678")
     segment.end_offset += 3
     assert segment.preallocated_bytes_left() == 0
-    segment.prewrite(segment.end_offset + 1000)
+    segment.preallocate(segment.end_offset + 1000)
     assert segment.preallocated_bytes_left() == 1000
     segment.write(segment.end_offset, bytes(100))
     assert segment.preallocated_bytes_left() == 1000
@@ -191,25 +191,25 @@ def test_preallocated_space_is_measured_from_the_end_of_planned_records() -> Non
 
 
 def test_preallocation_writes_zeros_in_steps_and_syncs_each_step() -> None:
-    assert (PREWRITE_BYTES_MIN, PREWRITE_STEP_BYTES, PREWRITE_BYTES_MAX) == (256 << 10, 1 << 20, 4 << 20)
+    assert (PREALLOCATION_BYTES_MIN, PREALLOCATION_STEP_BYTES, PREALLOCATION_BYTES_MAX) == (256 << 10, 1 << 20, 4 << 20)
     disk = make_disk()
     segment = created(disk)
     done: list[str] = []
     disk.delay = done.append
-    segment.prewrite(SEGMENT_HEADER_BYTES + 2 * PREWRITE_STEP_BYTES + 5)
+    segment.preallocate(SEGMENT_HEADER_BYTES + 2 * PREALLOCATION_STEP_BYTES + 5)
     assert done == ["open", *["write", "sync"] * 3]
-    assert len(disk.contents(segment.path)) == SEGMENT_HEADER_BYTES + 2 * PREWRITE_STEP_BYTES + 5
+    assert len(disk.contents(segment.path)) == SEGMENT_HEADER_BYTES + 2 * PREALLOCATION_STEP_BYTES + 5
     disk.crash(random.Random(0), kept=0.0)
-    assert disk.contents(segment.path)[SEGMENT_HEADER_BYTES:] == bytes(2 * PREWRITE_STEP_BYTES + 5)
+    assert disk.contents(segment.path)[SEGMENT_HEADER_BYTES:] == bytes(2 * PREALLOCATION_STEP_BYTES + 5)
 
 
 def test_preallocation_does_not_overwrite_written_data() -> None:
     disk = make_disk()
     segment = created(disk)
     segment.write(SEGMENT_HEADER_BYTES, b"abc")
-    segment.prewrite(SEGMENT_HEADER_BYTES + 2)
-    segment.prewrite(SEGMENT_HEADER_BYTES + 3)
-    segment.prewrite(SEGMENT_HEADER_BYTES + 6)
+    segment.preallocate(SEGMENT_HEADER_BYTES + 2)
+    segment.preallocate(SEGMENT_HEADER_BYTES + 3)
+    segment.preallocate(SEGMENT_HEADER_BYTES + 6)
     assert disk.contents(segment.path)[SEGMENT_HEADER_BYTES:] == b"abc\0\0\0"
 
 
@@ -217,12 +217,12 @@ def test_preallocation_ignores_a_full_disk_but_raises_on_io_error() -> None:
     disk = make_disk()
     segment = created(disk)
     disk.free_bytes = 100
-    segment.prewrite(SEGMENT_HEADER_BYTES + 1000)
+    segment.preallocate(SEGMENT_HEADER_BYTES + 1000)
     assert segment.preallocated_bytes_left() == 0
     disk.free_bytes = None
     disk.fail_syncs = True
     with pytest.raises(OSError) as caught:
-        segment.prewrite(SEGMENT_HEADER_BYTES + 1000)
+        segment.preallocate(SEGMENT_HEADER_BYTES + 1000)
     assert caught.value.errno == errno.EIO
     disk.fail_syncs = False
     segment.write(SEGMENT_HEADER_BYTES, b"the flush's own handle knows nothing of it")
@@ -233,10 +233,10 @@ def test_preallocation_opens_and_closes_its_own_file_handle() -> None:
     disk = WatchedDisk()
     segment = created(disk)
     disk.opened.clear()
-    segment.prewrite(SEGMENT_HEADER_BYTES + 10)
+    segment.preallocate(SEGMENT_HEADER_BYTES + 10)
     disk.fail_syncs = True
     with pytest.raises(OSError, match="Input/output"):
-        segment.prewrite(SEGMENT_HEADER_BYTES + 20)
+        segment.preallocate(SEGMENT_HEADER_BYTES + 20)
     assert len(disk.opened) == 2
     assert disk.all_closed()
 
@@ -245,13 +245,13 @@ def test_preallocation_skips_uncreated_or_closed_segments() -> None:
     disk = make_disk()
     segment = segment_on(disk)
     before = disk.operations
-    segment.prewrite(SEGMENT_HEADER_BYTES + 10)
+    segment.preallocate(SEGMENT_HEADER_BYTES + 10)
     assert disk.operations == before
     segment.create()
     segment.close()
     segment.close()
     before = disk.operations
-    segment.prewrite(SEGMENT_HEADER_BYTES + 10)
+    segment.preallocate(SEGMENT_HEADER_BYTES + 10)
     assert disk.operations == before
 
 
@@ -261,7 +261,7 @@ def test_closing_a_segment_stops_preallocation_in_progress() -> None:
     done: list[str] = []
     disk.delay = done.append
     file = disk.open(segment.path)
-    assert segment._prewrite_step(file, SEGMENT_HEADER_BYTES + 2 * PREWRITE_STEP_BYTES)
+    assert segment._preallocate_step(file, SEGMENT_HEADER_BYTES + 2 * PREALLOCATION_STEP_BYTES)
     segment.close()
-    assert not segment._prewrite_step(file, SEGMENT_HEADER_BYTES + 2 * PREWRITE_STEP_BYTES)
+    assert not segment._preallocate_step(file, SEGMENT_HEADER_BYTES + 2 * PREALLOCATION_STEP_BYTES)
     assert done == ["open", "write", "sync"]

@@ -100,7 +100,7 @@ def test_reading_a_removed_snapshot_raises_an_error_pointing_to_the_newest() -> 
     put_file(disk, PATH, snapshot_bytes(HEADER))
     file = open_snapshot(disk, PATH)
     disk.remove(PATH)
-    for read_it in (file.verify, file.reader, lambda: file.read(0, 1)):
+    for read_it in (file.verify, file.open_reader, lambda: file.read(0, 1)):
         with pytest.raises(LogError, match="was removed: newer snapshots exist, so start again with the newest"):
             read_it()
 
@@ -109,7 +109,7 @@ def test_open_reader_can_finish_after_the_snapshot_file_is_removed() -> None:
     disk = WatchedDisk()
     data = snapshot_bytes(HEADER)
     put_file(disk, PATH, data)
-    reader = open_snapshot(disk, PATH).reader()
+    reader = open_snapshot(disk, PATH).open_reader()
     sent = reader.read(0, 100)
     disk.remove(PATH)
     assert sent + reader.read(100, reader.size) == data

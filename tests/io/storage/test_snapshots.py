@@ -58,7 +58,7 @@ def make(snapshots: Snapshots, how: str) -> SnapshotFile:
 def test_snapshot_survives_power_loss() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
-    assert (snapshots.find_newest_valid(), snapshots.bases, snapshots.indices, snapshots.discardable_index) == (
+    assert (snapshots.find_newest_valid(), snapshots.bases, snapshots.last_indices, snapshots.discardable_index) == (
         None,
         (),
         (),
@@ -72,7 +72,7 @@ def test_snapshot_survives_power_loss() -> None:
     found = again.find_newest_valid()
     assert found is not None
     assert (found.path, found.header, found.size, list(found.chunks())) == (file.path, header, file.size, CHUNKS)
-    assert (again.bases, again.indices) == ((header.base,), (7,))
+    assert (again.bases, again.last_indices) == ((header.base,), (7,))
     assert [each.path for each in again.files] == [file.path]
 
 
@@ -82,7 +82,7 @@ def test_two_snapshots_are_kept_and_the_older_limits_log_compaction() -> None:
     seen = []
     for index in (5, 8, 9, 20):
         take(snapshots, snapshot_header(index))
-        seen.append((snapshots.indices, snapshots.discardable_index, names(disk)))
+        seen.append((snapshots.last_indices, snapshots.discardable_index, names(disk)))
     assert seen == [
         ((5,), 0, ["5-1"]),
         ((5, 8), 5, ["5-1", "8-1"]),
@@ -90,7 +90,7 @@ def test_two_snapshots_are_kept_and_the_older_limits_log_compaction() -> None:
         ((9, 20), 9, ["20-1", "9-1"][::-1]),
     ]
     disk.crash(random.Random(0), kept=0.0)
-    assert open_snapshots(disk).indices == (9, 20)
+    assert open_snapshots(disk).last_indices == (9, 20)
 
 
 def test_old_snapshots_are_removed_only_after_the_new_snapshot_is_durable() -> None:
@@ -98,7 +98,7 @@ def test_old_snapshots_are_removed_only_after_the_new_snapshot_is_durable() -> N
     for index in (1, 2, 3, 4):
         put_file(disk, path_of(index), snapshot_bytes(snapshot_header(index)))
     snapshots = open_snapshots(disk)
-    assert snapshots.indices == (1, 2, 3, 4)
+    assert snapshots.last_indices == (1, 2, 3, 4)
     assert snapshots.discardable_index == 3
     done: list[str] = []
     disk.delay = done.append
@@ -115,7 +115,7 @@ def test_newest_removes_surplus_snapshots_left_by_a_crash() -> None:
     snapshots = open_snapshots(disk)
     found = snapshots.find_newest_valid()
     assert found is not None
-    assert (found.header.index, snapshots.indices, names(disk)) == (3, (2, 3), ["2-1", "3-1"])
+    assert (found.header.index, snapshots.last_indices, names(disk)) == (3, (2, 3), ["2-1", "3-1"])
 
 
 def test_open_removes_only_its_own_unfinished_snapshot_files() -> None:
@@ -191,7 +191,7 @@ def test_snapshot_is_kept_if_only_one_newer_snapshot_completes_first() -> None:
     writer = snapshots.start_writing(snapshot_header(5))
     receive(snapshots, 7)
     assert writer.finish().header.index == 5
-    assert (snapshots.indices, names(disk)) == ((5, 7), ["5-1", "7-1"])
+    assert (snapshots.last_indices, names(disk)) == ((5, 7), ["5-1", "7-1"])
 
 
 def test_snapshot_at_the_same_index_replaces_the_existing_file() -> None:
@@ -201,7 +201,7 @@ def test_snapshot_at_the_same_index_replaces_the_existing_file() -> None:
     take(snapshots, snapshot_header(5))
     disk.flip_bit(path_of(5), 100)
     receive(snapshots, 5)
-    assert (snapshots.indices, names(disk)) == ((3, 5), ["3-1", "5-1"])
+    assert (snapshots.last_indices, names(disk)) == ((3, 5), ["3-1", "5-1"])
     found = snapshots.find_newest_valid()
     assert found is not None
     assert list(found.chunks()) == CHUNKS
@@ -245,7 +245,7 @@ def test_crash_while_writing_a_snapshot_always_leaves_valid_snapshots(how: str) 
             newest = again.find_newest_valid()
             assert newest is not None
             assert list(newest.chunks()) == CHUNKS
-            assert again.indices == ((5, 9) if newest.header.index == 9 else (3, 5))
+            assert again.last_indices == ((5, 9) if newest.header.index == 9 else (3, 5))
             assert newest.header.index == 9 or not finished
             assert not [name for name in names(disk) if "." in name]
         stop += 1
@@ -268,10 +268,10 @@ def test_disk_error_while_writing_leaves_existing_snapshots_untouched(how: str, 
         make(snapshots, how)
     assert caught.value.errno == (errno.ENOSPC if fault == "full" else errno.EIO)
     assert {name: disk.contents(f"{DIRECTORY}/{name}") for name in disk.list(DIRECTORY)} == before
-    assert (snapshots.indices, disk.all_closed()) == ((3, 5), True)
+    assert (snapshots.last_indices, disk.all_closed()) == ((3, 5), True)
     disk.heal()
     make(snapshots, how)
-    assert snapshots.indices == (5, 9)
+    assert snapshots.last_indices == (5, 9)
 
 
 def test_older_snapshot_is_used_when_the_newest_is_corrupt(caplog: pytest.LogCaptureFixture) -> None:
@@ -287,7 +287,7 @@ def test_older_snapshot_is_used_when_the_newest_is_corrupt(caplog: pytest.LogCap
         with caplog.at_level(logging.WARNING):
             found = again.find_newest_valid()
         assert found is not None
-        assert (found.header.index, list(found.chunks()), again.indices) == (3, CHUNKS, (3,))
+        assert (found.header.index, list(found.chunks()), again.last_indices) == (3, CHUNKS, (3,))
         assert again.discardable_index == 0
         (record,) = caplog.records
         assert (record.__dict__["path"], record.__dict__["used"]) == (path_of(5), path_of(3))
@@ -304,7 +304,7 @@ def test_older_snapshot_with_a_corrupt_header_is_quarantined() -> None:
         take(snapshots, snapshot_header(index))
     disk.flip_bit(path_of(3), 20)
     again = open_snapshots(disk)
-    assert again.indices == (5,)
+    assert again.last_indices == (5,)
     found = again.find_newest_valid()
     assert found is not None
     assert (found.header.index, names(disk)) == (5, ["3-1.snapshot.bad", "5-1"])
@@ -316,7 +316,7 @@ def test_corrupt_snapshot_can_be_replaced_by_rewriting_it() -> None:
     disk.flip_bit(path_of(3), 20)
     again = open_snapshots(disk)
     take(again, snapshot_header(3))
-    assert (again.indices, names(disk)) == ((3,), ["3-1"])
+    assert (again.last_indices, names(disk)) == ((3,), ["3-1"])
     assert again.find_newest_valid() is not None
 
 
@@ -351,7 +351,7 @@ def test_snapshot_with_a_different_cluster_id_is_refused_unless_either_id_is_emp
             with pytest.raises(ForeignDirectoryError, match=f"belongs to cluster {theirs.hex()}"):
                 open_snapshots(disk, cluster_id=ours)
         else:
-            assert open_snapshots(disk, cluster_id=ours).indices == (5,)
+            assert open_snapshots(disk, cluster_id=ours).last_indices == (5,)
 
 
 def test_open_syncs_the_directory_before_trusting_snapshot_file_names() -> None:
@@ -360,7 +360,7 @@ def test_open_syncs_the_directory_before_trusting_snapshot_file_names() -> None:
     disk.rename(path_of(5) + ".tmp", path_of(5))
     open_snapshots(disk)
     disk.crash(random.Random(0), kept=0.0)
-    assert open_snapshots(disk).indices == (5,)
+    assert open_snapshots(disk).last_indices == (5,)
 
 
 # -- receiving ---------------------------------------------------------------------------------------------------------
@@ -434,7 +434,7 @@ def test_corrupt_or_mismatched_received_snapshot_is_rejected(change: Callable[[b
     take(snapshots, snapshot_header(3))
     with pytest.raises(ProtocolError, match="is not what it announced"):
         receive(snapshots, 9, data=change(snapshot_bytes(snapshot_header(9))))
-    assert (snapshots.indices, names(disk), disk.all_closed()) == ((3,), ["3-1"], True)
+    assert (snapshots.last_indices, names(disk), disk.all_closed()) == ((3,), ["3-1"], True)
 
 
 def test_new_snapshot_transfer_aborts_the_previous_transfer() -> None:
@@ -478,7 +478,7 @@ def test_memory_storage_keeps_the_two_newest_snapshots() -> None:
     receive(snapshots, 9)
     found = snapshots.find_newest_valid()
     assert found is not None
-    assert (snapshots.indices, found.header.index, list(found.chunks())) == ((5, 9), 9, CHUNKS)
+    assert (snapshots.last_indices, found.header.index, list(found.chunks())) == ((5, 9), 9, CHUNKS)
 
 
 def test_memory_disk_supports_the_standard_disk_operations() -> None:
@@ -510,7 +510,7 @@ def test_open_snapshots_uses_the_storage_directory_name_and_cluster_id() -> None
     assert (snapshots.directory, snapshots.name, snapshots.cluster_id) == (DIRECTORY, "other", b"c" * 16)
     file = take(snapshots, snapshot_header(5))
     assert file.path.startswith(f"{DIRECTORY}/other-")
-    assert Storage(DIRECTORY, disk=disk).open_snapshots().indices == ()
+    assert Storage(DIRECTORY, disk=disk).open_snapshots().last_indices == ()
 
 
 def test_snapshots_can_be_written_and_received_concurrently_on_a_real_disk(tmp_path: Path) -> None:
@@ -527,11 +527,11 @@ def test_snapshots_can_be_written_and_received_concurrently_on_a_real_disk(tmp_p
     thread.start()
     receive(snapshots, 9)
     thread.join()
-    assert snapshots.indices == (8, 9)
+    assert snapshots.last_indices == (8, 9)
     again = Snapshots.open(OsDisk(), str(tmp_path))
     found = again.find_newest_valid()
     assert found is not None
-    assert (again.indices, found.header.index) == ((8, 9), 9)
+    assert (again.last_indices, found.header.index) == ((8, 9), 9)
     older = next(path for path in tmp_path.iterdir() if "08-1" in path.name)
     assert older.stat().st_mode & 0o777 == 0o600
 

@@ -50,10 +50,10 @@ def firsts(disk: FaultyDisk) -> list[int]:
 
 
 def remove_files(log: Log) -> None:
-    job = log.take_discard()
+    job = log.take_removal_job()
     assert job is not None
     job.run()
-    log.complete_discard(job)
+    log.complete_removal(job)
 
 
 def rolled_logs() -> list[BaseLog]:
@@ -84,8 +84,8 @@ def test_discard_before_drops_only_whole_blocks_below_the_index(log: BaseLog) ->
         assert log.base == (base_after(blocks[kept - 1]) if kept else EMPTY_LOG_BASE)
         assert all_blocks(log) == blocks[kept:]
         assert [info[0] for info in log.iter_block_info()] == [block.first_index for block in blocks[kept:]]
-    assert (log.term_at(8), log.chain_at(8), log.term_at(9)) == (4, blocks[3].chain, 5)
-    assert (log.last_index, log.durable_index, log.last_chain) == (16, 16, blocks[-1].chain)
+    assert (log.term_at(8), log.chain_checksum_at(8), log.term_at(9)) == (4, blocks[3].chain, 5)
+    assert (log.last_index, log.durable_index, log.last_chain_checksum) == (16, 16, blocks[-1].chain)
 
 
 @pytest.mark.parametrize("log", rolled_logs())
@@ -96,8 +96,8 @@ def test_accessing_a_discarded_index_raises_a_compacted_error(log: BaseLog) -> N
         lambda: log.read_records(1, 16, 1),
         lambda: log.term_at(7),
         lambda: log.term_at(0),
-        lambda: log.chain_at(6),
-        lambda: log.chain_at(0),
+        lambda: log.chain_checksum_at(6),
+        lambda: log.chain_checksum_at(0),
     ):
         with pytest.raises(LogError, match="was compacted: the log begins at 9, after a snapshot"):
             use()
@@ -122,7 +122,7 @@ def test_compacted_log_can_be_truncated_to_its_base(log: BaseLog) -> None:
     blocks = all_blocks(log)
     log.discard_before(11)
     log.truncate_after(10)
-    assert (log.last_index, log.last_term, log.last_time, log.last_chain) == (
+    assert (log.last_index, log.last_term, log.last_time, log.last_chain_checksum) == (
         *(10, 5, blocks[4].time, blocks[4].chain),
     )
     assert (log.durable_index, all_blocks(log)) == (10, [])
@@ -137,7 +137,7 @@ def test_unflushed_blocks_are_never_discarded() -> None:
     blocks += [append(log, bytes(6000), count=2) for _ in range(3)]
     log.discard_before(12)
     assert log.first_index == 5, "the segment of 7 is not there yet"
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     job.run()
     log.discard_before(12)
@@ -148,7 +148,7 @@ def test_unflushed_blocks_are_never_discarded() -> None:
     memory = MemoryLog()
     for _ in range(4):
         append(memory)
-    job = memory.take_flush()
+    job = memory.take_flush_job()
     memory.discard_before(4)
     assert memory.first_index == 1
 
@@ -157,23 +157,23 @@ def test_discard_job_removes_segment_files_oldest_first() -> None:
     disk = WatchedDisk()
     log, blocks = rolled(disk)
     before = firsts(disk)
-    assert log.take_discard() is None
+    assert log.take_removal_job() is None
     log.discard_before(7)
     assert firsts(disk) == before
-    job = log.take_discard()
+    job = log.take_removal_job()
     assert job is not None
     log.discard_before(9)
-    assert log.take_discard() is None, "one job is out"
+    assert log.take_removal_job() is None, "one job is out"
     done: list[str] = []
     disk.delay = done.append
     job.run()
     assert done == ["remove", "sync_directory"] * 3
-    log.complete_discard(job)
+    log.complete_removal(job)
     remove_files(log)
     assert [int(path[-6:-4]) for path in disk.removed] == [1, 3, 5, 7]
     assert firsts(disk) == [9, 11, 13, 15]
     with pytest.raises(InvariantError, match="is the discard in progress"):
-        log.complete_discard(SegmentRemoval(disk, DIRECTORY, []))
+        log.complete_removal(SegmentRemoval(disk, DIRECTORY, []))
     log.close()
     assert disk.all_closed()
     again = reopened(disk, base_after(blocks[3]))
@@ -190,7 +190,7 @@ def test_discard_frees_cache_and_index_memory() -> None:
     kept = 200 - log.base.index
     assert 50 <= kept < 80
     assert log._cache.size_bytes <= size * kept // 200
-    assert len(log._terms._first_indices) == len(log._cache) == kept
+    assert len(log._term_by_index._first_indices) == len(log._cache) == kept
     assert len(log._offset_index._first_indices) < 10
     assert len(log._segments) == 4
     assert [block.first_index for block in all_blocks(log)] == list(range(log.first_index, 201))
@@ -202,7 +202,7 @@ def test_crash_during_discard_leaves_no_gap_in_the_log() -> None:
             disk = make_disk()
             log, blocks = rolled(disk)
             log.discard_before(11)
-            job = log.take_discard()
+            job = log.take_removal_job()
             assert job is not None
             disk.stop_after = stop
             crashed = False
@@ -225,7 +225,7 @@ def test_a_faulty_log_discards_nothing() -> None:
     log = reopened(disk)
     assert log.faulty_from == 9
     log.discard_before(7)
-    assert (log.first_index, log.take_discard(), all_blocks(log)) == (1, None, blocks[:4])
+    assert (log.first_index, log.take_removal_job(), all_blocks(log)) == (1, None, blocks[:4])
 
 
 # -- resets ------------------------------------------------------------------------------------------------------------
@@ -235,8 +235,8 @@ def test_a_faulty_log_discards_nothing() -> None:
 def test_reset_drops_all_blocks_and_advances_durable_index_to_the_new_base(log: BaseLog) -> None:
     log.reset(FAR)
     assert (log.base, log.first_index, log.last_index, log.durable_index) == (FAR, 101, 100, 100)
-    assert (log.last_term, log.last_chain, log.last_time, log.pending_bytes) == (7, 4711, 9_000, 0)
-    assert (log.term_at(100), log.chain_at(100), all_blocks(log)) == (7, 4711, [])
+    assert (log.last_term, log.last_chain_checksum, log.last_time, log.unflushed_bytes) == (7, 4711, 9_000, 0)
+    assert (log.term_at(100), log.chain_checksum_at(100), all_blocks(log)) == (7, 4711, [])
     assert list(log.iter_block_info()) == []
     with pytest.raises(LogError, match="term 6, the log has reached 7"):
         log.append(next_block(log, term=6))
@@ -254,9 +254,9 @@ def test_reset_can_be_flushed_without_appending_a_block() -> None:
     log.reset(FAR)
     assert log.needs_flush
     assert flush(log) == (100, 7)
-    assert (log.needs_flush, log.take_prewrite() is not None) == (False, True)
+    assert (log.needs_flush, log.take_preallocation_job() is not None) == (False, True)
     header = decode_segment_header(disk.contents(newest_segment(disk))[:SEGMENT_HEADER_BYTES], "")
-    assert (header.base, header.supersedes_all, header.synced_index) == (FAR, True, 100)
+    assert (header.base, header.supersedes_older_segments, header.synced_index) == (FAR, True, 100)
     assert firsts(disk) == [101]
 
 
@@ -276,11 +276,11 @@ def test_in_flight_flush_does_not_mark_blocks_after_a_reset_as_durable() -> None
     for log in (open_log(make_disk()), MemoryLog()):
         for _ in range(200):
             append(log)
-        job = log.take_flush()
+        job = log.take_flush_job()
         assert job is not None
         log.reset(FAR)
         blocks = [append(log, b"new", term=8) for _ in range(150)]
-        assert log.take_flush() is None
+        assert log.take_flush_job() is None
         job.run()
         assert log.complete_flush(job) == (100, 7)
         assert flush(log) == (250, 8)
@@ -292,7 +292,7 @@ def test_reset_during_pending_segment_creation_leaves_a_single_file() -> None:
     log, _ = rolled(disk, 2)
     for n in range(3):
         append(log, bytes([n]) * 6000)
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     for n in range(3):
         append(log, bytes([n]) * 6000)
@@ -413,15 +413,15 @@ def test_discard_concurrent_with_flushes_loses_no_blocks(tmp_path: Path) -> None
     with ThreadPoolExecutor(2) as workers:
         for n in range(120):
             blocks.append(append(log, random.Random(n).randbytes(70_000)))
-            flushing = log.take_flush()
+            flushing = log.take_flush_job()
             assert flushing is not None
             flushed = workers.submit(flushing.run)
             log.discard_before(n - 30)
             if discarding is not None and discarding[1].done():
                 discarding[1].result()
-                log.complete_discard(discarding[0])
+                log.complete_removal(discarding[0])
                 discarding = None
-            if discarding is None and (discard := log.take_discard()) is not None:
+            if discarding is None and (discard := log.take_removal_job()) is not None:
                 discarding = discard, workers.submit(discard.run)
             flushed.result()
             log.complete_flush(flushing)

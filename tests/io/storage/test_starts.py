@@ -11,7 +11,7 @@ import pytest
 from copycat.io.storage import Block, Log
 from copycat.io.storage import log as log_module
 from copycat.io.storage.log import MERGE_BYTES_MAX
-from copycat.io.storage.segment import PREWRITE_BYTES_MIN, SEGMENT_HEADER_BYTES, segment_file_name
+from copycat.io.storage.segment import PREALLOCATION_BYTES_MIN, SEGMENT_HEADER_BYTES, segment_file_name
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
 from tests.io.storage.helpers import DIRECTORY, all_blocks, append, base_after, flush, make_disk, open_log
 
@@ -22,10 +22,10 @@ def run(disk: FaultyDisk, *bodies: bytes, closes: bool = True) -> list[Block]:
     for body in bodies:
         append(log, body)
         flush(log)
-        prewrite = log.take_prewrite()
+        prewrite = log.take_preallocation_job()
         if prewrite is not None:
             prewrite.run()
-            log.complete_prewrite(prewrite)
+            log.complete_preallocation(prewrite)
     if closes:
         log.close()
     return all_blocks(log)
@@ -56,7 +56,7 @@ def test_hundred_restarts_leave_a_single_small_segment(closes: bool) -> None:
             disk.crash(random.Random(number))  # which may bring back what was removed, until the next start
     open_log(disk).close()
     assert len(sizes(disk)) == 1
-    assert sum(sizes(disk)) < SEGMENT_HEADER_BYTES + PREWRITE_BYTES_MIN + 100 * 100
+    assert sum(sizes(disk)) < SEGMENT_HEADER_BYTES + PREALLOCATION_BYTES_MIN + 100 * 100
 
 
 def test_opening_merges_small_segments_left_by_earlier_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,7 +88,7 @@ def test_restarts_with_large_writes_have_bounded_copying_and_disk_overhead() -> 
         held = run(disk, body)
         assert len(held) == number
         written += len(body)
-        assert sum(sizes(disk)) < 2 * written + PREWRITE_BYTES_MIN + number * SEGMENT_HEADER_BYTES
+        assert sum(sizes(disk)) < 2 * written + PREALLOCATION_BYTES_MIN + number * SEGMENT_HEADER_BYTES
         before = set(disk.list(DIRECTORY))
         open_log(disk).close()
         new = set(disk.list(DIRECTORY)) - before
@@ -150,10 +150,10 @@ def test_merging_segments_preserves_the_snapshot_base(monkeypatch: pytest.Monkey
     held += [append(log, bytes(150)) for _ in range(4)]
     flush(log)
     log.discard_before(9)
-    discard = log.take_discard()
+    discard = log.take_removal_job()
     assert discard is not None
     discard.run()
-    log.complete_discard(discard)
+    log.complete_removal(discard)
     log.close()
     base = log.base
     assert base.index > 0

@@ -26,11 +26,11 @@ def test_a_log_on_a_real_disk_survives_reopening(tmp_path: Path) -> None:
     log = storage.open_log()
     assert isinstance(log, Log)
     blocks = [append(log, os.urandom(200_000)) for _ in range(12)]
-    prewrite = log.take_prewrite()
+    prewrite = log.take_preallocation_job()
     flush(log)
     if prewrite is not None:
         prewrite.run()
-        log.complete_prewrite(prewrite)
+        log.complete_preallocation(prewrite)
     log.close()
     again = storage.open_log()
     assert all_blocks(again) == blocks
@@ -234,7 +234,7 @@ def test_memory_storage_retains_metadata_and_log_blocks() -> None:
     log = storage.open_log()
     block = append(log)
     flush(log)
-    assert log.take_prewrite() is None
+    assert log.take_preallocation_job() is None
     log.clear_fault()
     log.close()
     assert (all_blocks(log), log.is_faulty) == ([block], False)

@@ -7,13 +7,13 @@ import asyncio
 from typing import Any
 
 from copycat.io.transport.connection import (
-    BYPASS_BUFFER_BYTES_MAX,
-    BYPASS_BYTES_PER_SENDER,
-    SENDER_SHARE_BYTES,
+    QUEUE_BYPASS_BUFFER_BYTES_MAX,
+    QUEUE_BYPASS_BYTES_PER_SENDER,
+    SENDER_BYTES_PER_ROUND,
     FairQueue,
     FramedConnection,
 )
-from copycat.io.transport.frame import PREAMBLE, FrameDecoder, encode_echo, encode_frame
+from copycat.io.transport.frame import PREAMBLE, FrameDecoder, encode_frame, encode_pong
 from copycat.io.transport.group import ConnectionGroup, Limits
 
 TOGETHER = 1000
@@ -63,58 +63,58 @@ def test_small_frames_are_written_immediately_and_share_one_flush() -> None:
 
 def test_senders_get_equal_byte_shares_per_round_and_keep_their_order() -> None:
     queue, pipe = made(room=1)
-    queue.send("x", [b"x" * SENDER_SHARE_BYTES])
-    half, double = SENDER_SHARE_BYTES // 2, 2 * SENDER_SHARE_BYTES
+    queue.send("x", [b"x" * SENDER_BYTES_PER_ROUND])
+    half, double = SENDER_BYTES_PER_ROUND // 2, 2 * SENDER_BYTES_PER_ROUND
     queue.send("a", [b"a" * half] * 6)
     queue.send("b", [b"b" * double] * 3)
     queue.send("a", [b"A"])  # little, but behind its own
     assert pipe.take() == "x"
     pipe.read(1 << 30)
-    queue.send_waiting()
+    queue.send_queued_frames()
     assert pipe.take() == "aabaaaabAb"
     assert not queue.sender_queues
 
 
 def test_sender_with_a_large_backlog_does_not_starve_other_senders() -> None:
-    queue, pipe = made(room=SENDER_SHARE_BYTES)
-    queue.send("a", [b"a" * SENDER_SHARE_BYTES] * 50)
+    queue, pipe = made(room=SENDER_BYTES_PER_ROUND)
+    queue.send("a", [b"a" * SENDER_BYTES_PER_ROUND] * 50)
     assert pipe.take() == "a"
-    queue.send("b", [b"b" * SENDER_SHARE_BYTES] * 2)
+    queue.send("b", [b"b" * SENDER_BYTES_PER_ROUND] * 2)
     for _ in range(4):
-        pipe.read(SENDER_SHARE_BYTES)
-        queue.send_waiting()
+        pipe.read(SENDER_BYTES_PER_ROUND)
+        queue.send_queued_frames()
     assert pipe.take() == "abab"
 
 
 def test_small_frames_skip_the_queue_until_their_byte_allowance_is_used() -> None:
     queue, pipe = made(room=1)
-    queue.send("a", [b"a" * SENDER_SHARE_BYTES])
-    queue.send("a", [b"a" * SENDER_SHARE_BYTES])
-    queue.send("b", [b"b" * BYPASS_BYTES_PER_SENDER])
+    queue.send("a", [b"a" * SENDER_BYTES_PER_ROUND])
+    queue.send("a", [b"a" * SENDER_BYTES_PER_ROUND])
+    queue.send("b", [b"b" * QUEUE_BYPASS_BYTES_PER_SENDER])
     queue.send("b", [b"b"])
     queue.send("c", [b"c"])
     assert pipe.take() == "abc"
     pipe.read(1)
-    queue.send_waiting()
+    queue.send_queued_frames()
     queue.send("b", [b"b"])
     assert pipe.take() == "a"  # it is next
-    pipe.buffered_bytes = BYPASS_BUFFER_BYTES_MAX + 1
+    pipe.buffered_bytes = QUEUE_BYPASS_BUFFER_BYTES_MAX + 1
     queue.send("d", [b"d"])
     assert pipe.take() == ""  # too many have said a little
     pipe.read(1 << 30)
-    queue.send_waiting()
+    queue.send_queued_frames()
     assert pipe.take() == "bbd"
 
 
 def test_forget_removes_and_returns_the_queued_frames_of_a_sender() -> None:
     queue, pipe = made(room=1)
-    queue.send("x", [b"x" * SENDER_SHARE_BYTES])
-    queue.send("a", [b"a" * SENDER_SHARE_BYTES, b"1"])
-    queue.send("b", [b"b" * SENDER_SHARE_BYTES])
-    assert queue.remove_sender("a") == [b"a" * SENDER_SHARE_BYTES, b"1"]
+    queue.send("x", [b"x" * SENDER_BYTES_PER_ROUND])
+    queue.send("a", [b"a" * SENDER_BYTES_PER_ROUND, b"1"])
+    queue.send("b", [b"b" * SENDER_BYTES_PER_ROUND])
+    assert queue.remove_sender("a") == [b"a" * SENDER_BYTES_PER_ROUND, b"1"]
     assert queue.remove_sender("a") == []
     pipe.read(1 << 30)
-    queue.send_waiting()
+    queue.send_queued_frames()
     assert pipe.take() == "xb"
 
 
@@ -151,14 +151,14 @@ def shared() -> tuple[FairQueue, FramedConnection, Wire]:
 
 def echo(connection: FramedConnection, wire: Wire) -> None:
     """The other side has read everything."""
-    marks, wire.decoder.received_marks = wire.decoder.received_marks, []
-    connection.data_received(b"".join(map(encode_echo, marks)))
+    marks, wire.decoder.received_pings = wire.decoder.received_pings, []
+    connection.data_received(b"".join(map(encode_pong, marks)))
 
 
 async def test_small_frame_overtakes_a_large_frame_but_large_frames_stay_in_order() -> None:
     queue, connection, wire = shared()
-    connection.on_writable.append(lambda _: queue.send_waiting())
-    first, second, small = b"1" * (1 << 20), b"2" * (1 << 20), b"s" * BYPASS_BYTES_PER_SENDER
+    connection.on_writable.append(lambda _: queue.send_queued_frames())
+    first, second, small = b"1" * (1 << 20), b"2" * (1 << 20), b"s" * QUEUE_BYPASS_BYTES_PER_SENDER
     queue.send("a", [first])
     queue.send("b", [second])
     assert not connection.writable
@@ -177,12 +177,12 @@ async def test_forget_cancels_a_partially_sent_frame() -> None:
     queue.send("a", [b"a" * (1 << 20)])
     queue.send("b", [b"b" * (1 << 20)])
     assert queue.remove_sender("a") == [b"a" * (1 << 20)]
-    assert not wire.decoder.is_partial
+    assert not wire.decoder.has_partial_frame
     while queue.sender_queues:
         echo(connection, wire)
-        queue.send_waiting()
+        queue.send_queued_frames()
     assert wire.frames == [b"b" * (1 << 20)]
     queue.send("a", [b"a" * (1 << 20)])
     queue.remove_all_senders()
     assert not queue.sender_queues
-    assert not wire.decoder.is_partial
+    assert not wire.decoder.has_partial_frame

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from copycat.errors import ProtocolError
 from copycat.io.transport.frame import (
-    CANCEL_FRAGMENTS,
+    CANCELLATION_FRAGMENT,
     FRAGMENT_BYTES_MAX,
     FRAGMENT_FLAG,
     HANDSHAKE_BYTES_MAX,
@@ -24,11 +24,11 @@ from copycat.io.transport.frame import (
     PREAMBLE,
     FrameDecoder,
     OversizedFrameHandler,
-    encode_echo,
     encode_fragment,
     encode_frame,
     encode_frames,
-    encode_mark,
+    encode_ping,
+    encode_pong,
 )
 
 
@@ -46,7 +46,7 @@ def test_any_chunking_gives_the_same_frames(payloads: list[bytes], cuts: list[in
     decoder = FrameDecoder()
     frames = [frame for begin, end in itertools.pairwise(places) for frame in decoder.feed(stream[begin:end])]
     assert frames == payloads
-    assert not decoder.is_partial
+    assert not decoder.has_partial_frame
 
 
 @pytest.mark.long
@@ -134,14 +134,14 @@ def test_declared_frame_length_does_not_preallocate_memory() -> None:
     decoder = FrameDecoder()
     decoder.feed(PREAMBLE + encode_frame(b"hello"))
     decoder.feed(HEADER.pack(16 * 1024 * 1024, 0) + b"abc")
-    assert decoder.is_partial
+    assert decoder.has_partial_frame
     assert len(decoder._unparsed_bytes) == 11
 
 
 def test_truncated_frame_leaves_the_decoder_in_partial_state() -> None:
     decoder = FrameDecoder()
     assert decoder.feed(PREAMBLE + encode_frame(b"hello")[:-1]) == []
-    assert decoder.is_partial
+    assert decoder.has_partial_frame
 
 
 def test_frame_wire_format_is_stable() -> None:
@@ -167,7 +167,7 @@ def test_oversized_frame_is_replaced_by_a_placeholder_regardless_of_chunking(
         each if len(each) <= limit else each[:1] + f"{OVERSIZED_PREFIX_BYTES} of {len(each)}, {limit}".encode()
         for each in payloads
     ]
-    assert not decoder.is_partial
+    assert not decoder.has_partial_frame
 
 
 def test_oversized_frame_raises_protocol_error_if_no_placeholder_applies() -> None:
@@ -209,20 +209,20 @@ def test_fragmented_frame_is_reassembled_around_interleaved_frames_and_marks(
     large: bytes, size: int, chunk: int
 ) -> None:
     decoder, parts = greeted(), in_parts(large, size)
-    stream = b"".join(part + encode_frame(b"s%d" % at) + encode_mark(at) for at, part in enumerate(parts))
+    stream = b"".join(part + encode_frame(b"s%d" % at) + encode_ping(at) for at, part in enumerate(parts))
     frames = [frame for at in range(0, len(stream), chunk) for frame in decoder.feed(stream[at : at + chunk])]
     small = [b"s%d" % at for at in range(len(parts))]
     assert frames == [*small[:-1], large, small[-1]]
-    assert decoder.received_marks == list(range(len(parts)))
-    assert not decoder.is_partial
+    assert decoder.received_pings == list(range(len(parts)))
+    assert not decoder.has_partial_frame
 
 
 def test_cancelled_fragmented_frame_is_discarded() -> None:
     decoder = greeted()
     assert decoder.feed(encode_fragment(b"ab", 0, 1)) == []
-    assert decoder.is_partial
-    assert decoder.feed(CANCEL_FRAGMENTS) == []
-    assert not decoder.is_partial
+    assert decoder.has_partial_frame
+    assert decoder.feed(CANCELLATION_FRAGMENT) == []
+    assert not decoder.has_partial_frame
     assert decoder.feed(b"".join(in_parts(b"cd", 1))) == [b"cd"]
 
 
@@ -248,5 +248,5 @@ def test_corrupt_oversized_or_pre_handshake_fragments_are_rejected() -> None:
 
 def test_decoder_collects_the_mark_numbers_of_echo_frames() -> None:
     decoder = greeted()
-    assert decoder.feed(encode_echo(7) + encode_echo(2**32 - 1)) == []
-    assert decoder.received_echoes == [7, 2**32 - 1]
+    assert decoder.feed(encode_pong(7) + encode_pong(2**32 - 1)) == []
+    assert decoder.received_pongs == [7, 2**32 - 1]

@@ -12,8 +12,8 @@ import pytest
 from copycat.errors import HandshakeError
 from copycat.io.transport import TcpTransport
 from copycat.io.transport.connection import FramedConnection
-from copycat.io.transport.frame import PREAMBLE, encode_frame, encode_mark
-from copycat.io.transport.group import FRAME_PROGRESS_BYTES, FRAME_TIMEOUT_SECONDS, ConnectionGroup, Limits
+from copycat.io.transport.frame import PREAMBLE, encode_frame, encode_ping
+from copycat.io.transport.group import FRAME_TIMEOUT_RESET_BYTES, FRAME_TIMEOUT_SECONDS, ConnectionGroup, Limits
 from copycat.io.transport.tcp import ACCEPTS_PER_ITERATION_MAX, LISTEN_BACKLOG
 from copycat.io.transport.unix import UnixTransport
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
@@ -58,9 +58,9 @@ class Caller(asyncio.Transport):
 def test_slow_frame_is_allowed_while_progressing_but_times_out_if_trickled() -> None:
     async def main(_cluster: SimulatedCluster) -> None:
         caller = Caller()
-        frame = encode_frame(bytes(4 * FRAME_PROGRESS_BYTES))
-        for start in range(0, len(frame), FRAME_PROGRESS_BYTES):
-            caller.send(frame[start : start + FRAME_PROGRESS_BYTES])
+        frame = encode_frame(bytes(4 * FRAME_TIMEOUT_RESET_BYTES))
+        for start in range(0, len(frame), FRAME_TIMEOUT_RESET_BYTES):
+            caller.send(frame[start : start + FRAME_TIMEOUT_RESET_BYTES])
             await asyncio.sleep(FRAME_TIMEOUT_SECONDS - 1)
         await asyncio.sleep(2 * FRAME_TIMEOUT_SECONDS)
         small = encode_frame(b"a")
@@ -81,7 +81,7 @@ def test_slow_frame_is_allowed_while_progressing_but_times_out_if_trickled() -> 
 
 async def test_client_is_dropped_if_it_does_not_read_echo_replies() -> None:
     caller = Caller()
-    caller.send(encode_mark(1) * 200)
+    caller.send(encode_ping(1) * 200)
     (error,) = caller.peer.closed
     assert "does not read" in str(error)
 

@@ -17,7 +17,7 @@ import pytest
 
 from copycat.errors import ConfigurationError, HandshakeError, TransportError
 from copycat.io.transport import Connection, DialError, NettyTransport, Server, TcpTransport
-from copycat.io.transport.connection import READ_BYTES
+from copycat.io.transport.connection import SOCKET_READ_BYTES
 from copycat.io.transport.frame import HANDSHAKE_ACCEPTED, HANDSHAKE_BYTES_MAX, HEADER, PREAMBLE, encode_frame
 from copycat.io.transport.tcp import (
     KEEPALIVE_IDLE_S,
@@ -562,4 +562,4 @@ async def test_socket_read_size_is_capped_at_read_bytes_constant(transport: TcpT
     here, there = Peer(), Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
     connection: Any = await transport.connect(server.address, b"a friend", here.handle)
-    assert connection._transport.max_size == READ_BYTES
+    assert connection._transport.max_size == SOCKET_READ_BYTES

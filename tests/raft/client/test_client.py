@@ -83,7 +83,7 @@ async def test_client_closed_before_opening_cannot_be_opened() -> None:
 async def test_close_leaves_a_caller_supplied_transport_open() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()
-        transport = client._given_transport
+        transport = client._user_transport
         await client.close()
         again = await cluster.client(transport=transport)
         assert await say(again, "a")

@@ -574,7 +574,7 @@ async def test_client_stops_and_logs_when_its_transport_is_closed(caplog: pytest
 async def test_open_with_a_closed_transport_raises_closed_error() -> None:
     async with Cluster() as cluster:
         client = cluster.new_client()
-        await client._given_transport.close()  # type: ignore[union-attr]  # one was given
+        await client._user_transport.close()  # type: ignore[union-attr]  # one was given
         with pytest.raises(ClosedError, match="the transport is closed"):
             await client.open()
 
@@ -672,13 +672,16 @@ def test_stalled_transfers_and_unrelated_frames_do_not_extend_the_response_timeo
 
 
 def test_response_timeout_includes_the_round_trip_time() -> None:
-    assert waits(ResponseTimeout(5, 0), [TrafficCounters(round_trip=1.5)] * 9) == RESPONSE_TIMEOUT_SECONDS_MIN + 1.5
+    assert (
+        waits(ResponseTimeout(5, 0), [TrafficCounters(round_trip_seconds=1.5)] * 9)
+        == RESPONSE_TIMEOUT_SECONDS_MIN + 1.5
+    )
 
 
 def test_response_timeout_expires_at_its_deadline_despite_float_rounding() -> None:
     chooser = Random(1)
     for _ in range(1000):
         patience = ResponseTimeout(5, chooser.uniform(0, 1e5))
-        flow = TrafficCounters(round_trip=chooser.uniform(0, 1))
+        flow = TrafficCounters(round_trip_seconds=chooser.uniform(0, 1))
         assert not patience.check_expired(flow, patience.next_check_at)
         assert patience.check_expired(flow, patience.next_check_at)

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from copycat.errors import ProtocolError
 from copycat.raft.client import in_flight as events
 from copycat.raft.client.in_flight import (
-    BATCH_COUNT_INITIAL,
     EVENT_PART_TIMEOUT_SECONDS,
     EVENT_TIMEOUT_SECONDS,
+    INITIAL_BATCH_OPERATIONS_MAX,
     EventInbox,
     EventsReceived,
     PendingQueries,
@@ -359,7 +359,7 @@ def test_abandoned_query_batches_are_dropped_without_blocking_other_queries(aske
     asker.sent()
     asker.refuse(2, Reason.OVERLOADED)
     asker.ask("d", level=LINEARIZABLE, after=9)  # not sent
-    asker.queries.drop_done({"a", "b", "c", "d"}.__contains__)
+    asker.queries.drop_completed_groups({"a", "b", "c", "d"}.__contains__)
     assert list(asker.queries.pending_tokens()) == [["c", "x"]]
     assert asker.hear(answer(1, 1, "A")) == []
     assert asker.hear(answer(3, 1, "C", "X")) == [("c", "C"), ("x", "X")]
@@ -395,7 +395,7 @@ def test_take_all_removes_every_pending_query(asker: Asker) -> None:
 
 def test_new_query_works_after_unsent_queries_were_dropped(asker: Asker) -> None:
     asker.ask("a")
-    asker.queries.drop_done({"a"}.__contains__)
+    asker.queries.drop_completed_groups({"a"}.__contains__)
     asker.ask("b")
     assert asker.queries.take_all() == ["b"]
     asker.ask("c")
@@ -404,11 +404,11 @@ def test_new_query_works_after_unsent_queries_were_dropped(asker: Asker) -> None
 
 
 def test_query_results_keep_call_order_across_batches(asker: Asker) -> None:
-    said = [str(number) for number in range(3 * BATCH_COUNT_INITIAL + 1)]
+    said = [str(number) for number in range(3 * INITIAL_BATCH_OPERATIONS_MAX + 1)]
     asker.ask(*said[:-1])
     asker.ask(said[-1], level=LINEARIZABLE)
     sent = asker.sent()
-    assert [len(words) for *_, words in sent] == [BATCH_COUNT_INITIAL] * 3 + [1]
+    assert [len(words) for *_, words in sent] == [INITIAL_BATCH_OPERATIONS_MAX] * 3 + [1]
     shown = [pair for request, *_, words in reversed(sent) for pair in asker.hear(answer(request, 1, *words))]
     assert shown == [(word, word) for word in said]
 
@@ -431,7 +431,7 @@ def queue(*indices: int) -> EventQueue:
 
 def frame(kept: EventQueue, after: int, size_max: int = 1 << 60, session: int = SESSION) -> bytes:
     batches = kept.batches_after(after, size_max)
-    return encode_events(session, batches[0].previous, batches)
+    return encode_events(session, batches[0].previous_index, batches)
 
 
 def indices(batches: list[list[Any]]) -> list[int]:
@@ -475,7 +475,7 @@ def test_inbox_requests_an_awaited_event_after_a_delay() -> None:
     assert not inbox.must_wait_for(3, 10.06)
 
 
-@pytest.mark.parametrize(("limit", "value"), [("UNACKNOWLEDGED_EVENTS_MAX", 3), ("UNACKNOWLEDGED_BYTES_MAX", 50)])
+@pytest.mark.parametrize(("limit", "value"), [("UNACKNOWLEDGED_EVENTS_MAX", 3), ("UNACKNOWLEDGED_EVENT_BYTES_MAX", 50)])
 def test_inbox_needs_an_acknowledgement_at_the_event_count_or_size_limit(
     limit: str, value: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -527,7 +527,7 @@ def part(kept: EventQueue, index: int, first: int, end: int) -> bytes:
     (batch, *_) = kept.batches_after(index - 1, 1)
     assert batch.index == index
     is_last = end >= len(batch.events)
-    return encode_events_part(SESSION, batch.previous, index, first, batch.events[first:end], is_last)
+    return encode_events_part(SESSION, batch.previous_index, index, first, batch.events[first:end], is_last)
 
 
 def test_split_event_batch_is_delivered_incrementally_and_acknowledged_when_complete() -> None:

@@ -17,7 +17,7 @@ from copycat.util.waiting import check_timeout
 from tests.raft.client.frames import rejected
 from tests.raft.client.loops import Cluster, ask, now, reach, say, virtual
 
-FAST = FailFast.of(1.5, 30.0)
+FAST = FailFast.create(1.5, 30.0)
 AT_ONCE = 0.02
 
 
@@ -62,7 +62,7 @@ async def test_fail_fast_calls_fail_immediately_after_one_wait_for_an_unreachabl
 @pytest.mark.parametrize("patience", [0.1, 1.5, 5.0])
 @virtual
 async def test_fail_fast_calls_fail_immediately_after_one_wait_for_a_silent_server(patience: float) -> None:
-    timeout = FailFast.of(patience, 30.0)
+    timeout = FailFast.create(patience, 30.0)
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=60)
         await asyncio.sleep(3)  # an idle server owes nothing
@@ -86,7 +86,7 @@ async def test_fail_fast_calls_fail_immediately_after_one_wait_for_a_silent_serv
 @pytest.mark.parametrize("patience", [0.1, 1.5])
 @virtual
 async def test_fail_fast_call_waits_for_a_slow_server_up_to_its_limit(patience: float) -> None:
-    timeout = FailFast.of(patience, 30.0)
+    timeout = FailFast.create(patience, 30.0)
     async with Cluster() as cluster:
         client = await cluster.client(session_timeout=60)
         until = now() + 6
@@ -196,4 +196,4 @@ async def test_listener_backs_off_between_registrations_that_fail_fast() -> None
 def test_prepared_call_keeps_its_fail_fast_timeout() -> None:
     left = PreparedCall(b"", check_timeout(FAST), None, "get").seconds_left
     assert isinstance(left, FailFast)
-    assert (left.patience, left.limit) == (1.5, 30.0)
+    assert (left.outage_seconds, left.limit) == (1.5, 30.0)

@@ -429,7 +429,7 @@ def test_withdrawing_unsent_commands_renumbers_the_remaining_commands(client: Cl
     client.session.suspend()
     client.call("a", "b", "c")
     client.ask("q")
-    client.session.withdraw({"a", "c"}.__contains__)
+    client.session.withdraw_unsent_commands({"a", "c"}.__contains__)
     assert client.session.unsent_tokens == ["b"]
     client.hear(leader("b", 2))
     assert client.sent()[1:] == [("BATCH", 1, 0, ["b"]), ("QUERY", 1, 1, 0, SERIALIZABLE, ["q"])]
@@ -438,7 +438,7 @@ def test_withdrawing_unsent_commands_renumbers_the_remaining_commands(client: Cl
 def test_sent_commands_cannot_be_withdrawn(client: Client) -> None:
     client.call("a")
     client.frames()
-    client.session.withdraw({"a"}.__contains__)
+    client.session.withdraw_unsent_commands({"a"}.__contains__)
     assert list(client.session.sent_tokens()) == [["a"]]
     assert client.hear(results(1, "A")) == [resolved("a")]
 

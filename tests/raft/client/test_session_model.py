@@ -71,7 +71,7 @@ class World:
     def take_back(self) -> None:
         if self.session.unsent_tokens:
             word = self.chance.choice(self.session.unsent_tokens)
-            self.session.withdraw({word}.__contains__)
+            self.session.withdraw_unsent_commands({word}.__contains__)
             self.fates[word] = "never"
 
     def send(self) -> None:

@@ -186,7 +186,7 @@ def test_batch_sent_once_and_refused_for_disk_space_returns_to_the_unsent_queue(
     client.wait_for_retry()
     assert client.sent_batches() == [(1, ["a"])]  # one finds out whether there is room now
     client.hear(refused(1))
-    client.session.withdraw({"a"}.__contains__)
+    client.session.withdraw_unsent_commands({"a"}.__contains__)
     client.wait_for_retry()
     assert client.sent_batches() == [(1, ["b"])]
     client.hear(results(1, "B"))
@@ -261,7 +261,7 @@ def test_query_is_resent_when_the_command_before_it_is_withdrawn(client: Client)
     assert client.sent()[-1][0] == "QUERY"
     client.hear(refused(1))
     assert client.session.queries.is_awaiting_response  # for the command, if there will be room
-    client.session.withdraw({"a"}.__contains__)
+    client.session.withdraw_unsent_commands({"a"}.__contains__)
     (asked,) = [each for each in client.sent() if each[0] == "QUERY"]
     assert asked[2] == 0  # it waits for no command any more
 

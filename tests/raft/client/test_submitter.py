@@ -34,8 +34,8 @@ from copycat.errors import (
     UsageError,
 )
 from copycat.raft.client.client import RaftClient
-from copycat.raft.client.in_flight import BATCH_COUNT_INITIAL, RefusedError
-from copycat.raft.client.submitter import CALL_OVERHEAD_BYTES, EARLY_SEND_COUNT, CopycatFuture
+from copycat.raft.client.in_flight import INITIAL_BATCH_OPERATIONS_MAX, RefusedError
+from copycat.raft.client.submitter import CALL_OVERHEAD_BYTES, EARLY_SEND_CALL_COUNT, CopycatFuture
 from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import Reason, Tag
@@ -88,14 +88,14 @@ async def test_long_burst_of_calls_is_flushed_before_the_loop_iteration_ends() -
             return start(client, what)
 
         cluster.a.frames.clear()
-        calls = [call(say, str(number)) for number in range(EARLY_SEND_COUNT + 44)]
-        calls += [call(ask, "q") for _ in range(EARLY_SEND_COUNT)]
-        assert flushed == [EARLY_SEND_COUNT, 2 * EARLY_SEND_COUNT]
+        calls = [call(say, str(number)) for number in range(EARLY_SEND_CALL_COUNT + 44)]
+        calls += [call(ask, "q") for _ in range(EARLY_SEND_CALL_COUNT)]
+        assert flushed == [EARLY_SEND_CALL_COUNT, 2 * EARLY_SEND_CALL_COUNT]
 
         assert await asyncio.gather(*calls[:300]) == list(range(2, 302))
-        assert len(await asyncio.gather(*calls[300:])) == EARLY_SEND_COUNT
+        assert len(await asyncio.gather(*calls[300:])) == EARLY_SEND_CALL_COUNT
         sent = [(kind, len(operations)) for kind, *_, operations in map(read, cluster.a.frames)]
-        assert max(count for _, count in sent) == BATCH_COUNT_INITIAL  # until results were seen
+        assert max(count for _, count in sent) == INITIAL_BATCH_OPERATIONS_MAX  # until results were seen
         assert [kind for kind, _ in sent] == sorted(kind for kind, _ in sent)  # batches, then queries
         assert sum(count for _, count in sent) == len(calls)
 
@@ -543,7 +543,7 @@ async def test_session_end_makes_sent_commands_indeterminate_and_retries_queries
         unsent, asked = say(client, "unsent"), ask(client)
         cancelled.cancel()
         cluster.a.tell(cluster.model.end(client.session_id))
-        with pytest.raises(IndeterminateError, match=r"^say 'sent': sent, but the session ended \(expired\) una"):
+        with pytest.raises(IndeterminateError, match=r"^say 'sent': sent, but the session ended \(expired\) bef"):
             await sent
         with pytest.raises(
             SessionExpiredError, match=r"^say 'unsent': not applied; the session ended: expired$"

@@ -6,7 +6,7 @@ from tools.search.cores import encode_configuration
 from copycat.raft.core.effects import ChangeRefused, MembershipChanged
 from copycat.raft.core.events import Applied, ChangeProposed, Unreachable
 from copycat.raft.core.membership_log import Membership, missing_quorum_reason
-from copycat.raft.core.recovering import acknowledgements
+from copycat.raft.core.recovering import latest_peer_acknowledgements
 from tests.raft.core.member import Member, elected, ready
 
 
@@ -52,13 +52,13 @@ def test_membership_change_is_refused_until_the_unreachable_member_returns() -> 
 
 def test_disconnected_member_immediately_blocks_a_change_that_needs_it() -> None:
     member = ready()
-    member.step(Unreachable("c", refused=False))
+    member.step(Unreachable("c", is_connection_refused=False))
     assert len(refusals(member, encode_configuration("ac"))) == 1
 
 
 def test_leader_of_two_members_can_remove_the_dead_follower() -> None:
     member = ready(2)
-    member.step(Unreachable("b", refused=False))
+    member.step(Unreachable("b", is_connection_refused=False))
     assert len(refusals(member, encode_configuration("b"))) == 1
     assert refusals(member, encode_configuration("a")) == []
     member.flush()
@@ -90,13 +90,16 @@ def test_leader_forgets_acknowledgements_of_a_member_once_its_removal_commits() 
     for other in "bc":
         member.answer(other)
     member.step()
-    assert set(acknowledgements(member.raft)) == {"b", "c"}
+    assert set(latest_peer_acknowledgements(member.raft)) == {"b", "c"}
     effects = ready_to_change(member).step(ChangeProposed(encode_configuration("ab")))
     assert [effect for effect in effects if isinstance(effect, MembershipChanged)]
-    assert set(acknowledgements(member.raft)) == {"b", "c"}  # it may come back, should the change be taken back
+    assert set(latest_peer_acknowledgements(member.raft)) == {
+        "b",
+        "c",
+    }  # it may come back, should the change be taken back
     member.flush()
     member.answer("b")
-    assert set(acknowledgements(member.raft)) == {"b"}
+    assert set(latest_peer_acknowledgements(member.raft)) == {"b"}
 
 
 def ready_to_change(member: Member) -> Member:

@@ -359,27 +359,33 @@ def test_commit_index_advances_only_over_entries_verified_by_the_append() -> Non
 def test_echoed_timestamp_keeps_the_follower_fresh_for_two_heartbeats() -> None:
     member = Member(blocks_of(1, 1), term=1)
     member.follow()
-    assert (role_of(member).fresh_until_ms, role_of(member).fresh_commit_index) == (0, 0)
+    assert (role_of(member).serializable_reads_until_ms, role_of(member).serializable_read_index) == (0, 0)
     member.hear("b", append_to(blocks_of(1), term=1, commit=1, echo_ms=0, settled=True))
-    assert (role_of(member).fresh_until_ms, role_of(member).fresh_commit_index) == (0, 0)
+    assert (role_of(member).serializable_reads_until_ms, role_of(member).serializable_read_index) == (0, 0)
     member.hear("b", append_to(blocks_of(1), term=1, commit=2, echo_ms=START - 30, settled=True))
-    assert (role_of(member).fresh_until_ms, role_of(member).fresh_commit_index) == (START - 30 + 200, 2)
+    assert (role_of(member).serializable_reads_until_ms, role_of(member).serializable_read_index) == (
+        START - 30 + 200,
+        2,
+    )
     member.hear("b", append_to(blocks_of(1), term=1, commit=1, echo_ms=START - 50, settled=True))
-    assert (role_of(member).fresh_until_ms, role_of(member).fresh_commit_index) == (START - 30 + 200, 2)
+    assert (role_of(member).serializable_reads_until_ms, role_of(member).serializable_read_index) == (
+        START - 30 + 200,
+        2,
+    )
 
 
 def test_follower_is_not_fresh_until_the_leader_commits_in_its_term() -> None:
     member = Member(blocks_of(1), term=1)
     member.follow()
     member.hear("b", append_to(blocks_of(1), term=1, commit=0, echo_ms=START, settled=False))
-    assert role_of(member).fresh_until_ms == 0
+    assert role_of(member).serializable_reads_until_ms == 0
 
 
 def test_echoed_timestamp_from_the_future_does_not_make_the_follower_fresh() -> None:
     member = Member(blocks_of(1), term=1)
     member.follow()
     member.hear("b", append_to(blocks_of(1), term=1, commit=1, echo_ms=START + 1, settled=True))
-    assert role_of(member).fresh_until_ms == 0
+    assert role_of(member).serializable_reads_until_ms == 0
 
 
 def test_rejected_append_does_not_make_the_follower_fresh() -> None:
@@ -387,7 +393,7 @@ def test_rejected_append_does_not_make_the_follower_fresh() -> None:
     member.follow()
     effects = member.hear("b", append_to(blocks_of(1, 1), term=1, commit=2, echo_ms=START, settled=True))
     assert not any(isinstance(effect, Committed) for effect in effects)
-    assert role_of(member).fresh_until_ms == 0
+    assert role_of(member).serializable_reads_until_ms == 0
 
 
 # -- evidence that the leader is dead --------------------------------------------------------------------------------
@@ -397,10 +403,10 @@ def test_follower_campaigns_soon_after_the_lease_if_the_leader_refuses_connectio
     member = Member(term=1, random=0.0)
     member.follow("b", lease_ms=250)
     member.random = 0.3
-    assert member.step(Unreachable("b", refused=True), after=100) == []
+    assert member.step(Unreachable("b", is_connection_refused=True), after=100) == []
     assert member.raft.deadline_ms == START + 250 + 30
     member.random = 0.1
-    member.step(Unreachable("b", refused=True), after=1)
+    member.step(Unreachable("b", is_connection_refused=True), after=1)
     assert member.raft.deadline_ms == START + 250 + 30
     assert not messages(member.step(after=178))
     assert messages(member.step(after=1))
@@ -410,7 +416,7 @@ def test_follower_waits_only_a_jitter_if_the_leader_dies_after_its_lease() -> No
     member = Member(term=1)
     member.follow("b", lease_ms=250)
     member.random = 0.3
-    member.step(Unreachable("b", refused=True), after=300)
+    member.step(Unreachable("b", is_connection_refused=True), after=300)
     assert member.raft.deadline_ms == START + 300 + 30
 
 
@@ -418,11 +424,13 @@ def test_leader_connection_refusal_never_extends_the_election_deadline() -> None
     member = Member(term=1)
     member.follow("b")
     member.random = 0.9
-    member.step(Unreachable("b", refused=True), after=490)
+    member.step(Unreachable("b", is_connection_refused=True), after=490)
     assert member.raft.deadline_ms == START + 500
 
 
-@pytest.mark.parametrize("event", [Unreachable("b", refused=False), Unreachable("c", refused=True)])
+@pytest.mark.parametrize(
+    "event", [Unreachable("b", is_connection_refused=False), Unreachable("c", is_connection_refused=True)]
+)
 def test_broken_link_or_dead_peer_does_not_change_the_election_deadline(event: Unreachable) -> None:
     member = Member(term=1)
     member.follow("b")
@@ -433,13 +441,13 @@ def test_broken_link_or_dead_peer_does_not_change_the_election_deadline(event: U
 def test_append_from_a_leader_presumed_dead_resets_failure_detection() -> None:
     member = Member(term=1)
     member.follow("b")
-    member.step(Unreachable("b", refused=True))
+    member.step(Unreachable("b", is_connection_refused=True))
     assert member.raft.dead_members == {"b"}
     member.hear("b", append_to((), term=1), after=10)
     assert member.raft.dead_members == set()
     assert member.raft.deadline_ms == member.now + 500
     member.random = 0.5
-    member.step(Unreachable("b", refused=True), after=260)
+    member.step(Unreachable("b", is_connection_refused=True), after=260)
     assert member.raft.deadline_ms == member.now + 50
     member.step(Reachable("b"))
     assert member.raft.dead_members == set()

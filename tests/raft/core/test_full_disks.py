@@ -6,7 +6,7 @@ from tools.search.cores import CoreCluster
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import AppendReceivedBlocks, Truncate
 from copycat.raft.core.events import DiskSpaceChanged, SnapshotTaken
-from copycat.raft.core.full_disks import find_full_followers
+from copycat.raft.core.full_disks import find_followers_with_full_disk
 from copycat.raft.core.leader import Leader
 from copycat.raft.protocol.messages import AppendResponse
 from tests.raft.core.member import HISTORY, Member, answers, append_to, blocks_of, committed, ready
@@ -85,14 +85,14 @@ def says_full(member: Member, name: str) -> None:
 def test_leader_tracks_full_followers_and_whether_they_block_commits() -> None:
     member = ready(5)
     raft, leading = member.raft, member.leading
-    assert find_full_followers(raft, leading) == ([], False)
+    assert find_followers_with_full_disk(raft, leading) == ([], False)
     says_full(member, "b")
     says_full(member, "c")
-    assert find_full_followers(raft, leading) == (["b", "c"], False)
+    assert find_followers_with_full_disk(raft, leading) == (["b", "c"], False)
     says_full(member, "d")
-    assert find_full_followers(raft, leading) == (["b", "c", "d"], True)
+    assert find_followers_with_full_disk(raft, leading) == (["b", "c", "d"], True)
     member.answer("b")
-    assert find_full_followers(raft, leading) == (["c", "d"], False)
+    assert find_followers_with_full_disk(raft, leading) == (["c", "d"], False)
 
 
 def test_silent_follower_counts_against_the_quorum_but_is_not_reported_as_full() -> None:
@@ -100,9 +100,9 @@ def test_silent_follower_counts_against_the_quorum_but_is_not_reported_as_full()
     for _ in range(6):
         member.step(after=100)
         member.answer("b")
-    assert find_full_followers(member.raft, member.leading) == ([], False)
+    assert find_followers_with_full_disk(member.raft, member.leading) == ([], False)
     says_full(member, "b")
-    assert find_full_followers(member.raft, member.leading) == (["b"], True)
+    assert find_followers_with_full_disk(member.raft, member.leading) == (["b"], True)
 
 
 def test_follower_that_cannot_store_a_snapshot_counts_as_full() -> None:
@@ -112,9 +112,9 @@ def test_follower_that_cannot_store_a_snapshot_counts_as_full() -> None:
     member.refuse("c", 1)
     transfer = member.leading.members["c"].outgoing_snapshot
     assert transfer is not None
-    assert find_full_followers(member.raft, member.leading) == ([], False)
+    assert find_followers_with_full_disk(member.raft, member.leading) == ([], False)
     transfer.failed_attempts = 2
-    assert find_full_followers(member.raft, member.leading) == (["c"], False)
+    assert find_followers_with_full_disk(member.raft, member.leading) == (["c"], False)
 
 
 @pytest.mark.parametrize("bytes_max", [100, 1 << 20])

@@ -70,7 +70,7 @@ def test_first_heartbeat_response_cannot_be_deferred() -> None:
         lambda member: propose(member),
         lambda member: member.step(ReadRequested("read")),
         lambda member: member.step(LeadershipTransferRequested("b")),
-        lambda member: member.step(Unreachable("c", refused=False)),
+        lambda member: member.step(Unreachable("c", is_connection_refused=False)),
     ],
     ids=["something is not committed", "a read waits", "another is to lead", "the member is probed"],
 )

@@ -67,7 +67,7 @@ def test_new_leader_appends_and_broadcasts_an_initial_entry() -> None:
             first_index=3,
             last_index=3,
             commit_index=0,
-            log_index=3,
+            leader_last_index=3,
             round=3 * ROUNDS_PER_TERM + 1,
             lease_ms=0,
             echo_ms=0,
@@ -107,7 +107,7 @@ def test_log_time_keeps_advancing_while_nothing_is_written() -> None:
 
 def test_new_leader_skips_members_already_known_to_be_unreachable() -> None:
     member = Member(HISTORY, term=2)
-    member.step(Unreachable("c", refused=True))
+    member.step(Unreachable("c", is_connection_refused=True))
     effects = member.lead()
     assert [append.member for append in appends(effects)] == ["b"]
 
@@ -171,7 +171,7 @@ def test_flush_event_from_another_term_is_ignored() -> None:
 def test_block_of_several_commands_commits_atomically() -> None:
     member = ready()
     (append, _) = propose(member, b"abc", count=5)
-    assert (append.first_index, append.last_index, append.log_index) == (4, 8, 8)
+    assert (append.first_index, append.last_index, append.leader_last_index) == (4, 8, 8)
     member.flush()
     assert committed(member.answer("b")) == [8]
 
@@ -278,9 +278,9 @@ def test_response_to_a_forgotten_round_does_not_update_the_contact_time() -> Non
     assert rounds(member)[0][1] == member.now - 500
     assert quorum_contact_ms(member.raft, member.leading) > begun
     member.leading.members["c"].acknowledged_round = 0
-    member.leading.members["c"].contact_ms = begun
+    member.leading.members["c"].acknowledged_round_sent_ms = begun
     member.answer("c", round=1)
-    assert member.leading.members["c"].contact_ms == begun
+    assert member.leading.members["c"].acknowledged_round_sent_ms == begun
 
 
 def test_leader_steps_down_after_an_election_timeout_without_a_quorum() -> None:

@@ -20,7 +20,7 @@ def test_empty_log_has_zero_index_term_and_checksum() -> None:
     assert (log.base_index, log.base_term, log.base_chain) == (0, 0, 0)
     assert (log.last_index, log.last_term, log.last_chain) == (0, 0, 0)
     assert (log.term_at(0), log.chain_at(0), log.term_at(1), log.chain_at(1)) == (0, 0, None, None)
-    assert (log.boundary_at_or_below(0), log.boundary_at_or_below(9), log.index_before_term(0)) == (0, 0, 0)
+    assert (log.block_end_at_or_below(0), log.block_end_at_or_below(9), log.index_before_term(0)) == (0, 0, 0)
 
 
 def test_log_has_a_term_per_entry_and_a_checksum_per_block_end(log: LogView) -> None:
@@ -32,17 +32,24 @@ def test_log_has_a_term_per_entry_and_a_checksum_per_block_end(log: LogView) -> 
 
 
 def test_index_is_rounded_down_to_the_nearest_block_boundary(log: LogView) -> None:
-    assert [log.boundary_at_or_below(index) for index in range(13)] == [0, 0, 2, 2, 4, 4, 6, 6, 8, 8, 10, 10, 10]
+    assert [log.block_end_at_or_below(index) for index in range(13)] == [0, 0, 2, 2, 4, 4, 6, 6, 8, 8, 10, 10, 10]
 
 
 def test_only_block_ends_and_the_base_index_are_boundaries(log: LogView) -> None:
-    assert [log.boundary_at(index) for index in range(-1, 12)] == [
+    assert [log.term_and_chain_at_block_end(index) for index in range(-1, 12)] == [
         *(None, (0, 0), None, (1, 101), None, (1, 102), None, (3, 103), None, (3, 104), None, (4, 105), None)
     ]
     log.discard_to(4)
-    assert [log.boundary_at(index) for index in range(2, 8)] == [None, None, (1, 102), None, (3, 103), None]
+    assert [log.term_and_chain_at_block_end(index) for index in range(2, 8)] == [
+        None,
+        None,
+        (1, 102),
+        None,
+        (3, 103),
+        None,
+    ]
     log.reset(20, 5, 7)
-    assert [log.boundary_at(index) for index in (4, 19, 20, 21)] == [None, None, (5, 7), None]
+    assert [log.term_and_chain_at_block_end(index) for index in (4, 19, 20, 21)] == [None, None, (5, 7), None]
 
 
 def test_conflict_hint_is_the_index_before_the_terms_first_entry(log: LogView) -> None:
@@ -53,26 +60,26 @@ def test_conflict_hint_is_the_index_before_the_terms_first_entry(log: LogView) -
 
 
 def test_block_range_has_at_least_one_whole_block_and_respects_the_byte_limit(log: LogView) -> None:
-    assert log.span_within_size(1, 1) == (2, 10)
-    assert log.span_within_size(1, 29) == (2, 10)
-    assert log.span_within_size(1, 30) == (4, 30)
-    assert log.span_within_size(3, 20 + 30 + 40) == (8, 90)
-    assert log.span_within_size(3, 1 << 20) == (10, 140)
-    assert log.span_within_size(9, 1 << 20) == (10, 50)
+    assert log.blocks_within_size(1, 1) == (2, 10)
+    assert log.blocks_within_size(1, 29) == (2, 10)
+    assert log.blocks_within_size(1, 30) == (4, 30)
+    assert log.blocks_within_size(3, 20 + 30 + 40) == (8, 90)
+    assert log.blocks_within_size(3, 1 << 20) == (10, 140)
+    assert log.blocks_within_size(9, 1 << 20) == (10, 50)
 
 
 @pytest.mark.parametrize("first", [0, 2, 10, 11])
 def test_block_range_must_start_at_a_block_boundary(log: LogView, first: int) -> None:
     with pytest.raises(InvariantError, match="first index of a block"):
-        log.span_within_size(first, 100)
+        log.blocks_within_size(first, 100)
 
 
 def test_truncate_after_drops_later_blocks_and_allows_new_appends(log: LogView) -> None:
     log.truncate_after(4)
     assert (log.last_index, log.last_term, log.last_chain) == (4, 1, 102)
-    assert (log.term_at(5), log.chain_at(6), log.span_within_size(3, 1 << 20)) == (None, None, (4, 20))
+    assert (log.term_at(5), log.chain_at(6), log.blocks_within_size(3, 1 << 20)) == (None, None, (4, 20))
     log.append(5, 1, 2, 99, 7)
-    assert (log.last_index, log.last_term, log.last_chain, log.span_within_size(1, 1 << 20)) == (5, 2, 99, (5, 37))
+    assert (log.last_index, log.last_term, log.last_chain, log.blocks_within_size(1, 1 << 20)) == (5, 2, 99, (5, 37))
     log.truncate_after(0)
     assert (log.last_index, log.last_term, log.last_chain) == (0, 0, 0)
 
@@ -99,7 +106,7 @@ def test_log_can_start_after_a_base_index() -> None:
     assert [log.term_at(index) for index in (6, 7, 8, 9, 10)] == [None, 2, 2, 2, None]
     assert [log.chain_at(index) for index in (6, 7, 8, 9, 10)] == [None, 77, None, 88, None]
     log.append(10, 1, 2, 99, 5)
-    assert [log.boundary_at_or_below(index) for index in (3, 7, 8, 9)] == [7, 7, 7, 9]
+    assert [log.block_end_at_or_below(index) for index in (3, 7, 8, 9)] == [7, 7, 7, 9]
     assert log.index_before_term(9) == 7
     with pytest.raises(InvariantError, match="outside the log"):
         log.index_before_term(6)
@@ -112,7 +119,7 @@ def test_discarding_a_prefix_keeps_the_base_term_and_checksum() -> None:
     log.discard_to(4)
     assert (log.base_index, log.base_term, log.base_chain, log.last_index) == (4, 1, 30, 6)
     assert (log.term_at(3), log.term_at(4), log.term_at(5), log.chain_at(4)) == (None, 1, 2, 30)
-    assert log.span_within_size(5, 100) == (6, 7)
+    assert log.blocks_within_size(5, 100) == (6, 7)
     log.discard_to(6)
     assert (log.last_index, log.last_term, log.last_chain) == (6, 2, 50)
     log.append(7, 1, 2, 70, 7)

@@ -11,14 +11,14 @@ from copycat.raft.core.progress import BYTES_PER_MS_MIN, INITIAL_BYTES_PER_MS, F
 @pytest.fixture
 def streaming() -> Progress:
     """A member that has accepted an append, and has two more of 100 bytes on the way."""
-    progress = Progress(next_index=4, contact_ms=0, match_index=3, probing=False)
+    progress = Progress(next_index=4, acknowledged_round_sent_ms=0, match_index=3, probing=False)
     progress.record_sent(5, 100)
     progress.record_sent(8, 100)
     return progress
 
 
 def test_new_progress_starts_in_the_probe_state() -> None:
-    progress = Progress(next_index=9, contact_ms=5)
+    progress = Progress(next_index=9, acknowledged_round_sent_ms=5)
     assert (progress.match_index, progress.probing, progress.probe_sent) == (0, True, False)
     assert (progress.reachable, progress.is_recovering) == (True, False)
     assert (progress.acknowledged_round, progress.sent_commit_index, progress.echo_ms) == (0, 0, 0)
@@ -26,7 +26,7 @@ def test_new_progress_starts_in_the_probe_state() -> None:
 
 
 def test_probe_does_not_advance_next_index_until_it_is_answered() -> None:
-    progress = Progress(next_index=4, contact_ms=0)
+    progress = Progress(next_index=4, acknowledged_round_sent_ms=0)
     progress.record_sent(6, 50)
     assert (progress.probe_sent, progress.next_index, progress.inflight_bytes) == (True, 4, 50)
     progress.advance_match_index(3)
@@ -35,7 +35,7 @@ def test_probe_does_not_advance_next_index_until_it_is_answered() -> None:
 
 
 def test_pipelining_after_an_empty_probe_keeps_next_index() -> None:
-    progress = Progress(next_index=4, contact_ms=0)
+    progress = Progress(next_index=4, acknowledged_round_sent_ms=0)
     progress.start_pipelining()
     assert (progress.probing, progress.next_index) == (False, 4)
 

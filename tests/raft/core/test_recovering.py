@@ -17,7 +17,7 @@ from copycat.raft.core.events import (
     RollbackDetected,
     Unreachable,
 )
-from copycat.raft.core.recovering import NEVER, Recovering, acknowledgements, has_lost_acknowledged_state
+from copycat.raft.core.recovering import NEVER, Recovering, has_lost_acknowledged_state, latest_peer_acknowledgements
 from copycat.raft.protocol.entries import Acknowledgement, MemberStart
 from copycat.raft.protocol.messages import AppendResponse, PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse
 from tests.raft.core.member import (
@@ -53,7 +53,7 @@ def passive(member: Member) -> Recovering:
 def test_recovering_member_never_campaigns(hurt: Member) -> None:
     assert hurt.raft.deadline_ms == NEVER > 1 << 60
     assert hurt.step(after=1_000_000) == []
-    assert hurt.step(Unreachable("b", refused=True)) == []
+    assert hurt.step(Unreachable("b", is_connection_refused=True)) == []
     assert hurt.step(after=NEVER) == []
     assert hurt.raft.deadline_ms == NEVER
 
@@ -312,31 +312,34 @@ def acknowledged(member: Member, index: int) -> AppendResponse:
 
 def test_leader_keeps_its_record_of_votes_and_acknowledgements_after_stepping_down() -> None:
     member = elected()
-    (voter,) = acknowledgements(member.raft)
+    (voter,) = latest_peer_acknowledgements(member.raft)
     term, last = member.raft.term, member.raft.log.last_index
-    assert acknowledgements(member.raft) == {voter: Acknowledgement(term, 0, True)}
+    assert latest_peer_acknowledgements(member.raft) == {voter: Acknowledgement(term, 0, True)}
     member.hear("c", acknowledged(member, last))
-    assert acknowledgements(member.raft)["c"] == Acknowledgement(term, last, voter == "c")
-    before = acknowledgements(member.raft)
+    assert latest_peer_acknowledgements(member.raft)["c"] == Acknowledgement(term, last, voter == "c")
+    before = latest_peer_acknowledgements(member.raft)
     member.hear("b", VoteResponse(term=term + 1, granted=False))
     assert member.raft.role.name == "follower"
-    assert acknowledgements(member.raft) == before
+    assert latest_peer_acknowledgements(member.raft) == before
 
 
 def test_follower_records_the_term_of_each_leader() -> None:
     member = Member(HISTORY, term=2)
     member.hear("b", append_to(HISTORY, term=5))
-    assert acknowledgements(member.raft) == {"b": Acknowledgement(5, 0, False)}
+    assert latest_peer_acknowledgements(member.raft) == {"b": Acknowledgement(5, 0, False)}
 
 
 def test_follower_records_the_durable_index_reported_by_its_leader() -> None:
     member = Member(HISTORY, term=2)
     for held, known in [(0, 0), (3, 3), (0, 3), (2, 3), (4, 4)]:  # 0: by a leader of an earlier release; 2: a late one
         member.hear("b", append_to(HISTORY, term=2, held_index=held))
-        assert acknowledgements(member.raft) == {"b": Acknowledgement(2, known, False)}
+        assert latest_peer_acknowledgements(member.raft) == {"b": Acknowledgement(2, known, False)}
     member.hear("c", append_to(HISTORY, term=3, held_index=1))
     member.hear("b", append_to(HISTORY, term=2, held_index=9))  # which does not know that it leads no more
-    assert acknowledgements(member.raft) == {"b": Acknowledgement(2, 4, False), "c": Acknowledgement(3, 1, False)}
+    assert latest_peer_acknowledgements(member.raft) == {
+        "b": Acknowledgement(2, 4, False),
+        "c": Acknowledgement(3, 1, False),
+    }
 
 
 def test_leader_reports_its_durable_index_in_appends() -> None:

@@ -41,7 +41,7 @@ def test_probe_is_repeated_with_each_heartbeat() -> None:
 
 def test_read_confirmation_does_not_resend_a_pending_probe() -> None:
     member = ready()
-    member.step(Unreachable("b", refused=False), Reachable("b"))
+    member.step(Unreachable("b", is_connection_refused=False), Reachable("b"))
     assert progress_of(member, "b").probe_sent is False
     propose(member)
     assert progress_of(member, "b").probe_sent
@@ -118,7 +118,7 @@ def test_append_carries_the_previous_index_term_and_checksum() -> None:
     (append,) = [a for a in propose(member) if a.member == "b"]
     assert (append.previous_index, append.previous_term) == (6, 3)
     assert append.previous_chain == member.raft.log.chain_at(6)
-    assert append.log_index == 7
+    assert append.leader_last_index == 7
 
 
 def test_append_respects_the_size_limit_unless_a_single_block_exceeds_it() -> None:
@@ -213,7 +213,7 @@ def test_accepted_response_never_lowers_the_match_index() -> None:
 
 def test_leader_sends_nothing_to_an_unreachable_member() -> None:
     member = ready()
-    member.step(Unreachable("b", refused=False))
+    member.step(Unreachable("b", is_connection_refused=False))
     assert {append.member for append in propose(member)} == {"c"}
     assert {append.member for append in heartbeat(member)} == {"c"}
 
@@ -221,7 +221,7 @@ def test_leader_sends_nothing_to_an_unreachable_member() -> None:
 def test_leader_probes_a_reconnected_member_immediately_from_its_match_index() -> None:
     member = ready()
     propose(member)
-    member.step(Unreachable("b", refused=False))
+    member.step(Unreachable("b", is_connection_refused=False))
     propose(member)
     effects = member.step(Reachable("b"), after=10)
     (append,) = appends(effects, "b")
@@ -242,19 +242,19 @@ def test_probe_position_survives_a_reconnect() -> None:
     member.lead()
     member.refuse("b", 2)
     assert progress_of(member, "b").next_index == 3
-    member.step(Unreachable("b", refused=True))
+    member.step(Unreachable("b", is_connection_refused=True))
     assert (progress_of(member, "b").next_index, progress_of(member, "b").probe_sent) == (3, False)
     assert ranges(member.step(Reachable("b")), "b") == [(3, 5)]
 
 
 def test_leader_ignores_connection_events_of_non_members() -> None:
     member = ready()
-    assert member.step(Unreachable("z", refused=False), Reachable("z")) == []
+    assert member.step(Unreachable("z", is_connection_refused=False), Reachable("z")) == []
 
 
 def test_reconnected_member_is_no_longer_considered_dead() -> None:
     member = ready()
-    member.step(Unreachable("b", refused=True))
+    member.step(Unreachable("b", is_connection_refused=True))
     assert member.raft.dead_members == {"b"}
     member.step(Reachable("b"))
     assert member.raft.dead_members == set()
@@ -286,7 +286,7 @@ def test_large_blocks_are_sent_one_at_a_time() -> None:
 @pytest.mark.parametrize("size", [90_000, 1_000_000])
 def test_large_probe_is_not_resent_while_it_may_be_in_flight(size: int) -> None:
     leader = ready()
-    leader.step(Unreachable("b", refused=False))
+    leader.step(Unreachable("b", is_connection_refused=False))
     propose(leader, bytes(size))
     assert ranges(leader.step(Reachable("b")), "b") == [(4, 4)]
     leader.flush()

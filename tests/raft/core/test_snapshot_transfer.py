@@ -202,7 +202,7 @@ def test_entries_after_an_in_flight_snapshot_are_not_compacted() -> None:
     member.step(Applied(member.raft.commit_index))
     later = taken(member)
     assert discarded(member.step(SnapshotTaken(later, later.index))) == []
-    member.step(Unreachable("c", refused=False))
+    member.step(Unreachable("c", is_connection_refused=False))
     assert discarded(member.step(SnapshotTaken(later, later.index))) == [later.index]
     member.step(Reachable("c"))
     assert sent(member.refuse("c", 1)) == [("c", 1, 0, 40)]
@@ -212,7 +212,7 @@ def test_entries_after_an_in_flight_snapshot_are_not_compacted() -> None:
 def test_snapshot_transfer_resumes_at_its_offset_after_a_reconnect() -> None:
     member, snapshot = transferring()
     respond(member, 1, 40)
-    member.step(Unreachable("c", refused=False))
+    member.step(Unreachable("c", is_connection_refused=False))
     propose(member, b"more")
     member.flush()
     member.answer("b")
@@ -230,7 +230,7 @@ def test_probe_of_a_compacted_index_moves_to_the_log_start() -> None:
     member.step(Reachable("c"))
     member.step(SnapshotTaken(snapshot, snapshot.index))
     assert [append.previous_index for append in appends(member.step(after=100), "c")] == [snapshot.index]
-    effects = member.step(Unreachable("c", refused=False), Reachable("c"))
+    effects = member.step(Unreachable("c", is_connection_refused=False), Reachable("c"))
     assert [append.previous_index for append in appends(effects, "c")] == [snapshot.index]
 
 

@@ -8,8 +8,8 @@ from tools.search.cores import CoreCluster
 from copycat.raft.core.candidate import Candidate
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import Effect, Persist, Send
-from copycat.raft.core.events import Flushed, LogAnnounced, Persisted, Reachable, Unreachable
-from copycat.raft.core.raft import STARTUP_DEFERRAL_TIMEOUTS
+from copycat.raft.core.events import Flushed, PeerLogEndReported, Persisted, Reachable, Unreachable
+from copycat.raft.core.raft import DEFER_TO_NEWER_LOG_ELECTION_TIMEOUTS
 from copycat.raft.protocol.messages import PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse
 from tests.raft.core.member import START, Member, answers, append_to, blocks_of, messages, roles
 
@@ -42,7 +42,7 @@ def idle() -> Member:
 def outdone() -> Member:
     """The same, to which b has announced a third entry."""
     member = idle()
-    member.step(LogAnnounced("b", 2, 3))
+    member.step(PeerLogEndReported("b", 2, 3))
     return member
 
 
@@ -61,7 +61,7 @@ def test_starting_member_does_not_campaign_if_a_peer_has_a_longer_log(when: str)
     member = outdone() if when == "before" else idle()
     member.step(after=member.raft.deadline_ms - member.now)
     if when == "after":
-        member.step(LogAnnounced("b", 2, 3))
+        member.step(PeerLogEndReported("b", 2, 3))
     assert member.raft.role.name == "follower"
 
 
@@ -69,13 +69,13 @@ def test_starting_member_does_not_campaign_if_a_peer_has_a_longer_log(when: str)
 def test_starting_member_defers_to_a_longer_log_only_while_that_peer_is_electable(end: str) -> None:
     member = outdone()
     if end == "the link breaks":
-        member.step(Unreachable("b", refused=False))
+        member.step(Unreachable("b", is_connection_refused=False))
     elif end == "it can no longer be elected":
-        member.step(LogAnnounced("b", 0, 0))
+        member.step(PeerLogEndReported("b", 0, 0))
     elif end == "a leader came":
         member.hear("c", append_to(blocks_of(1, 2), term=2))
     else:
-        member.step(after=STARTUP_DEFERRAL_TIMEOUTS * member.raft.config.election_timeout_ms)
+        member.step(after=DEFER_TO_NEWER_LOG_ELECTION_TIMEOUTS * member.raft.config.election_timeout_ms)
     assert granted(member.hear("c", poll()))
 
 
@@ -165,7 +165,7 @@ def test_member_that_missed_elections_grants_a_pre_vote_once_the_leader_is_dead(
     member.hear("b", append_to(blocks_of(1, 2), term=9))
     assert not granted(member.hear("c", poll(term=10)))
     member.random = 0.5
-    member.step(Unreachable("b", refused=True))
+    member.step(Unreachable("b", is_connection_refused=True))
     assert granted(member.hear("c", poll(term=10)))
 
 
@@ -217,7 +217,7 @@ def following(*, lease_ms: int = 250) -> Member:
 
 def test_follower_ignores_votes_and_higher_terms_during_the_leader_lease() -> None:
     member = following()
-    member.step(Unreachable("b", refused=True), after=249)
+    member.step(Unreachable("b", is_connection_refused=True), after=249)
     assert not granted(member.hear("c", poll()))
     assert not granted(member.hear("c", ask(term=9)))
     assert member.raft.term == 2
@@ -230,7 +230,7 @@ def test_follower_grants_an_early_pre_vote_only_if_the_leader_is_known_dead() ->
     assert not granted(member.hear("c", ask(term=9)))
     assert member.raft.term == 2
     member.random = 0.9
-    member.step(Unreachable("b", refused=True))
+    member.step(Unreachable("b", is_connection_refused=True))
     assert granted(member.hear("c", poll()))
 
 
@@ -320,7 +320,7 @@ def test_vote_tally_ignores_duplicate_and_stale_responses() -> None:
 def test_split_vote_is_retried_after_one_to_two_heartbeats() -> None:
     member = Member(term=2, size=3)
     member.follow("c")
-    member.step(Unreachable("c", refused=True), after=250)
+    member.step(Unreachable("c", is_connection_refused=True), after=250)
     member.campaign()
     member.persist()
     member.random = 0.5
@@ -350,7 +350,7 @@ def test_election_is_lost_when_a_quorum_becomes_impossible(refusals: list[tuple[
     deadline = member.raft.deadline_ms
     for name, term in refusals:
         member.hear(name, VoteResponse(term=term, granted=False))
-    assert candidate_of(member).is_lost is is_lost
+    assert candidate_of(member).is_election_lost is is_lost
     assert (member.raft.deadline_ms < deadline) is is_lost
 
 
@@ -478,7 +478,7 @@ def test_flushes_and_broken_links_do_not_change_a_candidates_deadline() -> None:
     member.hear("b", append_to((), blocks, term=1))
     member.step(after=500)
     deadline = member.raft.deadline_ms
-    assert member.step(Flushed(1, 1), Unreachable("b", refused=True)) == []
+    assert member.step(Flushed(1, 1), Unreachable("b", is_connection_refused=True)) == []
     assert (member.raft.durable_index, member.raft.deadline_ms) == (1, deadline)
 
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.executor import LogExecutor, Outcome, Registered
+from copycat.raft.machine.executor import LogExecutor, Outcome, SessionRegistered
 from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.machine.single import SingleMachine
@@ -110,6 +110,6 @@ class Replica:
         """Register a session."""
         (outcome,) = self.apply(register(name, timeout_ms))
         match outcome:
-            case Registered(session):
+            case SessionRegistered(session):
                 return session
         raise TypeError(outcome)

@@ -7,7 +7,7 @@ import pytest
 
 from copycat.errors import ConfigurationError, InvariantError, Outcome, ProtocolError
 from copycat.raft.machine import executor
-from copycat.raft.machine.executor import BatchRefused, KeepAlivesApplied, Registered, Results, SessionTerminated
+from copycat.raft.machine.executor import BatchRefused, KeepAlivesApplied, Results, SessionRegistered, SessionTerminated
 from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.protocol.entries import (
     CLIENT_LEVEL,
@@ -171,7 +171,7 @@ def test_acknowledgement_in_a_batch_releases_cached_results(replica: Replica) ->
     session = replica.session()
     replica.apply(commands(session.id, 1, [ADD, 5]))
     replica.apply(commands(session.id, 2, [ADD, 6], ack=1))
-    assert [run.first for run in session.stored_results] == [2]
+    assert [run.first_sequence for run in session.stored_results] == [2]
     assert session.ack == 1
 
 
@@ -273,7 +273,7 @@ def test_malformed_operation_fails_without_affecting_later_commands(replica: Rep
     assert results(replica.apply((1, pack_item(ItemKind.COMMANDS, session.id, 1, 0, 1, blob)))) == [refused]
     assert replica.executor.query(session, blob, 1) == encode_results([refused], True)
     assert ledger(replica).total == 0
-    assert (session.sequence, session.activity_index, replica.context.index) == (1, 2, 2)
+    assert (session.sequence, session.last_activity_index, replica.context.index) == (1, 2, 2)
     assert results(replica.apply(commands(session.id, 2, [ADD, 5]))) == [5]
 
 
@@ -302,8 +302,8 @@ def test_queries_cannot_change_state(replica: Replica) -> None:
 def test_session_id_is_its_log_index_and_registration_is_idempotent(replica: Replica) -> None:
     first, second = replica.session("one"), replica.session("two")
     assert (first.id, second.id) == (1, 2)
-    assert replica.apply(register("one")) == [Registered(first)]
-    assert first.activity_index == 3
+    assert replica.apply(register("one")) == [SessionRegistered(first)]
+    assert first.last_activity_index == 3
     assert ledger(replica).seen == [("register", 1), ("register", 2)]
     assert [session.id for session in ledger(replica).executor.sessions] == [1, 2]
 
@@ -311,7 +311,7 @@ def test_session_id_is_its_log_index_and_registration_is_idempotent(replica: Rep
 def test_keep_alive_reports_known_and_unknown_sessions(replica: Replica) -> None:
     session = replica.session()
     assert replica.apply(keep_alive((session.id, 0), (99, 0))) == [KeepAlivesApplied([session.id], [99])]
-    assert session.activity_index == 2
+    assert session.last_activity_index == 2
 
 
 def test_repeated_unregister_closes_the_session_once(replica: Replica) -> None:
@@ -329,7 +329,7 @@ def test_repeated_unregister_closes_the_session_once(replica: Replica) -> None:
 
 def test_expiry_calls_the_expire_hook_before_the_close_hook(replica: Replica) -> None:
     session = replica.session()
-    assert replica.apply(internal(ItemKind.EXPIRE, session.id, ack=session.activity_index)) == [
+    assert replica.apply(internal(ItemKind.EXPIRE, session.id, ack=session.last_activity_index)) == [
         SessionTerminated(session.id, SessionEndReason.EXPIRED)
     ]
     assert ledger(replica).seen == [("register", 1), ("expire", 1), ("close", 1, False)]
@@ -338,7 +338,7 @@ def test_expiry_calls_the_expire_hook_before_the_close_hook(replica: Replica) ->
 
 def test_expiry_is_ignored_after_later_activity_or_for_an_unknown_session(replica: Replica) -> None:
     session = replica.session()
-    known = session.activity_index
+    known = session.last_activity_index
     replica.apply(keep_alive((session.id, 0)))
     assert replica.apply(internal(ItemKind.EXPIRE, session.id, ack=known)) == []
     assert session.is_open
@@ -515,7 +515,7 @@ def run_in_parts(replica: Replica, *sizes: int) -> tuple[ServerSession, list[Res
     replica.apply(internal(ItemKind.LEVEL, blob=pack_types([(CORE_LEVEL_NAME, Level.RESULTS_IN_PARTS)])))
     blob = REGISTER.pack(b"n" * 16, b"s" * 16, 5000) + CLIENT_LEVEL.pack(Level.RESULTS_IN_PARTS)
     (registered,) = replica.apply(internal(ItemKind.REGISTER, blob=blob))
-    assert isinstance(registered, Registered)
+    assert isinstance(registered, SessionRegistered)
     outcomes = replica.apply(commands(registered.session.id, 1, *([MAKE, size] for size in sizes)))
     return registered.session, [each for each in outcomes if isinstance(each, Results)]
 
@@ -570,7 +570,7 @@ def test_large_batch_results_are_cached_in_consecutive_parts() -> None:
     session, runs = run_in_parts(replica, *sizes)
 
     assert [result for run in runs for result in decode_results(run.data)] == [bytes(size) for size in sizes]
-    assert [(run.first, run.count) for run in runs] == [(1, 2), (3, 2), (5, 1), (6, 1)]
+    assert [(run.first_sequence, run.count) for run in runs] == [(1, 2), (3, 2), (5, 1), (6, 1)]
     assert [run.index for run in runs] == [runs[0].index + further for further in (0, 2, 3, 4)]
     assert all(len(run.data) <= RESULTS_PART_BYTES + 10 or run.count == 1 for run in runs)
     assert session.stored_results == session.stored_results_for(1, len(sizes)) == runs

@@ -2,7 +2,7 @@
 
 import pytest
 
-from copycat.raft.machine.executor import Registered, SessionTerminated
+from copycat.raft.machine.executor import SessionRegistered, SessionTerminated
 from copycat.raft.machine.timers import Timers
 from copycat.raft.protocol.entries import ItemKind, SessionEndReason
 from copycat.raft.protocol.state_machine import Executor, Session, StateMachine
@@ -20,10 +20,10 @@ def test_timers_due_at_the_same_time_fire_in_creation_order() -> None:
     timers = Timers()
     for name in ("a", "b", "c"):
         timers.add(1, name, (), due=10, interval_ms=0)
-    assert timers.next_due() == 10
+    assert timers.next_due_time() == 10
     assert drain(timers, 9) == []
     assert drain(timers, 10) == ["a", "b", "c"]
-    assert timers.next_due() is None
+    assert timers.next_due_time() is None
 
 
 def test_a_cancelled_timer_does_not_fire_and_is_not_due() -> None:
@@ -32,7 +32,7 @@ def test_a_cancelled_timer_does_not_fire_and_is_not_due() -> None:
     timers.add(1, "b", (), due=20, interval_ms=0)
     first.cancel()
     assert len(timers) == 1
-    assert timers.next_due() == 20
+    assert timers.next_due_time() == 20
     assert drain(timers, 30) == ["b"]
 
 
@@ -88,7 +88,7 @@ def test_exception_in_a_session_hook_is_ignored() -> None:
     machine = Clumsy()
     replica = Replica(lambda: machine)
     (registered,) = replica.apply(register("one"))
-    assert isinstance(registered, Registered)
+    assert isinstance(registered, SessionRegistered)
 
     outcomes = replica.apply(internal(ItemKind.EXPIRE, 1, ack=1 << 60))
 

@@ -10,7 +10,7 @@ import pytest
 
 from copycat.errors import ConfigurationError, InvariantError, Outcome
 from copycat.io.msgpack import READABLE_DEPTH_MAX
-from copycat.raft.machine.executor import LevelsRaised, Registered, Results
+from copycat.raft.machine.executor import LevelsRaised, Results, SessionRegistered
 from copycat.raft.machine.sessions import EVENTS_COUNT_MAX
 from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, restore
 from copycat.raft.protocol import levels
@@ -46,7 +46,7 @@ def test_feature_level_only_increases() -> None:
 def test_member_halts_on_an_unsupported_feature_level() -> None:
     replica = Replica(Notebook)
 
-    with pytest.raises(InvariantError, match=r"from index 2 on: .* level 7 of 'copycat', and this member"):
+    with pytest.raises(InvariantError, match=r"from index 2 on: .* level 7 of 'copycat', but this member"):
         replica.apply(register("one"), level(7))
 
     assert replica.context.levels == {}
@@ -109,7 +109,7 @@ def test_a_session_keeps_its_name_in_snapshots(name: str, has_missed: bool, monk
     replica.apply(level(Level.SESSION_NAMES))
     said = CLIENT_LEVEL.pack(Level.SESSION_NAMES) + name.encode()
     (outcome,) = replica.apply(internal(ItemKind.REGISTER, blob=REGISTER.pack(b"n" * 16, b"s" * 16, 5000) + said))
-    assert isinstance(outcome, Registered)
+    assert isinstance(outcome, SessionRegistered)
     if has_missed:
         outcome.session.create_event_queue().record_dropped(replica.executor.applied_index, b"gap")
     records = list(capture(replica.executor))
@@ -129,7 +129,7 @@ def test_session_adopts_its_clients_feature_level_on_registering_again(
     monkeypatch.setattr(levels, "NEWEST_LEVEL", Level.SESSION_LEVEL_UPGRADES)
     replica = Replica(Notebook)
     (outcome,) = replica.apply(register("one"))
-    assert isinstance(outcome, Registered)
+    assert isinstance(outcome, SessionRegistered)
     session = outcome.session
     events = session.create_event_queue()
     for index in range(1, 4):
@@ -249,7 +249,7 @@ def test_event_burst_ends_only_sessions_that_cannot_receive_split_batches(client
     said = b"" if client is None else CLIENT_LEVEL.pack(client)
     registered = internal(ItemKind.REGISTER, blob=REGISTER.pack(b"n" * 16, b"s" * 16, 5000) + said)
     (outcome,) = replica.apply(registered)
-    assert isinstance(outcome, Registered)
+    assert isinstance(outcome, SessionRegistered)
     session = outcome.session
 
     replica.apply(commands(session.id, 1, [1, 1]))

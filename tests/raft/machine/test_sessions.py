@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from copycat.errors import InvariantError
 from copycat.raft.machine import sessions as event_queues
-from copycat.raft.machine.executor import Registered, SessionTerminated
+from copycat.raft.machine.executor import SessionRegistered, SessionTerminated
 from copycat.raft.machine.sessions import EventQueue, Results, ServerSession, Sessions
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol import levels
@@ -40,17 +40,17 @@ def test_results_are_cached_until_their_whole_batch_is_acknowledged(steps: list[
             assert session.store_results(sequence + 1, number, index, run.data) == run
             kept.append(run)
             sequence += number
-            assert session.activity_index == index
+            assert session.last_activity_index == index
         elif step == "acknowledge":
             session.acknowledge(number)
             ack = max(ack, min(number, sequence))
-            kept = [run for run in kept if run.first + run.count - 1 > ack]
+            kept = [run for run in kept if run.first_sequence + run.count - 1 > ack]
         else:
             (session.events or session.create_event_queue()).add(index, b"event")
             event_index = index
         assert (session.sequence, session.ack, session.event_index) == (sequence, ack, event_index)
         assert [*session.stored_results] == kept
-        assert [session.stored_results_for(run.first, run.count) for run in kept] == [[run] for run in kept]
+        assert [session.stored_results_for(run.first_sequence, run.count) for run in kept] == [[run] for run in kept]
 
 
 @pytest.mark.parametrize("first", [1, 3])
@@ -89,7 +89,7 @@ def queue(*indices: int) -> EventQueue:
 
 def seen(events: EventQueue, after: int = 0, size_max: int = ALL) -> list[tuple[int, int, list[bytes]]]:
     """(index, the one before, events) of each batch."""
-    return [(batch.index, batch.previous, batch.events) for batch in events.batches_after(after, size_max)]
+    return [(batch.index, batch.previous_index, batch.events) for batch in events.batches_after(after, size_max)]
 
 
 def test_events_are_batched_by_index_and_linked_to_the_previous_batch() -> None:
@@ -158,14 +158,14 @@ def test_event_queue_overflows_beyond_its_count_or_byte_limit(
 ) -> None:
     monkeypatch.setattr(event_queues, limit, value)
     events = queue()
-    overflows = [events.overflows]
+    overflows = [events.exceeds_limits]
     for index in [*range(1, fit + 1), fit]:
         events.add(index, b"1")
-        overflows.append(events.overflows)
+        overflows.append(events.exceeds_limits)
     events.clear()
 
     assert overflows == [False] * (fit + 1) + [True]
-    assert (events.overflows, seen(events)) == (False, [])
+    assert (events.exceeds_limits, seen(events)) == (False, [])
 
 
 def test_one_large_event_batch_does_not_overflow_a_queue_that_supports_splitting(
@@ -178,12 +178,12 @@ def test_one_large_event_batch_does_not_overflow_a_queue_that_supports_splitting
         for index in range(1, event_queues.GUARANTEED_BATCH_COUNT + 1):
             for _ in range(50):
                 events.add(index, bytes(size))
-                assert not events.overflows
+                assert not events.exceeds_limits
         events.add(index + 1, bytes(size))
-        assert events.overflows
+        assert events.exceeds_limits
 
         events.acknowledge(1)
-        assert not events.overflows
+        assert not events.exceeds_limits
 
 
 def test_small_event_batches_overflow_the_queue_even_with_splitting_enabled(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -192,7 +192,7 @@ def test_small_event_batches_overflow_the_queue_even_with_splitting_enabled(monk
     overflows = []
     for index in range(1, 18):
         events.add(index, b"1")
-        overflows.append(events.overflows)
+        overflows.append(events.exceeds_limits)
 
     assert overflows == [False] * 16 + [True]
 
@@ -205,7 +205,7 @@ def test_event_larger_than_a_frame_overflows_the_queue_even_with_splitting_enabl
     overflows = []
     for size in (10, 10, 11):
         events.add(1, bytes(size))
-        overflows.append(events.overflows)
+        overflows.append(events.exceeds_limits)
 
     assert overflows == [False, False, True]
 
@@ -249,11 +249,11 @@ def test_event_queue_matches_a_list_model(steps: list[tuple[str, int]], in_parts
             assert (events.count, events.size) == (sum(counts), sum(sizes))
             again = EventQueue(level)
             for batch in events.unacknowledged_batches():
-                again.restore_batch(batch.index, batch.previous, batch.events)
+                again.restore_batch(batch.index, batch.previous_index, batch.events)
             assert (again.count, again.size) == (events.count, events.size)
             assert events.ack == ack
-            assert all(after.previous == before.index for before, after in pairwise(found))
-            assert not found or found[0].previous <= ack or found[0].previous == 0
+            assert all(after.previous_index == before.index for before, after in pairwise(found))
+            assert not found or found[0].previous_index <= ack or found[0].previous_index == 0
             for after in range(index + 2):
                 behind = [batch.index for batch in events.batches_after(after, ALL)]
                 assert behind == [batch.index for batch in found if batch.index > after]
@@ -295,7 +295,7 @@ class Log:
     def _register(self, name: bytes, level: int) -> ServerSession:
         blob = REGISTER.pack(name * 16, bytes(16), 5000) + CLIENT_LEVEL.pack(level)
         (outcome,) = self.replica.apply(internal(ItemKind.REGISTER, blob=blob))
-        assert isinstance(outcome, Registered)
+        assert isinstance(outcome, SessionRegistered)
         return outcome.session
 
     def tell(self, *words: Any, instance: int = 0, may_miss: bool = True) -> list[Any]:

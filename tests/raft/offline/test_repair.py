@@ -32,7 +32,7 @@ def saved(salvage: RepairPlan, path: Path) -> Notebook:
     """The state in the backup that is written."""
     target = BackupFile(OsDisk(), str(path), force=False)
     file = write_backup(ReadOnlyDisk(), salvage, machines(), Serializer(), target)
-    assert file.header.index == salvage.best.log_end.index
+    assert file.header.index == salvage.best_candidate.log_end.index
     restored = read_backup(OsDisk(), str(path), machines(), Serializer(), 0)
     machine = restored.executor.machines.hosts[0].machine
     assert isinstance(machine, Notebook)
@@ -76,7 +76,7 @@ async def test_repair_from_one_of_three_directories_warns_of_possible_loss(tmp_p
     salvage = judged(tmp_path, "b")
 
     assert "2 of their directories must be intact" in salvage.losses[0]
-    assert f"after index {salvage.best.log_end.index} are lost" in salvage.losses[0]
+    assert f"after index {salvage.best_candidate.log_end.index} are lost" in salvage.losses[0]
     assert saved(salvage, tmp_path / "backup").total == 10
     twice = judged(tmp_path, "b", "b")
     assert len(twice.losses) == 1  # a copy is no second vote
@@ -103,7 +103,7 @@ async def test_state_of_a_diverged_member_is_used_only_as_a_last_resort_with_a_w
 
     for names in ("ab", "ba", "abc", "cab"):  # its log counts all the same
         salvage = judged(tmp_path, *names)
-        assert salvage.best.member != "a"
+        assert salvage.best_candidate.member != "a"
         assert salvage.losses == []
     alone = judged(tmp_path, "a")
     assert "at index 7 the state of this member differed from the other members' states" in alone.losses[0]
@@ -126,7 +126,7 @@ async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_p
 
     salvage = judged(tmp_path, behind, differs)
 
-    assert salvage.best.member == behind
+    assert salvage.best_candidate.member == behind
     (loss,) = salvage.losses
     assert f"{tmp_path / differs}: its log continues to index" in loss
     assert "may have been acknowledged" in loss
@@ -147,7 +147,7 @@ async def test_most_up_to_date_directory_is_chosen_regardless_of_argument_order(
 
     for names in ([behind, *ahead], [*ahead, behind], [behind, ahead[0]]):
         salvage = judged(tmp_path, *names)
-        assert salvage.best.member != behind
+        assert salvage.best_candidate.member != behind
         assert salvage.losses == []
         assert saved(salvage, tmp_path / f"backup-{'-'.join(names)}").total == 7
 
@@ -160,9 +160,9 @@ async def test_repair_saves_the_log_before_a_corrupt_range_and_reports_the_rest(
 
     salvage = judged(tmp_path, "a")
 
-    fault = salvage.best.inspection.faulty_from
+    fault = salvage.best_candidate.inspection.faulty_from
     assert fault is not None
-    assert salvage.best.log_end.index == fault - 1
+    assert salvage.best_candidate.log_end.index == fault - 1
     (loss,) = salvage.losses
     assert f"indices {fault} to " in loss
     assert 0 <= saved(salvage, tmp_path / "backup").total < 40
@@ -174,7 +174,7 @@ async def test_corrupt_log_in_one_of_three_directories_loses_nothing(tmp_path: P
 
     assert judged(tmp_path, "a", "b", "c").losses == []
     partial = judged(tmp_path, "a", "b")
-    assert partial.best.member == "b"
+    assert partial.best_candidate.member == "b"
     assert "found 1" in partial.losses[-1]
     assert saved(partial, tmp_path / "backup").total == 40
 

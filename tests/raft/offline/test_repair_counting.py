@@ -175,7 +175,7 @@ def test_copy_from_before_peers_joined_is_not_chosen_despite_a_higher_term(tmp_p
 
     salvage = judged(tmp_path, "alone/a", "b", "c")
 
-    assert salvage.best.member == "b"
+    assert salvage.best_candidate.member == "b"
     assert "has continued alone" in salvage.losses[0]
 
 
@@ -227,7 +227,7 @@ def test_learner_reveals_that_a_copy_predates_its_joining(tmp_path: Path) -> Non
     play(lambda cluster: join(cluster, "b", vote=False), 1, tmp_path)
     play(lambda cluster: restart(cluster, "a", 3), 1, tmp_path / "alone")  # the same seed gives the same cluster
 
-    assert judged(tmp_path, "alone/a", "b").best.member == "b"
+    assert judged(tmp_path, "alone/a", "b").best_candidate.member == "b"
     assert "it is an older copy, from before b joined" in losses(tmp_path, "alone/a", "b")
 
 

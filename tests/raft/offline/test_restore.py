@@ -27,7 +27,7 @@ from copycat.raft.machine.single import SingleMachine
 from copycat.raft.offline.restore import (
     DAY_MS,
     EPOCH_MS,
-    GAP_TERMS,
+    INDEX_GAP_TERM_COUNT,
     IndexGap,
     RestoredState,
     make_index_gap,
@@ -89,9 +89,9 @@ async def test_restored_cluster_keeps_the_state_and_gets_a_new_cluster_id(tmp_pa
         assert await get(client, "k") == "v"
         assert await add(client, 1) == 4
         status = cluster.status(await cluster.elected())
-        assert status.cluster_id != restored.backup.cluster_id.hex()
-        assert status.applied_index > restored.gap.last_index > last
-        assert client.session_id > restored.gap.last_index
+        assert status.cluster_id != restored.backup_header.cluster_id.hex()
+        assert status.applied_index > restored.index_gap.last_index > last
+        assert client.session_id > restored.index_gap.last_index
         await cluster.level()
         notebooks = list(cluster.machines.values())
         assert all(each.values == notebooks[0].values and each.ended == notebooks[0].ended for each in notebooks)
@@ -106,7 +106,7 @@ async def test_restore_expires_old_sessions_and_keeps_timers_pending(tmp_path: P
     assert isinstance(notebook, Notebook)
     (session, index, expired), (_, again, _) = notebook.ended
     assert (session > 0, expired) == (True, True)
-    assert index == again == restored.base.index > restored.backup.index
+    assert index == again == restored.base.index > restored.backup_header.index
     assert not len(restored.executor.sessions)
     assert len(restored.executor.context.timers) == 1
     assert restored.executor.context.time == restored.base.time
@@ -159,7 +159,7 @@ async def test_backup_of_a_restored_cluster_can_be_restored(tmp_path: Path) -> N
         await client.backup(tmp_path / "second")
 
     second = read(tmp_path / "second")
-    assert second.base.index > first.gap.last_index
+    assert second.base.index > first.index_gap.last_index
     async with restored_cluster(second) as cluster:
         client = await cluster.client()
         assert (await get(client, "k"), await get(client, "again")) == ("v", 1)
@@ -278,7 +278,7 @@ async def test_restore_tolerates_a_slow_clock_and_rejects_a_clock_far_ahead(tmp_
     await backed_up(tmp_path / "backup")
     behind = read(tmp_path / "backup", now_ms=0)
     _, last = await used({"a": behind}, tmp_path / "again")
-    assert behind.gap.is_clock_behind
+    assert behind.index_gap.is_clock_behind
     assert (await used({"a": read(tmp_path / "again", now_ms=0)}))[0] > last + 10**7
 
     with pytest.raises(ConfigurationError, match=r"the clock of this host is \d+ years ahead: set it"):
@@ -480,7 +480,7 @@ def test_later_restore_starts_at_a_higher_index_and_preserves_log_matching(seed:
         for block in blocks:
             assert known.setdefault((block.last_index, block.term), block.chain) == block.chain
         assert blocks[-1].last_index == gap.last_index
-        assert gap.term == BASE.term + GAP_TERMS
+        assert gap.term == BASE.term + INDEX_GAP_TERM_COUNT
         ends.append(gap.last_index)
     assert all(later - earlier >= 1000 for earlier, later in pairwise(ends))
 

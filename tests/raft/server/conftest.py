@@ -8,5 +8,5 @@ from copycat.raft.server import disk as flusher
 @pytest.fixture
 def disk_is_never_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """However busy this machine is: else flushes would go beside the loop."""
-    for limit in ("STALL_SECONDS", "INLINE_SECONDS_MAX"):
+    for limit in ("FLUSH_STALL_SECONDS", "INLINE_FLUSH_SECONDS_MAX"):
         monkeypatch.setattr(flusher, limit, 60.0)

@@ -141,7 +141,7 @@ class Stage:
         self.is_cut_off = False
         self.admission.keep_alive(self.wire, keep_alive(5))
         self.admission.take_proposals()
-        self.admission.pop_proposed_stamps()
+        self.admission.pop_keep_alive_timestamps()
 
     def confirm(self, _origin: Origin, answer: Callable[[], object]) -> None:
         """A majority confirms at once that this member leads, if it can."""
@@ -218,7 +218,7 @@ def test_wrong_secret_is_reported_as_unknown_session(send: Any) -> None:
     send(stage.admission, stranger)
     assert [HEADER_ENDED.unpack(frame) for frame in stranger.take()] == [(Tag.ENDED, 5, SessionEndReason.UNKNOWN)]
     assert stage.items() == []
-    assert stage.admission.origin_of(5) is stage.wire
+    assert stage.admission.origin_of_session(5) is stage.wire
 
 
 def test_batch_for_unknown_session_gets_session_ended_response() -> None:
@@ -396,7 +396,7 @@ def test_repeated_registration_binds_session_to_latest_connection() -> None:
     session = ServerSession(77, b"q" * 16, SECRET, 5000)
     stage.sessions.add(session)
     assert stage.admission.on_session_registered(session) is second
-    assert stage.admission.origin_of(77) is second
+    assert stage.admission.origin_of_session(77) is second
     assert stage.admission.on_session_registered(session) is None
 
 
@@ -424,10 +424,10 @@ def test_stale_keep_alive_does_not_move_session_to_its_connection() -> None:
     stage.admission.keep_alive(other, keep_alive(5, stamp=20))
     stage.now = 2000
     stage.admission.keep_alive(stage.wire, keep_alive(5, stamp=19))
-    assert stage.admission.origin_of(5) is other
+    assert stage.admission.origin_of_session(5) is other
     assert stage.admission.expiry_tracker.last_contact_ms[5] == 1000
     stage.admission.keep_alive(stage.wire, keep_alive(5, stamp=20))  # sent twice: the newest connection wins
-    assert stage.admission.origin_of(5) is stage.wire
+    assert stage.admission.origin_of_session(5) is stage.wire
 
 
 def expired(stage: Stage) -> list[int]:
@@ -506,7 +506,7 @@ def test_server_stall_does_not_count_towards_session_timeouts() -> None:
     stage.now = 3000
     assert expired(stage) == []
     stage.now = 60_000  # its last 57 s say nothing
-    stage.admission.expiry_tracker.discount_stall(57_000, stage.now)
+    stage.admission.expiry_tracker.extend_deadlines_after_stall(57_000, stage.now)
     assert expired(stage) == []
     stage.now = 63_000
     assert expired(stage) == []
@@ -529,7 +529,7 @@ def test_registration_is_logged_with_feature_level_common_to_client_and_cluster(
 ) -> None:
     stage = Stage(level=Level.FIRST if is_raised_now else in_force)
     if is_raised_now:
-        stage.admission.raise_levels([(CORE_LEVEL_NAME, in_force)])
+        stage.admission.propose_feature_levels([(CORE_LEVEL_NAME, in_force)])
     frame = HEADER_REGISTER.pack(Tag.REGISTER, b"r" * 16, 5000) + b"".join(map(CLIENT_LEVEL.pack, said))
     stage.admission.register(stage.wire, frame)
 
@@ -597,4 +597,7 @@ def test_applied_keep_alive_entry_confirms_only_keep_alives_it_contained() -> No
         stage.admission.keep_alive(stage.wire, keep_alive(5, stamp=stamp))
         stage.admission.take_proposals()
     stage.admission.keep_alive(stage.wire, keep_alive(5, stamp=40))  # waits for the disk
-    assert [stage.admission.pop_proposed_stamps(), stage.admission.pop_proposed_stamps()] == [{5: 20}, {5: 30}]
+    assert [stage.admission.pop_keep_alive_timestamps(), stage.admission.pop_keep_alive_timestamps()] == [
+        {5: 20},
+        {5: 30},
+    ]

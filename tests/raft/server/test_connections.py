@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from copycat.errors import HandshakeError
-from copycat.io.transport.connection import SENDER_SHARE_BYTES
+from copycat.io.transport.connection import SENDER_BYTES_PER_ROUND
 from copycat.io.transport.transport import Connection
 from copycat.raft.protocol.entries import MemberStart
 from copycat.raft.protocol.members import Hello
@@ -29,13 +29,13 @@ from copycat.raft.protocol.wire import (
     Tag,
 )
 from copycat.raft.server.connections import (
+    LINK_QUEUE_BYTES_MAX,
+    LINK_SEND_BUFFER_BYTES_MAX,
     PROBE_FRAME,
-    QUEUED_BYTES_MAX,
     RECENT_CONNECTION_MS,
     RECONNECT_GRACE_MS,
-    SILENCE_MULTIPLIER_MAX,
+    SILENCE_LIMIT_MULTIPLIER_MAX,
     UNREAD_BYTES_MAX,
-    UNSENT_BYTES_MAX,
     ClientConnection,
     ClientFrameQueue,
     LinkAction,
@@ -43,7 +43,7 @@ from copycat.raft.server.connections import (
     MemberConnections,
     RelayedClient,
 )
-from copycat.raft.server.directory import next_start
+from copycat.raft.server.directory import next_start_record
 from copycat.testing.simulator.loop import Host, VirtualLoop
 from copycat.testing.simulator.network import LinkRule, SimulatedNetwork
 from copycat.util.address import Address
@@ -102,7 +102,15 @@ def test_redial_timeout_doubles_until_peer_responds() -> None:
     looks = Looks()
     assert [looks.until_redialled() for _ in range(7)] == [
         4 * patience + 1
-        for patience in (1, 2, 4, 8, SILENCE_MULTIPLIER_MAX, SILENCE_MULTIPLIER_MAX, SILENCE_MULTIPLIER_MAX)
+        for patience in (
+            1,
+            2,
+            4,
+            8,
+            SILENCE_LIMIT_MULTIPLIER_MAX,
+            SILENCE_LIMIT_MULTIPLIER_MAX,
+            SILENCE_LIMIT_MULTIPLIER_MAX,
+        )
     ]
     looks.look(heard=True)
     assert looks.until_redialled() == 5
@@ -199,7 +207,7 @@ def test_stalled_link_is_closed_and_its_queued_frames_are_dropped() -> None:
         link = await line.open()
         line.b.pause()
         lane = line.a.call(ClientFrameQueue)
-        for _ in range((QUEUED_BYTES_MAX + 2 * UNSENT_BYTES_MAX) // 1_000_000 + 2):
+        for _ in range((LINK_QUEUE_BYTES_MAX + 2 * LINK_SEND_BUFFER_BYTES_MAX) // 1_000_000 + 2):
             assert not link.is_closed
             line.a.call(lane.send, link, bytes(1_000_000))
         assert link.is_closed
@@ -306,8 +314,8 @@ def test_connections_from_earlier_starts_of_a_member_are_closed() -> None:
 
 def test_next_start_increments_counter_and_draws_new_random_mark() -> None:
     chance = random.Random(1)
-    first = next_start(None, chance)
-    second = next_start(first, chance)
+    first = next_start_record(None, chance)
+    second = next_start_record(first, chance)
     assert (first.number, second.number) == (1, 2)
     assert len({first.mark, second.mark}) == 2
 
@@ -360,11 +368,11 @@ class Pipes:
         self.flushed += 1
 
 
-def results(session: int, size: int = SENDER_SHARE_BYTES) -> bytes:
+def results(session: int, size: int = SENDER_BYTES_PER_ROUND) -> bytes:
     return HEADER_RESULTS.pack(Tag.RESULTS, session, 1, 1, 1, 0) + bytes(size)
 
 
-def answer(client: int, size: int = SENDER_SHARE_BYTES) -> bytes:
+def answer(client: int, size: int = SENDER_BYTES_PER_ROUND) -> bytes:
     return HEADER_ANSWER.pack(Tag.ANSWER, (client << REQUEST_BITS) + 1, 1, 0) + bytes(size)
 
 
@@ -373,8 +381,8 @@ def full() -> tuple[ClientConnection, Any]:
     pipe: Any = Pipe()
     client = ClientConnection(1, pipe)
     for number, session in enumerate((5, 6)):
-        client.event_sessions[session] = -1
-        client.record_query(HEADER_QUERY.pack(Tag.QUERY, (number << REQUEST_BITS) + 1, session, 0, 0, 0, 1))
+        client.client_number_by_session[session] = -1
+        client.record_query_sender(HEADER_QUERY.pack(Tag.QUERY, (number << REQUEST_BITS) + 1, session, 0, 0, 0, 1))
     client.send(results(9))
     assert not pipe.writable
     pipe.frames.clear()
@@ -385,7 +393,7 @@ def drain(client: ClientConnection, pipe: Any) -> list[bytes]:
     """Everything that waits, in the order in which it leaves."""
     sent = pipe.take()
     while client.queue.sender_queues:
-        client.queue.send_waiting()
+        client.queue.send_queued_frames()
         sent += pipe.take()
     return [*sent]
 
@@ -412,13 +420,13 @@ def test_small_responses_and_keep_alive_acks_bypass_the_queue() -> None:
 
 def test_only_client_over_its_queue_share_is_refused_as_overloaded() -> None:
     client, pipe = full()
-    for _ in range(UNREAD_BYTES_MAX // SENDER_SHARE_BYTES + 1):
+    for _ in range(UNREAD_BYTES_MAX // SENDER_BYTES_PER_ROUND + 1):
         client.send(answer(0))
     client.send(results(5))
     client.send(answer(1))
     sent = drain(client, pipe)
     assert not client.has_dropped_responses
-    assert sum(map(len, sent)) <= UNREAD_BYTES_MAX + 2 * SENDER_SHARE_BYTES
+    assert sum(map(len, sent)) <= UNREAD_BYTES_MAX + 2 * SENDER_BYTES_PER_ROUND
     refused, rejected = dict.fromkeys(frame for frame in sent if len(frame) < 100)
     assert HEADER_QUERY_REFUSED.unpack(refused) == (Tag.QUERY_REFUSED, 1, Reason.OVERLOADED)
     assert HEADER_REJECTED.unpack(rejected) == (Tag.REJECTED, 5, 1, Reason.OVERLOADED)
@@ -427,11 +435,11 @@ def test_only_client_over_its_queue_share_is_refused_as_overloaded() -> None:
 
 def test_frames_are_dropped_for_client_that_never_reads() -> None:
     client, pipe = full()
-    large = HEADER_EVENTS.pack(Tag.EVENTS, 5, 0) + bytes(SENDER_SHARE_BYTES)
-    for _ in range(UNREAD_BYTES_MAX // SENDER_SHARE_BYTES + 1):
+    large = HEADER_EVENTS.pack(Tag.EVENTS, 5, 0) + bytes(SENDER_BYTES_PER_ROUND)
+    for _ in range(UNREAD_BYTES_MAX // SENDER_BYTES_PER_ROUND + 1):
         client.send(large)
     assert client.has_dropped_responses
-    assert len(drain(client, pipe)) <= UNREAD_BYTES_MAX // SENDER_SHARE_BYTES
+    assert len(drain(client, pipe)) <= UNREAD_BYTES_MAX // SENDER_BYTES_PER_ROUND
 
 
 def test_queued_results_are_dropped_when_session_moves_to_another_connection() -> None:

@@ -72,8 +72,8 @@ def form(identity: Identity, directory: Directory, told: Told) -> None:
     if not identity.is_formed:
         ready = cluster_id_of({"a": identity.incarnation, "b": b"b" * 16})
         identity.formation_hellos = [Hello(role="member", member_id="b", incarnation=b"b" * 16, would_form=ready)]
-        assert identity.form_if_all_agree()
-        directory.save_formed(identity)
+        assert identity.form_cluster_if_all_agree()
+        directory.save_formed_cluster(identity)
     told.cluster_id = identity.cluster_id
 
 
@@ -98,7 +98,7 @@ def replace(log: Log, told: Told, term: int) -> None:
 
 def flush(log: Log, told: Told) -> None:
     told.contents.append(all_blocks(log))
-    job = log.take_flush()
+    job = log.take_flush_job()
     assert job is not None
     job.run()
     log.complete_flush(job)
@@ -107,10 +107,10 @@ def flush(log: Log, told: Told) -> None:
 
 
 def prewrite(log: Log) -> None:
-    job = log.take_prewrite()
+    job = log.take_preallocation_job()
     if job is not None:
         job.run()
-        log.complete_prewrite(job)
+        log.complete_preallocation(job)
 
 
 def check_identity(identity: Identity, directory: Directory, told: Told) -> None:

@@ -20,9 +20,9 @@ from copycat.raft.protocol.operations import PersistenceMode
 from copycat.raft.server.disk import (
     BACKGROUND_FLUSHES_AFTER_STALL,
     FLUSH_AVERAGE_WINDOW,
-    INLINE_BYTES_MAX,
-    INLINE_SECONDS_MAX,
-    STALL_SECONDS,
+    FLUSH_STALL_SECONDS,
+    INLINE_FLUSH_BYTES_MAX,
+    INLINE_FLUSH_SECONDS_MAX,
     DiskSpace,
     DoneCallback,
     Flusher,
@@ -80,8 +80,8 @@ class Stage:
     def flush(self, size: int = 100, *, alone: bool = True) -> bool:
         """Append a block and flush it; whether that was done beside the loop."""
         before, body = self.beside.count, bytes(size)
-        chain = crc32(body, self.log.last_chain)
-        self.log.append(Block(self.log.last_index + 1, 1, 1, 2, 0, 0, self.log.last_chain, chain, body))
+        chain = crc32(body, self.log.last_chain_checksum)
+        self.log.append(Block(self.log.last_index + 1, 1, 1, 2, 0, 0, self.log.last_chain_checksum, chain, body))
         self.flusher.start_flush(in_background=self.flusher.should_flush_in_background(is_loop_idle=alone))
         assert self.posted[-1] == Flushed(self.log.last_index, 1)
         return self.beside.count > before
@@ -110,9 +110,9 @@ async def test_fast_disk_flushes_on_event_loop_after_warm_up_on_thread(stage: St
 async def test_large_flush_or_flush_with_other_work_pending_runs_on_thread(stage: Stage) -> None:
     stage.warm_up()
 
-    assert stage.flush(INLINE_BYTES_MAX)
+    assert stage.flush(INLINE_FLUSH_BYTES_MAX)
     assert stage.flush(alone=False)
-    assert not stage.flush(INLINE_BYTES_MAX // 2)
+    assert not stage.flush(INLINE_FLUSH_BYTES_MAX // 2)
 
 
 async def test_single_slow_flush_does_not_move_later_flushes_to_thread(stage: Stage) -> None:
@@ -120,7 +120,7 @@ async def test_single_slow_flush_does_not_move_later_flushes_to_thread(stage: St
     for _ in range(4 * FLUSH_AVERAGE_WINDOW):
         stage.flush()
 
-    stage.seconds = 2 * INLINE_SECONDS_MAX
+    stage.seconds = 2 * INLINE_FLUSH_SECONDS_MAX
     stage.flush()
     stage.seconds = QUICK
 
@@ -130,7 +130,7 @@ async def test_single_slow_flush_does_not_move_later_flushes_to_thread(stage: St
 async def test_flushes_run_on_thread_if_disk_is_slow_on_average(stage: Stage) -> None:
     stage.warm_up()
 
-    stage.seconds = 2 * INLINE_SECONDS_MAX
+    stage.seconds = 2 * INLINE_FLUSH_SECONDS_MAX
     on_loop = next(number for number in range(100) if stage.flush())
 
     assert on_loop <= FLUSH_AVERAGE_WINDOW
@@ -146,7 +146,7 @@ async def test_single_stalled_flush_moves_next_flush_to_thread(stage: Stage) -> 
     for _ in range(4 * FLUSH_AVERAGE_WINDOW):
         stage.flush()
 
-    stage.seconds = 1.1 * STALL_SECONDS
+    stage.seconds = 1.1 * FLUSH_STALL_SECONDS
     stage.flush()
     stage.seconds = QUICK
 

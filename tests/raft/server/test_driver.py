@@ -18,7 +18,7 @@ from copycat.raft.protocol.messages import AppendResponse
 from copycat.raft.protocol.wire import Tag
 from copycat.raft.server import driver
 from copycat.raft.server.connections import Origin
-from copycat.raft.server.driver import FAST_APPLY_PASSES_MIN, Driver, Observer, UnappliedBlockCache
+from copycat.raft.server.driver import CONSECUTIVE_FAST_APPLIES_MIN, Driver, Observer, UnappliedBlockCache
 from tests.io.storage.helpers import next_block
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, put
@@ -81,7 +81,9 @@ async def watched(cluster: Cluster) -> tuple[list[list[Any]], list[list[Any]]]:
         ):
             await put(client, "before", 0)
         for driver in drivers:
-            driver._fast_apply_passes = FAST_APPLY_PASSES_MIN  # as after many commands, none of which took long
+            driver._consecutive_fast_applies = (
+                CONSECUTIVE_FAST_APPLIES_MIN  # as after many commands, none of which took long
+            )
         turns = [Turns(driver) for driver in drivers]
         for number in range(PUTS):
             await put(client, "key", number)

@@ -256,7 +256,9 @@ async def test_follower_with_externally_filled_disk_catches_up_when_space_is_fre
         _, hurt, _ = await followers_of(cluster)
         directory = cluster.servers[hurt]._directory
         assert directory is not None
-        await wait_until(lambda: directory._levels.in_force)  # that a level rose is written once, when it is new
+        await wait_until(
+            lambda: directory._stored_feature_levels.in_force
+        )  # that a level rose is written once, when it is new
         fill(cluster.disks[hurt])
         for value in range(1, 20):
             assert await put(client, "k", value) == value - 1

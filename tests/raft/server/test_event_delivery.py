@@ -21,10 +21,10 @@ from copycat.raft.protocol.wire import (
     KEEP_ALIVE_ACK_ENTRY,
     KEEP_ALIVE_ENTRY,
     Tag,
+    decode_combined_frame,
     decode_events,
     decode_events_part,
-    decode_many,
-    encode_many,
+    encode_combined_frames,
     encode_msgpack,
     unpack,
 )
@@ -90,7 +90,7 @@ class Stage:
     def publish(self, session: ServerSession, *indices: int) -> None:
         for index in indices:
             (session.events or session.create_event_queue()).add(index, encode_msgpack([0, 0, index]))
-        self.delivery.send_published([session.id])
+        self.delivery.send_published_events([session.id])
 
 
 def sent(pipe: Pipe) -> list[tuple[int, list[int]]]:
@@ -140,7 +140,7 @@ def test_new_connection_receives_all_unacknowledged_events(stage: Stage) -> None
 
     assert sent(old_pipe) == [(0, [3, 5])]
     assert sent(new_pipe) == [(3, [5]), (5, [8])]
-    assert (list(old.event_sessions), list(new.event_sessions)) == ([], [1])
+    assert (list(old.client_number_by_session), list(new.client_number_by_session)) == ([], [1])
 
 
 def test_events_are_not_sent_for_sessions_connected_elsewhere(stage: Stage) -> None:
@@ -166,9 +166,9 @@ def test_send_after_method_resends_events_following_given_index(stage: Stage) ->
     stage.delivery.bind(1, client)
     stage.publish(session, 3, 5, 8)
     sent(pipe)
-    stage.delivery.resend_after(1, client, 3)
-    stage.delivery.resend_after(1, client, 8)
-    stage.delivery.resend_after(1, client, 1 << 60)  # beyond all there is: nothing is skipped for it
+    stage.delivery.resend_events_after(1, client, 3)
+    stage.delivery.resend_events_after(1, client, 8)
+    stage.delivery.resend_events_after(1, client, 1 << 60)  # beyond all there is: nothing is skipped for it
     stage.publish(session, 9)
 
     assert sent(pipe) == [(3, [5, 8]), (8, [9])]
@@ -182,8 +182,8 @@ def test_published_method_returns_clients_that_were_sent_events(stage: Stage) ->
         stage.delivery.bind(session_id, owner)
     stage.session(3)
 
-    assert stage.delivery.send_published([2, 3]) == [other]
-    assert stage.delivery.send_published([3]) == []
+    assert stage.delivery.send_published_events([2, 3]) == [other]
+    assert stage.delivery.send_published_events([3]) == []
 
 
 def test_client_cannot_request_events_of_another_session(stage: Stage) -> None:
@@ -193,8 +193,8 @@ def test_client_cannot_request_events_of_another_session(stage: Stage) -> None:
     stage.delivery.bind(1, client)
     stage.publish(session, 3)
     sent(pipe)
-    stage.delivery.resend_after(1, stranger, 0)
-    stage.delivery.resend_after(7, stranger, 0)
+    stage.delivery.resend_events_after(1, stranger, 0)
+    stage.delivery.resend_events_after(7, stranger, 0)
 
     assert sent(pipe) == sent(strange_pipe) == []
 
@@ -242,7 +242,7 @@ def test_disconnect_unbinds_all_sessions_of_the_connection(stage: Stage) -> None
     stage.delivery.on_writable(client)
 
     assert sent(pipe) == []
-    assert (client.event_sessions, stage.delivery._cursors) == ({}, {})
+    assert (client.client_number_by_session, stage.delivery._cursors) == ({}, {})
 
 
 def test_ended_session_receives_no_events(stage: Stage) -> None:
@@ -253,13 +253,13 @@ def test_ended_session_receives_no_events(stage: Stage) -> None:
     sent(pipe)
     stage.sessions.remove(session, expired=True)
     stage.delivery.on_writable(client)  # before this server told delivery
-    stage.delivery.resend_after(1, client, 0)
+    stage.delivery.resend_events_after(1, client, 0)
     stage.delivery.unbind(1)
     stage.delivery.unbind(1)
-    stage.delivery.resend_after(1, client, 0)
+    stage.delivery.resend_events_after(1, client, 0)
 
     assert sent(pipe) == []
-    assert client.event_sessions == {}
+    assert client.client_number_by_session == {}
 
 
 def test_large_event_batch_is_split_into_parts_if_client_supports_parts(
@@ -306,10 +306,10 @@ def test_missed_part_is_resent_and_new_connection_receives_whole_batch(
     stage.publish(session, 5, 5, 5)
     sent_in_parts(pipe)
     pipe.room = 9
-    stage.delivery.resend_after(1, client, 0, 1)
+    stage.delivery.resend_events_after(1, client, 0, 1)
     assert sent_in_parts(pipe) == [(5, 1, 1, False), (5, 2, 1, True)]
     for has, first in ((0, 0), (2, 2), (99, 2)):  # more than there is: the last one
-        stage.delivery.resend_after(1, client, 0, has)
+        stage.delivery.resend_events_after(1, client, 0, has)
         assert sent_in_parts(pipe) == [(5, at, 1, at == 2) for at in range(first, 3)]
 
     another, its_pipe = stage.client()
@@ -317,12 +317,14 @@ def test_missed_part_is_resent_and_new_connection_receives_whole_batch(
     assert sent_in_parts(its_pipe) == [(5, 0, 1, False), (5, 1, 1, False), (5, 2, 1, True)]
 
 
-@pytest.mark.parametrize("limit", ["WINDOW_EVENTS", "WINDOW_BYTES"])
+@pytest.mark.parametrize("limit", ["FLOW_CONTROL_WINDOW_EVENTS", "FLOW_CONTROL_WINDOW_BYTES"])
 def test_delivery_window_advances_when_client_acknowledges_events(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     """Else what tells it that its session lives would come behind megabytes."""
-    monkeypatch.setattr(event_delivery, limit, 3 if limit == "WINDOW_EVENTS" else 12)  # an event has four bytes
+    monkeypatch.setattr(
+        event_delivery, limit, 3 if limit == "FLOW_CONTROL_WINDOW_EVENTS" else 12
+    )  # an event has four bytes
     monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 4)
     session, earlier = stage.session(1, Level.GAP_EVENTS), stage.session(2, Level.EVENTS_IN_PARTS)
     client, pipe = stage.client()
@@ -330,15 +332,15 @@ def test_delivery_window_advances_when_client_acknowledges_events(
     stage.publish(session, *range(1, 11))
     assert [indices for _, indices in sent(pipe)] == [[index] for index in range(1, 7)]
 
-    stage.delivery.resend_after(1, client, 2)  # some was lost on the way
+    stage.delivery.resend_events_after(1, client, 2)  # some was lost on the way
     assert sent(pipe) == []
     session.acknowledge_events(2)
-    stage.delivery.send_published([1])
+    stage.delivery.send_published_events([1])
     assert [index for _, indices in sent(pipe) for index in indices] == [3, 4, 5, 6, 7, 8]
 
     for ack, more in ((4, []), (5, [9, 10]), (10, [])):
         session.acknowledge_events(ack)
-        stage.delivery.send_published([1])
+        stage.delivery.send_published_events([1])
         assert [index for _, indices in sent(pipe) for index in indices] == more
 
     another, its_pipe = stage.client()
@@ -348,7 +350,7 @@ def test_delivery_window_advances_when_client_acknowledges_events(
 
 
 def test_batch_larger_than_delivery_window_is_sent_completely(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_delivery, "WINDOW_EVENTS", 3)
+    monkeypatch.setattr(event_delivery, "FLOW_CONTROL_WINDOW_EVENTS", 3)
     monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 4)
     session = stage.session(1, Level.GAP_EVENTS)
     client, pipe = stage.client()
@@ -357,7 +359,7 @@ def test_batch_larger_than_delivery_window_is_sent_completely(stage: Stage, monk
 
     assert len(sent_in_parts(pipe)) == 40
     session.acknowledge_events(5)
-    stage.delivery.send_published([1])
+    stage.delivery.send_published_events([1])
     assert sent_in_parts(pipe) == [(7,)]
 
 
@@ -402,7 +404,7 @@ class Gate:
         self.keep_alives = KeepAliveBatcher(self, self.pass_on)
 
     def pass_on(self, waiting: list[tuple[ClientConnection, bytes]]) -> None:
-        self.passed += [(client.route, frame) for client, frame in waiting]
+        self.passed += [(client.route_id, frame) for client, frame in waiting]
 
     def waits(self, client: ClientConnection, frame: bytes) -> bool:
         return self.keep_alives.buffer_non_urgent(client, frame) is None
@@ -415,8 +417,8 @@ class Gate:
 
     def settle(self, client: ClientConnection, session_id: int, timeout_ms: int = 5000) -> None:
         self.sessions.add(ServerSession(session_id, session_id.to_bytes(16, "big"), b"s" * 16, timeout_ms))
-        client.event_sessions[session_id] = UNKNOWN_CLIENT
-        client.confirmed_sessions.add(session_id)
+        client.client_number_by_session[session_id] = UNKNOWN_CLIENT
+        client.leader_confirmed_sessions.add(session_id)
 
 
 async def elapse(seconds: float = KEEP_ALIVE_DELAY_SECONDS) -> None:
@@ -427,7 +429,7 @@ async def elapse(seconds: float = KEEP_ALIVE_DELAY_SECONDS) -> None:
 async def test_gathered_keep_alives_are_forwarded_together_in_arrival_order() -> None:
     gate = Gate()
     for client in reversed(gate.clients):
-        assert gate.waits(client, keep_alive(client.route))
+        assert gate.waits(client, keep_alive(client.route_id))
         await asyncio.sleep(KEEP_ALIVE_DELAY_SECONDS / 4)
     assert gate.passed == []
     await elapse(KEEP_ALIVE_DELAY_SECONDS / 4)
@@ -477,7 +479,7 @@ async def test_releasing_a_client_forwards_only_its_pending_keep_alive() -> None
     gate = Gate()
     first, second, _ = gate.clients
     for client in (first, second):
-        assert gate.waits(client, keep_alive(client.route))
+        assert gate.waits(client, keep_alive(client.route_id))
     gate.keep_alives.flush_client(first)
     assert gate.passed == [(1, keep_alive(1))]
     await elapse()
@@ -496,7 +498,7 @@ async def test_pending_keep_alive_is_dropped_when_its_connection_closes() -> Non
 @virtual
 async def test_first_keep_alive_after_leader_change_is_not_delayed() -> None:
     gate = Gate()
-    gate.clients[0].confirmed_sessions.clear()
+    gate.clients[0].leader_confirmed_sessions.clear()
     assert not gate.waits(gate.clients[0], keep_alive(1))
 
 
@@ -504,7 +506,7 @@ async def test_first_keep_alive_after_leader_change_is_not_delayed() -> None:
 async def test_keep_alive_of_unknown_or_moved_session_is_not_delayed() -> None:
     gate = Gate()
     assert not gate.waits(gate.clients[0], keep_alive(2))
-    gate.clients[0].confirmed_sessions.add(2)
+    gate.clients[0].leader_confirmed_sessions.add(2)
     assert not gate.waits(gate.clients[0], keep_alive(2))
     gate.settle(gate.clients[0], 9)
     del gate.sessions._sessions[9]
@@ -608,9 +610,11 @@ def test_idle_sessions_stay_alive_and_share_keep_alive_log_entries(seed: int) ->
 def test_encode_many_groups_frames_by_size_into_bounded_messages() -> None:
     frames = [(route, bytes([route % 251]) * (70_000 if route % 3 else 5)) for route in range(20)]
     frames.append((99, b"x" * (COMBINED_FRAME_BYTES_MAX + 1)))
-    many = encode_many(Tag.RELAY_MANY, frames)
-    assert sorted((route, bytes(frame)) for each in many for route, frame in decode_many(each)) == sorted(frames)
-    assert max(len(list(decode_many(each))) for each in many) == 7  # the short ones, as one
+    many = encode_combined_frames(Tag.RELAY_MANY, frames)
+    assert sorted((route, bytes(frame)) for each in many for route, frame in decode_combined_frame(each)) == sorted(
+        frames
+    )
+    assert max(len(list(decode_combined_frame(each))) for each in many) == 7  # the short ones, as one
     assert sum(len(each) > COMBINED_FRAME_BYTES_MAX + HEADER_MANY.size for each in many) == 1  # the one that is larger
 
 
@@ -622,7 +626,7 @@ def test_pending_keep_alives_do_not_delay_read_on_single_member(monkeypatch: pyt
         values = await reader.create("values", DistributedMap[str, int])
         await values.put("a", 1)
         await cluster.client("idle", session_timeout=10)
-        keep_alives = cluster.nodes["a"].server.driver.requests._keep_alives
+        keep_alives = cluster.nodes["a"].server.driver.requests._keep_alive_batcher
         await cluster.until(lambda: keep_alives.pending, 20, "a keep-alive that waits")
 
         with monkeypatch.context() as patch:

@@ -268,7 +268,7 @@ async def test_slow_reader_blocks_no_other_client_and_eventually_receives_all_ev
         assert slow.heard == []
         driver = cluster.servers[server].driver
         assert driver is not None
-        cursor = driver.requests.delivery._cursors[slow.client.session_id]
+        cursor = driver.requests.event_delivery._cursors[slow.client.session_id]
         assert cursor.sent_index < queue(cluster, server, slow.client.session_id).index  # it waits for the reader
         link.resume_reading()
 

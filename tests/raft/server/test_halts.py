@@ -27,7 +27,7 @@ from copycat.raft.protocol.wire import HEADER_BATCH, Tag, decode_results, encode
 from copycat.raft.server import driver
 from copycat.raft.server.membership import apply_change
 from copycat.resource import StateMachine, command, query
-from copycat.resource.loading import machines_of
+from copycat.resource.loading import state_machine_classes
 from copycat.resource.operations import CATALOG, CREATE
 from copycat.testing.local import ResourceReplica
 from copycat.testing.replicas import ReplicatedLog
@@ -206,7 +206,7 @@ async def test_malformed_command_in_slow_block_halts_no_member(
 
 @pytest.mark.parametrize("number", [1 << 40, 1 << 62])
 def test_integer_in_place_of_command_arguments_fails_without_allocating_memory(number: int) -> None:
-    log = ReplicatedLog(lambda: ResourceReplica(machines_of([Fragile]), {}), count=1)
+    log = ReplicatedLog(lambda: ResourceReplica(state_machine_classes([Fragile]), {}), count=1)
     session = log.register()
     log.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types([("test.fragile", 1)]))
     create = [CATALOG, 0, CREATE, "fragile", "test.fragile", 1, 1]

@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from copycat.access import Right
-from copycat.cli.etcd import check_etcd_left_open
+from copycat.cli.etcd import check_etcd_admits_everyone
 from copycat.collections import DistributedMap
 from copycat.errors import OverloadedError
 from copycat.handle import Copycat
@@ -94,10 +94,10 @@ async def distance(cluster: SimulatedCluster, _leader: str) -> AsyncIterator[Non
 
 @asynccontextmanager
 async def slow_disk(cluster: SimulatedCluster, leader: str) -> AsyncIterator[None]:
-    cluster.nodes[leader].disk_seconds = (0.15, 0.2)
+    cluster.nodes[leader].disk_job_seconds_range = (0.15, 0.2)
     await write(cluster, 30)
     yield
-    cluster.nodes[leader].disk_seconds = DISK_JOB_SECONDS
+    cluster.nodes[leader].disk_job_seconds_range = DISK_JOB_SECONDS
     await write(cluster, 300, pause=0.1)
 
 
@@ -195,7 +195,7 @@ async def opened_etcd(cluster: SimulatedCluster, leader: str) -> AsyncIterator[N
 async def lose_the_last_right_at_etcd(cluster: SimulatedCluster, client: Copycat) -> None:
     """As it was below the level at which the state keeps that there was one."""
     for name in cluster.nodes:
-        server_of(cluster, name).health.checks["etcd_open"] = check_etcd_left_open
+        server_of(cluster, name).health.checks["etcd_open"] = check_etcd_admits_everyone
     await client.access.grant("patroni", "etcd", Right.READ)
     await client.access.revoke("patroni", "etcd")
     await client.access.set_mode("on")
@@ -230,9 +230,9 @@ async def wrong_clock(cluster: SimulatedCluster, leader: str) -> AsyncIterator[N
 @asynccontextmanager
 async def missing_replacement(cluster: SimulatedCluster, leader: str) -> AsyncIterator[None]:
     first, second = followers(cluster, leader)
-    cluster.membership.attempt(Change.REMOVE, first)
+    cluster.membership.request_unchecked_change(Change.REMOVE, first)
     yield
-    cluster.membership.attempt(Change.REMOVE, second)  # then it is alone on purpose
+    cluster.membership.request_unchecked_change(Change.REMOVE, second)  # then it is alone on purpose
 
 
 Fault = Callable[[SimulatedCluster, str], AbstractAsyncContextManager[None]]
@@ -343,7 +343,7 @@ def test_no_spare_member_warning_persists_until_lost_member_is_replaced() -> Non
 
         cluster.crash(lost)
         await cluster.until(lambda: bool(spare(leader)), 100, "no_spare to begin")
-        cluster.membership.attempt(Change.REMOVE, lost)
+        cluster.membership.request_unchecked_change(Change.REMOVE, lost)
         await asyncio.sleep(60)
         text = f"no spare: one more loss stops all writes; {lost} was removed, and no other is in its place"
         assert spare(leader) == [(text, False)]
@@ -380,7 +380,7 @@ def test_expiry_of_etcd_certificate_is_reported_as_problem() -> None:
         server = server_of(cluster, await cluster.elected())
         health, day = server.health, 86_400
         ends_at = health.now_ms() // 1000 + 20 * day
-        health.certificates["--etcd-tls"] = lambda: ends_at
+        health.certificate_expiry_getters["--etcd-tls"] = lambda: ends_at
         await asyncio.sleep(1)
         (problem,) = server.status().problems
         assert problem.text.startswith("certificate: that of --etcd-tls ends on 20")

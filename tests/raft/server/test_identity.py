@@ -55,7 +55,7 @@ def listen(one: Identity, *hellos: Hello) -> bool:
         one.process_hello(hello)
     if not one.is_formed:
         one.formation_hellos = hellos
-        one.form_if_all_agree()
+        one.form_cluster_if_all_agree()
     return one.is_formed
 
 
@@ -126,8 +126,8 @@ def test_members_adopt_cluster_id_formed_by_member_of_earlier_release() -> None:
 def test_single_member_forms_cluster_immediately() -> None:
     (member,) = parse_members("a=h1:5001")
     alone = Identity(member=member, members=[member], incarnation=b"i" * 16)
-    assert alone.form_if_all_agree()
-    assert not alone.form_if_all_agree()
+    assert alone.form_cluster_if_all_agree()
+    assert not alone.form_cluster_if_all_agree()
 
 
 def test_hello_size_does_not_grow_with_removed_members() -> None:

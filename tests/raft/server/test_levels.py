@@ -14,7 +14,7 @@ from copycat.raft.protocol.entries import ItemKind, MemberStart, unpack_types
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Hello, parse_members
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.leader_tasks import QUIET_MS, FeatureLevelRaiser, propose_types
+from copycat.raft.server.leader_tasks import QUIET_MS, FeatureLevelRaiser, propose_machine_types
 from copycat.util.clock import SystemClock
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, Notebook
@@ -45,7 +45,7 @@ class Asked:
     def __init__(self) -> None:
         self.levels: list[list[tuple[str, int]]] = []
 
-    def raise_levels(self, levels: list[tuple[str, int]]) -> None:
+    def propose_feature_levels(self, levels: list[tuple[str, int]]) -> None:
         self.levels.append(levels)
 
 
@@ -269,5 +269,5 @@ def test_new_builtin_resource_types_are_enabled_only_after_feature_level_rises(
     )
     admission: Any = Recorder(level)
     machines: Any = SimpleNamespace(recorded_capabilities=allowed)
-    propose_types(admission, machines, identity)
+    propose_machine_types(admission, machines, identity)
     assert admission.recorded == [recorded]

@@ -22,8 +22,8 @@ from copycat.io.serializer import Serializer
 from copycat.raft.machine.host import MachineHost, ReplicaContext
 from copycat.raft.protocol.levels import Level
 from copycat.raft.server.memory import (
+    COMMAND_BYTES_BETWEEN_POLLS,
     MEBIBYTE,
-    POLL_AFTER_COMMAND_BYTES,
     TRIM_INTERVAL_SECONDS,
     MemoryMonitor,
     default_memory_limit,
@@ -236,7 +236,7 @@ def test_memory_watch_reports_recent_growth() -> None:
     for minute in range(30):
         memory.used = (500 + 10 * min(minute, 15)) * MEBIBYTE
         watch.poll(60.0 * minute)
-        told.append(watch.growth)
+        told.append(watch.growth_description)
     assert (told[0], told[4], told[14], told[29]) == (
         "",
         "40 MiB more than 4 min ago",
@@ -260,7 +260,7 @@ def test_large_expected_allocation_triggers_early_memory_check() -> None:
     watch = MemoryMonitor(LIMIT, "a", memory)
     watch.poll()
     memory.used = LIMIT
-    watch.record_admitted_bytes(POLL_AFTER_COMMAND_BYTES - 1)
+    watch.record_admitted_bytes(COMMAND_BYTES_BETWEEN_POLLS - 1)
     assert watch.problem is None
     watch.record_admitted_bytes(1)
     assert watch.problem is not None

@@ -21,7 +21,7 @@ def test_snapshot_is_postponed_for_limited_time_while_old_queue_expires_items(
 ) -> None:
     monkeypatch.setattr(QueueMachine, "latest_version", version)
     monkeypatch.setattr(timers, "TIMERS_PER_BLOCK_MAX", 1)
-    monkeypatch.setattr(snapshots, "POSTPONE_MS_MAX", postpone_ms)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_POSTPONEMENT_MS_MAX", postpone_ms)
     apply = LogExecutor.apply
 
     async def is_taken_after_expiry(cluster: SimulatedCluster) -> bool:
@@ -62,6 +62,6 @@ def test_receiving_leader_snapshot_resets_postponement_deadline(
 
         taker.on_snapshot_installed(executor.applied_index, 0)
 
-        assert taker.should_postpone(executor, snapshots.POSTPONE_MS_MAX)
+        assert taker.should_postpone(executor, snapshots.SNAPSHOT_POSTPONEMENT_MS_MAX)
 
     simulate(scenario, members=1)

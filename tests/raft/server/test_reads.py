@@ -224,8 +224,8 @@ async def stop_while_fresh(cluster: Cluster, clock: StoppableClock, name: str) -
         role = driver.raft.role
         if (
             isinstance(role, Follower)
-            and role.fresh_commit_index == cluster.applied(name)
-            and clock.boottime_ms() <= role.fresh_until_ms
+            and role.serializable_read_index == cluster.applied(name)
+            and clock.boottime_ms() <= role.serializable_reads_until_ms
         ):
             return True
         clock.go_on()
@@ -449,7 +449,7 @@ async def test_stale_read_without_quorum_returns_committed_value_and_its_age() -
         await wait_until(lambda: cluster.status(leader).last_index > cluster.status(leader).commit_index)
         for _ in range(2):
             async with reader(cluster, leader) as client:
-                assert client.source == leader
+                assert client.source_member_id == leader
                 assert await get(client, "k") == "committed"
                 with pytest.raises(UsageError, match="only reads"):
                     await put(client, "k", "by mistake")
@@ -473,7 +473,7 @@ async def test_stale_read_from_member_restarted_alone_returns_snapshot_state(tmp
             await cluster.new_server("a").open(0.01)
         async with reader(cluster) as alone:  # b is asked, too
             assert await get(alone, "k") == 1
-            assert (alone.source, alone.last_response.index, alone.last_response.age_ms) == ("a", index, None)
+            assert (alone.source_member_id, alone.last_response.index, alone.last_response.age_ms) == ("a", index, None)
             await cluster.stop("a")
             with pytest.raises(ConnectError):
                 await get(alone, "k")
@@ -501,7 +501,7 @@ async def test_batched_stale_reads_are_split_if_response_is_too_large(
 
 
 async def test_stale_read_error_names_member_running_earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(IncomingFrames, "_read_stale", lambda *_: None)
+    monkeypatch.setattr(IncomingFrames, "_answer_stale_reads", lambda *_: None)
     async with Cluster(1) as cluster:
         with pytest.raises(NotYetSupportedError, match="a runs a release that answers only with a leader"):
             await reader(cluster).open()

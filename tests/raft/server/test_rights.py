@@ -283,7 +283,7 @@ async def test_each_builtin_operation_requires_the_expected_right(shop: Shop, pl
         for table, send in ((host.table.commands, eve._session.command), (host.table.queries, eve._session.query)):
             for number in table:
                 name = names[number]
-                seen[machine.type_name, name] = host.needs[number]
+                seen[machine.type_name, name] = host.required_rights[number]
                 ask = ann._session.command if table is host.table.commands else ann._session.query
                 if (machine.type_name, name) in GIVING_BACK:
                     # Whatever comes of it, it changes nothing.

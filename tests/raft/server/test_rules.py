@@ -82,12 +82,12 @@ async def test_lagging_member_confirms_access_rules_unless_it_missed_a_rule_chan
 
     await admin.create("users", DistributedMap[str, int])
     await admin.access.set_quota(user="ann", sessions=5)
-    assert await judge.confirm_rules(0.1, 60)
+    assert await judge.wait_for_current_rules(0.1, 60)
 
     await admin.access.revoke_certificate("eve", "bad")
-    assert not await judge.confirm_rules(0.1, 60)
+    assert not await judge.wait_for_current_rules(0.1, 60)
     resume()
-    assert await judge.confirm_rules(60, 60)
+    assert await judge.wait_for_current_rules(60, 60)
 
 
 async def test_response_from_earlier_release_confirms_rules_only_if_member_is_caught_up(
@@ -98,14 +98,14 @@ async def test_response_from_earlier_release_confirms_rules_only_if_member_is_ca
         requests._handle_leader_query(requests.admission, WaitingQuery.decode(origin, question))
         requests._driver.wake()
 
-    monkeypatch.setattr(ClientRequests, "_send_rules_index", answer_as_any_query)
+    monkeypatch.setattr(ClientRequests, "_send_access_rules_index", answer_as_any_query)
     leader = await cluster.elected()
     server = cluster.server(cluster.others(leader)[0])
-    assert await server.authorizer.confirm_rules(60, 60)
+    assert await server.authorizer.wait_for_current_rules(60, 60)
 
     stop_applying(server)
     await (await cluster.user("admin", to=leader)).access.revoke_certificate("eve", "bad")
-    assert not await server.authorizer.confirm_rules(0.1, 60)
+    assert not await server.authorizer.wait_for_current_rules(0.1, 60)
 
 
 @pytest.mark.long
@@ -122,15 +122,15 @@ async def test_rules_are_confirmed_with_leader_even_if_its_level_max_is_low(monk
         )
         await join_learner(cluster)
         stop_applying(cluster.server("b"))
-        assert not await cluster.server("b").authorizer.confirm_rules(0.1, 60)
+        assert not await cluster.server("b").authorizer.wait_for_current_rules(0.1, 60)
 
 
 async def test_partitioned_leader_does_not_confirm_its_own_access_rules(cluster: ClusterOfUsers) -> None:
     leader = await cluster.elected()
-    assert await cluster.server(leader).authorizer.confirm_rules(60, 60)
+    assert await cluster.server(leader).authorizer.wait_for_current_rules(60, 60)
     cluster.network.separate([leader], cluster.others(leader))
     with pytest.raises(NoLeaderError):
-        await cluster.server(leader).authorizer.confirm_rules(0.1, 0.1)
+        await cluster.server(leader).authorizer.wait_for_current_rules(0.1, 0.1)
 
 
 def test_rules_index_survives_eviction_of_old_admin_commands(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +139,7 @@ def test_rules_index_survives_eviction_of_old_admin_commands(monkeypatch: pytest
     access.run_admin_command(10, AdminCommand.REVOKE_CERTIFICATE, ADMIN, ["red", "7"])
     for index in range(11, 16):
         access.run_admin_command(index, AdminCommand.END_SESSION, ADMIN, [index])
-        assert access.rules_index >= 10
+        assert access.permissions_changed_index >= 10
 
 
 # -- a restart without a leader ----------------------------------------------------------------------------------------
@@ -274,7 +274,7 @@ async def test_lagging_member_shows_full_status_only_while_its_access_rules_are_
     name = cluster.others(leader)[0]
     await fill_disk(cluster.server(name))
     admin = await cluster.user("admin", to=leader)
-    await wait_until(lambda: not cluster.server(name).authorizer.is_current)
+    await wait_until(lambda: not cluster.server(name).authorizer.is_state_up_to_date)
     assert "members" in await status_at(cluster, name, "ann")
 
     await admin.access.set_mode("on")

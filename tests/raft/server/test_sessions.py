@@ -235,6 +235,8 @@ def test_long_lived_connection_retains_no_state_of_ended_sessions() -> None:
         await asyncio.sleep(2 * raft.session_timeout)
         for node in cluster.nodes.values():
             for client in node.server.driver.requests._clients.values():  # type: ignore[union-attr]  # it runs
-                assert {*client.sessions, *client.confirmed_sessions, *client.event_sessions} <= {raft.session_id}
+                assert {*client.sessions, *client.leader_confirmed_sessions, *client.client_number_by_session} <= {
+                    raft.session_id
+                }
 
     simulate(scenario, seed=1)

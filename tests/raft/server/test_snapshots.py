@@ -64,7 +64,7 @@ async def quiet(cluster: Cluster) -> None:
 
     def is_quiet() -> bool:
         drivers = [server.driver for server in cluster.servers.values()]
-        return not any(driver.snapshots.taker.is_taking for driver in drivers if driver is not None)
+        return not any(driver.snapshots.taker.is_snapshot_in_progress for driver in drivers if driver is not None)
 
     await cluster.level()
     await wait_until(is_quiet)
@@ -339,10 +339,10 @@ def test_newest_snapshot_wins_when_local_and_received_snapshots_race(is_slow: bo
         driver = node.server.driver
         assert driver is not None
         if is_slow:
-            node.disk_seconds = (0.2, 0.21)
+            node.disk_job_seconds_range = (0.2, 0.21)
         own = node.host.start(node.server.take_snapshot())
         await asyncio.sleep(0.5)
-        assert driver.snapshots.taker.is_taking == is_slow
+        assert driver.snapshots.taker.is_snapshot_in_progress == is_slow
         mend = cluster.partition([behind], [leader, other], refusing=True)
         for _ in range(2):
             for number in range(20):
@@ -354,7 +354,7 @@ def test_newest_snapshot_wins_when_local_and_received_snapshots_race(is_slow: bo
         assert newest is not None
         covered = await own
         assert covered == newest.index if is_slow else covered < newest.index
-        await cluster.until(lambda: not driver.snapshots.taker.is_taking, 60, "the end of its own")
+        await cluster.until(lambda: not driver.snapshots.taker.is_snapshot_in_progress, 60, "the end of its own")
         node.heal()
         await cluster.level()
         assert driver.raft.snapshot == newest

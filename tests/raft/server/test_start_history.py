@@ -9,7 +9,7 @@ import random
 import pytest
 
 from copycat.io.storage import Storage
-from copycat.raft.protocol.entries import MemberStart, append_start
+from copycat.raft.protocol.entries import MemberStart, append_to_start_history
 from copycat.raft.server.directory import Directory
 from copycat.raft.server.identity import Identity
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
@@ -167,7 +167,7 @@ def test_single_member_cluster_keeps_no_start_history() -> None:
 def test_full_start_history_keeps_oldest_and_newest_starts() -> None:
     history: tuple[MemberStart, ...] = ()
     for number in range(1, 10):
-        history = append_start(history, MemberStart(number, b""), 4)
+        history = append_to_start_history(history, MemberStart(number, b""), 4)
 
     assert [start.number for start in history] == [1, 2, 8, 9]
 

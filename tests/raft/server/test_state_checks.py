@@ -23,13 +23,13 @@ from copycat.raft.machine.snapshot import Section, restore
 from copycat.raft.machine.tables import Steps
 from copycat.raft.protocol.entries import REGISTER, BlockKind, ItemKind, pack_item
 from copycat.raft.protocol.members import Change
-from copycat.raft.protocol.status import DIGEST_BYTES, NOT_HASHED, Hashes
+from copycat.raft.protocol.status import DIGEST_BYTES, NOT_HASHED, SectionHashes
 from copycat.raft.protocol.wire import decode_chunks, encode_operations
 from copycat.raft.server import state_checks
 from copycat.raft.server.machines import new_executor
 from copycat.raft.server.options import STATE_CHECK_INTERVAL_SECONDS
 from copycat.raft.server.server import RaftServer
-from copycat.raft.server.state_checks import REPORT_INDICES_MAX, StateHasher, compare, differing_sections
+from copycat.raft.server.state_checks import RETAINED_CHECKS_MAX, StateHasher, compare, differing_sections
 from copycat.raft.server.status import Status
 from copycat.replica import CopycatReplica
 from copycat.resource import Command, Commit, Executor, Query, Resource, StateMachine, command
@@ -424,7 +424,7 @@ def test_diverged_member_refuses_to_restart_unless_checks_are_disabled() -> None
             assert f"copycat member remove {wrong}" in str(again)
         assert cluster.nodes[wrong].disk.exists(error.dump)
         cluster.crash(wrong)
-        cluster._options["check_interval"] = 0
+        cluster._server_options["check_interval"] = 0
         cluster.start(wrong)
         await cluster.elected()
         assert status(cluster, wrong).role == "follower"
@@ -438,9 +438,9 @@ def test_member_with_checks_disabled_is_not_compared() -> None:
         _, box = await opened(cluster)
         wrong = next(name for name in cluster.nodes if name != cluster.leader())
         cluster.crash(wrong)
-        cluster._options["check_interval"] = 0
+        cluster._server_options["check_interval"] = 0
         cluster.start(wrong)
-        cluster._options["check_interval"] = SECONDS
+        cluster._server_options["check_interval"] = SECONDS
         await cluster.elected()
         await box.roll(**{wrong: 6})
         await checked(cluster, *(name for name in cluster.nodes if name != wrong))
@@ -478,9 +478,9 @@ def test_number_of_retained_state_check_reports_is_bounded() -> None:
             assert node.server is not None
             assert node.server.driver is not None
             checks = node.server.driver.requests.state_checks
-            assert 0 < len(checks._own_reports) <= REPORT_INDICES_MAX
-            assert len(checks._peer_reports) <= REPORT_INDICES_MAX
-            assert len(checks._sent_verdicts) <= 2 * REPORT_INDICES_MAX * len(cluster.nodes)
+            assert 0 < len(checks._own_reports) <= RETAINED_CHECKS_MAX
+            assert len(checks._peer_reports) <= RETAINED_CHECKS_MAX
+            assert len(checks._sent_verdicts) <= 2 * RETAINED_CHECKS_MAX * len(cluster.nodes)
 
     simulate(scenario, resources=[Dice], options={"check_interval": 0.2}, seed=14)
 
@@ -500,14 +500,18 @@ def test_check_interval_has_default_and_rejects_invalid_values() -> None:
 # What follows from the hashes of several members at one index. Protocol §8.10.
 
 
-def state(*digests: str, first: int = 0) -> Hashes:
+def state(*digests: str, first: int = 0) -> SectionHashes:
     """Of the resources 0, 1, …; "-" for one that cannot be hashed."""
     return [(first + at, NOT_HASHED if each == "-" else each.encode()) for at, each in enumerate(digests)]
 
 
 def test_compare_reports_agreement_once_majority_has_equal_states() -> None:
     early = compare({"a": state("x"), "b": state("x")}, "abc")
-    assert (early.agreeing_quorum, early.differing, early.is_quorum_impossible) == (["a", "b"], {}, False)
+    assert (early.agreeing_quorum, early.differing_hashes_by_member, early.is_quorum_impossible) == (
+        ["a", "b"],
+        {},
+        False,
+    )
     late = compare({"a": state("x"), "b": state("x"), "c": state("x")}, "abc")
     assert late.agreeing_quorum == ["a", "b", "c"]
 
@@ -521,19 +525,19 @@ def test_compare_reports_differing_section_and_majority_hash_for_minority() -> N
     reports = {"a": state("x", "y", "z"), "b": state("x", "!", "z"), "c": state("x", "y", "z")}
     found = compare(reports, "abc")
     assert found.agreeing_quorum == ["a", "c"]
-    assert found.differing == {"b": [(1, b"y")]}
+    assert found.differing_hashes_by_member == {"b": [(1, b"y")]}
     assert differing_sections(reports) == [1]
 
 
 def test_compare_reports_each_minority_members_difference_separately() -> None:
     right = state("x", "y")
     found = compare({"a": state("!", "y"), "b": right, "c": right, "d": state("x", "?"), "e": right}, "abcde")
-    assert found.differing == {"a": [(0, b"x")], "d": [(1, b"y")]}
+    assert found.differing_hashes_by_member == {"a": [(0, b"x")], "d": [(1, b"y")]}
 
 
 def test_compare_treats_missing_or_extra_resource_as_difference() -> None:
     found = compare({"a": state("x"), "b": state("x"), "c": state("x", "more"), "d": []}, "abc")
-    assert found.differing == {"c": [(1, NOT_HASHED)], "d": [(0, b"x")]}
+    assert found.differing_hashes_by_member == {"c": [(1, NOT_HASHED)], "d": [(0, b"x")]}
 
 
 @pytest.mark.parametrize(
@@ -555,7 +559,7 @@ def test_compare_detects_when_missing_reports_cannot_form_a_majority(voters: str
 
 def test_compare_checks_learners_but_excludes_them_from_majority() -> None:
     reports = {"a": state("x"), "b": state("x"), "p": state("!"), "q": state("!"), "r": state("!")}
-    assert list(compare(reports, "abc").differing) == ["p", "q", "r"]
+    assert list(compare(reports, "abc").differing_hashes_by_member) == ["p", "q", "r"]
     undecided = compare({"a": state("x"), "p": state("x")}, "abc")
     assert (undecided.agreeing_quorum, undecided.is_quorum_impossible) == ((), False)
 
@@ -565,7 +569,7 @@ def test_compare_skips_section_that_any_member_cannot_hash() -> None:
     assert compare(reports, "abc").agreeing_quorum == ["a", "b", "c"]
     assert differing_sections(reports) == []
     reports["c"] = state("!", "?")
-    assert compare(reports, "abc").differing == {"c": [(0, b"x")]}
+    assert compare(reports, "abc").differing_hashes_by_member == {"c": [(0, b"x")]}
 
 
 # -- state hashes ------------------------------------------------------------------------------------------------------
@@ -727,7 +731,7 @@ def test_incremental_hashing_gives_same_hash_regardless_of_chunk_size(monkeypatc
 
 
 def test_state_machines_beyond_section_limit_share_one_hash(monkeypatch: pytest.MonkeyPatch) -> None:
-    def sections(executor: LogExecutor) -> Steps[list[snapshot.SectionView]]:
+    def sections(executor: LogExecutor) -> Steps[list[snapshot.SectionRecords]]:
         yield
         return [(Section.CLOCK, iter([[1]])), *((target, iter([[6, target]])) for target in range(5))]
 

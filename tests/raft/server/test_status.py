@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from copycat.raft.server.status import (
+    CHECK_RESULT_UNKNOWN,
     KINDS,
-    LATENCY_BUCKET_BITS,
-    NOT_OBSERVABLE,
+    LATENCY_BUCKET_BOUNDS_LOG2_NS,
     RESOLVE_AFTER_SECONDS,
     RESOLVE_AFTER_SECONDS_MAX,
     SAMPLE_INTERVAL_SECONDS,
@@ -110,14 +110,14 @@ def test_latency_quantile_is_accurate_within_factor_of_two(nanoseconds: int) -> 
     durations = Histogram()
     for _ in range(100):
         durations.record(nanoseconds)
-    counts = durations.counts_up_to(LATENCY_BUCKET_BITS)
+    counts = durations.cumulative_counts(LATENCY_BUCKET_BOUNDS_LOG2_NS)
     if not counts[-1]:
         assert quantile_ms(counts, 0.99) is None  # longer than an election takes: such a block is another leader's
         return
     found = quantile_ms(counts, 0.99)
 
     assert found is not None
-    assert found <= max(1 << LATENCY_BUCKET_BITS.start, 2 * nanoseconds) / 1e6
+    assert found <= max(1 << LATENCY_BUCKET_BOUNDS_LOG2_NS.start, 2 * nanoseconds) / 1e6
     assert found * 1e6 * 2 >= nanoseconds
 
 
@@ -241,7 +241,7 @@ def test_problem_recurring_after_an_hour_clears_without_backoff() -> None:
 
 
 def test_problem_visible_only_to_leader_is_not_reported_as_ended_when_leader_is_lost() -> None:
-    for name in [name for name, kind in KINDS.items() if kind.needs_leader]:
+    for name in [name for name, kind in KINDS.items() if kind.needs_leader_to_resolve]:
         seen = Watched(name)
         seen.pass_time(KINDS[name].report_after_seconds + 10, "so it is")
         assert seen.is_wrong
@@ -258,7 +258,7 @@ def test_problem_visible_only_to_leader_is_not_reported_as_ended_when_leader_is_
 def test_unobservable_problem_is_dropped_without_being_reported_as_resolved() -> None:
     spare = Watched("no_spare")
     spare.pass_time(20, "no spare: one more loss stops all writes")
-    spare.pass_time(20, NOT_OBSERVABLE)  # another leads now
+    spare.pass_time(20, CHECK_RESULT_UNKNOWN)  # another leads now
     assert (spare.problems.current, spare.told) == ([], ["no_spare"])
     spare.pass_time(20, "no spare: one more loss stops all writes")
     spare.pass_time(RESOLVE_AFTER_SECONDS_MAX, None)

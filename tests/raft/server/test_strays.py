@@ -29,7 +29,7 @@ async def grow(cluster: SimulatedCluster, names: str, *, vote: bool = True) -> N
 
 async def change(cluster: SimulatedCluster, what: Change, names: str) -> None:
     for name in names:
-        cluster.membership.attempt(what, name)
+        cluster.membership.request_unchecked_change(what, name)
         await asyncio.sleep(3)
 
 

@@ -232,7 +232,7 @@ def test_commands_continue_while_backups_state_checks_and_usage_counts_overlap(s
         driver = leader.server.driver
 
         def is_in_another_scan() -> bool:
-            return driver.is_scanning and not driver.snapshots.taker.is_taking
+            return driver.is_scanning and not driver.snapshots.taker.is_snapshot_in_progress
 
         for number in range(10):
             await maps[number].put(0, VALUE, timeout=2)
@@ -404,7 +404,7 @@ def test_entries_awaiting_removal_cause_no_quota_refusal(end: str, limit: dict[s
 
 @pytest.mark.long
 def test_usage_counts_for_many_quotas_are_spread_over_event_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
-    advance = Quotas.advance
+    advance = Quotas.advance_usage_counts
     durations = []
 
     def timed(quotas: Quotas) -> bool:

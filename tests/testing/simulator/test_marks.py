@@ -7,7 +7,7 @@ import pytest
 from copycat.collections import DistributedMap
 from copycat.errors import InvariantError
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
-from copycat.testing.simulator.invariants import DurablePromises
+from copycat.testing.simulator.invariants import AcknowledgedState
 from copycat.testing.simulator.marks import MARKS
 
 
@@ -72,14 +72,14 @@ def test_gracefully_stopped_member_rejoins_the_cluster() -> None:
 @pytest.mark.parametrize(
     ("word", "problem"),
     [
-        (DurablePromises(term=99), "2: a term was forgotten"),
-        (DurablePromises(match_index=99), "7: durable entries were lost"),
+        (AcknowledgedState(term=99), "2: a term was forgotten"),
+        (AcknowledgedState(match_index=99), "7: durable entries were lost"),
     ],
 )
-def test_checker_detects_a_member_that_forgets_acknowledged_state(word: DurablePromises, problem: str) -> None:
+def test_checker_detects_a_member_that_forgets_acknowledged_state(word: AcknowledgedState, problem: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
-        cluster.invariants._promises_by_member[leader] = word
+        cluster.invariants._acknowledged_state_by_member[leader] = word
         cluster.crash(leader)
         cluster.start(leader)
         await asyncio.sleep(5)

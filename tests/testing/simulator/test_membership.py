@@ -56,7 +56,7 @@ def test_removed_member_exits_and_cannot_be_restarted(itself: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         if itself:
-            cluster.membership.let_leave("b")
+            cluster.membership.leave_if_safe("b")
         else:
             cluster.membership.ask(Change.REMOVE, "b")
         await is_certain(cluster)

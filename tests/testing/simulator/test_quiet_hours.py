@@ -27,7 +27,7 @@ def all_members(cluster: SimulatedCluster) -> list[str]:
 def timers(cluster: SimulatedCluster) -> int:
     """How many members still wait for a timer. A client that asked would move the log's time."""
     drivers = [node.server.driver for node in cluster.nodes.values() if node.server is not None]
-    return sum(driver is not None and driver.executor.context.timers.next_due() is not None for driver in drivers)
+    return sum(driver is not None and driver.executor.context.timers.next_due_time() is not None for driver in drivers)
 
 
 @pytest.mark.long

@@ -2,7 +2,7 @@
 
 import pytest
 
-from copycat.testing.simulator.disk import FaultyDisk, damage, provably_durable_end
+from copycat.testing.simulator.disk import FaultyDisk, corrupt_file, synced_end_offset
 from tests.io.storage.helpers import append, flush, make_disk, newest_segment, open_log
 
 PLACES = [number / 40 for number in range(41)]
@@ -28,7 +28,7 @@ def test_injected_corruption_is_detected_as_a_hole_and_never_as_a_torn_tail(kind
     disk = disk_with_a_log(flushes=12)
     before = disk.contents(newest_segment(disk))
 
-    told = damage(disk, DIRECTORY, kind, place)
+    told = corrupt_file(disk, DIRECTORY, kind, place)
 
     if disk.contents(newest_segment(disk)) == before:  # a sector over itself
         assert kind == "misdirected"
@@ -44,7 +44,7 @@ def test_damage_skips_a_log_with_a_single_flush(kind: str) -> None:
     disk = disk_with_a_log(flushes=1, together=12)
     before = disk.contents(newest_segment(disk))
 
-    assert damage(disk, DIRECTORY, kind, 0.5) == "nothing: there is too little"
+    assert corrupt_file(disk, DIRECTORY, kind, 0.5) == "nothing: there is too little"
 
     assert disk.contents(newest_segment(disk)) == before
 
@@ -52,16 +52,16 @@ def test_damage_skips_a_log_with_a_single_flush(kind: str) -> None:
 def test_proven_end_of_a_segment_stops_before_corruption() -> None:
     disk = disk_with_a_log(flushes=12)
     path = newest_segment(disk)
-    sound = provably_durable_end(disk.contents(path))
+    sound = synced_end_offset(disk.contents(path))
     disk.flip_bit(path, sound // 2 + 4096)
-    damaged = provably_durable_end(disk.contents(path))
+    damaged = synced_end_offset(disk.contents(path))
     disk.flip_bit(path, 10)
 
     assert 4096 < damaged < sound
-    assert provably_durable_end(disk.contents(path)) == 0
-    assert provably_durable_end(b"") == 0
+    assert synced_end_offset(disk.contents(path)) == 0
+    assert synced_end_offset(b"") == 0
 
 
 @pytest.mark.parametrize("kind", ["bit", "sector", "misdirected", "metadata"])
 def test_damage_does_nothing_on_a_wiped_disk(kind: str) -> None:
-    assert damage(FaultyDisk(), DIRECTORY, kind, 0.5) == "nothing: there is too little"
+    assert corrupt_file(FaultyDisk(), DIRECTORY, kind, 0.5) == "nothing: there is too little"

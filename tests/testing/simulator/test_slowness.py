@@ -55,7 +55,7 @@ def test_cluster_serves_and_fails_over_with_disks_slower_than_the_election_timeo
 ) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for node in cluster.nodes.values():
-            node.disk_seconds = (0.9 * seconds, 1.1 * seconds)
+            node.disk_job_seconds_range = (0.9 * seconds, 1.1 * seconds)
         users = await (await cluster.client(timeout=60)).create("users", DistributedMap[str, int])
         before = term(cluster)
         for number in range(5):

@@ -1,6 +1,6 @@
 """The logic that the disk log and the memory log share: appending, reading, and tracking which blocks are durable.
 
-A block can be read as soon as it is appended, and becomes durable later. `take_flush` returns a job that writes
+A block can be read as soon as it is appended, and becomes durable later. `take_flush_job` returns a job that writes
 everything appended since the last flush, and that may run on any thread. Afterwards `complete_flush`, called on the
 event-loop thread, advances `durable_index`. Only one flush runs at a time. If the log is truncated during a flush, the
 flush counts only up to the truncation point, because the indices after it may be rewritten.
@@ -51,15 +51,15 @@ class RecordCache:
         self.size_bytes = 0
         self._first_indices = array("Q")
         self._records: list[bytes] = []
-        self._first_live_position = 0  # records before this position are evicted, but not yet removed from the list
+        self._oldest_cached_position = 0  # records before this position are evicted, but not yet removed from the list
 
     def __len__(self) -> int:
-        return len(self._records) - self._first_live_position
+        return len(self._records) - self._oldest_cached_position
 
     @property
     def first_index(self) -> int | None:
         """The first log index in the cache, or None if the cache is empty."""
-        return self._first_indices[self._first_live_position] if len(self) else None
+        return self._first_indices[self._oldest_cached_position] if len(self) else None
 
     def push(self, first_index: int, record: bytes) -> None:
         self._first_indices.append(first_index)
@@ -77,7 +77,7 @@ class RecordCache:
         """
         return map(
             self._records.__getitem__,
-            range(max(self._find_position(index), self._first_live_position), len(self._records)),
+            range(max(self._find_position(index), self._oldest_cached_position), len(self._records)),
         )
 
     def _find_position(self, index: int) -> int:
@@ -85,7 +85,7 @@ class RecordCache:
 
         If that record was evicted, return the position just before the oldest cached record.
         """
-        return bisect_right(self._first_indices, index, lo=self._first_live_position) - 1
+        return bisect_right(self._first_indices, index, lo=self._oldest_cached_position) - 1
 
     def evict(self, durable_index: int) -> None:
         """Evict the oldest records until the cache fits its size limit.
@@ -98,7 +98,7 @@ class RecordCache:
         while (
             self.size_bytes > limit
             and len(self) > 1
-            and self._first_indices[self._first_live_position + 1] - 1 <= durable_index
+            and self._first_indices[self._oldest_cached_position + 1] - 1 <= durable_index
         ):
             self._evict_oldest()
         self._compact()
@@ -106,7 +106,7 @@ class RecordCache:
     def discard_before(self, index: int) -> None:
         """Drop the records that precede the record containing `index`. The log must extend at least to `index`."""
         position = self._find_position(index)
-        while self._first_live_position < position:
+        while self._oldest_cached_position < position:
             self._evict_oldest()
         self._compact()
 
@@ -117,17 +117,17 @@ class RecordCache:
 
     def clear(self) -> None:
         del self._first_indices[:], self._records[:]
-        self._first_live_position = self.size_bytes = 0
+        self._oldest_cached_position = self.size_bytes = 0
 
     def _evict_oldest(self) -> None:
-        self.size_bytes -= len(self._records[self._first_live_position])
-        self._records[self._first_live_position] = b""
-        self._first_live_position += 1
+        self.size_bytes -= len(self._records[self._oldest_cached_position])
+        self._records[self._oldest_cached_position] = b""
+        self._oldest_cached_position += 1
 
     def _compact(self) -> None:
-        if self._first_live_position > 1024 and self._first_live_position * 2 > len(self._records):
-            del self._first_indices[: self._first_live_position], self._records[: self._first_live_position]
-            self._first_live_position = 0
+        if self._oldest_cached_position > 1024 and self._oldest_cached_position * 2 > len(self._records):
+            del self._first_indices[: self._oldest_cached_position], self._records[: self._oldest_cached_position]
+            self._oldest_cached_position = 0
 
 
 class IndexRangeMap:
@@ -138,7 +138,7 @@ class IndexRangeMap:
 
     def __init__(self) -> None:
         self._first_indices = array("Q")
-        self._numbers = array("Q")
+        self._values = array("Q")
 
     def __len__(self) -> int:
         return len(self._first_indices)
@@ -146,25 +146,25 @@ class IndexRangeMap:
     def push(self, first_index: int, number: int) -> None:
         """Map `first_index` and all later indices to `number`."""
         self._first_indices.append(first_index)
-        self._numbers.append(number)
+        self._values.append(number)
 
     def value_at(self, index: int, since: int = 0) -> int:
         """Return the number for the range that contains `index`, or 0 if there is none or it starts before `since`."""
         position = bisect_right(self._first_indices, index) - 1
-        return self._numbers[position] if position >= 0 and self._first_indices[position] >= since else 0
+        return self._values[position] if position >= 0 and self._first_indices[position] >= since else 0
 
     def truncate_after(self, index: int) -> None:
         while self._first_indices and self._first_indices[-1] > index:
             self._first_indices.pop()
-            self._numbers.pop()
+            self._values.pop()
 
     def discard_before(self, index: int) -> None:
         """Drop the entries whose ranges end before `index`."""
         ended = max(0, bisect_right(self._first_indices, index) - 1)
-        del self._first_indices[:ended], self._numbers[:ended]
+        del self._first_indices[:ended], self._values[:ended]
 
     def clear(self) -> None:
-        del self._first_indices[:], self._numbers[:]
+        del self._first_indices[:], self._values[:]
 
 
 # A block without its body: first index, count, term, kind, body size in bytes, checksum chain, and log time.
@@ -220,26 +220,26 @@ class BaseLog:
         last_index: The last index of the last block. In an empty log, this and the next three values come from `base`.
         last_term: The term of the last block.
         last_time: The log time of the last block.
-        last_chain: The running checksum after the last block.
+        last_chain_checksum: The running checksum after the last block.
         durable_index: The highest index that is known to be on disk, between `base.index` and `last_index`.
         faulty_from: The first index that was once durable and has been lost, or None.
     """
 
     __slots__ = (
         "_cache",
+        "_committed_index",
         "_flush_in_flight",
-        "_flush_index_max",
+        "_flush_target_index",
         "_must_flush",
-        "_terms",
-        "_truncation_floor",
+        "_term_by_index",
         "base",
         "durable_index",
         "faulty_from",
-        "last_chain",
+        "last_chain_checksum",
         "last_index",
         "last_term",
         "last_time",
-        "pending_bytes",
+        "unflushed_bytes",
     )  # fmt: skip
 
     def __init__(self, cache_bytes: int | None, base: LogBase) -> None:
@@ -247,16 +247,16 @@ class BaseLog:
         self.last_index = base.index
         self.last_term = base.term
         self.last_time = base.time
-        self.last_chain = base.chain
+        self.last_chain_checksum = base.chain
         self.durable_index = base.index
         self.faulty_from: int | None = None
-        self.pending_bytes = 0
+        self.unflushed_bytes = 0
         self._must_flush = False  # a flush is needed even if nothing was appended
-        self._truncation_floor = base.index
+        self._committed_index = base.index
         self._cache = RecordCache(cache_bytes)
-        self._terms = IndexRangeMap()
+        self._term_by_index = IndexRangeMap()
         self._flush_in_flight: Flush | None = None
-        self._flush_index_max = 0  # the highest index that the flush in flight can make durable
+        self._flush_target_index = 0  # the highest index that the flush in flight can make durable
 
     @property
     def first_index(self) -> int:
@@ -275,7 +275,7 @@ class BaseLog:
     @property
     def needs_flush(self) -> bool:
         """Whether the log has changes that have not yet been passed to a flush job."""
-        return self._must_flush or self.pending_bytes > 0
+        return self._must_flush or self.unflushed_bytes > 0
 
     def append(self, block: Block) -> None:
         """Append `block` to the log. It can be read immediately, and becomes durable with the next flush.
@@ -285,7 +285,7 @@ class BaseLog:
         """
         if block.first_index != self.last_index + 1:
             raise LogError(f"block {block.first_index} does not follow index {self.last_index}")
-        if block.chain_before != self.last_chain:
+        if block.chain_before != self.last_chain_checksum:
             raise LogError(f"block {block.first_index} follows another log: its chain differs at {self.last_index}")
         if block.term < self.last_term:
             raise LogError(f"block {block.first_index} has term {block.term}, the log has reached {self.last_term}")
@@ -294,7 +294,7 @@ class BaseLog:
             raise LogError(f"block {block.first_index} has a checksum that does not match its body")
         record = encode_record(block, self.durable_index)
         self._plan_append(block.first_index, record)
-        self.pending_bytes += len(record)
+        self.unflushed_bytes += len(record)
         self._add_to_memory(block, record)
 
     def read(self, first_index: int, last_index: int, max_bytes: int) -> list[Block]:
@@ -325,7 +325,7 @@ class BaseLog:
     def iter_block_info(self) -> Iterator[BlockInfo]:
         """Yield the header fields of every block, in order. The log must not change during the iteration."""
         cached = self._cache.first_index or self.last_index + 1
-        for header in chain(self._stored_headers(cached), map(decode_trusted_header, self._records_from(cached))):
+        for header in chain(self._read_evicted_headers(cached), map(decode_trusted_header, self._records_from(cached))):
             yield (
                 header.first_index,
                 header.count,
@@ -348,24 +348,24 @@ class BaseLog:
             return self.base.term
         if not self.base.index < index <= self.last_index:
             raise self._out_of_range_error(index)
-        return self._terms.value_at(index)
+        return self._term_by_index.value_at(index)
 
-    def chain_at(self, index: int) -> int:
+    def chain_checksum_at(self, index: int) -> int:
         """Return the running checksum of the log at `index`, which is 0 for index 0.
 
         Raises:
             LogError: If `index` is neither the last index of a block nor the log's base.
         """
         if index == self.last_index:
-            return self.last_chain
-        return self._block_ending_at(index).chain
+            return self.last_chain_checksum
+        return self._header_of_block_ending_at(index).chain
 
     def mark_committed(self, index: int) -> None:
         """Mark the entries up to `index` as committed, so that truncating them is an error.
 
         A lower index than in an earlier call has no effect.
         """
-        self._truncation_floor = max(self._truncation_floor, index)
+        self._committed_index = max(self._committed_index, index)
 
     def truncate_after(self, index: int) -> None:
         """Remove all entries after `index`, which must be the last index of a block, or `first_index - 1`.
@@ -376,16 +376,16 @@ class BaseLog:
         """
         if index >= self.last_index:
             return
-        check(index >= self._truncation_floor, "committed blocks are never truncated", index, self._truncation_floor)
-        last = self._block_ending_at(index)
-        self._terms.truncate_after(index)
+        check(index >= self._committed_index, "committed blocks are never truncated", index, self._committed_index)
+        last = self._header_of_block_ending_at(index)
+        self._term_by_index.truncate_after(index)
         self._cache.truncate_after(index)
         self.last_index = index
         self.last_term = self.term_at(index)
         self.last_time = last.time
-        self.last_chain = last.chain
+        self.last_chain_checksum = last.chain
         self.durable_index = min(self.durable_index, index)
-        self._flush_index_max = min(self._flush_index_max, index)
+        self._flush_target_index = min(self._flush_target_index, index)
         self._plan_truncation(index)
 
     def roll_segment(self) -> None:
@@ -406,8 +406,8 @@ class BaseLog:
         base = self._discard_storage_before(index)
         if base.index > self.base.index:
             self.base = base
-            self._truncation_floor = max(self._truncation_floor, base.index)
-            self._terms.discard_before(self.first_index)
+            self._committed_index = max(self._committed_index, base.index)
+            self._term_by_index.discard_before(self.first_index)
             self._cache.discard_before(self.first_index)
 
     def reset(self, base: LogBase) -> None:
@@ -425,27 +425,27 @@ class BaseLog:
             InvariantError: If `base` is before the start of the log, or below an index passed to `mark_committed`.
         """
         check(
-            base.index >= self._truncation_floor,
+            base.index >= self._committed_index,
             "a log is never reset to below what is committed",
             base.index,
-            self._truncation_floor,
+            self._committed_index,
         )
         check(base.index >= 1, "a log is reset to the end of a snapshot", base.index)
         self._reset_in_memory(base)
-        self._flush_index_max = 0
-        self.pending_bytes = 0
+        self._flush_target_index = 0
+        self.unflushed_bytes = 0
         if self.faulty_from is not None:
             self.faulty_from = max(self.faulty_from, self.first_index)
         self._plan_reset()
 
-    def take_flush(self) -> Flush | None:
+    def take_flush_job(self) -> Flush | None:
         """Return a job that writes all pending changes, or None if there are none or a flush is already in flight."""
-        if self._flush_in_flight is not None or not (self.pending_bytes or self._must_flush):
+        if self._flush_in_flight is not None or not (self.unflushed_bytes or self._must_flush):
             return None
         flush = self._make_flush()
         self._flush_in_flight = flush
-        self._flush_index_max = flush.last_index
-        self.pending_bytes = 0
+        self._flush_target_index = flush.last_index
+        self.unflushed_bytes = 0
         return flush
 
     def complete_flush(self, flush: Flush) -> tuple[int, int]:
@@ -453,7 +453,7 @@ class BaseLog:
         if flush is not self._flush_in_flight:
             raise broken("the completed flush is the flush in progress")
         self._flush_in_flight = None
-        durable = self.durable_index = max(self.durable_index, self._flush_index_max)
+        durable = self.durable_index = max(self.durable_index, self._flush_target_index)
         if durable > self.last_index:
             raise broken("nothing is durable beyond the log", durable)
         self._cache.evict(durable)
@@ -464,23 +464,23 @@ class BaseLog:
 
     def _reset_in_memory(self, base: LogBase) -> None:
         """Reset the in-memory state to an empty log that starts after `base`."""
-        self._terms.clear()
+        self._term_by_index.clear()
         self._cache.clear()
         self.base = base
         self.last_index = self.durable_index = base.index
         self.last_term = base.term
         self.last_time = base.time
-        self.last_chain = base.chain
-        self._truncation_floor = max(self._truncation_floor, base.index)
+        self.last_chain_checksum = base.chain
+        self._committed_index = max(self._committed_index, base.index)
 
     def _add_to_memory(self, block: Block | Header, record: bytes) -> None:
-        if block.term != self.last_term or not len(self._terms):
-            self._terms.push(block.first_index, block.term)
+        if block.term != self.last_term or not len(self._term_by_index):
+            self._term_by_index.push(block.first_index, block.term)
         self._cache.push(block.first_index, record)
         self.last_index = block.last_index
         self.last_term = block.term
         self.last_time = block.time
-        self.last_chain = block.chain
+        self.last_chain_checksum = block.chain
 
     def _select_records(self, first_index: int, last_index: int, max_bytes: int) -> list[bytes]:
         check(first_index >= 1, "reading starts within the log", first_index)
@@ -503,10 +503,10 @@ class BaseLog:
             return
         cached = self._cache.first_index or self.last_index + 1
         if index < cached:
-            yield from self._stored_records(index, cached)
+            yield from self._read_evicted_records(index, cached)
         yield from self._cache.records_from(index)
 
-    def _block_ending_at(self, index: int) -> Header:
+    def _header_of_block_ending_at(self, index: int) -> Header:
         """Return the header of the block that ends at `index`.
 
         The block just before `first_index` is not in the log, so a header for it is built from `base`.
@@ -546,11 +546,11 @@ class BaseLog:
     def _make_flush(self) -> Flush:
         return Flush(self.last_index)
 
-    def _stored_headers(self, stop_index: int) -> Iterator[Header]:
+    def _read_evicted_headers(self, stop_index: int) -> Iterator[Header]:
         """Yield the headers of the records before `stop_index`, which have been evicted from the cache."""
         return iter(())
 
-    def _stored_records(self, index: int, stop_index: int) -> Iterator[bytes]:
+    def _read_evicted_records(self, index: int, stop_index: int) -> Iterator[bytes]:
         """Yield evicted records from disk, from the record that contains `index` up to but excluding `stop_index`."""
         raise NotImplementedError
 

@@ -24,9 +24,9 @@ from copycat.io.storage.locks import (
     PinnedDirectory,
     describe_process,
     find_lock_holder,
-    ignoring_unsupported,
     lock_file,
     make_directory,
+    suppress_unsupported_errors,
 )
 from copycat.util.open_files import resolve_group_id
 
@@ -296,7 +296,7 @@ class OsDisk:
     def sync_directory(self, path: str) -> None:
         descriptor = self._open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            with ignoring_unsupported():
+            with suppress_unsupported_errors():
                 _sync(descriptor, data_only=False)
         finally:
             os.close(descriptor)
@@ -334,7 +334,7 @@ class OsDisk:
             raise
         return lock
 
-    def locked_by(self, path: str) -> str | None:
+    def describe_lock_holder(self, path: str) -> str | None:
         """Return a description of the process that holds the lock file at `path`, or None if it is not locked."""
         return find_lock_holder(path)
 

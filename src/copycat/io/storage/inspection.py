@@ -90,7 +90,7 @@ class SnapshotReport:
     """The result of inspecting one snapshot file.
 
     Attributes:
-        chunks: The number of chunks that were read successfully.
+        chunk_count: The number of chunks that were read successfully.
         is_sound: Whether the whole file passed verification.
     """
 
@@ -99,7 +99,7 @@ class SnapshotReport:
     term: int
     time: int
     size: int
-    chunks: int
+    chunk_count: int
     is_sound: bool
     cluster_id: bytes
     configuration: bytes
@@ -252,7 +252,9 @@ def _inspect_once(disk: Disk, directory: str, in_use_by: str | None) -> Inspecti
     newest = found.newest_valid_snapshot
     inventory = list_segments(disk, directory, "copycat", b"")
     ends = _inspect_segments(disk, directory, inventory, found)
-    _evaluate_log(disk, inventory, newest.header.base if newest is not None else EMPTY_LOG_BASE, ends, found)
+    _find_usable_and_lost_entries(
+        disk, inventory, newest.header.base if newest is not None else EMPTY_LOG_BASE, ends, found
+    )
     return found
 
 
@@ -291,7 +293,7 @@ def _inspect_snapshot(disk: Disk, path: str, named: tuple[int, int] | None, foun
             term=header.term,
             time=header.time,
             size=file.size,
-            chunks=0,
+            chunk_count=0,
             is_sound=False,
             cluster_id=header.cluster_id,
             configuration=header.configuration,
@@ -300,7 +302,7 @@ def _inspect_snapshot(disk: Disk, path: str, named: tuple[int, int] | None, foun
         if named is not None and named != (header.index, header.term):
             raise CorruptionError(f"{path} at byte 0: the header is for index {header.index}")
         for _ in file.chunks():
-            report.chunks += 1
+            report.chunk_count += 1
         report.is_sound = True
     except CorruptionError as error:
         location = _ERROR_LOCATION_PATTERN.fullmatch(str(error))
@@ -363,7 +365,7 @@ def _inspect_segment(disk: Disk, segment: SegmentFileInfo, stop: int | None, pro
             if stop is not None:
                 problems[segment.path] = str(error).partition(": ")[2]
             break
-        if not header.follows(report.last_index, report.term, report.chain):
+        if not header.can_follow(report.last_index, report.term, report.chain):
             problems[segment.path] = f"block {header.first_index} does not follow index {report.last_index}"
             break
         report.records += 1
@@ -442,7 +444,7 @@ def _new_segment_report(segment: SegmentFileInfo, size: int) -> SegmentReport:
     )
 
 
-def _evaluate_log(
+def _find_usable_and_lost_entries(
     disk: Disk, inventory: SegmentInventory, base: LogBase, problems: dict[str, str], found: Inspection
 ) -> None:
     """Record in `found` which log entries are usable or lost, and add advice for each damaged file."""
@@ -489,14 +491,14 @@ def _evaluate_log(
 def _add_advice(base: LogBase, problems: dict[str, str], why: str, found: Inspection) -> None:
     for damage in found.damages:
         if not damage.advice:
-            damage.advice = _advice_for_snapshot(found)
+            damage.advice = _advice_for_corrupt_snapshot(found)
     for report in found.segments:
         if report.path not in problems:
             continue
         if found.faulty_from is None:
             advice = f"nothing to do: the snapshot at index {base.index} covers it; a start sets this file aside"
         else:
-            advice = _advice_for_fault(found)
+            advice = _advice_for_lost_entries(found)
         found.damages.append(Damage(path=report.path, offset=report.end, what=problems[report.path], advice=advice))
     if found.faulty_from is not None and not any(report.path in problems for report in found.segments):
         found.damages.append(
@@ -504,12 +506,12 @@ def _add_advice(base: LogBase, problems: dict[str, str], why: str, found: Inspec
                 path=found.path,
                 offset=None,
                 what=f"the log is faulty from index {found.faulty_from} on: {why}",
-                advice=_advice_for_fault(found),
+                advice=_advice_for_lost_entries(found),
             )
         )
 
 
-def _advice_for_snapshot(found: Inspection) -> str:
+def _advice_for_corrupt_snapshot(found: Inspection) -> str:
     newest = found.newest_valid_snapshot
     if newest is not None:
         return f"nothing to do: the snapshot at index {newest.header.index} is used; a start sets this file aside"
@@ -521,7 +523,7 @@ def _advice_for_snapshot(found: Inspection) -> str:
     )
 
 
-def _advice_for_fault(found: Inspection) -> str:
+def _advice_for_lost_entries(found: Inspection) -> str:
     lost = (
         f"the entries from index {found.faulty_from} to at least {found.lost_through_index} were durable and are lost "
         "here"

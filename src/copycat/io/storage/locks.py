@@ -28,7 +28,7 @@ from copycat.errors import ClosedError, ConfigurationError, DirectoryGoneError, 
 from copycat.util.loop_thread import Gate, ManagedThread
 from copycat.util.open_files import (
     GROUP_MARKER_FILE,
-    UNCHANGED,
+    KEEP_OWNER_ID,
     Owner,
     ThreadPrivateFile,
     open_protected_from_forks,
@@ -150,8 +150,8 @@ class PinnedDirectory:
         permissions are set. Otherwise, a process killed before setting the permissions would leave a file that the
         group's other users cannot open.
         """
-        if not owner.is_group:
-            return _set_owner_or_close(os.open(name, flags, 0o600, dir_fd=dir_fd), owner)
+        if not owner.grants_group_access:
+            return _set_owner_closing_on_error(os.open(name, flags, 0o600, dir_fd=dir_fd), owner)
         temporary_name = _new_temporary_name()
         descriptor = os.open(temporary_name, flags, 0o600, dir_fd=self.descriptor)
         try:
@@ -169,7 +169,7 @@ class PinnedDirectory:
         """Create a subdirectory, unless it already exists."""
         with self.resolve_path(path) as (name, within):
             owner = owner_for_new_files(self.descriptor)
-            if owner is not None and owner.is_group:
+            if owner is not None and owner.grants_group_access:
                 _make_group_directory(name, within, owner)
             else:
                 _make_directory(name, within)
@@ -186,8 +186,8 @@ class PinnedDirectory:
         """
         status = os.fstat(self.descriptor)
         owner = owner_for_new_files(self.descriptor)
-        wanted = Owner(UNCHANGED, group, True)
-        if owner is not None and owner.is_group and owner.group != group:
+        wanted = Owner(KEEP_OWNER_ID, group, True)
+        if owner is not None and owner.grants_group_access and owner.group != group:
             raise _cannot_share_error(
                 self.path, group, f"it is already shared with group {owner.group}. Pass that group, or use `chgrp -R`"
             )
@@ -233,8 +233,8 @@ def make_directory(path: str, group: int | None = None, *, is_ancestor: bool = F
         if group is None or is_ancestor:
             _make_directory(name, dir_fd, 0o700 if group is None else 0o755)
         else:
-            user = (owner_for_new_files(dir_fd) or Owner(UNCHANGED, group)).user
-            _make_group_directory(name, dir_fd, Owner(user, group, is_group=True), is_marked=True)
+            user = (owner_for_new_files(dir_fd) or Owner(KEEP_OWNER_ID, group)).user
+            _make_group_directory(name, dir_fd, Owner(user, group, grants_group_access=True), is_marked=True)
     finally:
         os.close(dir_fd)
 
@@ -243,7 +243,9 @@ def _make_directory(name: str, dir_fd: int, mode: int = 0o700) -> None:
     with contextlib.suppress(FileExistsError):
         os.mkdir(name, mode, dir_fd=dir_fd)
         if (owner := owner_for_new_files(dir_fd)) is not None:
-            os.close(_set_owner_or_close(os.open(name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner))
+            os.close(
+                _set_owner_closing_on_error(os.open(name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner)
+            )
 
 
 def _make_group_directory(name: str, dir_fd: int, owner: Owner, *, is_marked: bool = False) -> None:
@@ -258,7 +260,9 @@ def _make_group_directory(name: str, dir_fd: int, owner: Owner, *, is_marked: bo
     temporary_name = _new_temporary_name()
     os.mkdir(temporary_name, 0o700, dir_fd=dir_fd)
     try:
-        made = _set_owner_or_close(os.open(temporary_name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner)
+        made = _set_owner_closing_on_error(
+            os.open(temporary_name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner
+        )
         try:
             if is_marked:
                 _write_group_marker(made, owner)
@@ -286,14 +290,16 @@ def _write_group_marker(directory: int, owner: Owner) -> None:
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     with contextlib.suppress(FileExistsError):
         os.close(
-            _set_owner_or_close(os.open(GROUP_MARKER_FILE.format(owner.group), flags, 0o600, dir_fd=directory), owner)
+            _set_owner_closing_on_error(
+                os.open(GROUP_MARKER_FILE.format(owner.group), flags, 0o600, dir_fd=directory), owner
+            )
         )
-        with ignoring_unsupported():
+        with suppress_unsupported_errors():
             os.fsync(directory)
 
 
 @contextlib.contextmanager
-def ignoring_unsupported() -> Iterator[None]:
+def suppress_unsupported_errors() -> Iterator[None]:
     """Suppress the error of a file system that cannot sync directories, such as SMB or some VM shared folders."""
     try:
         yield
@@ -327,7 +333,7 @@ def _share_files_with_group(directory: int, owner: Owner, is_own: Callable[[str]
             elif not is_directory:
                 set_owner_by_name(name, directory, owner)
             else:
-                inner = _set_owner_or_close(
+                inner = _set_owner_closing_on_error(
                     os.open(name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=directory), owner
                 )
                 try:
@@ -340,10 +346,10 @@ def _cannot_share_error(directory: str, group: int, reason: str) -> Configuratio
     return ConfigurationError(f"{directory} cannot be given to group {group}: {reason}", option="group")
 
 
-def _set_owner_or_close(descriptor: int, owner: Owner) -> int:
+def _set_owner_closing_on_error(descriptor: int, owner: Owner) -> int:
     try:
         # Mounts that map every file to one user refuse chown, and do not need it.
-        if owner.is_group or os.fstat(descriptor).st_uid != owner.user:
+        if owner.grants_group_access or os.fstat(descriptor).st_uid != owner.user:
             owner.apply_to(descriptor)
     except BaseException:
         os.close(descriptor)
@@ -364,7 +370,7 @@ LOCK_CHECK_INTERVAL_SECONDS = 0.5
 Releases up to 0.9 read the file only once a second. This interval times CHECKS_TO_CONFIRM_LOCK must exceed a second, so
 that such a release has time to object to a new lock holder.
 """
-CONFLICT_MEMORY_CHECKS = 6
+CHECKS_TO_REMEMBER_CONFLICT = 6
 """For how many lock-file checks the lock holder remembers a competing process whose text it has overwritten.
 
 If the same text reappears within that time, the competing process has refused to release the directory.
@@ -372,7 +378,7 @@ If the same text reappears within that time, the competing process has refused t
 LOCK_ATTEMPTS_MAX = 100
 LOCK_RETRY_DELAY_SECONDS = 0.002
 """The delay between attempts to acquire a lock while another process is only testing whether it is free."""
-NO_DIRECTORY_LOCK_ERRNOS = (errno.EBADF, errno.EISDIR, errno.ENOLCK, *NOT_SUPPORTED_ERRNOS)
+DIRECTORY_LOCK_UNSUPPORTED_ERRNOS = (errno.EBADF, errno.EISDIR, errno.ENOLCK, *NOT_SUPPORTED_ERRNOS)
 """The error numbers from file systems, such as NFS, that can lock only writable files and not directories."""
 
 MOUNTINFO_PATH = Path("/proc/self/mountinfo")
@@ -393,7 +399,7 @@ class FileLock:
 
     def __init__(self, open_file: Callable[[], int]) -> None:
         self._descriptor = open_protected_from_forks(open_file)
-        self._hidden_file: ThreadPrivateFile | None = None
+        self._thread_private_file: ThreadPrivateFile | None = None
 
     def try_acquire(self) -> bool:
         """Try to acquire the lock without waiting, and return whether it was acquired.
@@ -440,7 +446,7 @@ class FileLock:
             raise
         return True
 
-    def hide_from_children(self) -> None:
+    def prevent_fork_inheritance(self) -> None:
         """Prevent child processes that are forked by C code from inheriting the lock, where the system supports this.
 
         The locked descriptor is moved to a dedicated thread that has its own descriptor table.
@@ -451,7 +457,7 @@ class FileLock:
             # This second descriptor is used to read and write the file, and holds no lock.
             twin = open_protected_from_forks(lambda: os.open(path, flags))
             try:
-                self._hidden_file = ThreadPrivateFile(self._descriptor)
+                self._thread_private_file = ThreadPrivateFile(self._descriptor)
             except OSError:
                 _close(twin)
                 raise
@@ -479,8 +485,8 @@ class FileLock:
                 # Unlock explicitly, because a child that was just forked may still have the descriptor open.
                 fcntl.flock(descriptor, fcntl.LOCK_UN)
             _close(descriptor)
-        if self._hidden_file is not None:
-            self._hidden_file.close()
+        if self._thread_private_file is not None:
+            self._thread_private_file.close()
 
 
 def _close(descriptor: int) -> None:
@@ -532,11 +538,11 @@ class OsDirectoryLock:
         self._on_close = on_close
         self._path = f"{directory.path}/{LOCK_FILE}"
         self._lock_file_lines = [describe_process(), *notes, f"lock {os.urandom(8).hex()}"]
-        self._inherited_lines = inherited
+        self._lines_to_inherit = inherited
         self._file_mutex = threading.Lock()  # one thread checks the file while another may update it
-        self._passed_checks = 0  # checks that found this process's own text
+        self._passed_check_count = 0  # checks that found this process's own text
         self._last_conflict_text: str | None = None  # the other process's text that was last overwritten
-        self._checks_at_last_conflict = 0  # the value of `_passed_checks` at that time
+        self._check_count_at_last_conflict = 0  # the value of `_passed_check_count` at that time
         self._unreliable_file_system = detect_unreliable_file_system(directory.path)
         self._watcher: ManagedThread | None = None
         self._closed = Gate()
@@ -549,8 +555,8 @@ class OsDirectoryLock:
         try:
             if not self._try_lock_directory():
                 raise _in_use_error(directory.path, self._read_lock_file() or "")
-            self._file_lock = self._lock_file()
-            self._directory_lock.hide_from_children()
+            self._file_lock = self._acquire_file_lock()
+            self._directory_lock.prevent_fork_inheritance()
             self._start_watcher()
         # Release the lock after any error, including a full disk: the caller gets no handle to release it with.
         except BaseException:
@@ -579,7 +585,7 @@ class OsDirectoryLock:
                 # Once the lock is confirmed, other errors may be transient, and the server's own checks report them.
                 if isinstance(error, DirectoryInUseError) or not self._confirmation_done.is_open:
                     self._watcher_error = error
-            if self._passed_checks >= CHECKS_TO_CONFIRM_LOCK:
+            if self._passed_check_count >= CHECKS_TO_CONFIRM_LOCK:
                 self._confirmation_done.open()
         self._confirmation_done.open()
 
@@ -588,7 +594,7 @@ class OsDirectoryLock:
         """Whether the wait for other processes to dispute the lock is over, so that `confirm` would not block."""
         return self._confirmation_done.is_open
 
-    def confirm(self) -> None:
+    def wait_until_undisputed(self) -> None:
         """Block until any other process that uses the directory has had time to object by rewriting the lock file.
 
         Raises:
@@ -605,25 +611,25 @@ class OsDirectoryLock:
         try:
             return self._directory_lock.try_acquire()
         except OSError as error:
-            if error.errno in NO_DIRECTORY_LOCK_ERRNOS:
+            if error.errno in DIRECTORY_LOCK_UNSUPPORTED_ERRNOS:
                 return True  # rely on the lock file alone
             raise
 
-    def _lock_file(self) -> FileLock:
+    def _acquire_file_lock(self) -> FileLock:
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
         file = lock_file(self._path, lambda: self._pinned_directory.open(self._path, flags))
         try:
             if self._file_lock is None:
                 left = file.read().splitlines()
-                self._lock_file_lines += [line for line in self._inherited_lines if line in left]
-            self._write(file)
-            file.hide_from_children()
+                self._lock_file_lines += [line for line in self._lines_to_inherit if line in left]
+            self._write_lock_file(file)
+            file.prevent_fork_inheritance()
         except BaseException:
             file.close()
             raise
         return file
 
-    def _write(self, file: FileLock) -> None:
+    def _write_lock_file(self, file: FileLock) -> None:
         file.write(self._lock_file_text)
         if self._unreliable_file_system is not None:
             file.sync()
@@ -641,7 +647,7 @@ class OsDirectoryLock:
         with self._file_mutex:
             if self._file_lock is not None and there != (line in self._lock_file_lines):
                 self._lock_file_lines = [each for each in self._lock_file_lines if each != line] + [line] * there
-                self._write(self._file_lock)
+                self._write_lock_file(self._file_lock)
 
     def _read_lock_file(self) -> str | None:
         """Reopen the lock file by path and return its text, or None if it does not exist."""
@@ -667,17 +673,17 @@ class OsDirectoryLock:
         if not self._pinned_directory.is_at_original_path:
             raise directory_gone_error(self._pinned_directory.path)
         with self._file_mutex:
-            self._check_file()
+            self._check_lock_file()
 
-    def _check_file(self) -> None:
+    def _check_lock_file(self) -> None:
         text = self._read_lock_file()
         file = self._file_lock
         if text == self._lock_file_text:
-            self._passed_checks += 1
+            self._passed_check_count += 1
         elif file is not None and text is not None and self._is_same_file(file, text):
             self._handle_lock_conflict(file, text)
         elif file is not None:
-            self._file_lock = self._lock_file()
+            self._file_lock = self._acquire_file_lock()
             file.close()
 
     def _is_same_file(self, file: FileLock, text: str) -> bool:
@@ -698,11 +704,12 @@ class OsDirectoryLock:
             DirectoryInUseError: If this process must give way, because it acquired the lock only recently, or because
                 the other process has written the same text a second time.
         """
-        remembered = CONFLICT_MEMORY_CHECKS if self._unreliable_file_system is not None else 0
+        remembered = CHECKS_TO_REMEMBER_CONFLICT if self._unreliable_file_system is not None else 0
         is_repeated = (
-            text == self._last_conflict_text and self._passed_checks - self._checks_at_last_conflict <= remembered
+            text == self._last_conflict_text
+            and self._passed_check_count - self._check_count_at_last_conflict <= remembered
         )
-        if self._passed_checks < CHECKS_TO_CONFIRM_LOCK or is_repeated:
+        if self._passed_check_count < CHECKS_TO_CONFIRM_LOCK or is_repeated:
             file_system = self._unreliable_file_system or "its file system"
             raise DirectoryInUseError(
                 f"{self._pinned_directory.path} is in use by {_first_line(text)}, though this process could lock it, "
@@ -710,8 +717,8 @@ class OsDirectoryLock:
                 "run a member on each"
             )
         self._last_conflict_text = text
-        self._checks_at_last_conflict = self._passed_checks
-        self._write(file)
+        self._check_count_at_last_conflict = self._passed_check_count
+        self._write_lock_file(file)
 
     def close(self) -> None:
         """Release the lock. It is safe to call this twice."""

@@ -22,10 +22,10 @@ class MemoryLog(BaseLog):
         super().__init__(cache_bytes=None, base=base)
         self.cluster_id = cluster_id
 
-    def take_prewrite(self) -> None:
+    def take_preallocation_job(self) -> None:
         """Return None: an in-memory log has no files to preallocate."""
 
-    def take_discard(self) -> None:
+    def take_removal_job(self) -> None:
         """Return None: an in-memory log has no files to delete."""
 
     def clear_fault(self) -> None:

@@ -95,17 +95,17 @@ class Header(msgspec.Struct, gc=False):
     def last_index(self) -> int:
         return self.first_index + self.count - 1
 
-    def follows(self, last_index: int, term: int, chain: int) -> bool:
+    def can_follow(self, last_index: int, term: int, chain: int) -> bool:
         """Return whether this block can directly follow a block with the given last index, term and checksum."""
         return self.first_index == last_index + 1 and self.chain_before == chain and self.term >= term
 
     @property
     def record_bytes(self) -> int:
         """The size of the whole record, padding included."""
-        return record_bytes(self.body_bytes)
+        return record_size_for_body(self.body_bytes)
 
 
-def record_bytes(body_bytes: int) -> int:
+def record_size_for_body(body_bytes: int) -> int:
     """Return the size of a record, including its header and padding, whose body is `body_bytes` long."""
     return -(-(HEADER_BYTES + body_bytes + _CHECKSUM_FORMAT.size) // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
 
@@ -213,7 +213,7 @@ def block_from_header(header: Header, body: bytes) -> Block:
 
 def _verify_body(buffer: Buffer, offset: int, header: Header, body: Buffer) -> None:
     """Verify the checksum and padding of the record at `offset`, and store the checksum in `header.chain`."""
-    end = offset + record_bytes(header.body_bytes)
+    end = offset + record_size_for_body(header.body_bytes)
     if len(buffer) < end:
         raise RecordError(f"record at byte {offset}: the body is cut short")
     header.chain = zlib.crc32(body, header.chain_before)
@@ -247,5 +247,5 @@ def decode_records(buffer: Buffer, max_body: int) -> list[Block]:
             ):
                 raise ProtocolError(f"a peer sent block {block.first_index}, which does not follow its predecessor")
         blocks.append(block)
-        offset += record_bytes(len(block.body))
+        offset += record_size_for_body(len(block.body))
     return blocks

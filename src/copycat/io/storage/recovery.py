@@ -38,7 +38,7 @@ from copycat.io.storage.record import (
     Header,
     RecordError,
     decode_header,
-    record_bytes,
+    record_size_for_body,
     verify_record,
 )
 from copycat.io.storage.segment import (
@@ -66,7 +66,7 @@ class SegmentInventory(Struct, kw_only=True):
 
     active_segments: list[SegmentFileInfo]
     superseded_paths: list[str]
-    generation: int  # the highest generation found, or 0 if there are no segments
+    highest_generation: int  # the highest generation found, or 0 if there are no segments
 
 
 class ScanPosition(Struct, kw_only=True):
@@ -134,14 +134,16 @@ def list_segments(disk: Disk, directory: str, name: str, cluster_id: bytes) -> S
     active: list[SegmentFileInfo] = []
     superseded: list[str] = []
     for segment in segments:
-        if segment.header is not None and segment.header.supersedes_all:
+        if segment.header is not None and segment.header.supersedes_older_segments:
             superseded += [older.path for older in active]
             active.clear()
         while active and active[-1].first_index >= segment.first_index:
             superseded.append(active.pop().path)
         active.append(segment)
     return SegmentInventory(
-        active_segments=active, superseded_paths=superseded, generation=segments[-1].generation if segments else 0
+        active_segments=active,
+        superseded_paths=superseded,
+        highest_generation=segments[-1].generation if segments else 0,
     )
 
 
@@ -251,8 +253,8 @@ class _SegmentScanner:
         self._segments = segments
         self._snapshot = snapshot
         self._on_segment = on_segment
-        self._accept = accept
-        self._snapshot_end_block: Header | None = None  # the block that holds the snapshot's last index
+        self._on_durable_record = accept
+        self._last_snapshot_block_header: Header | None = None  # the block that holds the snapshot's last index
 
     def read(self) -> LogTail:
         first = self._segments[0].first_index
@@ -277,7 +279,7 @@ class _SegmentScanner:
             CorruptionError: If the log and the snapshot contradict each other.
         """
         snapshot = self._snapshot
-        held = self._snapshot_end_block
+        held = self._last_snapshot_block_header
         if self._segments[0].header is None:
             return False
         if snapshot.index == self.base.index:
@@ -301,11 +303,11 @@ class _SegmentScanner:
 
     def _accept_record(self, header: Header, position: int, record: bytes) -> None:
         self._track_snapshot_end_block(header)
-        self._accept(header, position, record)
+        self._on_durable_record(header, position, record)
 
     def _track_snapshot_end_block(self, header: Header) -> None:
         if header.first_index <= self._snapshot.index <= header.last_index:
-            self._snapshot_end_block = header
+            self._last_snapshot_block_header = header
 
 
 def read_sealed_segment(
@@ -403,7 +405,7 @@ def _next_record(data: bytes, offset: int, position: ScanPosition) -> Header | N
         header = verify_record(data, offset, BODY_BYTES_MAX)
     except RecordError:
         return None
-    return header if header.follows(position.last_index, position.term, position.chain) else None
+    return header if header.can_follow(position.last_index, position.term, position.chain) else None
 
 
 def scan_highest_synced_index(data: bytes, offset: int, end: int, last_index: int) -> int:
@@ -424,5 +426,5 @@ def scan_highest_synced_index(data: bytes, offset: int, end: int, last_index: in
             continue
         if header.first_index > last_index:
             highest = max(highest, header.synced_index)
-        offset += record_bytes(header.body_bytes)
+        offset += record_size_for_body(header.body_bytes)
     return highest

@@ -26,11 +26,11 @@ MAGIC = b"COPYCATL"
 FORMAT_VERSION = 1
 SEGMENT_HEADER_BYTES = 4096
 # The first prewrite is small, because a short-lived program leaves the unused zeros on disk.
-PREWRITE_BYTES_MIN = 256 << 10
+PREALLOCATION_BYTES_MIN = 256 << 10
 # Enough for four of the largest usual blocks. The next prewrite starts when a quarter of the zeros is left.
-PREWRITE_BYTES_MAX = 4 << 20
+PREALLOCATION_BYTES_MAX = 4 << 20
 # A prewrite is synced in steps of this size, so that a concurrent flush waits only briefly.
-PREWRITE_STEP_BYTES = 1 << 20
+PREALLOCATION_STEP_BYTES = 1 << 20
 TEMPORARY_SUFFIX = ".tmp"
 
 _HEADER = struct.Struct("<8sIIQQQQQ16sQI")
@@ -49,7 +49,8 @@ class SegmentHeader(msgspec.Struct, frozen=True):
         faulty_from: The first lost index of a log that is being repaired, or 0 for an intact log.
         cluster_id: The cluster's id, or b"" if the cluster is not formed yet.
         previous_time: The log time of the entry just before `first_index`.
-        supersedes_all: Whether the log restarts here after a snapshot, so that all older segments are ignored.
+        supersedes_older_segments: Whether the log restarts here after a snapshot, so that all older segments are
+            ignored.
     """
 
     generation: int
@@ -60,7 +61,7 @@ class SegmentHeader(msgspec.Struct, frozen=True):
     faulty_from: int = 0
     cluster_id: bytes = b""
     previous_time: int = 0
-    supersedes_all: bool = False
+    supersedes_older_segments: bool = False
 
     @property
     def base(self) -> LogBase:
@@ -80,7 +81,7 @@ class SegmentHeader(msgspec.Struct, frozen=True):
             self.faulty_from,
             self.cluster_id or _NO_CLUSTER_ID,
             self.previous_time,
-            _SUPERSEDES_ALL_FLAG if self.supersedes_all else 0,
+            _SUPERSEDES_ALL_FLAG if self.supersedes_older_segments else 0,
         )
         return (head + _CHECKSUM.pack(zlib.crc32(head))).ljust(SEGMENT_HEADER_BYTES, b"\0")
 
@@ -110,7 +111,7 @@ def decode_segment_header(data: bytes, path: str) -> SegmentHeader:
         faulty_from=faulty,
         cluster_id=b"" if cluster == _NO_CLUSTER_ID else cluster,
         previous_time=time,
-        supersedes_all=bool(flags & _SUPERSEDES_ALL_FLAG),
+        supersedes_older_segments=bool(flags & _SUPERSEDES_ALL_FLAG),
     )
 
 
@@ -210,7 +211,7 @@ class Segment:
         """Return the number of preallocated zero bytes after `end_offset`, or None if the file is not open."""
         return None if self._file is None else self._written_end_offset - self.end_offset
 
-    def prewrite(self, target: int) -> None:
+    def preallocate(self, target: int) -> None:
         """Fill the file with zeros up to offset `target`. This may run on any thread.
 
         Transient errors are ignored, because the zeros are only an optimization. This method opens its own descriptor,
@@ -222,7 +223,7 @@ class Segment:
                     return
                 file = self._disk.open(self.path)
             try:
-                while self._prewrite_step(file, target):
+                while self._preallocate_step(file, target):
                     pass
             finally:
                 file.close()
@@ -230,10 +231,10 @@ class Segment:
             if not is_transient_error(error):
                 raise
 
-    def _prewrite_step(self, file: File, target: int) -> bool:
+    def _preallocate_step(self, file: File, target: int) -> bool:
         """Write and sync the next chunk of zeros, and return whether more may remain to be written."""
         with self._lock:
-            size = min(PREWRITE_STEP_BYTES, target - self._written_end_offset)
+            size = min(PREALLOCATION_STEP_BYTES, target - self._written_end_offset)
             if self._file is None or size <= 0:
                 return False
             file.write_at(self._written_end_offset, bytes(size))

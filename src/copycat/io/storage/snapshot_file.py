@@ -150,10 +150,10 @@ class SnapshotFile:
             CorruptionError: If the disk cannot read the bytes.
             LogError: If the file was deleted because newer snapshots exist.
         """
-        with closing(self.reader()) as reader:
+        with closing(self.open_reader()) as reader:
             return reader.read(offset, length)
 
-    def reader(self) -> "SnapshotReader":
+    def open_reader(self) -> "SnapshotReader":
         """Open the file and return a reader, for sending the snapshot in chunks.
 
         Raises:
@@ -216,7 +216,7 @@ class SnapshotEncoder:
 
     def encode_chunks(self, *chunks: bytes) -> bytes:
         """Encode chunks of 1 to CHUNK_BYTES_MAX bytes each. The first result also includes the file header."""
-        pieces = [self._take_header()]
+        pieces = [self._take_pending_header()]
         for data in chunks:
             check(0 < len(data) <= CHUNK_BYTES_MAX, "a chunk of a snapshot is bounded, and not empty", len(data))
             pieces += (_CHUNK_HEADER.pack(len(data), zlib.crc32(data)), data)
@@ -225,13 +225,13 @@ class SnapshotEncoder:
 
     def encode_end_mark(self) -> bytes:
         """Encode the end mark, which must be written after the last chunk."""
-        begun = self._take_header()
+        begun = self._take_pending_header()
         mark = _END_MARK.pack(0, self._chunk_count, self.size + len(begun) + END_MARK_BYTES)
         counted = self._update_digest_and_size(begun + mark)
         self.size += _DIGEST_BYTES
         return counted + self._digest.digest()
 
-    def _take_header(self) -> bytes:
+    def _take_pending_header(self) -> bytes:
         header, self._header = self._header, None
         return header or b""
 

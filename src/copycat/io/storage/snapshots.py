@@ -51,7 +51,7 @@ class Snapshots:
         self.name = name
         self.cluster_id = cluster_id  # may be set once the cluster is formed
         self._disk = disk
-        self._spare_bytes = spare_bytes
+        self._reserved_disk_bytes = spare_bytes
         self._retained_files: list[SnapshotFile] = []  # newest first; the list is replaced, never mutated
         self._corrupt_files: dict[str, str] = {}  # the error message for each file with a corrupt header
         self._lock = threading.Lock()  # held while files are renamed or removed
@@ -86,7 +86,7 @@ class Snapshots:
         return tuple(file.header.base for file in reversed(self._retained_files))
 
     @property
-    def indices(self) -> tuple[int, ...]:
+    def last_indices(self) -> tuple[int, ...]:
         """The last index of each retained snapshot, oldest first."""
         return tuple(file.header.index for file in reversed(self._retained_files))
 
@@ -152,7 +152,7 @@ class Snapshots:
         Raises:
             LogError: If a newer snapshot already exists.
         """
-        check(self._writer is None or self._writer.ended, "one snapshot is written at a time")
+        check(self._writer is None or self._writer.is_finished_or_aborted, "one snapshot is written at a time")
         self._require_no_newer_snapshot(header.index)
         writer = SnapshotWriter(self, header, self._new_partial_file(header.index, header.term, WRITING_SUFFIX))
         self._writer = writer
@@ -183,11 +183,11 @@ class Snapshots:
             free = self._disk.free_space(self.directory)
         except OSError:
             return  # the free space is unknown, so just attempt the write
-        if free < size + self._spare_bytes:
+        if free < size + self._reserved_disk_bytes:
             raise OSError(
                 errno.ENOSPC,
                 f"no room for {size} more bytes of a snapshot: {free} are free on the disk, and the log reserves "
-                f"{self._spare_bytes}",
+                f"{self._reserved_disk_bytes}",
                 self.directory,
             )
 
@@ -269,7 +269,7 @@ class Snapshots:
             )
         return file
 
-    def open_received(self, partial_file: "PartialFile", index: int, term: int) -> SnapshotFile:
+    def open_received_file(self, partial_file: "PartialFile", index: int, term: int) -> SnapshotFile:
         """Open a snapshot file that was received from the leader, and verify all of it.
 
         Raises:
@@ -354,18 +354,18 @@ class _UnfinishedSnapshot:
     """The base class for a snapshot that is still being written or received. Use it on one thread at a time."""
 
     def __init__(self, snapshots: Snapshots, partial_file: "PartialFile") -> None:
-        self.ended = False
+        self.is_finished_or_aborted = False
         self._snapshots = snapshots
         self._partial_file = partial_file
 
     def abort(self) -> None:
         """Delete the temporary file. This does nothing if the snapshot has already been finished or aborted."""
-        if not self.ended:
-            self.ended = True
+        if not self.is_finished_or_aborted:
+            self.is_finished_or_aborted = True
             self._partial_file.remove()
 
     def _require_in_progress(self) -> None:
-        if self.ended:
+        if self.is_finished_or_aborted:
             raise LogError(f"{self._partial_file.path}: the snapshot was already finished or aborted")
 
     @contextmanager
@@ -411,7 +411,7 @@ class SnapshotWriter(_UnfinishedSnapshot):
             self._partial_file.append(self._encoder.encode_end_mark())
             self._partial_file.finish()
             found = self._snapshots.publish(self._partial_file, self._header)
-        self.ended = True
+        self.is_finished_or_aborted = True
         return found
 
 
@@ -463,9 +463,9 @@ class SnapshotFileReceiver(_UnfinishedSnapshot):
             if self.offset != self.size:
                 raise ProtocolError(f"a peer sent {self.offset} of the {self.size} bytes of a snapshot")
             self._partial_file.finish()
-            received = self._snapshots.open_received(self._partial_file, self.index, self.term)
+            received = self._snapshots.open_received_file(self._partial_file, self.index, self.term)
             found = self._snapshots.publish(self._partial_file, received.header)
-        self.ended = True
+        self.is_finished_or_aborted = True
         return found
 
 

@@ -21,12 +21,12 @@ from typing import Final
 
 from copycat.errors import ProtocolError, TransportError
 from copycat.io.transport.connection import FramedConnection, describe_error
-from copycat.io.transport.frame import encode_echo, encode_frame
+from copycat.io.transport.frame import encode_frame, encode_pong
 from copycat.io.transport.tls import TlsLayer
-from copycat.util.loop_thread import unpatched
+from copycat.util.loop_thread import original_before_gevent
 from copycat.util.open_files import open_protected_from_forks, unprotect_descriptor
 
-READ_BYTES: Final = 64 * 1024
+SOCKET_READ_BYTES: Final = 64 * 1024
 
 SOCKET_PATH_BYTES_MAX = 103
 """The longest Unix socket path, in bytes, that every supported system accepts."""
@@ -70,12 +70,12 @@ class BorrowedSocket:
             # The loop may close its descriptor at any time.
             self._descriptor = _open_with_cleanup(files, lambda: os.dup(theirs.fileno()))
             self._wakeup_eventfd = _open_with_cleanup(files, lambda: os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
-            self._epoll = files.enter_context(unpatched("select", "epoll")())
+            self._epoll = files.enter_context(original_before_gevent("select", "epoll")())
             self._socket = _socket.socket(fileno=self._descriptor)
             files.callback(self._socket.detach)
             self._socket.setblocking(False)
-            self._close_files = weakref.finalize(self, files.pop_all().close)
-        self._close_files.atexit = False
+            self._close_descriptors = weakref.finalize(self, files.pop_all().close)
+        self._close_descriptors.atexit = False
         self._loop.add_reader(self._epoll.fileno(), self.close)
         connection.on_close.append(self._on_connection_closed)
 
@@ -87,7 +87,7 @@ class BorrowedSocket:
         connection = self._connection
         window = self._connection.window
         is_moving = (
-            connection.buffered_bytes or connection.is_receiving or (window is not None and window.is_awaiting_echo)
+            connection.buffered_bytes or connection.is_receiving or (window is not None and window.is_awaiting_pong)
         )
         return not (connection.is_closed or is_moving or self.is_in_use())
 
@@ -103,7 +103,7 @@ class BorrowedSocket:
             os.eventfd_read(self._wakeup_eventfd)
         self._on_reclaim_needed = on_reclaim_needed
         self._connection.pause_reading()
-        self.end_use()
+        self.end_thread_use()
 
     def close(self) -> None:
         """Request that the socket be returned to the event loop, if it is currently lent to threads."""
@@ -120,7 +120,7 @@ class BorrowedSocket:
         if self.is_in_use():
             self._is_wakeup_pending = True
             os.eventfd_write(self._wakeup_eventfd, 1)
-        self.begin_use()
+        self.begin_thread_use()
         if self.error is not None:
             self._connection.abort(self.error)
             return
@@ -148,18 +148,18 @@ class BorrowedSocket:
         self.shut_down("closed")  # otherwise the duplicated descriptor would keep the connection open
         self._loop.remove_reader(self._epoll.fileno())
         if not self.is_in_use():
-            self._close_files()
+            self._close_descriptors()
 
     # -- on one calling thread at a time, between `open` and `reclaim` -------------------------------------------------
 
-    def begin_use(self) -> None:
+    def begin_thread_use(self) -> None:
         """Stop incoming data from waking the event loop while a thread uses the socket. It is safe to call twice."""
         try:
             self._epoll.unregister(self._descriptor)
         except FileNotFoundError:
             return
 
-    def end_use(self) -> None:
+    def end_thread_use(self) -> None:
         """Let incoming data wake the event loop again, after a thread has finished using the socket."""
         self._epoll.register(self._descriptor, select.POLLIN)
 
@@ -198,7 +198,7 @@ class BorrowedSocket:
         Return None if the connection has closed or failed. The event loop will detect that as well.
         """
         try:
-            data = self._socket.recv(READ_BYTES)
+            data = self._socket.recv(SOCKET_READ_BYTES)
             if not data:
                 return None
             self._connection.received_bytes += len(data)
@@ -208,9 +208,9 @@ class BorrowedSocket:
         except (OSError, ProtocolError) as error:
             self._record_error(error)
             return None
-        if self._decoder.received_marks:
-            marks, self._decoder.received_marks = self._decoder.received_marks, []
-            self._write(b"".join(map(encode_echo, marks)))
+        if self._decoder.received_pings:
+            marks, self._decoder.received_pings = self._decoder.received_pings, []
+            self._write(b"".join(map(encode_pong, marks)))
         return frames
 
     def _record_error(self, error: Exception) -> None:
@@ -221,6 +221,6 @@ class BorrowedSocket:
 
 def _open_with_cleanup(files: ExitStack, opening: Callable[[], int]) -> int:
     descriptor = open_protected_from_forks(opening)
-    files.callback(unpatched("os", "close"), descriptor)
+    files.callback(original_before_gevent("os", "close"), descriptor)
     files.callback(unprotect_descriptor, descriptor)
     return descriptor

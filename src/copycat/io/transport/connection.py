@@ -21,7 +21,7 @@ from typing import cast
 
 from copycat.errors import HandshakeError, ProtocolError, TransportError, refusal
 from copycat.io.transport.frame import (
-    CANCEL_FRAGMENTS,
+    CANCELLATION_FRAGMENT,
     HANDSHAKE_ACCEPTED,
     HANDSHAKE_BYTES_MAX,
     HANDSHAKE_REFUSED,
@@ -31,11 +31,11 @@ from copycat.io.transport.frame import (
     VERSION,
     FrameDecoder,
     OversizedFrameHandler,
-    encode_echo,
     encode_fragment,
     encode_frame,
     encode_frames,
-    encode_mark,
+    encode_ping,
+    encode_pong,
 )
 from copycat.io.transport.group import ConnectionGroup, frame_too_large_error
 from copycat.io.transport.transport import Accept, Connection, DialError, FrameHandler, Principal
@@ -46,10 +46,10 @@ _log = logging.getLogger(__name__)
 # Above this size, `writable` becomes False. It is several socket buffers, so a fast reader never triggers it.
 WRITE_HIGH_WATER_BYTES = 1024 * 1024
 WRITE_LOW_WATER_BYTES = 256 * 1024
-READ_BYTES = 96 * 1024
+SOCKET_READ_BYTES = 96 * 1024
 # A graceful close is aborted after this time, so that a peer that does not read cannot hold the connection open.
 CLOSE_TIMEOUT_SECONDS = 5.0
-REFUSAL_TEXT_MAX = 1000
+REFUSAL_TEXT_LENGTH_MAX = 1000
 
 QUEUE_DELAY_TARGET_SECONDS = 0.1
 """The target time that a new frame may wait behind data already in flight.
@@ -76,7 +76,7 @@ WINDOW_BYTES_MIN = 16 << 10
 WINDOW_BYTES_INITIAL = 64 << 10
 WINDOW_BYTES_MAX = 4 << 20
 
-MARK_INTERVAL_BYTES_MIN, MARK_INTERVAL_BYTES_MAX = 16 << 10, 64 << 10
+PING_INTERVAL_BYTES_MIN, PING_INTERVAL_BYTES_MAX = 16 << 10, 64 << 10
 """The bounds on the number of bytes between two flow-control pings, which is otherwise an eighth of the send window."""
 
 WINDOW_IDLE_RESET_SECONDS = 1.0
@@ -85,7 +85,7 @@ WINDOW_IDLE_RESET_SECONDS = 1.0
 The route may have changed while the connection was idle.
 """
 
-MARK_NUMBER_MODULUS = 1 << 32
+PING_NUMBER_MODULUS = 1 << 32
 
 
 class CongestionWindow:
@@ -110,37 +110,37 @@ class CongestionWindow:
     """
 
     __slots__ = (
-        "_base_round_trip",
-        "_bytes_at_last_drain",
-        "_bytes_at_last_mark",
-        "_last_echo_at",
-        "_last_mark_number",
+        "_base_round_trip_seconds",
+        "_last_ping_number",
+        "_last_pong_at",
         "_low_latency_until",
-        "_mark_interval_bytes",
-        "_marks_in_flight",
         "_next_drain_at",
+        "_ping_interval_bytes",
+        "_pings_in_flight",
         "_written_bytes",
+        "_written_bytes_at_last_drain",
+        "_written_bytes_at_last_ping",
         "acknowledged_bytes",
-        "round_trip",
+        "has_small_frame_bypassed_queue",
+        "round_trip_seconds",
         "size",
-        "small_frame_overtook",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self._resize(WINDOW_BYTES_INITIAL)
         self.acknowledged_bytes = 0
-        self.round_trip = 0.0
+        self.round_trip_seconds = 0.0
         self._written_bytes = 0
-        self._bytes_at_last_mark = 0  # `_written_bytes` when the last ping was sent
+        self._written_bytes_at_last_ping = 0  # `_written_bytes` when the last ping was sent
         # For each ping without a pong: its number, the bytes written, the bytes in flight, and the send time.
-        self._marks_in_flight: deque[tuple[int, int, int, float]] = deque()
-        self._last_mark_number = 0
-        self._last_echo_at = -inf
+        self._pings_in_flight: deque[tuple[int, int, int, float]] = deque()
+        self._last_ping_number = 0
+        self._last_pong_at = -inf
         # The round-trip time of a ping on an idle link, or any shorter time that was measured since.
-        self._base_round_trip = inf
-        self.small_frame_overtook = False
+        self._base_round_trip_seconds = inf
+        self.has_small_frame_bypassed_queue = False
         self._low_latency_until = self._next_drain_at = -inf
-        self._bytes_at_last_drain = -1  # `_written_bytes` when the window was last drained
+        self._written_bytes_at_last_drain = -1  # `_written_bytes` when the window was last drained
 
     @property
     def is_open(self) -> bool:
@@ -148,92 +148,96 @@ class CongestionWindow:
         return self._written_bytes - self.acknowledged_bytes < self.size
 
     @property
-    def is_awaiting_echo(self) -> bool:
+    def is_awaiting_pong(self) -> bool:
         """Whether a flow-control ping has been sent and its pong has not yet arrived."""
-        return bool(self._marks_in_flight)
+        return bool(self._pings_in_flight)
 
     @property
-    def needs_mark(self) -> bool:
+    def needs_ping(self) -> bool:
         """Whether a flow-control ping should be sent after the bytes written so far.
 
         A full window with no ping in flight always needs a ping, because only a pong can free up the window.
         """
-        unmarked = self._written_bytes - self._bytes_at_last_mark
-        return unmarked >= self._mark_interval_bytes or (
-            unmarked > 0 and not self._marks_in_flight and not self.is_open
+        unmarked = self._written_bytes - self._written_bytes_at_last_ping
+        return unmarked >= self._ping_interval_bytes or (
+            unmarked > 0 and not self._pings_in_flight and not self.is_open
         )
 
     def add_written_bytes(self, count: int) -> None:
         self._written_bytes += count
 
-    def record_mark_sent(self, now: float) -> int:
+    def record_ping_sent(self, now: float) -> int:
         """Record that a flow-control ping is being sent now, and return its sequence number."""
-        if not self._marks_in_flight and now > self._last_echo_at + WINDOW_IDLE_RESET_SECONDS:
+        if not self._pings_in_flight and now > self._last_pong_at + WINDOW_IDLE_RESET_SECONDS:
             self._resize(min(self.size, WINDOW_BYTES_INITIAL))
-        self._last_mark_number = (self._last_mark_number + 1) % MARK_NUMBER_MODULUS
-        self._bytes_at_last_mark = self._written_bytes
-        self._marks_in_flight.append(
-            (self._last_mark_number, self._written_bytes, self._written_bytes - self.acknowledged_bytes, now)
+        self._last_ping_number = (self._last_ping_number + 1) % PING_NUMBER_MODULUS
+        self._written_bytes_at_last_ping = self._written_bytes
+        self._pings_in_flight.append(
+            (self._last_ping_number, self._written_bytes, self._written_bytes - self.acknowledged_bytes, now)
         )
-        return self._last_mark_number
+        return self._last_ping_number
 
-    def on_echo(self, number: int, now: float) -> None:
+    def on_pong(self, number: int, now: float) -> None:
         """Handle a pong: count the bytes sent before its ping as acknowledged, and resize the window from the RTT."""
-        marks = self._marks_in_flight
+        marks = self._pings_in_flight
         if all(number != each for each, _, _, _ in marks):
             return  # ignore an unknown ping number
         each, written, in_flight, sent_at = marks.popleft()
         while each != number:
             each, written, in_flight, sent_at = marks.popleft()
         self.acknowledged_bytes = written
-        self._last_echo_at = now
-        self.round_trip = rtt = max(now - sent_at, 1e-6)
-        if rtt < (1 + DRAIN_WINDOW_FRACTION) / 2 * self._base_round_trip:
+        self._last_pong_at = now
+        self.round_trip_seconds = rtt = max(now - sent_at, 1e-6)
+        if rtt < (1 + DRAIN_WINDOW_FRACTION) / 2 * self._base_round_trip_seconds:
             self._next_drain_at = now  # the base round-trip time may be lower still, so drain again
-        if in_flight < 2 * MARK_INTERVAL_BYTES_MIN or rtt < self._base_round_trip:
-            self._base_round_trip = rtt
-        if self.small_frame_overtook:
-            self.small_frame_overtook = False
+        if in_flight < 2 * PING_INTERVAL_BYTES_MIN or rtt < self._base_round_trip_seconds:
+            self._base_round_trip_seconds = rtt
+        if self.has_small_frame_bypassed_queue:
+            self.has_small_frame_bypassed_queue = False
             self._low_latency_until = now + WINDOW_IDLE_RESET_SECONDS
         is_low_latency = now < self._low_latency_until
         delay = (
-            min(max(LOW_LATENCY_DELAY_TARGET_SECONDS, self._base_round_trip / 3), QUEUE_DELAY_TARGET_SECONDS)
+            min(max(LOW_LATENCY_DELAY_TARGET_SECONDS, self._base_round_trip_seconds / 3), QUEUE_DELAY_TARGET_SECONDS)
             if is_low_latency
             else QUEUE_DELAY_TARGET_SECONDS
         )
-        allowed = self._base_round_trip + delay
+        allowed = self._base_round_trip_seconds + delay
         carried = int(in_flight * allowed / rtt)  # bytes that the link carries in `allowed` seconds
-        if written <= self._bytes_at_last_drain:
+        if written <= self._written_bytes_at_last_drain:
             return  # the ping was sent before the last drain
-        if is_low_latency and now >= self._next_drain_at and self._base_round_trip > LOW_LATENCY_DELAY_TARGET_SECONDS:
-            self._next_drain_at, self._bytes_at_last_drain = (
+        if (
+            is_low_latency
+            and now >= self._next_drain_at
+            and self._base_round_trip_seconds > LOW_LATENCY_DELAY_TARGET_SECONDS
+        ):
+            self._next_drain_at, self._written_bytes_at_last_drain = (
                 now + max(WINDOW_IDLE_RESET_SECONDS, DRAIN_INTERVAL_ROUND_TRIPS * allowed),
                 self._written_bytes,
             )
             self._resize(
                 max(
                     WINDOW_BYTES_MIN,
-                    int(DRAIN_WINDOW_FRACTION * min(self.size, self.size * self._base_round_trip / rtt)),
+                    int(DRAIN_WINDOW_FRACTION * min(self.size, self.size * self._base_round_trip_seconds / rtt)),
                 )
             )
-        elif rtt > allowed and in_flight >= MARK_INTERVAL_BYTES_MIN:
+        elif rtt > allowed and in_flight >= PING_INTERVAL_BYTES_MIN:
             self._resize(max(WINDOW_BYTES_MIN, min(self.size, carried)))
         elif 2 * in_flight >= self.size:  # grow only if at least half of the window was used
             self._resize(min(max(self.size, carried), 2 * self.size, WINDOW_BYTES_MAX))
 
     def _resize(self, size: int) -> None:
         self.size = size
-        self._mark_interval_bytes = max(MARK_INTERVAL_BYTES_MIN, min(size // 8, MARK_INTERVAL_BYTES_MAX))
+        self._ping_interval_bytes = max(PING_INTERVAL_BYTES_MIN, min(size // 8, PING_INTERVAL_BYTES_MAX))
 
 
 def limit_read_size(transport: asyncio.BaseTransport) -> asyncio.Transport:
-    """Limit the transport's socket reads to READ_BYTES each, and return the transport.
+    """Limit the transport's socket reads to SOCKET_READ_BYTES each, and return the transport.
 
     By default, asyncio reads 256 KiB at a time. Mapping and unmapping that much memory for each read takes ten times as
     long as reading a typical few hundred bytes. uvloop reuses a buffer, and needs no limit.
     """
     if hasattr(transport, "max_size"):
-        transport.max_size = READ_BYTES
+        transport.max_size = SOCKET_READ_BYTES
     return cast(asyncio.Transport, transport)
 
 
@@ -264,15 +268,15 @@ class FramedConnection(asyncio.Protocol):
         self._loop = group.loop
         self._handler = handler
         self._current_handler: FrameHandler = self._handle_handshake
-        self._accept = accept
+        self._accept_callback = accept
         self._hello = hello
         self.max_frame = group.limits.max_frame  # in bytes
-        self._max_buffered = group.limits.max_buffered
+        self._max_buffered_bytes = group.limits.max_buffered
         self.decoder = FrameDecoder(self.max_frame)
         self._transport: asyncio.Transport | None = None
         self._handshake_done: asyncio.Future[None] | None = group.loop.create_future() if accept is None else None
-        self._timer: asyncio.TimerHandle | None = None  # the handshake timeout, and later the close timeout
-        self._early_frames: list[bytes] = []
+        self._timeout_timer: asyncio.TimerHandle | None = None  # the handshake timeout, and later the close timeout
+        self._undelivered_frames: list[bytes] = []
         self._unsent_frames: list[bytes] = []
         self._unsent_bytes = 0
         self.is_flush_scheduled = False  # the group flushes at the end of this loop iteration
@@ -302,12 +306,12 @@ class FramedConnection(asyncio.Protocol):
     @property
     def round_trip(self) -> float:
         """The most recently measured round-trip time to the peer, in seconds, or 0 if none has been measured."""
-        return self.window.round_trip if self.window is not None else 0.0
+        return self.window.round_trip_seconds if self.window is not None else 0.0
 
     def send_ping(self) -> None:
         """Send a flow-control ping to measure the round-trip time, if flow control is enabled."""
         if self.window is not None and self._transport is not None and not self.is_closed:
-            self._transport.write(encode_mark(self.window.record_mark_sent(self._loop.time())))
+            self._transport.write(encode_ping(self.window.record_ping_sent(self._loop.time())))
 
     def send_fragment(self, frame: bytes, start: int, end: int) -> None:
         """Write `frame[start:end]` immediately, as one fragment of a large frame.
@@ -323,12 +327,12 @@ class FramedConnection(asyncio.Protocol):
         """Notify the peer that a partly sent frame is cancelled, so that it discards the fragments received so far."""
         self.flush()
         if not self.is_closed:
-            self._write_data(CANCEL_FRAGMENTS, 0)
+            self._write_data(CANCELLATION_FRAGMENT, 0)
 
     @property
     def is_receiving(self) -> bool:
         """Whether part of an incoming frame has arrived and the rest is still expected."""
-        return self.decoder.is_partial
+        return self.decoder.has_partial_frame
 
     def send(self, frame: bytes) -> None:
         size = len(frame)
@@ -354,7 +358,7 @@ class FramedConnection(asyncio.Protocol):
         if not self.is_flush_scheduled:
             self.is_flush_scheduled = True
             self._group.flush_soon(self)
-        if self._unsent_bytes > self._max_buffered:
+        if self._unsent_bytes > self._max_buffered_bytes:
             self._abort_slow_reader()
 
     def send_now(self, frames: list[bytes]) -> None:
@@ -382,12 +386,12 @@ class FramedConnection(asyncio.Protocol):
         group.bytes_out += len(data)
         if (window := self.window) is not None:
             window.add_written_bytes(len(data))
-            if window.needs_mark:
-                data += encode_mark(window.record_mark_sent(self._loop.time()))
+            if window.needs_ping:
+                data += encode_ping(window.record_ping_sent(self._loop.time()))
         self._transport.write(data)
         if window is not None:
             self.writable = window.is_open and not self._is_writing_paused
-        if not self.writable and self._transport.get_write_buffer_size() > self._max_buffered:
+        if not self.writable and self._transport.get_write_buffer_size() > self._max_buffered_bytes:
             self._abort_slow_reader()
 
     def pause_reading(self) -> None:
@@ -417,7 +421,7 @@ class FramedConnection(asyncio.Protocol):
         if self._error is None:
             self._error = error
         self.is_closed = True
-        self._drop_unsent()
+        self._drop_unsent_frames()
         self._cancel_timer()
         if self._transport is not None:
             self._transport.abort()
@@ -444,7 +448,7 @@ class FramedConnection(asyncio.Protocol):
 
     def start_delivering(self) -> None:
         """Start delivering frames in the next event-loop iteration, after `connect` has returned to its caller."""
-        self._loop.call_soon(self._deliver_early_frames)
+        self._loop.call_soon(self._deliver_buffered_frames)
 
     def abandon(self) -> None:
         """Cancel a connection attempt: abort the connection without reporting a handshake error."""
@@ -475,13 +479,13 @@ class FramedConnection(asyncio.Protocol):
         group.connections[self] = None
         if self.is_closed or group.is_closed:  # closed while the connection was being established
             transport.abort()
-        elif self._accept is None:
+        elif self._accept_callback is None:
             self._write_handshake(self._hello)
         elif (why := group.capacity_refusal_reason(self.descriptor)) is not None:
             group.log_dropped_connection("", self.remote, why)
             self._refuse(why)
         else:
-            self._timer = self._loop.call_later(group.limits.handshake_timeout, self._on_handshake_deadline)
+            self._timeout_timer = self._loop.call_later(group.limits.handshake_timeout, self._on_handshake_deadline)
 
     def data_received(self, data: bytes) -> None:
         if self.is_closed:
@@ -495,27 +499,27 @@ class FramedConnection(asyncio.Protocol):
         except ProtocolError as error:
             self._on_protocol_error(error)
             return
-        if self._accept is not None and (self.decoder.is_partial or self in group.frame_deadlines):
+        if self._accept_callback is not None and (self.decoder.has_partial_frame or self in group.frame_deadlines):
             group.update_frame_deadline(self, has_completed_frame=bool(frames))
-        if self.decoder.received_marks or self.decoder.received_echoes:
-            self._handle_marks_and_echoes()
+        if self.decoder.received_pings or self.decoder.received_pongs:
+            self._handle_pings_and_pongs()
         if frames:
             group.frames_in += len(frames)
             self.deliver_frames(frames)
 
-    def _handle_marks_and_echoes(self) -> None:
+    def _handle_pings_and_pongs(self) -> None:
         decoder = self.decoder
         window = self.window
-        marks, decoder.received_marks = decoder.received_marks, []
-        echoes, decoder.received_echoes = decoder.received_echoes, []
+        marks, decoder.received_pings = decoder.received_pings, []
+        echoes, decoder.received_pongs = decoder.received_pongs, []
         if marks and self._transport is not None:
-            self._transport.write(b"".join(map(encode_echo, marks)))
-            if self._is_writing_paused and self.buffered_bytes > self._max_buffered:
+            self._transport.write(b"".join(map(encode_pong, marks)))
+            if self._is_writing_paused and self.buffered_bytes > self._max_buffered_bytes:
                 self._abort_slow_reader()
         if echoes and window is not None:
             for number in echoes:
-                window.on_echo(number, self._loop.time())
-            if window.needs_mark:
+                window.on_pong(number, self._loop.time())
+            if window.needs_ping:
                 self.send_ping()
             self._update_writable()
 
@@ -541,7 +545,7 @@ class FramedConnection(asyncio.Protocol):
 
     def connection_lost(self, exception: Exception | None) -> None:
         unprotect_descriptor(self.descriptor)  # asyncio closes the descriptor next
-        self._deliver_early_frames()
+        self._deliver_buffered_frames()
         self._cancel_timer()
         self._group.discard(self)
         error = self._error
@@ -549,11 +553,11 @@ class FramedConnection(asyncio.Protocol):
             if exception is not None:
                 error = TransportError(f"{self.remote}: connection lost: {describe_error(exception)}")
                 error.__cause__ = exception
-            elif self.decoder.is_partial:
+            elif self.decoder.has_partial_frame:
                 error = TransportError(f"{self.remote}: closed in the middle of a frame")
         self.is_closed = True
         self.is_established = False
-        self._drop_unsent()
+        self._drop_unsent_frames()
         if self._handshake_done is not None and not self._handshake_done.done():
             reason = "closed during handshake"
             if isinstance(exception, ssl.SSLError):
@@ -566,16 +570,16 @@ class FramedConnection(asyncio.Protocol):
                 _log.exception("on_close callback failed for %s", self.remote, extra={"remote": self.remote})
         # The owner may keep a closed connection for a long time, so drop the references that it holds.
         self._current_handler = self._handler = _ignore_frames
-        self._accept = None
+        self._accept_callback = None
         self._transport = None
 
     # Stages
 
     def _handle_handshake(self, _: Connection, frames: list[bytes]) -> None:
-        if self._accept is None:
+        if self._accept_callback is None:
             self._on_handshake_response(frames)
         else:
-            self._on_hello(self._accept, frames)
+            self._on_hello(self._accept_callback, frames)
 
     def _on_hello(self, accept: Accept, frames: list[bytes]) -> None:
         self.peer_hello = frames[0]
@@ -595,7 +599,7 @@ class FramedConnection(asyncio.Protocol):
         self._cancel_timer()
         self._write_handshake(HANDSHAKE_ACCEPTED + answer)
         self.is_established = True
-        self._group.accepted += 1
+        self._group.accepted_count += 1
         self._current_handler = self._handler
         self.flush()
         if len(frames) > 1:
@@ -611,19 +615,19 @@ class FramedConnection(asyncio.Protocol):
             raise ProtocolError("answered the hello with an unknown status")
         self.peer_hello = body
         self.is_established = True
-        self._group.dialled += 1
-        self._early_frames = frames[1:]
+        self._group.dialled_count += 1
+        self._undelivered_frames = frames[1:]
         self._current_handler = self._buffer_frames
         if self._handshake_done is not None and not self._handshake_done.done():
             self._handshake_done.set_result(None)
 
     def _buffer_frames(self, _: Connection, frames: list[bytes]) -> None:
-        self._early_frames += frames
+        self._undelivered_frames += frames
 
-    def _deliver_early_frames(self) -> None:
+    def _deliver_buffered_frames(self) -> None:
         if self.is_established and not self.is_closed and self._current_handler == self._buffer_frames:
             self._current_handler = self._handler
-            held, self._early_frames = self._early_frames, []
+            held, self._undelivered_frames = self._undelivered_frames, []
             if held:
                 self.deliver_frames(held)
 
@@ -652,8 +656,8 @@ class FramedConnection(asyncio.Protocol):
     def _refuse(self, text: str) -> None:
         if self.is_closed:
             return
-        self._group.refused += 1
-        self._write_handshake(HANDSHAKE_REFUSED + text[:REFUSAL_TEXT_MAX].encode())
+        self._group.refused_count += 1
+        self._write_handshake(HANDSHAKE_REFUSED + text[:REFUSAL_TEXT_LENGTH_MAX].encode())
         self._close_gracefully(HandshakeError(text))
 
     def _on_protocol_error(self, error: TransportError, *, graceful: bool = False) -> None:
@@ -666,7 +670,7 @@ class FramedConnection(asyncio.Protocol):
             self._handshake_done.set_exception(DialError(self.remote, str(error)))
         else:
             self._group.log_dropped_connection(self.remote.rpartition(":")[0], self.remote, str(error))
-        is_other_version = self._accept is not None and self.decoder.peer_version not in (None, VERSION)
+        is_other_version = self._accept_callback is not None and self.decoder.peer_version not in (None, VERSION)
         if is_other_version and self._transport is not None:
             self._transport.write(PREAMBLE)  # let the peer see which wire version this side uses
             graceful = True
@@ -681,30 +685,30 @@ class FramedConnection(asyncio.Protocol):
         self._error = error
         if error is not None and self._handshake_done is not None and not self._handshake_done.done():
             self._handshake_done.set_exception(error)
-        self._drop_unsent()
+        self._drop_unsent_frames()
         self._cancel_timer()
         if self._transport is not None:
-            self._timer = self._loop.call_later(CLOSE_TIMEOUT_SECONDS, self._transport.abort)
+            self._timeout_timer = self._loop.call_later(CLOSE_TIMEOUT_SECONDS, self._transport.abort)
             self._transport.close()
 
     def _abort_slow_reader(self) -> None:
-        text = f"does not read: {self.buffered_bytes} bytes wait for it, the limit is {self._max_buffered}"
+        text = f"does not read: {self.buffered_bytes} bytes wait for it, the limit is {self._max_buffered_bytes}"
         self.abort(TransportError(f"{self.remote} {text}"))
 
     def _on_handshake_deadline(self) -> None:
-        self._timer = None
+        self._timeout_timer = None
         self._on_protocol_error(
             ProtocolError(f"did not finish its handshake within {self._group.limits.handshake_timeout:g} s")
         )
 
-    def _drop_unsent(self) -> None:
+    def _drop_unsent_frames(self) -> None:
         self._unsent_frames = []
         self._unsent_bytes = 0
 
     def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        if self._timeout_timer is not None:
+            self._timeout_timer.cancel()
+            self._timeout_timer = None
 
 
 def describe_peer(name: object) -> str:
@@ -741,16 +745,16 @@ def _ignore_frames(_: Connection, frames: list[bytes]) -> None:
     """Drop the frames of a closed connection."""
 
 
-SENDER_SHARE_BYTES = 256 * 1024
+SENDER_BYTES_PER_ROUND = 256 * 1024
 """The number of bytes that each sender may send per round-robin round of a `FairQueue`.
 
 A larger frame is still sent whole. Its sender then skips rounds until it has made up for the excess.
 """
 
-BYPASS_BYTES_PER_SENDER = 16 * 1024
+QUEUE_BYPASS_BYTES_PER_SENDER = 16 * 1024
 """The number of bytes that each sender may write without waiting in the `FairQueue` of a congested connection."""
 
-BYPASS_BUFFER_BYTES_MAX = 4 * 1024 * 1024
+QUEUE_BYPASS_BUFFER_BYTES_MAX = 4 * 1024 * 1024
 """The size of the connection's write buffer above which no sender may bypass the fair queue."""
 
 FRAGMENT_BYTES = 16 * 1024
@@ -780,11 +784,11 @@ class FairQueue:
     frame is therefore sent in fragments if the peer supports that, and small frames are sent between the fragments.
     Only one frame is fragmented at a time.
 
-    Call `send_waiting` whenever the connection becomes writable.
+    Call `send_queued_frames` whenever the connection becomes writable.
 
     Args:
-        flush_bytes: The number of buffered bytes above which the connection is flushed immediately, instead of at the
-            end of the event-loop iteration.
+        flush_threshold_bytes: The number of buffered bytes above which the connection is flushed immediately, instead
+            of at the end of the event-loop iteration.
 
     Attributes:
         sender_queues: The queue of each sender that has frames waiting. It is empty while the connection is writable.
@@ -793,17 +797,19 @@ class FairQueue:
     def __init__(self, connection: Connection, *, flush_bytes: int) -> None:
         self.sender_queues: OrderedDict[Hashable, SenderQueue] = OrderedDict()
         self._connection = connection
-        self._fragmenting_connection: FramedConnection | None = None
+        self._connection_for_fragments: FramedConnection | None = None
         self._window: CongestionWindow | None = None
-        self._share_bytes = SENDER_SHARE_BYTES
+        self._bytes_per_round = SENDER_BYTES_PER_ROUND
         self._unfragmented_bytes_max = inf
-        self._bypass_buffer_bytes_max = BYPASS_BUFFER_BYTES_MAX
+        self._bypass_buffer_bytes_max = QUEUE_BYPASS_BUFFER_BYTES_MAX
         if isinstance(connection, FramedConnection) and connection.window is not None:
-            self._fragmenting_connection = connection
+            self._connection_for_fragments = connection
             self._window = connection.window
-            self._share_bytes = self._unfragmented_bytes_max = self._bypass_buffer_bytes_max = UNFRAGMENTED_BYTES_MAX
-        self.flush_bytes = min(flush_bytes, self._share_bytes)
-        self._fragmenting_queue: SenderQueue | None = None  # the queue whose first frame is partly sent
+            self._bytes_per_round = self._unfragmented_bytes_max = self._bypass_buffer_bytes_max = (
+                UNFRAGMENTED_BYTES_MAX
+            )
+        self.flush_threshold_bytes = min(flush_bytes, self._bytes_per_round)
+        self._queue_with_partly_sent_frame: SenderQueue | None = None  # the queue whose first frame is partly sent
         self._bypass_bytes_by_sender: dict[Hashable, int] = {}
 
     @property
@@ -821,15 +827,15 @@ class FairQueue:
         size = sum(map(len, frames))
         queue = self.sender_queues.get(sender)
         if queue is None:
-            if self.sender_queues and size <= BYPASS_BYTES_PER_SENDER and self._window is not None:
-                self._window.small_frame_overtook = True
+            if self.sender_queues and size <= QUEUE_BYPASS_BYTES_PER_SENDER and self._window is not None:
+                self._window.has_small_frame_bypassed_queue = True
             if connection.writable:
-                if size <= self._share_bytes or (len(frames) == 1 and size <= self._unfragmented_bytes_max):
+                if size <= self._bytes_per_round or (len(frames) == 1 and size <= self._unfragmented_bytes_max):
                     connection.send_many(frames)
-                    if connection.buffered_bytes > self.flush_bytes:
+                    if connection.buffered_bytes > self.flush_threshold_bytes:
                         connection.flush()  # this also updates `writable`
                     return
-            elif (ahead := self._bypass_bytes_by_sender.get(sender, 0) + size) <= BYPASS_BYTES_PER_SENDER and (
+            elif (ahead := self._bypass_bytes_by_sender.get(sender, 0) + size) <= QUEUE_BYPASS_BYTES_PER_SENDER and (
                 connection.buffered_bytes <= self._bypass_buffer_bytes_max
             ):
                 self._bypass_bytes_by_sender[sender] = ahead
@@ -838,9 +844,9 @@ class FairQueue:
             queue = self.sender_queues[sender] = SenderQueue()
         queue.frames += frames
         queue.size += size
-        self.send_waiting()
+        self.send_queued_frames()
 
-    def send_waiting(self) -> None:
+    def send_queued_frames(self) -> None:
         """Send queued frames round-robin, for as long as the connection is writable."""
         connection = self._connection
         queues = self.sender_queues
@@ -848,20 +854,20 @@ class FairQueue:
             self._bypass_bytes_by_sender.clear()
         while queues and connection.writable:
             sender, queue = queues.popitem(last=False)
-            if leaving := self._take_share(queue):
+            if leaving := self._take_frames_for_round(queue):
                 connection.send_many(leaving)
                 connection.flush()
-            elif self._fragmenting_connection is not None and self._fragmenting_queue in (None, queue):
-                self._send_fragment(self._fragmenting_connection, queue)
+            elif self._connection_for_fragments is not None and self._queue_with_partly_sent_frame in (None, queue):
+                self._send_fragment(self._connection_for_fragments, queue)
             if queue.frames:
                 queues[sender] = queue
 
-    def _take_share(self, queue: SenderQueue) -> list[bytes]:
+    def _take_frames_for_round(self, queue: SenderQueue) -> list[bytes]:
         """Remove and return the frames that a sender may send in this round.
 
         The list is empty if the sender exceeded its share in an earlier round, or if its next frame must be fragmented.
         """
-        queue.credit_bytes = min(queue.credit_bytes + self._share_bytes, self._share_bytes)
+        queue.credit_bytes = min(queue.credit_bytes + self._bytes_per_round, self._bytes_per_round)
         leaving = []
         while queue.frames and queue.credit_bytes > 0 and len(queue.frames[0]) <= self._unfragmented_bytes_max:
             leaving.append(queue.frames.popleft())
@@ -873,12 +879,12 @@ class FairQueue:
         frame = queue.frames[0]
         start = queue.fragment_offset
         queue.fragment_offset = end = min(start + FRAGMENT_BYTES, len(frame))
-        self._fragmenting_queue = queue
+        self._queue_with_partly_sent_frame = queue
         if end == len(frame):
             queue.frames.popleft()
             queue.size -= end
             queue.fragment_offset = 0
-            self._fragmenting_queue = None
+            self._queue_with_partly_sent_frame = None
         connection.send_fragment(frame, start, end)
 
     def remove_sender(self, sender: Hashable) -> list[bytes]:
@@ -886,9 +892,9 @@ class FairQueue:
         queue = self.sender_queues.pop(sender, None)
         if queue is None:
             return []
-        if queue is self._fragmenting_queue and self._fragmenting_connection is not None:
-            self._fragmenting_queue = None
-            self._fragmenting_connection.cancel_fragmented_frame()
+        if queue is self._queue_with_partly_sent_frame and self._connection_for_fragments is not None:
+            self._queue_with_partly_sent_frame = None
+            self._connection_for_fragments.cancel_fragmented_frame()
         return list(queue.frames)
 
     def remove_all_senders(self) -> None:

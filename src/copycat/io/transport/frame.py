@@ -96,11 +96,11 @@ def encode_fragment(frame: bytes, start: int, end: int) -> bytes:
     return b"".join((HEADER.pack(size, zlib.crc32(payload)), payload))
 
 
-CANCEL_FRAGMENTS: Final = HEADER.pack(FRAGMENT_FLAG, 0)
+CANCELLATION_FRAGMENT: Final = HEADER.pack(FRAGMENT_FLAG, 0)
 """An empty fragment, which notifies the peer that the rest of a partly sent frame will not follow."""
 
 
-def encode_mark(number: int) -> bytes:
+def encode_ping(number: int) -> bytes:
     """Encode a numbered flow-control ping, to which the peer responds once it has read all earlier data.
 
     The protocol reference calls a ping a "mark", and its pong an "echo".
@@ -108,7 +108,7 @@ def encode_mark(number: int) -> bytes:
     return HEADER.pack(FRAGMENT_FLAG | LAST_FRAGMENT_FLAG, number)
 
 
-def encode_echo(number: int) -> bytes:
+def encode_pong(number: int) -> bytes:
     """Encode the response to the peer's flow-control ping with this number."""
     return HEADER.pack(LAST_FRAGMENT_FLAG, number)
 
@@ -134,24 +134,24 @@ class FrameDecoder:
         "_fragment_total_bytes",
         "_has_handshake",
         "_has_preamble",
-        "_max_frame",
+        "_max_frame_bytes",
         "_oversized_frame",
         "_unparsed_bytes",
         "on_oversized_frame",
         "peer_version",
-        "received_echoes",
-        "received_marks",
+        "received_pings",
+        "received_pongs",
     )  # fmt: skip
 
     def __init__(self, max_frame: int = MAX_FRAME) -> None:
         self.peer_version: int | None = None  # set once the magic matches, even if the version is refused
         self.on_oversized_frame: OversizedFrameHandler | None = None
-        self.received_marks: list[int] = []  # the caller removes them and sends pongs
-        self.received_echoes: list[int] = []  # the caller removes them
+        self.received_pings: list[int] = []  # the caller removes them and sends pongs
+        self.received_pongs: list[int] = []  # the caller removes them
         self._oversized_frame: _OversizedFrame | None = None  # the frame that is being skipped
         self._fragment_buffer = bytearray()  # the fragments so far; only the leading bytes of an oversized frame
         self._fragment_total_bytes = 0
-        self._max_frame = min(max_frame, LAST_FRAGMENT_FLAG - 1)
+        self._max_frame_bytes = min(max_frame, LAST_FRAGMENT_FLAG - 1)
         self._unparsed_bytes = bytearray()  # a bytearray, so that many tiny reads do not waste memory
         self._bytes_needed = (
             _PROTOCOL_DETECTION_BYTES  # the size that `_unparsed_bytes` must reach before it is parsed again
@@ -160,7 +160,7 @@ class FrameDecoder:
         self._has_handshake = False
 
     @property
-    def is_partial(self) -> bool:
+    def has_partial_frame(self) -> bool:
         """Whether the decoder is in the middle of a preamble or frame, so that end of stream would be a truncation."""
         return bool(self._unparsed_bytes) or self._fragment_total_bytes > 0 or self._oversized_frame is not None
 
@@ -174,7 +174,7 @@ class FrameDecoder:
         pending = self._unparsed_bytes
         if not pending and self._has_handshake and self._oversized_frame is None and len(data) > HEADER_SIZE:
             length, checksum = HEADER.unpack_from(data)
-            if length == len(data) - HEADER_SIZE <= self._max_frame:  # the common case: exactly one frame
+            if length == len(data) - HEADER_SIZE <= self._max_frame_bytes:  # the common case: exactly one frame
                 payload = data[HEADER_SIZE:]
                 if zlib.crc32(payload) == checksum:
                     return [payload]
@@ -194,7 +194,7 @@ class FrameDecoder:
                 pending += data
                 return []
         size = len(data)
-        limit = self._max_frame if self._has_handshake else min(self._max_frame, HANDSHAKE_BYTES_MAX)
+        limit = self._max_frame_bytes if self._has_handshake else min(self._max_frame_bytes, HANDSHAKE_BYTES_MAX)
         unpack_from = HEADER.unpack_from
         crc32 = zlib.crc32
         needed = HEADER_SIZE
@@ -203,11 +203,11 @@ class FrameDecoder:
             length, checksum = unpack_from(data, offset)
             if length > limit:
                 if frames:
-                    limit = self._max_frame  # the handshake frame was earlier in this same data
+                    limit = self._max_frame_bytes  # the handshake frame was earlier in this same data
                 if length in (FRAGMENT_FLAG | LAST_FRAGMENT_FLAG, LAST_FRAGMENT_FLAG) and (
                     self._has_handshake or frames
                 ):
-                    (self.received_marks if length & FRAGMENT_FLAG else self.received_echoes).append(checksum)
+                    (self.received_pings if length & FRAGMENT_FLAG else self.received_pongs).append(checksum)
                     offset += HEADER_SIZE
                     continue
                 if length & FRAGMENT_FLAG and (self._has_handshake or frames):
@@ -251,7 +251,7 @@ class FrameDecoder:
         if zlib.crc32(part) != checksum:
             raise ProtocolError(f"sent a part of {len(part)} bytes whose checksum does not match")
         begun = self._fragment_buffer
-        limit = self._max_frame
+        limit = self._max_frame_bytes
         self._fragment_total_bytes += len(part)
         if self._fragment_total_bytes <= limit:
             begun += part
@@ -276,9 +276,11 @@ class FrameDecoder:
         Raises:
             ProtocolError: If no callback is set, or the callback returns None.
         """
-        frame = self.on_oversized_frame(head, size, self._max_frame) if self.on_oversized_frame is not None else None
+        frame = (
+            self.on_oversized_frame(head, size, self._max_frame_bytes) if self.on_oversized_frame is not None else None
+        )
         if frame is None:
-            raise ProtocolError(f"sent a frame of {size} bytes; the limit is {self._max_frame}")
+            raise ProtocolError(f"sent a frame of {size} bytes; the limit is {self._max_frame_bytes}")
         return frame
 
     def _skip_oversized_frame(self, excess: "_OversizedFrame", data: bytes, offset: int, frames: list[bytes]) -> int:

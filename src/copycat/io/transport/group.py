@@ -20,11 +20,11 @@ from copycat.util.open_files import is_short_of_descriptors
 _log = logging.getLogger(__name__)
 
 SHUTDOWN_TIMEOUT_SECONDS = 1.0
-DROP_WARNING_INTERVAL_SECONDS = 60.0
+DROPPED_CONNECTION_LOG_INTERVAL_SECONDS = 60.0
 WARNED_HOSTS_MAX = 1024
 
 FRAME_TIMEOUT_SECONDS = 30.0
-FRAME_PROGRESS_BYTES = 16 << 10
+FRAME_TIMEOUT_RESET_BYTES = 16 << 10
 """The timeout for receiving a whole frame restarts each time this many bytes of the frame have arrived."""
 
 OUT_OF_FILES_MESSAGE = (
@@ -84,13 +84,13 @@ class ConnectionGroup:
 
     def __init__(self, limits: Limits, extra_descriptors: int = 0) -> None:
         self.limits = limits
-        self._extra_descriptors = extra_descriptors
+        self._usable_reserved_descriptors = extra_descriptors
         self.too_many_connections_message = f"too many connections (limit {limits.max_connections})"
         self.loop = asyncio.get_running_loop()
         self.connections: dict[GroupedConnection, None] = {}  # ordered, so that closing is deterministic
         # For each client in the middle of a frame: its timer, and the `received_bytes` at which the timer restarts.
         self.frame_deadlines: dict[GroupedConnection, tuple[asyncio.TimerHandle, int]] = {}
-        self.accepted = self.refused = self.dialled = 0
+        self.accepted_count = self.refused_count = self.dialled_count = 0
         self.frames_in = self.frames_out = 0
         self.bytes_in = self.bytes_out = 0
         self.protocol_errors = 0
@@ -103,9 +103,9 @@ class ConnectionGroup:
     def statistics(self) -> TransportStatistics:
         return TransportStatistics(
             connections_open=sum(connection.is_established for connection in list(self.connections)),
-            connections_accepted=self.accepted,
-            connections_refused=self.refused,
-            connections_dialled=self.dialled,
+            connections_accepted=self.accepted_count,
+            connections_refused=self.refused_count,
+            connections_dialled=self.dialled_count,
             frames_in=self.frames_in,
             frames_out=self.frames_out,
             bytes_in=self.bytes_in,
@@ -119,7 +119,7 @@ class ConnectionGroup:
         count = len(self.connections)
         if count > self.limits.max_connections:
             return self.too_many_connections_message
-        extra = self._extra_descriptors
+        extra = self._usable_reserved_descriptors
         return OUT_OF_FILES_MESSAGE if is_short_of_descriptors(descriptor - extra, count - 1) else None
 
     def update_frame_deadline(self, connection: GroupedConnection, *, has_completed_frame: bool) -> None:
@@ -130,7 +130,7 @@ class ConnectionGroup:
             self._cancel_frame_deadline(connection)
         if connection.is_receiving:
             timer = self.loop.call_later(FRAME_TIMEOUT_SECONDS, self._on_frame_deadline, connection)
-            self.frame_deadlines[connection] = (timer, connection.received_bytes + FRAME_PROGRESS_BYTES)
+            self.frame_deadlines[connection] = (timer, connection.received_bytes + FRAME_TIMEOUT_RESET_BYTES)
 
     def _on_frame_deadline(self, connection: GroupedConnection) -> None:
         connection.close_with_error(ProtocolError(f"did not finish a frame within {FRAME_TIMEOUT_SECONDS:g} s"))
@@ -177,7 +177,10 @@ class ConnectionGroup:
     def log_dropped_connection(self, host: str, remote: str, reason: str) -> None:
         """Log a dropped connection, at most once a minute per host, so that a port scan cannot fill the disk."""
         now = self.loop.time()
-        if now - self._last_warning_by_host.get(host, -DROP_WARNING_INTERVAL_SECONDS) < DROP_WARNING_INTERVAL_SECONDS:
+        if (
+            now - self._last_warning_by_host.get(host, -DROPPED_CONNECTION_LOG_INTERVAL_SECONDS)
+            < DROPPED_CONNECTION_LOG_INTERVAL_SECONDS
+        ):
             return
         if len(self._last_warning_by_host) >= WARNED_HOSTS_MAX:
             self._last_warning_by_host.clear()

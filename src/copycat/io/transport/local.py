@@ -25,7 +25,7 @@ class LocalRegistry:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._servers: dict[Address, LocalServer] = {}
-        self._ports = itertools.count(49152)
+        self._port_counter = itertools.count(49152)
         self.dials = itertools.count(1)  # numbers the clients in log messages
 
     def register(self, address: Address, make_server: Callable[[Address], "LocalServer"]) -> "LocalServer":
@@ -35,9 +35,9 @@ class LocalRegistry:
             ConfigurationError: If another server is already listening at that address.
         """
         with self._lock:
-            while address.port == 0 or (address in self._servers and self._servers[address].is_stale):
+            while address.port == 0 or (address in self._servers and self._servers[address].is_loop_closed):
                 if address.port == 0:
-                    candidate = Address(address.host, next(self._ports))
+                    candidate = Address(address.host, next(self._port_counter))
                     if candidate not in self._servers:
                         address = candidate
                 else:
@@ -104,7 +104,7 @@ class LocalTransport(GroupedTransport):
         far = Pipe(server.loop, None, peer=f"local:{next(self.registry.dials)}")
         near.other, far.other, far.principal = far, near, self.principal
         try:
-            server.loop.call_soon_threadsafe(server.on_dial, far)
+            server.loop.call_soon_threadsafe(server.accept_connection, far)
         except RuntimeError as error:  # the listener's loop ended without closing its server
             raise DialError(address, self._get_refusal_reason(), refused=True) from error
         try:
@@ -146,11 +146,11 @@ class LocalServer(GroupedServer):
         self._handler = handler
 
     @property
-    def is_stale(self) -> bool:
+    def is_loop_closed(self) -> bool:
         """Whether the server's event loop was closed without closing the server."""
         return self.loop.is_closed()
 
-    def on_dial(self, pipe: "Pipe") -> None:
+    def accept_connection(self, pipe: "Pipe") -> None:
         """Accept a new connection over `pipe`. This runs on the server's event loop."""
         connection = FramedConnection(self._group, self._handler, accept=self._accept)
         connection.principal = pipe.principal
@@ -172,7 +172,7 @@ class Pipe(asyncio.Transport):
         self.loop = loop
         self._protocol = protocol
         self._closing = False
-        self._lost = False
+        self._is_connection_lost = False
         self._high_water_bytes = 64 * 1024
         self._low_water_bytes = 16 * 1024
         self._bytes_in_flight = 0  # bytes written that the other end has not yet consumed
@@ -264,7 +264,7 @@ class Pipe(asyncio.Transport):
             self._lose(None)
 
     def _on_consumed(self, size: int) -> None:
-        if self._lost:
+        if self._is_connection_lost:
             return
         self._bytes_in_flight -= size
         if self._writing_paused and self._bytes_in_flight <= self._low_water_bytes:
@@ -281,9 +281,9 @@ class Pipe(asyncio.Transport):
             self._lose(error)
 
     def _lose(self, error: Exception | None) -> None:
-        if self._lost:
+        if self._is_connection_lost:
             return
-        self._lost = True
+        self._is_connection_lost = True
         self._bytes_in_flight = 0
         self._receive_queue.clear()
         if self._protocol is not None:

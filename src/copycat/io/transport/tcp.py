@@ -19,7 +19,13 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct
 from msgspec.structs import replace
 
-from copycat.errors import NOT_ALLOWED, AuthenticationError, ClosedError, ConfigurationError, HandshakeError
+from copycat.errors import (
+    NOT_ALLOWED_MESSAGE_PREFIX,
+    AuthenticationError,
+    ClosedError,
+    ConfigurationError,
+    HandshakeError,
+)
 from copycat.io.transport.connection import FramedConnection, describe_error
 from copycat.io.transport.frame import MAX_FRAME
 from copycat.io.transport.group import OUT_OF_FILES_MESSAGE, ConnectionGroup, GroupedServer, GroupedTransport, Limits
@@ -249,7 +255,7 @@ class TcpTransport(GroupedTransport, Buildable):
             listener = await loop.create_server(make_connection, hosts, address.port, backlog=ACCEPTS_PER_ITERATION_MAX)
         except (OSError, UnicodeError, OverflowError) as error:
             raise listen_error(address, error) from error
-        restore_backlog(listener)
+        raise_listen_backlog(listener)
         port = int(listener.sockets[0].getsockname()[1])
         server = TcpServer(self, Address(address.host, port), listener, group)
         self.add_server(server, group)
@@ -266,7 +272,7 @@ class TcpTransport(GroupedTransport, Buildable):
         if self._credentials is not None:
             self._credentials.start_reloading()
             context = self._credentials.contexts.client_context
-            return _ClientTlsSettings(context, uses_principals=True, is_optional=self._is_tls_optional)
+            return _ClientTlsSettings(context, checks_certificate_identity=True, is_optional=self._is_tls_optional)
         return _ClientTlsSettings(self._ssl_context) if self._ssl_context is not None else None
 
     def _server_context_provider(self) -> Callable[[], ssl.SSLContext] | None:
@@ -354,8 +360,8 @@ class _TlsAcceptor:
     ) -> None:
         self._accept = accept
         self._group = group
-        self._limit = limit
-        self._uses_principals = uses_principals
+        self._client_connections_max = limit
+        self._checks_certificate_identity = uses_principals
         self._is_tls_optional = is_tls_optional
 
     def accept(self, hello: bytes, connection: Connection) -> bytes:
@@ -365,19 +371,19 @@ class _TlsAcceptor:
             HandshakeError: If the connection is refused.
         """
         principal = connection.principal
-        if principal is None and self._uses_principals and not self._is_tls_optional:
+        if principal is None and self._checks_certificate_identity and not self._is_tls_optional:
             raise AuthenticationError(
-                f"{NOT_ALLOWED}this server takes nobody without a certificate: give tls= the file that "
+                f"{NOT_ALLOWED_MESSAGE_PREFIX}this server takes nobody without a certificate: give tls= the file that "
                 "`copycat certificates` made for you"
             )
         is_member = principal is not None and principal.role is Role.MEMBER
-        if len(self._group.connections) > self._limit and not is_member:
-            raise HandshakeError(f"too many connections (limit {self._limit})")
+        if len(self._group.connections) > self._client_connections_max and not is_member:
+            raise HandshakeError(f"too many connections (limit {self._client_connections_max})")
         descriptor = cast(FramedConnection, connection).descriptor
         if not is_member and is_short_of_descriptors(descriptor, len(self._group.connections) - 1):
             raise HandshakeError(OUT_OF_FILES_MESSAGE)
         answer = self._accept(hello, connection)
-        if principal is None and self._uses_principals:
+        if principal is None and self._checks_certificate_identity:
             self._group.count_unauthenticated(connection)
         return answer
 
@@ -393,12 +399,12 @@ class _ClientTlsSettings(Struct, frozen=True):
     """The TLS settings for an outgoing connection.
 
     Attributes:
-        uses_principals: Whether the server's certificate must identify a cluster member.
+        checks_certificate_identity: Whether the server's certificate must identify a cluster member.
         is_optional: Whether to reconnect without TLS if the server does not support it.
     """
 
     context: ssl.SSLContext
-    uses_principals: bool = False
+    checks_certificate_identity: bool = False
     is_optional: bool = False
 
 
@@ -421,7 +427,7 @@ class _ConnectAttempt:
         self._tls = tls
         self._timeout = timeout
         self._failure_reasons: dict[str, None] = {}  # why each attempt failed, without duplicates
-        self._all_refused = True  # whether every address refused the connection
+        self._all_addresses_refused = True  # whether every address refused the connection
 
     async def run(self, resolver: HostResolver) -> FramedConnection:
         """Resolve the host name, connect to its addresses, and return the first established connection.
@@ -439,10 +445,10 @@ class _ConnectAttempt:
                 connection = await staggered_race(ways, discard=FramedConnection.abandon)
         except TimeoutError:
             self._failure_reasons[f"no answer within {self._timeout:g} s"] = None
-            self._all_refused = False
+            self._all_addresses_refused = False
             connection = None
         if connection is None:
-            raise DialError(self._address, ", ".join(self._failure_reasons), refused=self._all_refused)
+            raise DialError(self._address, ", ".join(self._failure_reasons), refused=self._all_addresses_refused)
         return connection
 
     async def _resolve_host(self, resolver: HostResolver) -> list[str]:
@@ -470,7 +476,7 @@ class _ConnectAttempt:
             if isinstance(error, HandshakeError) or not isinstance(error, OSError | DialError):
                 raise
             self._failure_reasons[error.reason if isinstance(error, DialError) else describe_error(error)] = None
-            self._all_refused = self._all_refused and isinstance(error, ConnectionRefusedError)
+            self._all_addresses_refused = self._all_addresses_refused and isinstance(error, ConnectionRefusedError)
             return None
         return connection
 
@@ -493,7 +499,9 @@ class _ConnectAttempt:
 
     async def _open_tls(self, host: str, tls: _ClientTlsSettings, created: list[FramedConnection]) -> FramedConnection:
         connection = self._make_connection(created)
-        layer = ClientTlsLayer(connection, tls.context, self._address.host, uses_principals=tls.uses_principals)
+        layer = ClientTlsLayer(
+            connection, tls.context, self._address.host, uses_principals=tls.checks_certificate_identity
+        )
         transport: asyncio.Transport | None = None
         try:
             transport, _ = await self._group.loop.create_connection(lambda: layer, host, self._address.port)
@@ -510,7 +518,7 @@ class _ConnectAttempt:
         return created[-1]
 
 
-def restore_backlog(listener: asyncio.Server) -> None:
+def raise_listen_backlog(listener: asyncio.Server) -> None:
     """Raise the backlog of the listener's sockets to LISTEN_BACKLOG.
 
     asyncio uses a single parameter for both the backlog and the number of accepts per iteration, which must stay low.

@@ -22,11 +22,17 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from msgspec import Struct
 
-from copycat.errors import NOT_ALLOWED, AuthenticationError, ConfigurationError, ProtocolError, TransportError
+from copycat.errors import (
+    NOT_ALLOWED_MESSAGE_PREFIX,
+    AuthenticationError,
+    ConfigurationError,
+    ProtocolError,
+    TransportError,
+)
 from copycat.io.transport.connection import FramedConnection, describe_error, limit_read_size
 from copycat.io.transport.transport import PeerCertificate, Principal, Role, TlsSource, principal_from_certificate
 from copycat.util.clock import Clock, SystemClock
-from copycat.util.options import attribute_errors_to
+from copycat.util.options import blame_errors_on_option
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +49,7 @@ _PEM_CERTIFICATE_PATTERN: Final = re.compile("-----BEGIN CERTIFICATE-----.+?----
 DAY_SECONDS = 86_400
 EXPIRY_WARNING_DAYS = 30
 
-NO_CHECK_TIME = 0x200000
+X509_V_FLAG_NO_CHECK_TIME = 0x200000
 """The bit in `SSLContext.verify_flags` that makes OpenSSL accept expired certificates.
 
 Source: OpenSSL, x509_vfy.h.
@@ -73,7 +79,7 @@ class CertificateReloader(Generic[T]):
         read: A function that loads the files. It receives the path and its own previous result, or None at first.
 
     Attributes:
-        newest: The result of `read` for the most recent usable files.
+        last_loaded: The result of `read` for the most recent usable files.
 
     Raises:
         ConfigurationError: If the initial files cannot be used.
@@ -81,21 +87,21 @@ class CertificateReloader(Generic[T]):
 
     def __init__(self, path: Path, read: Callable[[Path, T | None], T]) -> None:
         self.path = path
-        self._read = read
-        self._file_signatures = _read_file_signatures(path)
-        self.newest = read(path, None)
+        self._load_files = read
+        self._file_mtimes_and_inodes = _read_mtimes_and_inodes(path)
+        self.last_loaded = read(path, None)
 
     def reload_if_changed(self) -> bool:
         """Reload the files if they have changed, and return whether new files were loaded.
 
         If the new files cannot be used, a warning is logged and the previous certificate stays in use.
         """
-        state = _read_file_signatures(self.path)
-        if state == self._file_signatures:
+        state = _read_mtimes_and_inodes(self.path)
+        if state == self._file_mtimes_and_inodes:
             return False
-        self._file_signatures = state
+        self._file_mtimes_and_inodes = state
         try:
-            self.newest = self._read(self.path, self.newest)
+            self.last_loaded = self._load_files(self.path, self.last_loaded)
         except ConfigurationError as error:
             log.warning("%s; until that is fixed, the previous certificate is used", error)
             return False
@@ -139,7 +145,7 @@ def certificate_and_key_paths(path: Path) -> tuple[Path, Path]:
     return (path / CERTIFICATE_FILE, path / KEY_FILE) if path.is_dir() else (path, path)
 
 
-def _read_file_signatures(path: Path) -> list[tuple[int, int]]:
+def _read_mtimes_and_inodes(path: Path) -> list[tuple[int, int]]:
     """Return the modification time and inode of each certificate file, to detect when the files change."""
     state = []
     for file in dict.fromkeys(
@@ -258,9 +264,9 @@ class Credentials:
         if isinstance(source, ssl.SSLContext):
             self.contexts = TlsContexts(client_context=source, server_context=source)
         else:
-            with attribute_errors_to("tls"):
+            with blame_errors_on_option("tls"):
                 self._reloader = CertificateReloader(Path(source), _reload_contexts)
-            self.contexts = self._reloader.newest
+            self.contexts = self._reloader.last_loaded
 
     def start_reloading(self) -> None:
         """Check the certificate files every minute on the running loop, until `close`. It is safe to call twice."""
@@ -285,7 +291,7 @@ class Credentials:
         if self._reloader is None:
             return
         if self._reloader.reload_if_changed():
-            self.contexts = self._reloader.newest
+            self.contexts = self._reloader.last_loaded
             log.info("%s was renewed, and is valid until %s", self._reloader.path, self.contexts.expiry_date)
         now_ms = self.clock.wall_ms()
         advice = self.contexts.renewal_advice(now_ms)
@@ -385,7 +391,7 @@ class ThirdPartyServerCredentials:
     ) -> None:
         self._requests_client_certificate = request_client_certificate
         self._verify_mode = ssl.CERT_REQUIRED if require_client_certificate else ssl.CERT_OPTIONAL
-        self._protocols = protocols
+        self._alpn_protocols = protocols
         self.expires_at: int | None = None
         self._reloader = CertificateReloader(path, self._load_context)
         self.reload_if_changed = self._reloader.reload_if_changed
@@ -397,8 +403,8 @@ class ThirdPartyServerCredentials:
         context.verify_mode = self._verify_mode if self._requests_client_certificate else ssl.CERT_NONE
         context.num_tickets = 0  # a resumed session would skip the certificate check
         context.options |= ssl.OP_NO_TICKET
-        if self._protocols:
-            context.set_alpn_protocols([*self._protocols])
+        if self._alpn_protocols:
+            context.set_alpn_protocols([*self._alpn_protocols])
         return context
 
     def _load_context(self, path: Path, _before: ssl.SSLContext | None) -> ssl.SSLContext:
@@ -416,7 +422,7 @@ class ThirdPartyServerCredentials:
     def _select_newest_context(
         self, connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: ssl.SSLContext
     ) -> None:
-        connection.context = self._reloader.newest
+        connection.context = self._reloader.last_loaded
 
 
 def _server_certificate_expiry(listening: ssl.SSLContext) -> int | None:
@@ -430,7 +436,7 @@ def _server_certificate_expiry(listening: ssl.SSLContext) -> int | None:
     dialling.verify_mode = ssl.CERT_NONE
     shown = _start_in_memory_handshake(dialling, listening)[0].getpeercert(binary_form=True)
     dialling.verify_mode = ssl.CERT_REQUIRED
-    dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | NO_CHECK_TIME
+    dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | X509_V_FLAG_NO_CHECK_TIME
     dialling.load_verify_locations(cadata=shown or b"")
     try:
         described = _start_in_memory_handshake(dialling, listening)[0].getpeercert() or {}
@@ -488,7 +494,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def __init__(self, connection: FramedConnection, *, uses_principals: bool) -> None:
         super().__init__()
         self._connection = connection
-        self._uses_principals = uses_principals
+        self._checks_certificate_identity = uses_principals
         self.socket_transport: asyncio.Transport
         self._tls: ssl.SSLObject | None = None
         self._incoming = ssl.MemoryBIO()
@@ -600,7 +606,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._close_with_error(error)
         else:
             self._handle_incoming = self._on_encrypted_data
-            if self._uses_principals:
+            if self._checks_certificate_identity:
                 self._connection.principal = principal_from_certificate(tls.getpeercert())
             self._on_handshake_complete()
 
@@ -687,12 +693,14 @@ class ClientTlsLayer(TlsLayer):
 
     def _on_handshake_complete(self) -> None:
         principal = self._connection.principal
-        if self._uses_principals and (principal is None or principal.role is not Role.MEMBER):
+        if self._checks_certificate_identity and (principal is None or principal.role is not Role.MEMBER):
             shown = (
                 f"the certificate of {principal}" if principal is not None else "a certificate without a Copycat name"
             )
             self._fail_handshake(
-                AuthenticationError(f"{NOT_ALLOWED}the server must present a member's certificate, not {shown}")
+                AuthenticationError(
+                    f"{NOT_ALLOWED_MESSAGE_PREFIX}the server must present a member's certificate, not {shown}"
+                )
             )
             return
         self._is_connection_started = True
@@ -706,7 +714,7 @@ class ClientTlsLayer(TlsLayer):
             super()._close_with_error(error)
         else:
             self._flush()
-            self._fail_handshake(self._to_transport_error(error) if self._uses_principals else error)
+            self._fail_handshake(self._to_transport_error(error) if self._checks_certificate_identity else error)
 
     def _fail_handshake(self, error: Exception) -> None:
         if not self.handshake_done.done():
@@ -714,10 +722,14 @@ class ClientTlsLayer(TlsLayer):
         self.socket_transport.close()
 
     def _to_transport_error(self, error: ssl.SSLError) -> TransportError:
-        if self._uses_principals and isinstance(error, ssl.SSLCertVerificationError):
-            return AuthenticationError(f"{NOT_ALLOWED}the server's certificate was rejected: {error.verify_message}")
-        if self._uses_principals and (words := _certificate_rejection_reason(error)) is not None:
-            return AuthenticationError(f"{NOT_ALLOWED}the server rejected this client's certificate: {words}")
+        if self._checks_certificate_identity and isinstance(error, ssl.SSLCertVerificationError):
+            return AuthenticationError(
+                f"{NOT_ALLOWED_MESSAGE_PREFIX}the server's certificate was rejected: {error.verify_message}"
+            )
+        if self._checks_certificate_identity and (words := _certificate_rejection_reason(error)) is not None:
+            return AuthenticationError(
+                f"{NOT_ALLOWED_MESSAGE_PREFIX}the server rejected this client's certificate: {words}"
+            )
         return ProtocolError(describe_error(error))
 
     def connection_lost(self, exception: Exception | None) -> None:
@@ -751,9 +763,9 @@ class ServerTlsLayer(TlsLayer):
         uses_principals: bool,
     ) -> None:
         super().__init__(connection, uses_principals=uses_principals)
-        self._context = context
+        self._get_ssl_context = context
         self._handshake_limiter = limiter
-        self._is_step_deferred = False
+        self._is_handshake_step_deferred = False
         self._is_plaintext = False
         self._handle_incoming = self._detect_tls
 
@@ -767,8 +779,8 @@ class ServerTlsLayer(TlsLayer):
         Plaintext is passed on, so that the code that reads the hello can accept it or send a readable refusal. With an
         application's own SSL context, TLS is always required.
         """
-        if data[:1] == TLS_HANDSHAKE_FIRST_BYTE or not self._uses_principals:
-            self._tls = self._context().wrap_bio(self._incoming, self._outgoing, server_side=True)
+        if data[:1] == TLS_HANDSHAKE_FIRST_BYTE or not self._checks_certificate_identity:
+            self._tls = self._get_ssl_context().wrap_bio(self._incoming, self._outgoing, server_side=True)
             self._handle_incoming = self._on_handshake_data
         else:
             self._is_plaintext = True
@@ -783,13 +795,13 @@ class ServerTlsLayer(TlsLayer):
         self._incoming.write(data)
         if not self._handshake_limiter.run_or_defer(self._advance_handshake):
             self.socket_transport.pause_reading()
-            self._is_step_deferred = True
+            self._is_handshake_step_deferred = True
 
     def _advance_handshake(self) -> None:
         if self._connection.is_closed:
             return
-        if self._is_step_deferred:
-            self._is_step_deferred = False
+        if self._is_handshake_step_deferred:
+            self._is_handshake_step_deferred = False
             self.socket_transport.resume_reading()
         super()._advance_handshake()
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from copycat.errors import (
-    NOT_ALLOWED,
+    NOT_ALLOWED_MESSAGE_PREFIX,
     AuthenticationError,
     ConnectError,
     CopycatError,
@@ -42,7 +42,7 @@ from copycat.raft.protocol.wire import (
     HEADER_BACKUP_REFUSED,
     Reason,
     Tag,
-    decode_notice,
+    decode_leader_notice,
     unpack,
 )
 from copycat.util.address import Address
@@ -55,7 +55,7 @@ RETRY_DELAY_SECONDS = 0.1
 # Once its cluster has formed, a server sends a leader notice immediately after the handshake.
 LEADER_NOTICE_TIMEOUT_SECONDS = 2.0
 
-RunJob = Callable[[Callable[[], object]], Awaitable[None]]
+DiskJobRunner = Callable[[Callable[[], object]], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,7 +88,7 @@ async def fetch_backup(
     force: bool = False,
     timeout: float = 30.0,
     disk: Disk | None = None,
-    run_job: RunJob | None = None,
+    run_job: DiskJobRunner | None = None,
 ) -> Backup:
     """Download a backup from the cluster at `addresses`, and write it to `path`.
 
@@ -121,7 +121,7 @@ class _BackupFetcher(Struct):
     force: bool
     timeout: float
     disk: Disk
-    run_job: RunJob
+    run_job: DiskJobRunner
     failure_by_address: dict[str, str] = {}
     address_by_member: dict[str, str] = {}  # for the members that have responded
     leader_address: str | None = None  # from the most recent leader notice
@@ -208,13 +208,13 @@ class _BackupFetcher(Struct):
                 heard = self._handle_leader_notice(frame, member)
                 if heard > term:  # a leader forgets the requests of earlier terms
                     term = heard
-                    answers.last_request += 1
-                    connection.send(HEADER_BACKUP.pack(Tag.BACKUP, answers.last_request))
+                    answers.last_request_number += 1
+                    connection.send(HEADER_BACKUP.pack(Tag.BACKUP, answers.last_request_number))
             elif frame[0] == Tag.BACKUP_REFUSED:
                 raise _refusal_error(frame)
             elif frame[0] == Tag.BACKUP_READY:
                 _, request, index, size = unpack(HEADER_BACKUP_READY, frame)
-                if request == answers.last_request:
+                if request == answers.last_request_number:
                     return index, size
 
     def _handle_leader_notice(self, frame: bytes, member: str) -> int:
@@ -223,7 +223,7 @@ class _BackupFetcher(Struct):
         Raises:
             _ServerUnusableError: If the notice names another leader, or none.
         """
-        notice = decode_notice(frame)
+        notice = decode_leader_notice(frame)
         leader = notice.leader
         if not leader:
             raise _ServerUnusableError(f"{member} knows of no leader")
@@ -240,7 +240,9 @@ class _BackupFetcher(Struct):
         try:
             while file.size < size:
                 length = min(CHUNK_BYTES, size - file.size)
-                connection.send(HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, answers.last_request, file.size, length))
+                connection.send(
+                    HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, answers.last_request_number, file.size, length)
+                )
                 data = await self._receive_chunk(answers, file.size, length)
                 await self.run_job(partial(file.append, data))
             await self.run_job(partial(file.finish, index))
@@ -286,7 +288,7 @@ class _ResponseQueue:
     """Queues the frames that arrive on a connection, followed by an error when the connection closes."""
 
     def __init__(self, address: str) -> None:
-        self.last_request = 0
+        self.last_request_number = 0
         self._address = address
         self._frames: asyncio.Queue[bytes | _ServerUnusableError] = asyncio.Queue()
 
@@ -319,7 +321,7 @@ class _ResponseQueue:
 def _refusal_error(frame: bytes) -> Exception:
     _, _, reason = unpack(HEADER_BACKUP_REFUSED, frame)
     detail = frame[HEADER_BACKUP_REFUSED.size :].decode(errors="replace")
-    if detail.startswith(NOT_ALLOWED):
+    if detail.startswith(NOT_ALLOWED_MESSAGE_PREFIX):
         return PermissionDeniedError(detail)
     if reason == Reason.UNAVAILABLE:
         return StorageError(f"the leader cannot take a backup: {detail}")

@@ -66,10 +66,10 @@ _KEEP_ALIVE = int(Tag.KEEP_ALIVE)
 _REGISTER = int(Tag.REGISTER)
 _UNREGISTER = int(Tag.UNREGISTER)
 _LEADER_TAG = bytes([Tag.LEADER])
-_KEPT_TAG = bytes([Tag.KEPT])
-_ALWAYS_ROUTED_TAGS = frozenset({_LEADER_TAG, bytes([Tag.REGISTERED])})
-_SINGLE_KEPT_HEADER = HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 1)
-_SINGLE_KEPT_FRAME_BYTES = HEADER_KEEP_ALIVE_ACK.size + KEEP_ALIVE_ACK_ENTRY.size
+_KEEP_ALIVE_ACK_TAG = bytes([Tag.KEPT])
+_TAGS_THAT_UPDATE_ROUTER = frozenset({_LEADER_TAG, bytes([Tag.REGISTERED])})
+_SINGLE_KEEP_ALIVE_ACK_HEADER = HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 1)
+_SINGLE_KEEP_ALIVE_ACK_BYTES = HEADER_KEEP_ALIVE_ACK.size + KEEP_ALIVE_ACK_ENTRY.size
 _TAGS_ROUTED_BY_SESSION = frozenset({Tag.RESULTS, Tag.REJECTED, Tag.ENDED, Tag.EVENTS, Tag.EVENTS_PART})
 _TAGS_ROUTED_BY_REQUEST = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
 
@@ -89,7 +89,7 @@ class TrafficCounters(Struct, frozen=True):
     acknowledged_bytes: int = 0
     is_receiving: bool = False
     is_sending: bool = False
-    round_trip: float = 0.0
+    round_trip_seconds: float = 0.0
 
     def has_progressed_since(self, before: "TrafficCounters") -> bool:
         """Return whether a transfer is still in progress and has advanced since the sample `before`."""
@@ -120,7 +120,7 @@ class Channel(Struct, eq=False):
     routing_keys: list[int | bytes] = []
 
     @property
-    def first_request(self) -> int:
+    def first_request_number(self) -> int:
         """The start of this channel's range of request numbers."""
         return self.number << REQUEST_BITS
 
@@ -161,7 +161,7 @@ class Channel(Struct, eq=False):
 
     def abandon(self) -> None:
         """Close the channel, and mark the connection as possibly dead, so that no new client uses it."""
-        self.shared.is_suspect = True
+        self.shared.may_be_dead = True
         self.close()
 
 
@@ -169,16 +169,16 @@ class SharedConnection:
     """Multiplexes the channels of several clients over one connection. `attach` sets `connection` after dialling."""
 
     def __init__(self, on_end: Callable[["SharedConnection"], object], iteration_end: "IterationEndScheduler") -> None:
-        self._iteration_end = iteration_end
+        self._iteration_end_scheduler = iteration_end
         self.connection: Connection
         self.queue: FairQueue
-        self.is_suspect = False
-        self._on_end = on_end
+        self.may_be_dead = False
+        self._remove_from_pool = on_end
         self._channels: dict[int, Channel] = {}
         self._channels_by_routing_key: dict[int | bytes, Channel] = {}  # keyed by session id or registration nonce
         # The channels whose `on_writable` callbacks must run once all their queued frames have been sent.
         self._blocked_channels: dict[Channel, None] = {}
-        self._next_number = 0
+        self._next_channel_number = 0
         self._leader_notice = b""  # the latest LEADER frame
         self._deferred_keep_alives: list[bytes] = []  # the bodies, without headers
         self._keep_alive_timer: asyncio.TimerHandle | None = None
@@ -211,13 +211,13 @@ class SharedConnection:
         if (window := connection.window) is None:
             return TrafficCounters(received, -connection.buffered_bytes, is_receiving, connection.buffered_bytes > 0)
         return TrafficCounters(
-            received, window.acknowledged_bytes, is_receiving, window.is_awaiting_echo, window.round_trip
+            received, window.acknowledged_bytes, is_receiving, window.is_awaiting_pong, window.round_trip_seconds
         )
 
     @property
     def accepts_channels(self) -> bool:
         """Whether another client may add a channel to this connection."""
-        return not (self.is_suspect or self.connection.is_closed or self._next_number == CHANNELS_MAX)
+        return not (self.may_be_dead or self.connection.is_closed or self._next_channel_number == CHANNELS_MAX)
 
     def borrow_socket(self) -> BorrowedSocket | None:
         """Return a wrapper of the socket through which other threads can make calls, bypassing the event loop.
@@ -243,8 +243,8 @@ class SharedConnection:
     def add_channel(self, handler: ChannelHandler) -> Channel:
         """Create a channel on this connection. `handler` is not called before the next event-loop iteration."""
         self._reclaim_socket()
-        channel = self._channels[self._next_number] = Channel(self, self._next_number, handler)
-        self._next_number += 1
+        channel = self._channels[self._next_channel_number] = Channel(self, self._next_channel_number, handler)
+        self._next_channel_number += 1
         if self.connection.is_closed:
             channel.is_closed = True
         elif self._leader_notice:
@@ -333,7 +333,7 @@ class SharedConnection:
     def on_frames(self, _connection: Connection, frames: list[bytes]) -> None:
         """Route incoming frames to their channels, calling each channel's handler once with all of its frames."""
         channels = self._channels
-        if len(channels) == 1 and _ALWAYS_ROUTED_TAGS.isdisjoint([frame[:1] for frame in frames]):
+        if len(channels) == 1 and _TAGS_THAT_UPDATE_ROUTER.isdisjoint([frame[:1] for frame in frames]):
             (alone,) = channels.values()
             alone.handler(frames)
             return
@@ -348,17 +348,17 @@ class SharedConnection:
                 for channel in channels.values():
                     channel.has_leader_notice = True
                     frames_by_channel.setdefault(channel, []).append(frame)
-            elif tag == _KEPT_TAG and len(frame) > _SINGLE_KEPT_FRAME_BYTES:
+            elif tag == _KEEP_ALIVE_ACK_TAG and len(frame) > _SINGLE_KEEP_ALIVE_ACK_BYTES:
                 self._split_keep_alive_response(frame, frames_by_channel)
             elif (owner := self._find_channel(frame)) is not None:
                 frames_by_channel.setdefault(owner, []).append(frame)
-        self._iteration_end.hold()
+        self._iteration_end_scheduler.hold()
         try:
             for channel, channel_frames in frames_by_channel.items():
                 if not channel.is_closed:
                     channel.handler(channel_frames)
         finally:
-            self._iteration_end.release()
+            self._iteration_end_scheduler.release()
 
     def _find_channel(self, frame: bytes) -> Channel | None:
         """Return the channel that a frame belongs to, or None if that channel has been closed.
@@ -388,19 +388,19 @@ class SharedConnection:
         """Split a keep-alive response that confirms several sessions into one frame for each session's channel."""
         body = frame[HEADER_KEEP_ALIVE_ACK.size :]
         for at in range(0, len(body), KEEP_ALIVE_ACK_ENTRY.size):
-            one = _SINGLE_KEPT_HEADER + body[at : at + KEEP_ALIVE_ACK_ENTRY.size]
+            one = _SINGLE_KEEP_ALIVE_ACK_HEADER + body[at : at + KEEP_ALIVE_ACK_ENTRY.size]
             if (owner := self._find_channel(one)) is not None:
                 frames_by_channel.setdefault(owner, []).append(one)
 
     def _on_writable(self, _connection: Connection) -> None:
-        self.queue.send_waiting()
+        self.queue.send_queued_frames()
         for channel in [each for each in self._blocked_channels if each.writable]:
             del self._blocked_channels[channel]
             for callback in channel.on_writable:
                 callback()
 
     def _clean_up(self) -> None:
-        self._on_end(self)
+        self._remove_from_pool(self)
         if self._heartbeat is not None:
             self._heartbeat.stop()
         self._flush_keep_alives()  # on a closed connection, this only cancels the timer
@@ -437,9 +437,9 @@ class ConnectionPool:
     def __init__(self, transport: Transport, *, is_owned: bool = False) -> None:
         self.transport = transport
         self.is_closed = False
-        self._is_owned = is_owned
+        self._owns_transport = is_owned
         self._loop = asyncio.get_running_loop()
-        self.iteration_end = IterationEndScheduler(self._loop)
+        self.iteration_end_scheduler = IterationEndScheduler(self._loop)
         self.contact_logger = ContactLogger()
         self._client_count = 0
         self._connections: dict[Address, SharedConnection] = {}
@@ -452,7 +452,7 @@ class ConnectionPool:
     async def remove_client(self) -> None:
         """Record that a client has stopped using this pool. After the last client, close an owned transport."""
         self._client_count -= 1
-        if not self._client_count and self._is_owned:
+        if not self._client_count and self._owns_transport:
             self.is_closed = True
             await self.transport.close()
 
@@ -473,7 +473,7 @@ class ConnectionPool:
         return shared.add_channel(handler)
 
     async def _dial(self, address: Address, timeout: float) -> SharedConnection:
-        shared = SharedConnection(lambda ended: self._remove_connection(address, ended), self.iteration_end)
+        shared = SharedConnection(lambda ended: self._remove_connection(address, ended), self.iteration_end_scheduler)
         dialled = self._pending_dials[address] = self._loop.create_future()
         failure: CopycatError | None = None
         try:
@@ -526,12 +526,12 @@ class IterationEndScheduler:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._callbacks: list[Callable[[], object]] = []
-        self._is_held = False
+        self._are_callbacks_postponed = False
 
     def schedule(self, callback: Callable[[], object]) -> None:
         """Run `callback` once, after the work that is currently ready on the event loop."""
         self._callbacks.append(callback)
-        if len(self._callbacks) == 1 and not self._is_held:
+        if len(self._callbacks) == 1 and not self._are_callbacks_postponed:
             self._loop.call_soon(self._run)
 
     def hold(self) -> None:
@@ -539,11 +539,11 @@ class IterationEndScheduler:
 
         The callbacks send new calls. Postponing them lets the follow-up calls of all those clients share one write.
         """
-        self._is_held = True
+        self._are_callbacks_postponed = True
 
     def release(self) -> None:
         """Schedule the callbacks that were postponed by `hold`."""
-        self._is_held = False
+        self._are_callbacks_postponed = False
         if self._callbacks:
             self._loop.call_soon(self._run)
 

@@ -29,7 +29,7 @@ from copycat.raft.client.in_flight import HEADER_BYTES_MAX, DirectSessionState, 
 from copycat.raft.protocol.operations import BatchResults, ResultConverter
 from copycat.util.clock import monotonic, wall_seconds
 from copycat.util.fail_fast import FailFast
-from copycat.util.loop_thread import unpatched
+from copycat.util.loop_thread import original_before_gevent
 
 DIRECT_OPERATION_BYTES_MAX: Final = UNFRAGMENTED_BYTES_MAX - HEADER_BYTES_MAX
 """The largest operation that a calling thread may write to the socket itself.
@@ -127,19 +127,19 @@ class DirectMode:
         "_lock",
         "_session",
         "_socket",
-        "_valid_until",
-        "_valid_until_wall",
+        "_valid_until_monotonic",
+        "_valid_until_wall_clock",
         "was_connection_aborted",
     )
 
     def __init__(self, session: DirectSessionState, tap: BorrowedSocket, seconds: float) -> None:
-        self._valid_until = monotonic() + seconds
-        self._valid_until_wall = wall_seconds() + seconds
+        self._valid_until_monotonic = monotonic() + seconds
+        self._valid_until_wall_clock = wall_seconds() + seconds
         self._session = session
         self._socket = tap
         # The calling thread and its call. This is a dict with at most one entry, because `setdefault` is atomic.
         self._current_caller: dict[None, tuple[int, PreparedCall]] = {}
-        self._lock = unpatched("_thread", "allocate_lock")()
+        self._lock = original_before_gevent("_thread", "allocate_lock")()
         self._call_in_flight: tuple[PreparedCall, int, int] | None = (
             None  # the unanswered call, and the sequence and request numbers before it
         )
@@ -155,7 +155,7 @@ class DirectMode:
     # -- on any thread -------------------------------------------------------------------------------------------------
 
     @property
-    def is_free(self) -> bool:
+    def has_no_active_call(self) -> bool:
         """Whether no thread is currently using the socket for a call."""
         return not self._current_caller
 
@@ -168,7 +168,7 @@ class DirectMode:
             True if the call completed. If False, the call may or may not have been sent, and the event loop must call
             `end` and take over the call.
         """
-        if call.started_at >= self._valid_until or wall_seconds() >= self._valid_until_wall:
+        if call.started_at >= self._valid_until_monotonic or wall_seconds() >= self._valid_until_wall_clock:
             return False
         user = threading.get_ident(), call
         if len(call.operation) > DIRECT_OPERATION_BYTES_MAX or self._current_caller.setdefault(None, user) is not user:
@@ -183,7 +183,7 @@ class DirectMode:
     def release_after_interrupt(self, call: PreparedCall) -> None:
         """Release the connection after the thread that was executing `call` was interrupted by an exception."""
         if (user := self._current_caller.get(None)) is not None and user[1] is call:
-            self.before_waiting_for_loop()
+            self.mark_thread_waiting_for_loop()
             del self._current_caller[None]
 
     def _send(self, call: PreparedCall) -> bool:
@@ -194,7 +194,7 @@ class DirectMode:
                 self._has_ended or self._is_io_in_progress or self._call_in_flight is not None
             ):  # has ended, or is about to end
                 return False
-            tap.begin_use()
+            tap.begin_thread_use()
             self._is_io_in_progress = True
             self._call_in_flight = call, session.sequence, session.request
             tap.write(session.build_frame(call.operation, call.consistency))
@@ -224,7 +224,7 @@ class DirectMode:
                 elif self.was_connection_aborted:
                     return None
                 else:
-                    tap.end_use()
+                    tap.end_thread_use()
                     self._call_in_flight = None
                 self._is_io_in_progress = False
             if frames is None or frames or tap.needs_event_loop:
@@ -233,7 +233,7 @@ class DirectMode:
                 break
         return None
 
-    def before_waiting_for_loop(self) -> None:
+    def mark_thread_waiting_for_loop(self) -> None:
         """Prevent a deadlock by recording that the current thread is about to wait for the event loop.
 
         A signal handler may interrupt a thread that is reading or writing the socket, and then wait for the event loop.

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from copycat.errors import (
-    UNKNOWN_OPERATION,
+    UNKNOWN_OPERATION_ERROR_NAME,
     ConfigurationError,
     CopycatError,
     DecodeError,
@@ -32,7 +32,7 @@ from copycat.errors import (
     application_error,
     check,
 )
-from copycat.io.msgpack import SCALAR_OR_NONE_TYPES, is_from_signal_handler, is_nested_deeper
+from copycat.io.msgpack import SCALAR_OR_NONE_TYPES, exceeds_nesting_depth, is_from_signal_handler
 from copycat.io.transport.frame import MAX_FRAME
 from copycat.raft.protocol.members import Hello, encode_hello
 from copycat.raft.protocol.operations import (
@@ -71,7 +71,7 @@ HELLO = encode_hello(Hello(role="client", parts=True))
 
 # -- reports -----------------------------------------------------------------------------------------------------------
 
-Token = Any
+CallToken = Any
 """An opaque value that the caller passes with an operation and gets back with its result. In practice, a future."""
 
 
@@ -82,7 +82,7 @@ class ResultsReady(Struct):
         index: The log index of the last command. It is 0 for queries.
     """
 
-    tokens: list[Token]
+    tokens: list[CallToken]
     results: BatchResults
     are_commands: bool
     index: int = 0
@@ -127,7 +127,7 @@ class CommandsRefused(Struct):
             waiting longer for disk space would not have helped.
     """
 
-    tokens: list[Token]
+    tokens: list[CallToken]
     detail: str
     operations: list[bytes] = []
 
@@ -135,7 +135,7 @@ class CommandsRefused(Struct):
 class QueriesRefused(Struct):
     """Reports queries that were refused and will not be retried."""
 
-    tokens: list[Token]
+    tokens: list[CallToken]
     reason: Reason
     detail: str
 
@@ -150,9 +150,9 @@ class SessionEndReport(Struct, kw_only=True):
     """
 
     why: str
-    sent: list[Token]
-    unsent: list[Token]
-    refused: list[Token]
+    sent: list[CallToken]
+    unsent: list[CallToken]
+    refused: list[CallToken]
     reason: Reason | None = None
 
 
@@ -172,16 +172,16 @@ SessionReport = (
 
 # The size limit of a single operation, and of a batch of operations.
 ENTRY_BYTES_MAX = 1 << 20
-BATCH_COUNT_MAX = 1024
+BATCH_OPERATIONS_MAX = 1024
 """The maximum number of operations in a batch. Larger batches are no faster, and the results must fit in a frame."""
 
 # The limit until the size of results is known. Many large results in one batch would delay other calls.
-BATCH_COUNT_INITIAL = 16
+INITIAL_BATCH_OPERATIONS_MAX = 16
 
 # Batches are made smaller if earlier results suggest that a batch's results would exceed this size.
 BATCH_RESULTS_BYTES_TARGET = 512 << 10
 # Results up to this size never make batches smaller.
-RESULT_BYTES_SMALL = BATCH_RESULTS_BYTES_TARGET // BATCH_COUNT_MAX
+SMALL_RESULT_BYTES_MAX = BATCH_RESULTS_BYTES_TARGET // BATCH_OPERATIONS_MAX
 
 HEADER_BYTES_MAX = 64
 """The number of bytes in a frame that are reserved for headers rather than operations."""
@@ -193,18 +193,18 @@ def batch_bytes_max(transport: object) -> int:
 
 
 def join_operations(operations: list[bytes]) -> bytes:
-    """Join individually encoded operations, at most `BATCH_COUNT_MAX` of them, into the payload of a batch."""
+    """Join individually encoded operations, at most `BATCH_OPERATIONS_MAX` of them, into the payload of a batch."""
     count = len(operations)
-    check(0 < count <= BATCH_COUNT_MAX, "a batch has between 1 and BATCH_COUNT_MAX operations", count)
+    check(0 < count <= BATCH_OPERATIONS_MAX, "a batch has between 1 and BATCH_OPERATIONS_MAX operations", count)
     return join_array(operations)
 
 
-def next_batch_count_max(count_max: int, count: int, results_bytes: int) -> int:
+def next_batch_operations_max(count_max: int, count: int, results_bytes: int) -> int:
     """Return the operation limit for the next batch, given that the last `count` results took `results_bytes` bytes."""
-    return max(1, min(2 * count_max, BATCH_COUNT_MAX, BATCH_RESULTS_BYTES_TARGET * count // max(1, results_bytes)))
+    return max(1, min(2 * count_max, BATCH_OPERATIONS_MAX, BATCH_RESULTS_BYTES_TARGET * count // max(1, results_bytes)))
 
 
-def count_that_fits(operations: list[bytes], limit: int, bytes_max: int = ENTRY_BYTES_MAX) -> int:
+def count_operations_that_fit(operations: list[bytes], limit: int, bytes_max: int = ENTRY_BYTES_MAX) -> int:
     """Return how many leading `operations` fit in a batch of `bytes_max` bytes: at least one, and at most `limit`."""
     if sum(map(len, operations[:limit])) <= bytes_max:
         return min(len(operations), limit)
@@ -239,7 +239,7 @@ class Batch(Struct, eq=False):
     first: int
     last: int
     frame: bytes
-    tokens: list[Token]
+    tokens: list[CallToken]
     sent_at: float
     send_count: int = 1
     is_refused: bool = False
@@ -289,7 +289,7 @@ class Batch(Struct, eq=False):
 
 # -- operations and their results --------------------------------------------------------------------------------------
 
-_ARE_ALL_FLAT_TYPES = SCALAR_OR_NONE_TYPES.issuperset
+_ARE_ALL_SCALAR_TYPES = SCALAR_OR_NONE_TYPES.issuperset
 
 
 def encode_operation(
@@ -312,7 +312,11 @@ def encode_operation(
         data = encode_msgpack([target, instance, operation_id, *arguments])
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise SerializationError(f"{what}: the arguments cannot be sent: {error}") from error
-    if len(data) > DEPTH_MAX and not _ARE_ALL_FLAT_TYPES(map(type, arguments)) and is_nested_deeper(data, DEPTH_MAX):
+    if (
+        len(data) > DEPTH_MAX
+        and not _ARE_ALL_SCALAR_TYPES(map(type, arguments))
+        and exceeds_nesting_depth(data, DEPTH_MAX)
+    ):
         try:
             # Run the servers' check here, because a server would refuse the whole batch.
             decode_operations(join_array([data]))
@@ -397,12 +401,12 @@ def _failure_to_error(failure: OperationFailure, what: str, is_command: bool) ->
     outcome = failure.outcome
     # An older release, which records no outcome, sent the response or wrote the log entry.
     if outcome is Outcome.UNKNOWN:
-        if refusal is None and failure.kind != UNKNOWN_OPERATION:
+        if refusal is None and failure.kind != UNKNOWN_OPERATION_ERROR_NAME:
             outcome = Outcome.APPLIED  # not a refusal, so the state machine raised it
         elif not is_command:
             outcome = Outcome.NOT_APPLIED  # a query never changes anything
     if refusal is None or outcome is Outcome.APPLIED:
-        is_unknown = failure.kind == UNKNOWN_OPERATION and outcome is not Outcome.APPLIED
+        is_unknown = failure.kind == UNKNOWN_OPERATION_ERROR_NAME and outcome is not Outcome.APPLIED
         return application_error(failure.kind, f"{what}: {failure.message}" if is_unknown else failure.message, outcome)
     # Servers know a deleted resource only by its number, so add the name of the call.
     message = f"{what}: {failure.message}" if refusal is UnknownResourceError else failure.message
@@ -435,7 +439,7 @@ EVENT_PART_TIMEOUT_SECONDS = 1.0
 """How long to wait for the next part of a partly received event batch. On a slow link, each part takes a while."""
 
 UNACKNOWLEDGED_EVENTS_MAX = 8192
-UNACKNOWLEDGED_BYTES_MAX = 1 << 20
+UNACKNOWLEDGED_EVENT_BYTES_MAX = 1 << 20
 """The total size of received events at which the client acknowledges them immediately, with an early keep-alive.
 
 `UNACKNOWLEDGED_EVENTS_MAX` is the corresponding limit on the number of events. Servers retain unacknowledged events,
@@ -462,7 +466,7 @@ class EventInbox:
     def __init__(self) -> None:
         self.index = self.last_seen_index = 0
         # The number of events that were already delivered from the batch that follows `index`.
-        self._partial_event_count = 0
+        self._events_delivered_from_partial_batch = 0
         self.resend_request_at = inf
         self._unacknowledged_count = 0
         self._unacknowledged_bytes = 0
@@ -477,7 +481,7 @@ class EventInbox:
         if previous > self.index:
             self.resend_request_at = 0.0
             return []
-        batches = self._next_part(frame) if frame[0] == Tag.EVENTS_PART else self._next_batches(frame)
+        batches = self._receive_batch_part(frame) if frame[0] == Tag.EVENTS_PART else self._receive_whole_batches(frame)
         if batches:
             self.last_seen_index = batches[-1][0]
             self._unacknowledged_count += sum(map(len, batches)) - len(batches)
@@ -485,28 +489,28 @@ class EventInbox:
             self.resend_request_at = inf
         return batches
 
-    def _next_batches(self, frame: bytes) -> list[WireEventBatch]:
+    def _receive_whole_batches(self, frame: bytes) -> list[WireEventBatch]:
         batches = [batch for batch in decode_events(frame) if batch[0] > self.index]
         if batches:
-            del batches[0][1 : 1 + self._partial_event_count]
+            del batches[0][1 : 1 + self._events_delivered_from_partial_batch]
             self.index = batches[-1][0]
-            self._partial_event_count = 0
+            self._events_delivered_from_partial_batch = 0
         return batches
 
-    def _next_part(self, frame: bytes) -> list[WireEventBatch]:
+    def _receive_batch_part(self, frame: bytes) -> list[WireEventBatch]:
         index, before, is_last, events = decode_events_part(frame)
         if index <= self.index:
             return []
-        if before > self._partial_event_count:
+        if before > self._events_delivered_from_partial_batch:
             self.resend_request_at = 0.0
             return []
-        new = events[self._partial_event_count - before :]
+        new = events[self._events_delivered_from_partial_batch - before :]
         if not new:
             return []
-        self._partial_event_count += len(new)
+        self._events_delivered_from_partial_batch += len(new)
         if is_last:
             self.index = index
-            self._partial_event_count = 0
+            self._events_delivered_from_partial_batch = 0
         return [[index, *new]]
 
     @property
@@ -515,9 +519,9 @@ class EventInbox:
 
         This is false in the middle of a batch, because only whole batches can be acknowledged.
         """
-        return not self._partial_event_count and (
+        return not self._events_delivered_from_partial_batch and (
             self._unacknowledged_count >= UNACKNOWLEDGED_EVENTS_MAX
-            or self._unacknowledged_bytes >= UNACKNOWLEDGED_BYTES_MAX
+            or self._unacknowledged_bytes >= UNACKNOWLEDGED_EVENT_BYTES_MAX
         )
 
     def acknowledge(self) -> int:
@@ -536,17 +540,21 @@ class EventInbox:
     def build_resend_request(self, session: int, now: float) -> bytes:
         """Return the frame that asks the server to resend all events after the last delivered event."""
         self.resend_request_at = now + self._timeout_seconds
-        begun = self._partial_event_count.to_bytes(4, "little") if self._partial_event_count else b""
+        begun = (
+            self._events_delivered_from_partial_batch.to_bytes(4, "little")
+            if self._events_delivered_from_partial_batch
+            else b""
+        )
         return HEADER_EVENTS_AFTER.pack(Tag.EVENTS_AFTER, session, self.index) + begun
 
     @property
     def _timeout_seconds(self) -> float:
-        return EVENT_PART_TIMEOUT_SECONDS if self._partial_event_count else EVENT_TIMEOUT_SECONDS
+        return EVENT_PART_TIMEOUT_SECONDS if self._events_delivered_from_partial_batch else EVENT_TIMEOUT_SECONDS
 
 
 # -- queries -----------------------------------------------------------------------------------------------------------
 
-RESULT_BYTES_LARGE = 4 << 10
+LARGE_RESULT_THRESHOLD_BYTES = 4 << 10
 # The assumed size of each result after a server has refused a group because its results are too large.
 ASSUMED_LARGE_RESULT_BYTES = 256 << 10
 QUERY_RESPONSES_BYTES_TARGET = 4 << 20
@@ -574,8 +582,8 @@ class QueryGroup(Struct, eq=False):
     consistency: int
     sequence: int = 0
     operations: list[bytes] = []
-    tokens: list[Token] = []
-    blob: bytes = b""
+    tokens: list[CallToken] = []
+    joined_operations: bytes = b""
     request: int = 0
     was_overtaken_by_events: bool = False
     response: tuple[int, int, list[object]] | None = None
@@ -604,12 +612,12 @@ class PendingQueries:
         self._bytes_max = bytes_max
         self.groups: deque[QueryGroup] = deque()  # in call order
         self._open_group: QueryGroup | None = None  # the last group, until it is sent
-        self.to_send: list[QueryGroup] = []
+        self.groups_to_send: list[QueryGroup] = []
         self._groups_to_retry: list[QueryGroup] = []  # refused by a busy server; resent at `retry_at`
         self._groups_by_request: dict[int, QueryGroup] = {}
-        self.last_request = 0
+        self.last_request_number = 0
         self._backoff = backoff
-        self._group_count_max = BATCH_COUNT_INITIAL
+        self._queries_per_group_max = INITIAL_BATCH_OPERATIONS_MAX
         self.expected_result_bytes = 0  # per query
         self.retry_at = inf
 
@@ -622,17 +630,17 @@ class PendingQueries:
         """Whether the client is still waiting for the response to the request with this number."""
         return request in self._groups_by_request
 
-    def set_request_base(self, first: int) -> None:
+    def set_request_number_base(self, first: int) -> None:
         """Move future request numbers into the range that starts at `first`."""
-        self.last_request = first + self.last_request % (1 << REQUEST_BITS)
+        self.last_request_number = first + self.last_request_number % (1 << REQUEST_BITS)
 
-    def add(self, operation: bytes, token: Token, consistency: int, sequence: int) -> None:
+    def add(self, operation: bytes, token: CallToken, consistency: int, sequence: int) -> None:
         """Queue a query that must observe all commands up to the sequence number `sequence`."""
         group = self._open_group
         if group is None or group.consistency != consistency:
             group = self._open_group = QueryGroup(consistency)
             self.groups.append(group)
-            self.to_send.append(group)
+            self.groups_to_send.append(group)
         group.sequence = sequence
         group.operations.append(operation)
         group.tokens.append(token)
@@ -640,14 +648,14 @@ class PendingQueries:
     def take_frames(self, session: int, last_sent: int, floor: int, now: float) -> list[bytes]:
         """Return the query frames to send now. A query is never sent before the commands that precede it."""
         if now >= self.retry_at:
-            self.to_send += self._groups_to_retry
+            self.groups_to_send += self._groups_to_retry
             self._groups_to_retry = []
             self.retry_at = inf
-        if not self.to_send:
+        if not self.groups_to_send:
             return []
-        groups, self.to_send, self._open_group = self.to_send, [], None
+        groups, self.groups_to_send, self._open_group = self.groups_to_send, [], None
         capacity = inf  # how many more queries may be in flight
-        if self.expected_result_bytes > RESULT_BYTES_LARGE:
+        if self.expected_result_bytes > LARGE_RESULT_THRESHOLD_BYTES:
             capacity = QUERY_RESPONSES_BYTES_TARGET / self.expected_result_bytes - sum(
                 len(each.tokens) for each in self._groups_by_request.values()
             )
@@ -655,9 +663,11 @@ class PendingQueries:
             groups = list(filter(set(groups).__contains__, self.groups))
         frames = []
         for group in groups:
-            for part in (group,) if group.blob or group.sequence > last_sent else self._split_to_fit(group):
+            for part in (
+                (group,) if group.joined_operations or group.sequence > last_sent else self._split_to_fit(group)
+            ):
                 if part.sequence > last_sent or (capacity <= 0 and part is not self.groups[0]):
-                    self.to_send.append(part)
+                    self.groups_to_send.append(part)
                 else:
                     capacity -= len(part.tokens)
                     frames.append(self._build_frame(part, session, floor))
@@ -666,9 +676,9 @@ class PendingQueries:
     def _split_to_fit(self, group: QueryGroup) -> list[QueryGroup]:
         """Split a group into as many groups as are needed for each to fit in a frame, and return them."""
         parts = [group]
-        while (count := count_that_fits(group.operations, self._group_count_max, self._bytes_max)) < len(
-            group.operations
-        ):
+        while (
+            count := count_operations_that_fit(group.operations, self._queries_per_group_max, self._bytes_max)
+        ) < len(group.operations):
             group = self._split_at(group, count)
             parts.append(group)
         return parts
@@ -681,16 +691,16 @@ class PendingQueries:
         return rest
 
     def _build_frame(self, group: QueryGroup, session: int, floor: int) -> bytes:
-        if not group.blob:
-            group.blob = join_operations(group.operations)
+        if not group.joined_operations:
+            group.joined_operations = join_operations(group.operations)
         # Use a new number for each attempt, so that a response to an earlier attempt is ignored.
-        self.last_request += 1
-        group.request = self.last_request
+        self.last_request_number += 1
+        group.request = self.last_request_number
         self._groups_by_request[group.request] = group
         header = HEADER_QUERY.pack(
             Tag.QUERY, group.request, session, group.sequence, floor, group.consistency, len(group.tokens)
         )
-        return header + group.blob
+        return header + group.joined_operations
 
     def handle_response(self, frame: bytes) -> None:
         """Store the results of an ANSWER frame in the query group that requested them.
@@ -707,7 +717,7 @@ class PendingQueries:
             raise ProtocolError(f"{len(group.tokens)} queries were answered with {len(results)} results")
         del self._groups_by_request[request]
         group.response = (index, event_index, results)
-        self._group_count_max = next_batch_count_max(self._group_count_max, len(results), len(frame))
+        self._queries_per_group_max = next_batch_operations_max(self._queries_per_group_max, len(results), len(frame))
         self.expected_result_bytes = max(len(frame) // len(results), self.expected_result_bytes * 7 // 8)
         self._backoff.reset()
 
@@ -741,7 +751,7 @@ class PendingQueries:
     def _retry_as_linearizable(self, group: QueryGroup) -> None:
         group.response = None
         group.consistency = ConsistencyLevel.LINEARIZABLE
-        self.to_send.append(group)
+        self.groups_to_send.append(group)
 
     def handle_refusal(self, request: int, reason: Reason, detail: str, now: float) -> QueriesRefused | None:
         """Handle a server's refusal of a query request. Return a report, or None if the queries will be retried."""
@@ -760,22 +770,25 @@ class PendingQueries:
         elif reason is Reason.STALE:
             self._retry_as_linearizable(group)
         else:
-            self.to_send.append(group)
+            self.groups_to_send.append(group)
         return None
 
     def _retry_in_halves(self, group: QueryGroup) -> None:
         """Resend a group as two halves, because its results are too large for one response."""
         self.expected_result_bytes = max(self.expected_result_bytes, ASSUMED_LARGE_RESULT_BYTES)
         half = len(group.tokens) // 2
-        self._group_count_max = max(1, min(self._group_count_max, half))
+        self._queries_per_group_max = max(1, min(self._queries_per_group_max, half))
         rest = self._split_at(group, half)
-        group.blob, rest.blob = join_operations(group.operations), join_operations(rest.operations)
-        self.to_send += [group, rest]
+        group.joined_operations, rest.joined_operations = (
+            join_operations(group.operations),
+            join_operations(rest.operations),
+        )
+        self.groups_to_send += [group, rest]
 
     def resend_unanswered(self) -> None:
         """Queue all unanswered queries for resending, because they may have been lost."""
         self._groups_by_request.clear()
-        self.to_send = [group for group in self.groups if group.response is None]
+        self.groups_to_send = [group for group in self.groups if group.response is None]
         self._groups_to_retry = []
         self.retry_at = inf
 
@@ -814,9 +827,9 @@ class PendingQueries:
             group.sequence -= fewer
             if fewer and self._groups_by_request.get(group.request) is group:
                 del self._groups_by_request[group.request]
-                self.to_send.append(group)
+                self.groups_to_send.append(group)
 
-    def pending_tokens(self) -> Iterator[list[Token]]:
+    def pending_tokens(self) -> Iterator[list[CallToken]]:
         """Return the tokens (in practice, futures) of the pending queries, as one list per group, in call order."""
         return (group.tokens for group in self.groups)
 
@@ -824,7 +837,7 @@ class PendingQueries:
         """Return the encoded operations of all pending queries, in call order."""
         return (operation for group in self.groups for operation in group.operations)
 
-    def drop_done(self, is_done: Callable[[Token], bool]) -> None:
+    def drop_completed_groups(self, is_done: Callable[[CallToken], bool]) -> None:
         """Drop each group in which all queries have timed out or were cancelled, as reported by `is_done`.
 
         Results are released in order, so such a group would otherwise delay later groups.
@@ -835,11 +848,11 @@ class PendingQueries:
             if group is self._open_group:
                 self._open_group = None
             self._groups_by_request.pop(group.request, None)
-            for waiting in (self.to_send, self._groups_to_retry):
+            for waiting in (self.groups_to_send, self._groups_to_retry):
                 if group in waiting:
                     waiting.remove(group)
 
-    def take_all(self) -> list[Token]:
+    def take_all(self) -> list[CallToken]:
         """Remove all pending queries, and return their tokens (in practice, futures)."""
         tokens = [token for group in self.groups for token in group.tokens]
         self.groups.clear()

@@ -31,8 +31,8 @@ class OutageDetector:
     __slots__ = (
         "_connector",
         "_last_activity_at",
-        "_last_traffic",
-        "_probed_at",
+        "_last_traffic_sample",
+        "_probe_sent_at",
         "_refused_at",
         "_refused_command",
         "_session",
@@ -47,8 +47,8 @@ class OutageDetector:
         self._last_activity_at = -inf
         # The start time of the oldest call that has been waiting since `_last_activity_at`.
         self._waiting_since = inf
-        self._probed_at = -inf
-        self._last_traffic = TrafficCounters()
+        self._probe_sent_at = -inf
+        self._last_traffic_sample = TrafficCounters()
         # A refused command that is waiting for capacity, and blocks all other calls.
         self._refused_command: Future[Any] | None = None
         self._refused_at = -inf
@@ -82,21 +82,21 @@ class OutageDetector:
         since = self._silent_since
         connection = self._connector.connection
         if connection is not None and self._session.is_bound:
-            if self._probed_at <= since:
+            if self._probe_sent_at <= since:
                 if now < since + outage_timeout / 2:
                     return since + outage_timeout / 2
-                self._probed_at = now
-                self._last_traffic = connection.traffic
+                self._probe_sent_at = now
+                self._last_traffic_sample = connection.traffic
                 if not self._session.keep_alive.is_awaiting_response:
                     self._session.keep_alive.next_send_at = -inf
             elif now >= since + outage_timeout:
-                before = self._last_traffic
-                self._last_traffic = connection.traffic
-                if self._last_traffic.has_progressed_since(before):
+                before = self._last_traffic_sample
+                self._last_traffic_sample = connection.traffic
+                if self._last_traffic_sample.has_progressed_since(before):
                     self.record_activity(now)
                     return now + outage_timeout / 2
         # If this process was paused, the probe was sent late. The server still gets half of the timeout to respond.
-        return max(since + outage_timeout, self._probed_at + outage_timeout / 2)
+        return max(since + outage_timeout, self._probe_sent_at + outage_timeout / 2)
 
     @property
     def _silent_since(self) -> float:

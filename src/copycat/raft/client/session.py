@@ -30,11 +30,12 @@ from random import Random
 
 from copycat.errors import Outcome, ProtocolError
 from copycat.raft.client.in_flight import (
-    BATCH_COUNT_INITIAL,
-    BATCH_COUNT_MAX,
+    BATCH_OPERATIONS_MAX,
     ENTRY_BYTES_MAX,
-    RESULT_BYTES_SMALL,
+    INITIAL_BATCH_OPERATIONS_MAX,
+    SMALL_RESULT_BYTES_MAX,
     Batch,
+    CallToken,
     CommandsRefused,
     DirectSessionState,
     EventInbox,
@@ -46,9 +47,8 @@ from copycat.raft.client.in_flight import (
     SessionEndReport,
     SessionReport,
     SessionStarted,
-    Token,
-    count_that_fits,
-    next_batch_count_max,
+    count_operations_that_fit,
+    next_batch_operations_max,
 )
 from copycat.raft.client.keep_alive import LOST_TIMEOUT_FRACTION as LOST_TIMEOUT_FRACTION
 from copycat.raft.client.keep_alive import KeepAlive
@@ -74,7 +74,7 @@ from copycat.raft.protocol.wire import (
     LeaderNotice,
     Reason,
     Tag,
-    decode_notice,
+    decode_leader_notice,
     decode_results,
     join_array,
     unpack,
@@ -91,7 +91,7 @@ Further batches wait until earlier ones are answered.
 # The timestamp in a keep-alive is rounded down by less than this.
 TIMESTAMP_ROUNDING_SECONDS = 2e-6
 # A session with a shorter timeout never defers a keep-alive.
-DEFERRABLE_TIMEOUT_SECONDS_MIN = 1.0
+KEEP_ALIVE_DEFERRAL_SESSION_TIMEOUT_MIN = 1.0
 
 UNKNOWN_SESSION_MESSAGE = (
     "the servers do not know it: it expired while this client was unreachable, or is another user's"
@@ -119,41 +119,41 @@ class ClientSession:
     __slots__ = (
         "_backoff",
         "_batch_bytes_max",
-        "_batch_count_max",
-        "_floor",
+        "_batch_operations_max",
+        "_batches_replaced_by_no_ops",
+        "_carry_over_command_count",
+        "_generate_nonce",
+        "_highest_result_index",
         "_in_flight",
         "_in_flight_bytes",
         "_is_event_ack_urgent",
-        "_movable_count",
         "_name",
-        "_new_commands_are_movable",
-        "_new_nonce",
+        "_new_commands_carry_over",
         "_nonce",
         "_outbox",
+        "_possibly_expired_since",
         "_register_sent_at",
-        "_resend_from",
+        "_resend_from_sequence",
         "_retry_at",
         "_secret",
-        "_skipped_batches",
-        "_suspected_at",
         "_timeout_ms",
         "_unsent_operations",
         "_unsent_tokens",
         "ack",
-        "before_commands",
+        "before_commands_hook",
         "events",
         "has_leader",
         "id",
         "is_bound",
         "is_closing",
         "is_in_direct_mode",
-        "is_suspect",
         "keep_alive",
-        "last_sent",
+        "last_sent_sequence",
         "leader_notice",
+        "may_have_expired",
         "queries",
         "refusal_reason",
-        "should_stop_waiting",
+        "should_stop_waiting_for_space",
     )  # fmt: skip
 
     def __init__(
@@ -167,10 +167,10 @@ class ClientSession:
     ) -> None:
         self.id = 0  # 0 while there is no session
         # The highest log index of any result that the caller has seen, including those of earlier sessions.
-        self._floor = 0
+        self._highest_result_index = 0
         # The results of all commands up to this sequence number have been received.
         self.ack = 0
-        self.last_sent = 0
+        self.last_sent_sequence = 0
         self.leader_notice = LeaderNotice(0, "", {})
         # Whether the connected server knows a leader.
         self.has_leader = False
@@ -181,23 +181,24 @@ class ClientSession:
         # While this is true, nothing may be submitted or sent. `leave_direct_mode` resets it.
         self.is_in_direct_mode = False
         # While this is true, commands are held back until a keep-alive confirms the session.
-        self.is_suspect = False
-        # A hook that runs once before each group of commands that are sent together. It may call `mark_suspect`.
-        self.before_commands: Callable[[], object] = int
-        self._suspected_at = inf
-        self._new_commands_are_movable = False
+        self.may_have_expired = False
+        # A hook that runs once before each group of commands that are sent together. It may call
+        # `mark_possibly_expired`.
+        self.before_commands_hook: Callable[[], object] = int
+        self._possibly_expired_since = inf
+        self._new_commands_carry_over = False
         # The number of commands, at the end of the unsent ones, that move to the next session if this session ends.
-        self._movable_count = 0
+        self._carry_over_command_count = 0
         # The reason why the leader refused commands. It is cleared when a command is executed.
         self.refusal_reason = ""
         # A hook that decides whether a refused command should stop waiting for disk space.
-        self.should_stop_waiting: Callable[[Token], bool] = lambda _: False
+        self.should_stop_waiting_for_space: Callable[[CallToken], bool] = lambda _: False
         self.queries = PendingQueries(Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random), bytes_max)
         self.keep_alive = KeepAlive(timeout_ms / 1000)
         self.events = EventInbox()
         # Whether a server is waiting for the newest keep-alive before it sends more events.
         self._is_event_ack_urgent = False
-        self._new_nonce = nonces
+        self._generate_nonce = nonces
         self._nonce = nonces(NONCE_BYTES)
         # When the registration was first sent.
         self._register_sent_at = inf
@@ -208,53 +209,53 @@ class ClientSession:
         self._in_flight: deque[Batch] = deque()
         self._in_flight_bytes = 0
         # Batches whose commands were replaced by no-ops. They wait for the outcome of the batches in flight.
-        self._skipped_batches: list[Batch] = []
-        self._batch_count_max = BATCH_COUNT_INITIAL
+        self._batches_replaced_by_no_ops: list[Batch] = []
+        self._batch_operations_max = INITIAL_BATCH_OPERATIONS_MAX
         self._unsent_operations: list[bytes] = []
-        self._unsent_tokens: list[Token] = []
+        self._unsent_tokens: list[CallToken] = []
         self._outbox: list[bytes] = []
         # The sequence number that a server last asked for, until that command is answered.
-        self._resend_from = 0
+        self._resend_from_sequence = 0
         self._retry_at = inf
         self._backoff = Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random)
 
     @property
     def floor(self) -> int:
         """The highest log index that this client has seen in a command result, a query result or an event."""
-        return max(self._floor, self.events.last_seen_index)
+        return max(self._highest_result_index, self.events.last_seen_index)
 
     # -- submitting calls ----------------------------------------------------------------------------------------------
 
-    def add_command(self, operation: bytes, token: Token) -> None:
+    def add_command(self, operation: bytes, token: CallToken) -> None:
         """Queue a command for sending. `token` is returned with the command's result."""
         if not (self._unsent_operations and self.has_leader) or self.refusal_reason:
-            self.before_commands()
+            self.before_commands_hook()
         self._unsent_operations.append(operation)
         self._unsent_tokens.append(token)
-        if self._new_commands_are_movable:
-            self._movable_count += 1
+        if self._new_commands_carry_over:
+            self._carry_over_command_count += 1
 
-    def add_query(self, operation: bytes, token: Token, consistency: int) -> None:
+    def add_query(self, operation: bytes, token: CallToken, consistency: int) -> None:
         """Queue a query for sending. `token` is returned with the query's result."""
-        self.queries.add(operation, token, consistency, self.last_sent + len(self._unsent_tokens))
+        self.queries.add(operation, token, consistency, self.last_sent_sequence + len(self._unsent_tokens))
 
-    def mark_suspect(self, now: float, *, moves_commands: bool) -> None:
+    def mark_possibly_expired(self, now: float, *, moves_commands: bool) -> None:
         """Send a keep-alive now, and hold back commands until its response confirms that the session is alive.
 
         Args:
             moves_commands: Whether commands that are submitted from now on move to the next session if this session has
                 ended.
         """
-        self.is_suspect = True
-        self._suspected_at = now
-        self._new_commands_are_movable = moves_commands
+        self.may_have_expired = True
+        self._possibly_expired_since = now
+        self._new_commands_carry_over = moves_commands
         if self.has_leader:
             self._outbox.append(self._build_keep_alive(now))
 
-    def _end_suspicion(self) -> None:
-        self.is_suspect = False
-        self._new_commands_are_movable = False
-        self._movable_count = 0
+    def _clear_possibly_expired(self) -> None:
+        self.may_have_expired = False
+        self._new_commands_carry_over = False
+        self._carry_over_command_count = 0
 
     def start_closing(self) -> None:
         """Close the session cleanly, after the commands that were already sent. Unsent commands are never sent."""
@@ -268,7 +269,7 @@ class ClientSession:
         """Return the frames to send now, in order, on the connection that delivered the last frame."""
         if not self.has_leader:
             return []
-        if now >= self._retry_at or (self.refusal_reason and self._next_command_stops_waiting):
+        if now >= self._retry_at or (self.refusal_reason and self._next_command_stops_waiting_for_space):
             self._retry(now)
         frames, self._outbox = self._outbox, []
         if not self.id:
@@ -279,19 +280,23 @@ class ClientSession:
             frames += self.take_keep_alive(now)
         if now >= self.events.resend_request_at:
             frames.append(self.events.build_resend_request(self.id, now))
-        if self._unsent_operations and self._retry_at == inf and not (self.is_closing or self.is_suspect):
+        if self._unsent_operations and self._retry_at == inf and not (self.is_closing or self.may_have_expired):
             frames += self.take_commands(now)
-        if self.queries.to_send or now >= self.queries.retry_at:
-            frames += self.queries.take_frames(self.id, self.last_sent, self.floor, now)
+        if self.queries.groups_to_send or now >= self.queries.retry_at:
+            frames += self.queries.take_frames(self.id, self.last_sent_sequence, self.floor, now)
         return frames
 
     @property
-    def _next_command_stops_waiting(self) -> bool:
+    def _next_command_stops_waiting_for_space(self) -> bool:
         """Whether the next unsent command would give up, rather than wait for disk space, if it were refused now.
 
         If so, the command is sent without the retry delay, so that the calls behind it are unblocked sooner.
         """
-        return bool(self._unsent_tokens) and not self._in_flight and self.should_stop_waiting(self._unsent_tokens[0])
+        return (
+            bool(self._unsent_tokens)
+            and not self._in_flight
+            and self.should_stop_waiting_for_space(self._unsent_tokens[0])
+        )
 
     def take_keep_alive(self, now: float) -> list[bytes]:
         """Return the frames of a keep-alive if one is due. They are sent even if the connection's send buffer is full.
@@ -306,7 +311,7 @@ class ClientSession:
         if not is_ack_needed and now < self.next_keep_alive_at:
             return []
         return (
-            [self._build_keep_alive(now), self._register_frame()]
+            [self._build_keep_alive(now), self._build_register_frame()]
             if self.refusal_reason
             else [self._build_keep_alive(now)]
         )
@@ -328,13 +333,13 @@ class ClientSession:
     @property
     def has_unsent_calls(self) -> bool:
         """Whether any commands, queries or other frames are waiting to be sent."""
-        return bool(self._unsent_operations or self.queries.to_send or self._outbox)
+        return bool(self._unsent_operations or self.queries.groups_to_send or self._outbox)
 
     @property
     def can_defer_keep_alive(self) -> bool:
         """Whether a keep-alive may be delayed briefly, so that it can share a frame with those of other clients."""
-        is_urgent = self._is_event_ack_urgent or self.is_suspect
-        return self.is_bound and not is_urgent and self.keep_alive.timeout >= DEFERRABLE_TIMEOUT_SECONDS_MIN
+        is_urgent = self._is_event_ack_urgent or self.may_have_expired
+        return self.is_bound and not is_urgent and self.keep_alive.timeout >= KEEP_ALIVE_DEFERRAL_SESSION_TIMEOUT_MIN
 
     @property
     def is_awaiting_response(self) -> bool:
@@ -362,22 +367,24 @@ class ClientSession:
         while self._unsent_operations and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX:
             operations = self._unsent_operations
             tokens = self._unsent_tokens
-            first = self.last_sent + 1
-            capacity = min(self.ack + SESSION_WINDOW - self.last_sent, self._batch_count_max)
+            first = self.last_sent_sequence + 1
+            capacity = min(self.ack + SESSION_WINDOW - self.last_sent_sequence, self._batch_operations_max)
             # Probe with a single command to find out whether the leader still refuses commands.
             if self.refusal_reason:
                 capacity = min(capacity, 0 if self._in_flight else 1)
             if capacity <= 0:
                 break
-            count = 1 if len(operations) == 1 else count_that_fits(operations, capacity, self._batch_bytes_max)
+            count = (
+                1 if len(operations) == 1 else count_operations_that_fit(operations, capacity, self._batch_bytes_max)
+            )
             self._unsent_operations = operations[count:]
             self._unsent_tokens = tokens[count:]
             if self._unsent_tokens:
                 operations = operations[:count]
                 tokens = tokens[:count]
             frame = HEADER_BATCH.pack(_BATCH, self.id, first, self.ack, count) + join_array(operations)
-            self.last_sent += count
-            self._in_flight.append(Batch(first, self.last_sent, frame, tokens, now))
+            self.last_sent_sequence += count
+            self._in_flight.append(Batch(first, self.last_sent_sequence, frame, tokens, now))
             self._in_flight_bytes += len(frame)
             frames.append(frame)
         return frames
@@ -388,7 +395,7 @@ class ClientSession:
         kept = KEEP_ALIVE_ENTRY.pack(self.id, self._secret, self.ack, self.events.acknowledge(), stamp)
         return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 1) + kept
 
-    def _register_frame(self) -> bytes:
+    def _build_register_frame(self) -> bytes:
         return (
             HEADER_REGISTER.pack(Tag.REGISTER, self._nonce, self._timeout_ms)
             + CLIENT_LEVEL.pack(NEWEST_LEVEL)
@@ -403,8 +410,8 @@ class ClientSession:
         """Resend the registration or the unanswered batches, now that the backoff delay is over."""
         self._retry_at = inf
         if not self.id:
-            self._outbox.append(self._register_frame())
-        elif (batch := self._find_batch(self._resend_from)) is not None:
+            self._outbox.append(self._build_register_frame())
+        elif (batch := self._find_batch(self._resend_from_sequence)) is not None:
             # Some of the results have arrived. The keep-alive acknowledges them, so that the server sends the rest.
             if batch.partial_results:
                 self._outbox.append(self._build_keep_alive(now))
@@ -426,9 +433,9 @@ class ClientSession:
 
     def _resend_all(self, now: float) -> None:
         self._retry_at = inf
-        self._resend_from = 0
+        self._resend_from_sequence = 0
         if not self.id:
-            self._outbox = [] if self.is_closing else [self._register_frame()]
+            self._outbox = [] if self.is_closing else [self._build_register_frame()]
             return
         self._outbox = [self._build_keep_alive(now)]
         self._resend_batches()
@@ -455,7 +462,7 @@ class ClientSession:
         return handler(self, frame, now)
 
     def _on_leader_notice(self, frame: bytes, now: float) -> list[SessionReport]:
-        notice = decode_notice(frame)
+        notice = decode_leader_notice(frame)
         is_new_leader = (notice.term, notice.leader) != (self.leader_notice.term, self.leader_notice.leader)
         self.leader_notice = notice
         if not notice.leader:
@@ -517,11 +524,11 @@ class ClientSession:
         batch.results = results
         if batch.no_op_reason and not all(map(_is_not_applied, results)):
             batch.no_op_reason = ""  # another leader accepted an earlier copy
-        if self._batch_count_max < BATCH_COUNT_MAX or len(frame) > count * RESULT_BYTES_SMALL:
-            self._batch_count_max = next_batch_count_max(self._batch_count_max, count, len(frame))
+        if self._batch_operations_max < BATCH_OPERATIONS_MAX or len(frame) > count * SMALL_RESULT_BYTES_MAX:
+            self._batch_operations_max = next_batch_operations_max(self._batch_operations_max, count, len(frame))
         if results[-1].__class__ is OperationFailure and results[-1].kind in (RESULT_TOO_LARGE, RESULTS_TOO_LARGE):
-            self._batch_count_max = max(
-                1, min(self._batch_count_max, count // 2)
+            self._batch_operations_max = max(
+                1, min(self._batch_operations_max, count // 2)
             )  # the results of a smaller batch may fit
         self.is_bound = True
         return self._release_results(now)
@@ -561,19 +568,19 @@ class ClientSession:
             in_flight.popleft()
             self._in_flight_bytes -= len(batch.frame)
             self.ack = batch.last
-            if batch.index > self._floor:
-                self._floor = batch.index
+            if batch.index > self._highest_result_index:
+                self._highest_result_index = batch.index
             self.keep_alive.confirm(batch.sent_at)
             if batch.no_op_reason:
-                if batch.fails_without_retry and not self._skipped_batches:
+                if batch.fails_without_retry and not self._batches_replaced_by_no_ops:
                     released.append(_refusal_report(batch))
                 else:
-                    self._skipped_batches.append(batch)
+                    self._batches_replaced_by_no_ops.append(batch)
                 continue
             # A later command was executed, so the skipped commands can no longer run in call order and must fail.
-            if self._skipped_batches:
-                released += map(_refusal_report, self._skipped_batches)
-                self._skipped_batches = []
+            if self._batches_replaced_by_no_ops:
+                released += map(_refusal_report, self._batches_replaced_by_no_ops)
+                self._batches_replaced_by_no_ops = []
             # Keep the refusal while a no-op batch is in flight, or new commands would overtake the skipped ones.
             if not (obstacle and in_flight and in_flight[-1].no_op_reason):
                 self.refusal_reason = ""
@@ -581,18 +588,18 @@ class ClientSession:
         if released:
             self._backoff.reset()
         if obstacle:
-            self._requeue_skipped()
+            self._requeue_replaced_batches()
             released += self._release_queries(now)
         return released
 
-    def _requeue_skipped(self) -> None:
+    def _requeue_replaced_batches(self) -> None:
         """Queue commands again that were refused and replaced by no-ops, once no batch is in flight.
 
         Only then is it certain that no later command was executed, so that call order is preserved.
         """
-        if self._skipped_batches and not self._in_flight:
-            skipped, self._skipped_batches = self._skipped_batches, []
-            self.queries.shift_sequences(skipped[0].first, self.last_sent + 1 - skipped[0].first)
+        if self._batches_replaced_by_no_ops and not self._in_flight:
+            skipped, self._batches_replaced_by_no_ops = self._batches_replaced_by_no_ops, []
+            self.queries.shift_sequences(skipped[0].first, self.last_sent_sequence + 1 - skipped[0].first)
             for batch in reversed(skipped):
                 self._requeue(batch)
             self._retry_at = inf
@@ -615,13 +622,13 @@ class ClientSession:
             return self.end(detail, refused_from=sequence, reason=reason)
         elif reason in (Reason.NO_SPACE, Reason.NO_MEMORY):
             return self._on_capacity_refusal(sequence, detail, now, may_wait=reason is Reason.NO_SPACE)
-        elif reason is Reason.GAP and self._resend_from != sequence:
-            self._resend_from = sequence
+        elif reason is Reason.GAP and self._resend_from_sequence != sequence:
+            self._resend_from_sequence = sequence
             self._resend_batches()
         elif self._retry_at == inf:
             # Every batch after a rejected batch is rejected too, so only the first rejection may trigger an immediate
             # resend.
-            self._resend_from = sequence
+            self._resend_from_sequence = sequence
             self._retry_at = now + self._backoff.next_delay()
         return []
 
@@ -640,7 +647,7 @@ class ClientSession:
         if refused is not None and refused.send_count == 1:
             refused.is_refused = True
         else:
-            self._resend_from = first
+            self._resend_from_sequence = first
             unanswered = [batch for batch in self._in_flight if batch.results is None]
             # Act only on the oldest batch. Later batches are refused because of it, regardless of their contents.
             if unanswered and unanswered[0] is refused:
@@ -650,9 +657,9 @@ class ClientSession:
         while self._in_flight and self._in_flight[-1].is_refused:
             batch = self._in_flight.pop()
             self._in_flight_bytes -= len(batch.frame)
-            self.last_sent = batch.first - 1
+            self.last_sent_sequence = batch.first - 1
             self._requeue(batch)
-        self._requeue_skipped()
+        self._requeue_replaced_batches()
         if self._retry_at == inf:
             self._retry_at = now + self._backoff.next_delay()
 
@@ -668,9 +675,11 @@ class ClientSession:
         delay. Otherwise, later commands should run, because they may free some space. So a batch of one command fails,
         and a larger batch is resent immediately, one command at a time.
         """
-        was_alone = len(self._in_flight) == 1 and self.last_sent == first and not self._skipped_batches
+        was_alone = (
+            len(self._in_flight) == 1 and self.last_sent_sequence == first and not self._batches_replaced_by_no_ops
+        )
         self._requeue_refused(first, why, now, may_wait=may_wait)
-        if self._in_flight or (may_wait and not self._next_command_stops_waiting):
+        if self._in_flight or (may_wait and not self._next_command_stops_waiting_for_space):
             return []
         self._retry_at = inf
         if not was_alone:
@@ -687,8 +696,11 @@ class ClientSession:
         if stamp is None:
             return []
         self.keep_alive.record_response(stamp)
-        if self.is_suspect and self.keep_alive.confirmed_at + TIMESTAMP_ROUNDING_SECONDS >= self._suspected_at:
-            self._end_suspicion()
+        if (
+            self.may_have_expired
+            and self.keep_alive.confirmed_at + TIMESTAMP_ROUNDING_SECONDS >= self._possibly_expired_since
+        ):
+            self._clear_possibly_expired()
         self.is_bound = True
         return [KeepAliveConfirmed()]
 
@@ -718,12 +730,17 @@ class ClientSession:
 
     def _release_queries(self, now: float) -> list[ResultsReady]:
         held_from = self._first_no_op_sequence() if self.refusal_reason else inf
-        released, self._floor = self.queries.release_results(self._floor, self.events, now, held_from)
+        released, self._highest_result_index = self.queries.release_results(
+            self._highest_result_index, self.events, now, held_from
+        )
         return released
 
     def _first_no_op_sequence(self) -> float:
         """Return the lowest sequence number whose command was replaced by a no-op, or infinity if there is none."""
-        return next((batch.first for batch in chain(self._skipped_batches, self._in_flight) if batch.no_op_reason), inf)
+        return next(
+            (batch.first for batch in chain(self._batches_replaced_by_no_ops, self._in_flight) if batch.no_op_reason),
+            inf,
+        )
 
     def _on_query_refused(self, frame: bytes, now: float) -> list[SessionReport]:
         _, request, number = unpack(HEADER_QUERY_REFUSED, frame)
@@ -756,9 +773,9 @@ class ClientSession:
         outcomes: list[SessionReport] = []
         # Resend the queries that were held back behind no-ops, because no later response might arrive to release them.
         self.queries.shift_sequences(self._first_no_op_sequence(), 0)
-        for batch in chain(self._skipped_batches, self._in_flight):
+        for batch in chain(self._batches_replaced_by_no_ops, self._in_flight):
             if batch.results is not None:
-                self._floor = max(self._floor, batch.index)
+                self._highest_result_index = max(self._highest_result_index, batch.index)
                 resolved = ResultsReady(batch.tokens, batch.results, True, batch.index)
                 outcomes.append(_refusal_report(batch) if batch.no_op_reason else resolved)
             elif reason is None or batch.first < refused_from:
@@ -767,13 +784,13 @@ class ClientSession:
                 ended.refused += batch.tokens
             else:
                 ended.unsent += batch.tokens
-        failed = len(self._unsent_tokens) - (0 if self.is_closing else self._movable_count)
+        failed = len(self._unsent_tokens) - (0 if self.is_closing else self._carry_over_command_count)
         ended.unsent += self._unsent_tokens[:failed]
         outcomes.append(ended)
         operations = self._unsent_operations[failed:]
         tokens = self._unsent_tokens[failed:]
         # A query must still observe the moved commands that were submitted before it.
-        sequences = [max(0, group.sequence - self.last_sent - failed) for group in self.queries.groups]
+        sequences = [max(0, group.sequence - self.last_sent_sequence - failed) for group in self.queries.groups]
         self._reset_for_next_session()
         self._unsent_operations = operations
         self._unsent_tokens = tokens
@@ -782,32 +799,32 @@ class ClientSession:
         return outcomes
 
     def _reset_for_next_session(self) -> None:
-        self.id = self.ack = self.last_sent = self._resend_from = 0
+        self.id = self.ack = self.last_sent_sequence = self._resend_from_sequence = 0
         self.is_bound = False
         self.refusal_reason = ""
-        self._secret, self._nonce = b"", self._new_nonce(NONCE_BYTES)
-        self._floor = self.floor
+        self._secret, self._nonce = b"", self._generate_nonce(NONCE_BYTES)
+        self._highest_result_index = self.floor
         self.keep_alive, self.events = KeepAlive(self._timeout_ms / 1000), EventInbox()
         self._register_sent_at = inf
         self._retry_at = inf
         self._in_flight.clear()
-        self._skipped_batches = []
+        self._batches_replaced_by_no_ops = []
         self._in_flight_bytes = 0
-        self._end_suspicion()
+        self._clear_possibly_expired()
         self.queries.reset_sequences()
-        self._outbox = [self._register_frame()] if self.has_leader and not self.is_closing else []
+        self._outbox = [self._build_register_frame()] if self.has_leader and not self.is_closing else []
 
     # -- pending calls, for deadline checks ----------------------------------------------------------------------------
 
-    def sent_tokens(self) -> Iterator[list[Token]]:
+    def sent_tokens(self) -> Iterator[list[CallToken]]:
         """Return the tokens (in practice, futures) of the sent commands, as one list per batch.
 
         The caller may replace tokens in these lists.
         """
-        return (batch.tokens for batch in chain(self._skipped_batches, self._in_flight))
+        return (batch.tokens for batch in chain(self._batches_replaced_by_no_ops, self._in_flight))
 
     @property
-    def unsent_tokens(self) -> list[Token]:
+    def unsent_tokens(self) -> list[CallToken]:
         """The tokens (in practice, futures) of the unsent commands, in call order."""
         return self._unsent_tokens
 
@@ -815,11 +832,11 @@ class ClientSession:
         """Return the encoded operations of all unsent commands and all pending queries."""
         return chain(self._unsent_operations, self.queries.operations())
 
-    def withdraw(self, is_withdrawn: Callable[[Token], bool]) -> None:
+    def withdraw_unsent_commands(self, is_withdrawn: Callable[[CallToken], bool]) -> None:
         """Remove the unsent commands whose tokens satisfy `is_withdrawn`, so that they are never sent."""
         kept = [not is_withdrawn(token) for token in self._unsent_tokens]
-        self._movable_count = sum(kept[len(kept) - self._movable_count :])
-        first = self.last_sent + 1
+        self._carry_over_command_count = sum(kept[len(kept) - self._carry_over_command_count :])
+        first = self.last_sent_sequence + 1
         if self.refusal_reason and kept and not kept[0] and not self._in_flight:
             # The backoff applied to the refused command. The next command may be a removal, which needs no space.
             self._retry_at = inf
@@ -827,9 +844,9 @@ class ClientSession:
         self._unsent_operations = [each for each, is_kept in zip(self._unsent_operations, kept, strict=True) if is_kept]
         self._unsent_tokens = [each for each, is_kept in zip(self._unsent_tokens, kept, strict=True) if is_kept]
 
-    def drop_queries(self, is_done: Callable[[Token], bool], now: float) -> list[ResultsReady]:
+    def drop_queries(self, is_done: Callable[[CallToken], bool], now: float) -> list[ResultsReady]:
         """Drop the queries whose tokens satisfy `is_done`, and return the later results that this unblocks."""
-        self.queries.drop_done(is_done)
+        self.queries.drop_completed_groups(is_done)
         return self._release_queries(now)
 
     # -- direct mode ---------------------------------------------------------------------------------------------------
@@ -855,19 +872,21 @@ class ClientSession:
             or self.has_pending_calls
             or self._outbox
             or self.refusal_reason
-            or self.is_suspect
+            or self.may_have_expired
             or not self.is_bound
         ):
             return None
         self.is_in_direct_mode = True
-        return DirectSessionState(self.id, self.last_sent, self.queries.last_request, self.floor, self.events.index)
+        return DirectSessionState(
+            self.id, self.last_sent_sequence, self.queries.last_request_number, self.floor, self.events.index
+        )
 
     def leave_direct_mode(self, direct: DirectSessionState) -> None:
         """Take the session back from threads that bypassed the event loop, and adopt their counters from `direct`."""
         self.is_in_direct_mode = False
-        self.ack = self.last_sent = direct.sequence
-        self.queries.last_request = direct.request
-        self._floor = max(self._floor, direct.floor)
+        self.ack = self.last_sent_sequence = direct.sequence
+        self.queries.last_request_number = direct.request
+        self._highest_result_index = max(self._highest_result_index, direct.floor)
 
     def mark_call_as_sent(self, sent_at: float) -> None:
         """Mark the only pending call as sent, because its calling thread has already written it to the socket.
@@ -876,8 +895,8 @@ class ClientSession:
             sent_at: The earliest time at which the thread can have sent the frame.
         """
         self.take_commands(sent_at)
-        self._movable_count = 0
-        self.queries.take_frames(self.id, self.last_sent, self.floor, sent_at)
+        self._carry_over_command_count = 0
+        self.queries.take_frames(self.id, self.last_sent_sequence, self.floor, sent_at)
 
 
 def _refusal_report(batch: Batch) -> CommandsRefused:

@@ -27,7 +27,7 @@ from copycat.errors import (
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Transport, connection_error_reason
 from copycat.raft.client.client import RaftClient
-from copycat.raft.client.in_flight import ResultsReady, count_that_fits, encode_operation, resolve_futures
+from copycat.raft.client.in_flight import ResultsReady, count_operations_that_fit, encode_operation, resolve_futures
 from copycat.raft.client.submitter import CopycatFuture, PendingCall
 from copycat.raft.inquiry import request_status
 from copycat.raft.protocol.operations import ConsistencyLevel, ResultConverter, WireArguments
@@ -87,12 +87,12 @@ class StaleClient(RaftClient):
         last_response: That member's latest response, which shows how old its state is.
     """
 
-    source: str
+    source_member_id: str
     last_response: StaleAnswer
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
-        given = self._given_transport
+        given = self._user_transport
         self._transport: Transport = TcpTransport(tls=self._tls) if given is None else given
         self._read_tasks = TaskOwner("stale-reads")
         self._unsent_queries: list[tuple[bytes, PendingCall]] = []
@@ -119,7 +119,7 @@ class StaleClient(RaftClient):
         found: list[tuple[StaleAnswer, str, Address]] = []
         failures: dict[str, CopycatError] = {}
 
-        async def ask(address: Address) -> None:
+        async def probe_member(address: Address) -> None:
             try:
                 source, seen = await read_stale(self._transport, address, [], seconds)
             except CopycatError as error:
@@ -132,18 +132,18 @@ class StaleClient(RaftClient):
         try:
             async with asyncio.timeout(None) as deadline, asyncio.TaskGroup() as requests:
                 for member in self.members:
-                    requests.create_task(ask(member.endpoint))
+                    requests.create_task(probe_member(member.endpoint))
         except TimeoutError:
             pass  # do not wait for the remaining members
         if not found:
             raise _no_member_error(failures)
-        self.last_response, self.source, self._address = max(found, key=lambda each: each[0].index)
+        self.last_response, self.source_member_id, self._address = max(found, key=lambda each: each[0].index)
 
     async def close(self) -> None:
         """Close the client, and fail any pending queries. It is safe to call this twice."""
         await super().close()
         await self._read_tasks.close()
-        if self._transport is not self._given_transport:
+        if self._transport is not self._user_transport:
             await self._transport.close()
 
     def listen(self, target: int, instance: int, handler: object) -> None:
@@ -197,7 +197,7 @@ class StaleClient(RaftClient):
             at = 0
             while at < len(calls):
                 operations = [operation for operation, _ in calls[at : at + QUERIES_PER_REQUEST_MAX]]
-                count = count_that_fits(operations, QUERIES_PER_REQUEST_MAX)
+                count = count_operations_that_fit(operations, QUERIES_PER_REQUEST_MAX)
                 await self._run_batch(operations[:count], [future for _, future in calls[at : at + count]])
                 at += count
         finally:
@@ -211,7 +211,7 @@ class StaleClient(RaftClient):
         try:
             _, answer = await read_stale(self._transport, self._address, operations, max(left, 0.0))
             if answer.index < self.last_response.index:
-                raise ConnectError(f"{self.source} has restarted, and its state is now older: read again")
+                raise ConnectError(f"{self.source_member_id} has restarted, and its state is now older: read again")
         except CopycatError as error:
             _fail_futures(futures, error)
             return

@@ -28,8 +28,8 @@ class Candidate(Struct, kw_only=True):
         is_pre_vote: Whether this is the pre-vote, rather than the election that follows it.
         is_leadership_transfer: Whether the previous leader requested this election.
         granted: The members that granted the request. It is a set, so that a duplicate response counts once.
-        refused: The members that refused their vote.
-        is_lost: Whether this election can no longer be won.
+        refusing_voters: The members that refused their vote.
+        is_election_lost: Whether this election can no longer be won.
     """
 
     name: str = "candidate"
@@ -37,8 +37,8 @@ class Candidate(Struct, kw_only=True):
     is_pre_vote: bool
     is_leadership_transfer: bool = False
     granted: set[str] = set()
-    refused: set[str] = set()
-    is_lost: bool = False
+    refusing_voters: set[str] = set()
+    is_election_lost: bool = False
 
 
 def start_pre_vote(raft: Raft) -> None:
@@ -58,7 +58,7 @@ def start_election(raft: Raft, *, is_leadership_transfer: bool = False) -> None:
     """
     raft.campaign()
     if is_leadership_transfer:
-        raft.transfer_term = raft.term
+        raft.leadership_transfer_term = raft.term
     raft.become(Candidate(deadline_ms=raft.now, is_pre_vote=False, is_leadership_transfer=is_leadership_transfer))
     raft.reset_election_timer()
 
@@ -133,7 +133,7 @@ def on_vote_response(raft: Raft, role: Candidate, member: str, response: VoteRes
         raft.peer_acknowledgements[member] = Acknowledgement(raft.term, 0, True)
         become_leader_if_elected(raft, role)
     else:
-        role.refused.add(member)
+        role.refusing_voters.add(member)
         retry_early_if_lost(raft, role)
 
 
@@ -143,8 +143,10 @@ def retry_early_if_lost(raft: Raft, role: Candidate) -> None:
     After a split vote, no member leads this term, so there is no reason to wait for the full timeout. If another
     candidate has won after all, its first message arrives within one heartbeat interval.
     """
-    if not role.is_lost and len(raft.voters) - len(role.refused | raft.dead_members) < quorum_size(len(raft.voters)):
-        role.is_lost = True
+    if not role.is_election_lost and len(raft.voters) - len(role.refusing_voters | raft.dead_members) < quorum_size(
+        len(raft.voters)
+    ):
+        role.is_election_lost = True
         raft.election_backoff_until_ms = raft.now
         role.deadline_ms = min(role.deadline_ms, raft.now + int(raft.config.heartbeat_ms * (1 + raft.random())))
 

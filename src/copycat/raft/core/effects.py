@@ -84,7 +84,7 @@ class Replicate(Struct, kw_only=True):
     first_index: int
     last_index: int
     commit_index: int
-    log_index: int
+    leader_last_index: int
     round: int
     lease_ms: int
     echo_ms: int

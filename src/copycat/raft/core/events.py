@@ -77,7 +77,7 @@ class RollbackDetected(Struct):
     term: int
 
 
-class LogAnnounced(Struct):
+class PeerLogEndReported(Struct):
     """A peer that could become leader has reported the term and index of its last log entry in its handshake."""
 
     member: str
@@ -174,7 +174,7 @@ class Unreachable(Struct):
     """
 
     member: str
-    refused: bool
+    is_connection_refused: bool
 
 
 class PeerActivity(Struct):
@@ -198,7 +198,7 @@ Event = (
     | Persisted
     | FaultMarkerCleared
     | RollbackDetected
-    | LogAnnounced
+    | PeerLogEndReported
     | DiskSpaceChanged
     | Applied
     | CommitAwaited

@@ -33,7 +33,7 @@ def is_own_disk_full(raft: Raft) -> bool:
     return raft.member_id in raft.full_disk_members
 
 
-def follows_dropped_entries(raft: Raft, role: Follower, request: Append) -> bool:
+def continues_after_dropped_entries(raft: Raft, role: Follower, request: Append) -> bool:
     """Return whether `request` continues after entries that this member dropped because its disk is full.
 
     In that case the local log matches the leader's log, but ends before the append's previous index.
@@ -60,7 +60,7 @@ def record_disk_state(raft: Raft, member: str, response: AppendResponse) -> None
         raft.full_disk_members.discard(member)
 
 
-def find_full_followers(raft: Raft, role: Leader) -> tuple[list[str], bool]:
+def find_followers_with_full_disk(raft: Raft, role: Leader) -> tuple[list[str], bool]:
     """Return the followers that cannot store entries, and whether they keep the leader from reaching a quorum."""
     names = [
         name
@@ -71,7 +71,9 @@ def find_full_followers(raft: Raft, role: Leader) -> tuple[list[str], bool]:
         return names, False
     since = raft.now - raft.config.election_timeout_ms
     storing_voters = [
-        name for name in raft.other_voters if name not in names and role.members[name].contact_ms >= since
+        name
+        for name in raft.other_voters
+        if name not in names and role.members[name].acknowledged_round_sent_ms >= since
     ]
     return names, len(storing_voters) + raft.is_voter < quorum_size(len(raft.voters)) and not {*names}.isdisjoint(
         raft.other_voters

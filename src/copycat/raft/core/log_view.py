@@ -57,7 +57,7 @@ class LogView:
     def truncate_after(self, index: int) -> None:
         """Drop the blocks after `index`, which must be the last index of a block."""
         keep = bisect_right(self._first_indexes, index)
-        check(self.boundary_at_or_below(index) == index, "truncation must fall between blocks", index)
+        check(self.block_end_at_or_below(index) == index, "truncation must fall between blocks", index)
         for column in (self._first_indexes, self._terms, self._chains, self._sizes):
             del column[keep:]
         self.last_index = index
@@ -103,7 +103,7 @@ class LogView:
         block = bisect_right(self._first_indexes, index) - 1
         return self._chains[block] if block >= 0 and self._block_last_index(block) == index else None
 
-    def boundary_at(self, index: int) -> tuple[int, int] | None:
+    def term_and_chain_at_block_end(self, index: int) -> tuple[int, int] | None:
         """Return the term and running checksum of the block that ends at `index`, or None if no block ends there."""
         firsts = self._first_indexes
         if index == self.last_index and firsts:  # fast path for the common case
@@ -114,7 +114,7 @@ class LogView:
         end = firsts[block + 1] - 1 if block + 1 < len(firsts) else self.last_index
         return (self._terms[block], self._chains[block]) if block >= 0 and end == index else None
 
-    def boundary_at_or_below(self, index: int) -> int:
+    def block_end_at_or_below(self, index: int) -> int:
         """Return the highest index at or below `index` at which a block ends, or `base_index` if there is none."""
         if index >= self.last_index:
             return self.last_index
@@ -135,7 +135,7 @@ class LogView:
             self._first_indexes[bisect_left(self._terms, self._terms[bisect_right(self._first_indexes, index) - 1])] - 1
         )
 
-    def span_within_size(self, first_index: int, size_max: int) -> tuple[int, int]:
+    def blocks_within_size(self, first_index: int, size_max: int) -> tuple[int, int]:
         """Return the last index and total size of the blocks from `first_index` on that fit in `size_max` bytes.
 
         The first block is always included, even if it is larger than `size_max`.

@@ -62,7 +62,7 @@ class FlowControl(Struct):
     in_transit_bytes: int = 0
     idle_rtt_ms: int = 0
     acknowledged_round: int = 0
-    _transit_ms: int = 100
+    _queueing_delay_max_ms: int = 100
     _bytes_since_confirm_request: int = 0  # bytes sent since the last append that requested confirmation
     _delivered_bytes: int = 0  # total bytes known to have arrived
     _delivered_at_ms: int = 0  # time of the last confirmation, or of the first send on an idle link
@@ -139,7 +139,7 @@ class FlowControl(Struct):
         elif delivered_bytes <= SMALL_MESSAGE_BYTES and delay_ms > self.idle_rtt_ms:  # the link may have become slower
             self.idle_rtt_ms += (delay_ms - self.idle_rtt_ms + 7) // 8
         self._last_bytes_per_ms = bytes_per_ms = max(delivered_bytes / max(elapsed_ms, 1), BYTES_PER_MS_MIN)
-        self._transit_ms = transit_ms
+        self._queueing_delay_max_ms = transit_ms
         is_late = delay_ms > transit_ms + self.idle_rtt_ms
         self._set_bandwidth(bytes_per_ms if is_late else max(bytes_per_ms, self.bytes_per_ms))
         if is_late or (delivered_bytes > SMALL_MESSAGE_BYTES and 2 * bytes_per_ms >= self.bytes_per_ms):
@@ -147,7 +147,9 @@ class FlowControl(Struct):
 
     def _set_bandwidth(self, bytes_per_ms: float) -> None:
         self.bytes_per_ms = bytes_per_ms
-        self.window_bytes = max(int(bytes_per_ms * (self._transit_ms + self.idle_rtt_ms)), SMALL_MESSAGE_BYTES)
+        self.window_bytes = max(
+            int(bytes_per_ms * (self._queueing_delay_max_ms + self.idle_rtt_ms)), SMALL_MESSAGE_BYTES
+        )
 
     @property
     def available_bytes(self) -> int:
@@ -160,7 +162,8 @@ class Progress(Struct, kw_only=True):
 
     Attributes:
         next_index: The index of the next entry to send. It is always greater than `match_index`.
-        contact_ms: The send time of the latest round that the follower acknowledged, never the time of the response.
+        acknowledged_round_sent_ms: The send time of the latest round that the follower acknowledged, never the time of
+            the response.
         match_index: The highest index that the follower has verified and stored durably. It decreases only if the
             follower loses acknowledged entries.
         is_recovering: Whether the follower has lost acknowledged entries and is catching up.
@@ -176,7 +179,7 @@ class Progress(Struct, kw_only=True):
     """
 
     next_index: int
-    contact_ms: int
+    acknowledged_round_sent_ms: int
     match_index: int = 0
     probing: bool = True
     probe_sent: bool = False
@@ -279,7 +282,7 @@ def followers_to_update(raft: Raft, role: Leader) -> list[str]:
     ]
 
 
-def all_have_commit_index(raft: Raft, role: Leader) -> bool:
+def is_commit_index_sent_to_all(raft: Raft, role: Leader) -> bool:
     """Return whether every reachable follower has been sent the current commit index."""
     for progress in role.members.values():
         if progress.reachable and progress.sent_commit_index < raft.commit_index:
@@ -325,13 +328,13 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, heartbeat
         previous = last = first - 1
         size = 0
         if sendable and first <= log.last_index:
-            last, size = log.span_within_size(first, min(config.append_bytes_max, sendable))
+            last, size = log.blocks_within_size(first, min(config.append_bytes_max, sendable))
             progress.record_sent(last, size)
         # A confirmation is sent on arrival, before the flush, and so reopens the flow-control window sooner.
         must_confirm = confirm or (
             2 * progress.inflight_bytes >= progress.flow.window_bytes and progress.flow.needs_confirmation(size)
         )
-        boundary = log.boundary_at(previous)
+        boundary = log.term_and_chain_at_block_end(previous)
         if boundary is None:
             raise broken("an append must follow a block", previous)
         progress.flow.record_append(size, role.round, raft.now, confirm=must_confirm)
@@ -345,9 +348,9 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, heartbeat
                 first_index=first,
                 last_index=last,
                 commit_index=raft.commit_index,
-                log_index=log.last_index,
+                leader_last_index=log.last_index,
                 round=role.round,
-                lease_ms=config.lease_ms if role.round >= role.lease_round else 0,
+                lease_ms=config.lease_ms if role.round >= role.first_lease_round else 0,
                 echo_ms=progress.echo_ms if is_fresh else 0,
                 confirm=must_confirm,
                 has_committed_in_term=raft.commit_index >= role.first_index,

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 INITIAL_WINDOW_BYTES = 16 << 10  # for a link of unknown speed: 64 ms at 2 Mbit/s
 QUEUEING_DELAY_MS_MAX = 50  # tolerated delay beyond the shortest round trip: half a heartbeat
-RTT_MS_PER_CHUNK = 10  # one more chunk may be in flight for each such span of round-trip time
+RTT_MS_PER_INFLIGHT_CHUNK = 10  # one more chunk may be in flight for each such span of round-trip time
 INFLIGHT_CHUNKS_MAX = 32
 
 # After this many attempts without progress, the leader backs off and stops retaining entries for the follower.
@@ -71,7 +71,7 @@ class SendWindow(Struct):
     @property
     def window_chunks(self) -> int:
         """The number of chunks that may be in flight at once."""
-        return min(self.chunks_max, 1 + (self.shortest_rtt_ms or 0) // RTT_MS_PER_CHUNK)
+        return min(self.chunks_max, 1 + (self.shortest_rtt_ms or 0) // RTT_MS_PER_INFLIGHT_CHUNK)
 
     def chunk_bytes(self, bytes_max: int) -> int:
         return max(1, min(bytes_max, max(INITIAL_WINDOW_BYTES, self.window_bytes // min(self.window_chunks, 4))))
@@ -223,7 +223,7 @@ def on_snapshot_taken(raft: Raft, role: Leader | None, event: SnapshotTaken) -> 
             progress.outgoing_snapshot for progress in role.members.values() if progress.outgoing_snapshot is not None
         ]
         index = min([index, *(each.snapshot.index for each in transfers if each.retains_log_entries(raft.now))])
-    index = raft.log.boundary_at_or_below(index)
+    index = raft.log.block_end_at_or_below(index)
     if index <= raft.log.base_index:
         return
     raft.log.discard_to(index)

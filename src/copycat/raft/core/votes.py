@@ -41,7 +41,7 @@ def on_vote_request(raft: Raft, member: str, request: VoteRequest) -> None:
     if request.term > raft.term and may_vote:
         raft.adopt_term(request.term)
         if request.is_leadership_transfer:
-            raft.transfer_term = request.term
+            raft.leadership_transfer_term = request.term
     is_free = request.term == raft.term and raft.vote in ("", member)
     if not (may_vote and is_free and can_vote_for(raft, request)):
         raft.send(member, VoteResponse(term=raft.term, granted=False))

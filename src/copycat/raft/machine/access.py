@@ -45,9 +45,9 @@ from copycat.raft.protocol.rights import (
     describe_scope,
     format_admin_command,
     format_rights,
-    full_name,
     is_superuser,
     normalize_serial,
+    qualified_user_name,
     quota_key,
     quote_unprintable,
     validate_quota,
@@ -82,7 +82,7 @@ class ProtectedResource(Protocol):
     path: str
 
     @property
-    def needs(self) -> dict[int, int]: ...
+    def required_rights(self) -> dict[int, int]: ...
 
 
 class UserRights(Struct, eq=False):
@@ -96,7 +96,7 @@ class UserRights(Struct, eq=False):
         targets: The state machines that operations can address, by target id.
         record_refusal: Called with the user's name, the required rights and the path when a check fails.
         is_enforced: False in WATCH mode, in which failed checks are recorded but not refused.
-        allowed_keys: The cache of operation keys that `allows_all` has accepted.
+        allowed_keys: The cache of operation keys that `authorize_all` has accepted.
     """
 
     name: str
@@ -161,7 +161,7 @@ class UserRights(Struct, eq=False):
             path.startswith(below) and self.can_see_path(path) for path in self.grants
         )
 
-    def allows_all(self, keys: Iterable[OperationKey]) -> bool:
+    def authorize_all(self, keys: Iterable[OperationKey]) -> bool:
         """Return whether the user may run operations with all of the given keys, and cache the allowed keys.
 
         The result is also False if an addressed state machine does not exist yet. The caller then checks each operation
@@ -169,14 +169,14 @@ class UserRights(Struct, eq=False):
         """
         for kind in keys:
             target = self.targets.get(kind[0])
-            if target is None or not self.authorize(target.needs.get(kind[2], Right.WRITE), target.path):
+            if target is None or not self.authorize(target.required_rights.get(kind[2], Right.WRITE), target.path):
                 return False
             if len(self.allowed_keys) >= CACHED_KEYS_MAX:
                 self.allowed_keys.clear()
             self.allowed_keys.add(kind)
         return True
 
-    def refusal(self, operation: WireOperation) -> OperationFailure | None:
+    def refusal_for(self, operation: WireOperation) -> OperationFailure | None:
         """Return the failure with which `operation` is refused, or None if the user may run it.
 
         If the user has no right at all to the resource, the failure says that the resource does not exist.
@@ -184,7 +184,7 @@ class UserRights(Struct, eq=False):
         target = self.targets.get(operation[0])
         if target is None:
             return None
-        needed = target.needs.get(operation[2], Right.WRITE)
+        needed = target.required_rights.get(operation[2], Right.WRITE)
         if self.authorize(needed, target.path):
             return None
         # A server's single state machine has no path, and its existence is no secret.
@@ -243,30 +243,30 @@ class Refusals(Derived):
     """
 
     def __init__(self) -> None:
-        self._by_name: dict[str, dict[RefusalRecord, int]] = {}
-        self._count = 0
+        self._times_by_user: dict[str, dict[RefusalRecord, int]] = {}
+        self._distinct_count = 0
         self.total_count = 0
 
     def record(self, refusal: RefusalRecord, now_ms: int) -> None:
         """Record that `refusal` occurred at `now_ms`, replacing any earlier occurrence of the same refusal."""
         self.total_count += 1
-        of_user = self._by_name.setdefault(refusal.name, {})
-        self._count += of_user.pop(refusal, None) is None
+        of_user = self._times_by_user.setdefault(refusal.name, {})
+        self._distinct_count += of_user.pop(refusal, None) is None
         of_user[refusal] = now_ms
-        if self._count > REFUSALS_MAX:
-            most = max(self._by_name.values(), key=len)
+        if self._distinct_count > REFUSALS_MAX:
+            most = max(self._times_by_user.values(), key=len)
             del most[next(iter(most))]
-            self._count -= 1
+            self._distinct_count -= 1
 
     def latest(self) -> list[tuple[int, RefusalRecord]]:
         """Return each distinct refusal with the time of its latest occurrence, oldest first."""
-        found = [(time, refusal) for of_user in self._by_name.values() for refusal, time in of_user.items()]
+        found = [(time, refusal) for of_user in self._times_by_user.values() for refusal, time in of_user.items()]
         return sorted(found, key=itemgetter(0))
 
     def clear(self) -> None:
         """Remove all recorded refusals."""
-        self._by_name.clear()
-        self._count = 0
+        self._times_by_user.clear()
+        self._distinct_count = 0
 
 
 ATTEMPT_LENGTH_MAX: Final = 200
@@ -288,7 +288,7 @@ Client operations cannot address this state machine.
 SET_SESSION_OWNER: Final = "own"
 """The internal admin command with which the leader records the owner of a session in the log."""
 
-UNRESTRICTED_WHILE_OFF: Final = frozenset(
+COMMANDS_OPEN_WHILE_PERMISSIONS_OFF: Final = frozenset(
     {AdminCommand.MEMBERS, AdminCommand.BACKUP, AdminCommand.END_SESSION, AdminCommand.QUOTA, AdminCommand.QUOTAS}
 )
 """The admin commands that any caller may run until permissions are turned on."""
@@ -334,8 +334,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.is_used = False
         self.mode = Mode.OFF.value
         self.grants: dict[str, dict[str, int]] = {}  # by user and path; replaced, never mutated
-        self.revoked: dict[str, str] = {}  # user name by certificate serial number
-        self.revoked_earlier: dict[str, list[str]] = {}  # further users for whom a serial number is revoked
+        self.revoked_user_by_serial: dict[str, str] = {}  # user name by certificate serial number
+        self.earlier_revoked_users_by_serial: dict[
+            str, list[str]
+        ] = {}  # further users for whom a serial number is revoked
         self.owners: dict[int, Caller] = {}  # by session
         self.evicted_sessions: set[int] = set()  # sessions to which no leader responds any more
         # Whether etcd clients need a right even though no user has one at the etcd path.
@@ -366,17 +368,21 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     def is_revoked(self, caller: Caller) -> bool:
         """Return whether the caller's certificate has been revoked."""
-        return caller.serial in self.revoked and caller.name in self.users_revoked_for(caller.serial)
+        return caller.serial in self.revoked_user_by_serial and caller.name in self.users_revoked_for(caller.serial)
 
     def users_revoked_for(self, serial: str) -> list[str]:
         """Return the users for whom this certificate serial number is revoked.
 
         There can be several, because two certificate authorities may issue the same number.
         """
-        return [*self.revoked_earlier.get(serial, ()), self.revoked[serial]] if serial in self.revoked else []
+        return (
+            [*self.earlier_revoked_users_by_serial.get(serial, ()), self.revoked_user_by_serial[serial]]
+            if serial in self.revoked_user_by_serial
+            else []
+        )
 
     @property
-    def rules_index(self) -> int:
+    def permissions_changed_index(self) -> int:
         """The log index of the last change to the permission mode, grants or revocations, or 0 if there was none.
 
         If that change is no longer in the bounded history of admin commands, this is the index of the oldest command in
@@ -397,14 +403,14 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return not self.is_revoked(caller) and (is_superuser(caller.name) or bool(granted & right))
 
     @property
-    def is_etcd_closed(self) -> bool:
+    def etcd_requires_rights(self) -> bool:
         """Whether etcd clients need a right to access their keys.
 
         They need one from the first grant on the etcd path until an administrator opens etcd to all callers again.
         """
         return self.etcd_stays_closed or any(ETCD_PATH in granted for granted in self.grants.values())
 
-    def is_owner(self, session_id: int, caller: Caller) -> bool:
+    def may_use_session(self, session_id: int, caller: Caller) -> bool:
         """Return whether the session belongs to the caller, or has no owner yet."""
         owner = self.owners.get(session_id)
         return owner is None or owner.name == caller.name
@@ -433,7 +439,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     def set_owner(self, session: ServerSession, caller: Caller) -> None:
         """Record `caller` as the owner of an unowned session, or update the certificate of the existing owner."""
-        if self.is_owner(session.id, caller):
+        if self.may_use_session(session.id, caller):
             self.is_used = True
             self.owners[session.id] = caller
             self.assign_rights(session)
@@ -451,7 +457,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         """
         enders = {act[5][0]: act[2] for act in self.admin_history if act[4] == AdminCommand.END_SESSION and act[5]}
 
-        def why(session_id: int) -> str:
+        def eviction_reason(session_id: int) -> str:
             owner = self.owners.get(session_id, UNKNOWN_CALLER)
             if session_id in enders:
                 return f"{quote_unprintable(enders[session_id]) or 'an operator'} ended it"
@@ -459,7 +465,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
                 return f"certificate {owner.serial} of {quote_unprintable(owner.name)} is revoked"
             return f"{quote_unprintable(owner.name) or 'its user'} has lost a right, or permissions were turned on"
 
-        return why
+        return eviction_reason
 
     def _evict_sessions(self, matches: Callable[[Caller], bool]) -> None:
         """Evict the sessions whose owner satisfies `matches`, so that leaders stop responding to them."""
@@ -477,7 +483,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         Returns:
             `(failure, None)` if the command was refused or is invalid, otherwise `(None, result)`.
         """
-        if refusal := self._refusal(act, caller, arguments):
+        if refusal := self._admin_command_refusal(act, caller, arguments):
             return refusal, None
         was_used, self.is_used = self.is_used, self.is_used or act not in READ_ONLY_COMMANDS
         try:
@@ -492,14 +498,14 @@ class AccessMachine(StateMachine, name="copycat.access"):
                 self.admin_history = [*self.admin_history[1 - ADMIN_HISTORY_MAX :], record]
         return None, found
 
-    def _refusal(self, act: str, caller: Caller, arguments: AdminArguments) -> OperationFailure | None:
+    def _admin_command_refusal(self, act: str, caller: Caller, arguments: AdminArguments) -> OperationFailure | None:
         rights = self.rights_of(caller)
-        if self.is_administrator(caller) or (rights is None and act in UNRESTRICTED_WHILE_OFF):
+        if self.is_administrator(caller) or (rights is None and act in COMMANDS_OPEN_WHILE_PERMISSIONS_OFF):
             return None
         if act == AdminCommand.BACKUP and self._has_cluster_right(caller, Right.BACKUP):
             return None
         self.refusals.record(admin_refusal_record(caller, act, arguments), self._now_ms())
-        if rights is not None and not rights.is_enforced and act in UNRESTRICTED_WHILE_OFF:
+        if rights is not None and not rights.is_enforced and act in COMMANDS_OPEN_WHILE_PERMISSIONS_OFF:
             return None
         who = caller.name or "a caller without a certificate"
         message = f"{who} may not do this: members, user admin, and who has the right to administer may"
@@ -551,7 +557,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
             self._evict_sessions(lambda owner: owner.name == name)
         self.refresh_session_rights()
 
-    def _open_etcd(self) -> None:
+    def _open_etcd_to_all(self) -> None:
         """Admit etcd clients without any right again, as before the first grant on the etcd path."""
         if users := [name for name, granted in self.grants.items() if ETCD_PATH in granted]:
             raise ConfigurationError(
@@ -564,8 +570,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
         serial = _validate_serial(serial)
         others = [each for each in self.users_revoked_for(serial) if each != name]
         if others and self._has_level(Level.REVOCATIONS_KEPT):
-            self.revoked_earlier = {**self.revoked_earlier, serial: others}
-        self.revoked = {**self.revoked, serial: name}
+            self.earlier_revoked_users_by_serial = {**self.earlier_revoked_users_by_serial, serial: others}
+        self.revoked_user_by_serial = {**self.revoked_user_by_serial, serial: name}
         self._evict_sessions(self.is_revoked)
         self.refresh_session_rights()
 
@@ -613,16 +619,16 @@ class AccessMachine(StateMachine, name="copycat.access"):
     def _show_quotas(self) -> dict[str, dict[str, list[int]]]:
         return {"quotas": {team: list(quota) for team, quota in self.quotas.items()}}
 
-    def _show(self) -> JsonObject:
-        found = {"mode": self.mode, "grants": self.grants, "revoked": self.revoked}
-        if self.revoked_earlier:
-            found["revoked_earlier"] = self.revoked_earlier
+    def _show_permissions(self) -> JsonObject:
+        found = {"mode": self.mode, "grants": self.grants, "revoked": self.revoked_user_by_serial}
+        if self.earlier_revoked_users_by_serial:
+            found["revoked_earlier"] = self.earlier_revoked_users_by_serial
         return {**found, "etcd_stays_closed": True} if self.etcd_stays_closed else found
 
-    def _log(self) -> JsonObject:
+    def _show_audit_log(self) -> JsonObject:
         return {"mode": self.mode, "acts": self.admin_history}
 
-    def _audit_only(self, *_arguments: str | int) -> None:
+    def _ignore_audit_only_command(self, *_arguments: str | int) -> None:
         """Do nothing, for an admin command that the log records only for auditing.
 
         The server performs such a command itself, outside the state machine, once the command is in the log.
@@ -647,18 +653,18 @@ class AccessMachine(StateMachine, name="copycat.access"):
         rows = ((session_id, *owner, session_id in left) for session_id, owner in owners.items())
         parts = iter(lambda: [each for row in islice(rows, _SESSIONS_PER_PART) for each in row], [])
         quotas = self._show_quotas()["quotas"]
-        later = [quotas, self.etcd_stays_closed, self.revoked_earlier]
+        later = [quotas, self.etcd_stays_closed, self.earlier_revoked_users_by_serial]
         while later and not later[-1]:  # earlier releases must get exactly the fields that they write
             later.pop()
-        return chain([[self.mode, self.grants, self.revoked, self.admin_history, *later]], parts)
+        return chain([[self.mode, self.grants, self.revoked_user_by_serial, self.admin_history, *later]], parts)
 
     def restore(self, parts: SnapshotParts) -> None:
         """Load the state from the parts that `snapshot` returned. The sessions must already be restored."""
         rows = iter(parts)
-        self.mode, self.grants, self.revoked, self.admin_history, *later = next(rows)
+        self.mode, self.grants, self.revoked_user_by_serial, self.admin_history, *later = next(rows)
         self.quotas = {team: Quota(*numbers) for team, numbers in later[0].items()} if later else {}
         self.etcd_stays_closed = len(later) > 1 and later[1]
-        self.revoked_earlier = later[2] if len(later) > 2 else {}
+        self.earlier_revoked_users_by_serial = later[2] if len(later) > 2 else {}
         for part in rows:
             fields = iter(part)
             for session_id, name, serial, is_left in zip(*[fields] * 4, strict=True):
@@ -679,7 +685,7 @@ NAME_BYTES_MAX: Final = 200
 def _validate_user_name(user: str) -> str:
     if type(user) is not str or not user or len(user.encode()) > NAME_BYTES_MAX:
         raise ConfigurationError(f"a user's name is a text of 1 to {NAME_BYTES_MAX} bytes, not {user!r:.50}")
-    return full_name(user)
+    return qualified_user_name(user)
 
 
 PATH_BYTES_MAX: Final = 512
@@ -706,12 +712,12 @@ ADMIN_COMMAND_HANDLERS: dict[str, Callable[..., JsonObject | None]] = {
     AdminCommand.REVOKE: AccessMachine._revoke,
     AdminCommand.REVOKE_CERTIFICATE: AccessMachine._revoke_certificate,
     AdminCommand.MODE: AccessMachine._set_mode,
-    AdminCommand.SHOW: AccessMachine._show,
-    AdminCommand.LOG: AccessMachine._log,
+    AdminCommand.SHOW: AccessMachine._show_permissions,
+    AdminCommand.LOG: AccessMachine._show_audit_log,
     AdminCommand.END_SESSION: AccessMachine._end_session,
     AdminCommand.QUOTA: AccessMachine._set_quota,
     AdminCommand.QUOTAS: AccessMachine._show_quotas,
-    AdminCommand.OPEN_ETCD: AccessMachine._open_etcd,
-    AdminCommand.MEMBERS: AccessMachine._audit_only,
-    AdminCommand.BACKUP: AccessMachine._audit_only,
+    AdminCommand.OPEN_ETCD: AccessMachine._open_etcd_to_all,
+    AdminCommand.MEMBERS: AccessMachine._ignore_audit_only_command,
+    AdminCommand.BACKUP: AccessMachine._ignore_audit_only_command,
 }

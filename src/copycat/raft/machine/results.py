@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from copycat.raft.protocol.entries import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, SPLIT_RESULTS_BYTES_MAX
-from copycat.raft.protocol.operations import OperationFailure, Oversized
+from copycat.raft.protocol.operations import OperationFailure, OversizedValue
 
-SCALARS: Final = frozenset({type(None), bool, int, float})
+SCALAR_RESULT_TYPES: Final = frozenset({type(None), bool, int, float})
 """The result types whose encoding takes at most nine bytes."""
 
 
@@ -33,30 +33,37 @@ class ResultBudget:
         next_result_bytes_max: The size in bytes above which the next result is too large.
     """
 
-    __slots__ = ("_are_queries", "_count", "_size", "measure", "size_max", "untracked_length_max")
+    __slots__ = (
+        "_is_query_batch",
+        "_operation_count",
+        "_total_bytes",
+        "measure_result_bytes",
+        "next_result_bytes_max",
+        "untracked_length_max",
+    )
 
-    measure: Callable[[Any], int]
+    measure_result_bytes: Callable[[Any], int]
 
     def __init__(self) -> None:
-        self._are_queries = False
-        self._count = 1
-        self._size = 0
+        self._is_query_batch = False
+        self._operation_count = 1
+        self._total_bytes = 0
         self.untracked_length_max = RESULTS_BYTES_MAX
-        self.size_max = RESULT_BYTES_MAX
+        self.next_result_bytes_max = RESULT_BYTES_MAX
 
     def start_batch(self, count: int, are_queries: bool) -> None:
         """Start tracking the result sizes of a batch of `count` operations."""
-        self._are_queries = are_queries
-        self._count = count
+        self._is_query_batch = are_queries
+        self._operation_count = count
         self.untracked_length_max = RESULTS_BYTES_MAX // count
 
     def finish_batch(self) -> bool:
         """Reset the budget, and return whether the batch's results are known to exceed RESULTS_BYTES_MAX in total."""
-        size = self._size
-        self._count = 1
-        self._size = 0
+        size = self._total_bytes
+        self._operation_count = 1
+        self._total_bytes = 0
         self.untracked_length_max = RESULTS_BYTES_MAX
-        self.size_max = RESULT_BYTES_MAX
+        self.next_result_bytes_max = RESULT_BYTES_MAX
         return size > RESULTS_BYTES_MAX
 
     def add(self, result: Any) -> Any:
@@ -67,7 +74,7 @@ class ResultBudget:
                 operations must not be able to change it.
 
         Returns:
-            The result, or an `Oversized` placeholder if the result is too large regardless of the batch's other
+            The result, or an `OversizedValue` placeholder if the result is too large regardless of the batch's other
             results.
 
         Raises:
@@ -75,11 +82,11 @@ class ResultBudget:
         """
         if len(result.message if result.__class__ is OperationFailure else result) <= self.untracked_length_max:
             return result
-        size = self.measure(result)
-        if self._count > 1:
-            self._size += size
-            if self._are_queries and self._size > RESULTS_BYTES_MAX:
+        size = self.measure_result_bytes(result)
+        if self._operation_count > 1:
+            self._total_bytes += size
+            if self._is_query_batch and self._total_bytes > RESULTS_BYTES_MAX:
                 raise AnswerTooLargeError
-            if self._size > SPLIT_RESULTS_BYTES_MAX:
-                self.size_max = SPLIT_RESULTS_BYTES_MAX // self._count
-        return Oversized(size) if size > self.size_max else result
+            if self._total_bytes > SPLIT_RESULTS_BYTES_MAX:
+                self.next_result_bytes_max = SPLIT_RESULTS_BYTES_MAX // self._operation_count
+        return OversizedValue(size) if size > self.next_result_bytes_max else result

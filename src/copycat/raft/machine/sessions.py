@@ -28,7 +28,7 @@ class Results(NamedTuple):
     """The encoded results of consecutive commands of one session, in the form in which they are stored and sent.
 
     Attributes:
-        first: The sequence number of the first command.
+        first_sequence: The sequence number of the first command.
         count: The number of commands.
         index: The log index of the last command.
         event_index: The log index of the latest event that had been published to the session at that point.
@@ -36,7 +36,7 @@ class Results(NamedTuple):
     """
 
     session: int
-    first: int
+    first_sequence: int
     count: int  # type: ignore[assignment]  # shadows tuple.count, which is not needed here
     index: int  # type: ignore[assignment]  # shadows tuple.index
     event_index: int
@@ -61,9 +61,9 @@ class ServerSession:
     __slots__ = (
         "_state",
         "ack",
-        "activity_index",
         "events",
         "id",
+        "last_activity_index",
         "level",
         "name",
         "nonce",
@@ -89,7 +89,7 @@ class ServerSession:
         self.used_targets: set[int] | frozenset[int] = frozenset()
         self.sequence = 0
         self.ack = 0
-        self.activity_index = session_id
+        self.last_activity_index = session_id
         self.stored_results: list[Results] = []  # a list, because even an empty deque would double a session's size
         self.events: EventQueue | None = None  # created when the first event is published
         self.rights: UserRights | None = None  # the owner's rights, set by `access`; None means unrestricted
@@ -137,7 +137,7 @@ class ServerSession:
         Dropped events count as well. The client waits for events up to this index, and so also waits for the GAP event
         that reports the dropped events.
         """
-        return 0 if self.events is None else self.events.missed_index or self.events.index
+        return 0 if self.events is None else self.events.last_dropped_index or self.events.index
 
     def create_event_queue(self) -> "EventQueue":
         """Create and return the session's event queue."""
@@ -168,7 +168,7 @@ class ServerSession:
             self.ack = ack
             known = 0
             for run in self.stored_results:
-                if run.first + run.count - 1 > ack:
+                if run.first_sequence + run.count - 1 > ack:
                     break
                 known += 1
             del self.stored_results[:known]
@@ -178,7 +178,7 @@ class ServerSession:
         if first != self.sequence + 1:
             raise broken("sequences are executed in order", self.id, first, self.sequence)
         self.sequence = first + count - 1
-        self.activity_index = index
+        self.last_activity_index = index
         event_index = 0 if self.events is None else self.event_index
         run = _new_tuple(Results, (self.id, first, count, index, event_index, data))
         self.stored_results.append(run)
@@ -186,7 +186,11 @@ class ServerSession:
 
     def stored_results_for(self, first: int, count: int) -> list[Results]:
         """Return the stored, unacknowledged results that lie within `count` sequence numbers starting at `first`."""
-        return [run for run in self.stored_results if first <= run.first and run.first + run.count <= first + count]
+        return [
+            run
+            for run in self.stored_results
+            if first <= run.first_sequence and run.first_sequence + run.count <= first + count
+        ]
 
     def __repr__(self) -> str:
         return f"<Session {self.id} {self._state}>"
@@ -247,25 +251,25 @@ GUARANTEED_BATCH_COUNT = 8
 The guarantee applies only to clients that accept a batch in several frames. All members must use the same value.
 """
 
-UNBOUNDED = 1 << 60
+NO_LIMIT = 1 << 60
 
 
 class EventBatch(Struct, eq=False):
     """The encoded events that were published to one session at one log index.
 
     Attributes:
-        previous: The log index of the session's previous batch.
+        previous_index: The log index of the session's previous batch.
         events: The encoded events. A large event may be a `SharedEvent` instead of bytes.
         size: The total size of the events in bytes.
     """
 
     index: int
-    previous: int
+    previous_index: int
     events: list[bytes]
     size: int
 
 
-_index_of = attrgetter("index")
+_get_batch_index = attrgetter("index")
 
 
 class EventQueue:
@@ -293,8 +297,8 @@ class EventQueue:
         supports_gaps: Whether the client understands GAP events.
         count: The number of events that count towards the limit.
         size: The number of bytes that count towards the limit.
-        gaps: The encoded GAP events that are not queued yet, one for each handle that has missed events.
-        missed_index: The log index of the latest dropped event, or 0 if no GAP is pending.
+        pending_gap_events: The encoded GAP events that are not queued yet, one for each handle that has missed events.
+        last_dropped_index: The log index of the latest dropped event, or 0 if no GAP is pending.
     """
 
     __slots__ = (
@@ -304,17 +308,17 @@ class EventQueue:
         "_limit_multiplier",
         "ack",
         "count",
-        "gaps",
         "index",
-        "missed_index",
+        "last_dropped_index",
+        "pending_gap_events",
         "size",
         "supports_gaps",
         "supports_split_batches",
     )  # fmt: skip
 
     def __init__(self, level: int = Level.FIRST) -> None:
-        self.gaps: dict[bytes, None] = {}
-        self.missed_index = 0
+        self.pending_gap_events: dict[bytes, None] = {}
+        self.last_dropped_index = 0
         self._batches: list[EventBatch] = []
         self.index = 0
         self.ack = 0
@@ -325,13 +329,13 @@ class EventQueue:
         self.supports_split_batches = level >= Level.EVENTS_IN_PARTS
         self.supports_gaps = level >= Level.GAP_EVENTS
         self._limit_multiplier = 2 if self.supports_gaps else 1
-        self._batch_count_cap = EVENTS_COUNT_MAX // GUARANTEED_BATCH_COUNT if self.supports_split_batches else UNBOUNDED
-        self._batch_size_cap = EVENTS_BYTES_MAX // GUARANTEED_BATCH_COUNT if self.supports_split_batches else UNBOUNDED
+        self._batch_count_cap = EVENTS_COUNT_MAX // GUARANTEED_BATCH_COUNT if self.supports_split_batches else NO_LIMIT
+        self._batch_size_cap = EVENTS_BYTES_MAX // GUARANTEED_BATCH_COUNT if self.supports_split_batches else NO_LIMIT
         self.count = sum(min(len(batch.events), self._batch_count_cap) for batch in self._batches)
         self.size = sum(min(batch.size, self._batch_size_cap) for batch in self._batches)
 
     @property
-    def overflows(self) -> bool:
+    def exceeds_limits(self) -> bool:
         """Whether the unacknowledged events exceed the session's limits, or the newest batch cannot fit in frames."""
         if (
             self.count > self._limit_multiplier * EVENTS_COUNT_MAX
@@ -349,7 +353,7 @@ class EventQueue:
         queued.
         """
         return (
-            not self.gaps
+            not self.pending_gap_events
             and self.count < EVENTS_COUNT_MAX
             and self.size < EVENTS_BYTES_MAX
             and len(event) <= BATCH_BYTES_MAX
@@ -361,23 +365,23 @@ class EventQueue:
         Args:
             gap: The encoded GAP event that will later notify the affected handle that it has missed events.
         """
-        self.gaps[gap] = None
-        self.missed_index = index
+        self.pending_gap_events[gap] = None
+        self.last_dropped_index = index
         self.queue_gaps_if_space(index)  # queues the GAP immediately if the event was merely too large
 
     def queue_gaps_if_space(self, index: int) -> None:
         """Queue the pending GAP events at `index` if at least half of the queue is free."""
-        if self.gaps and 2 * self.count <= EVENTS_COUNT_MAX and 2 * self.size <= EVENTS_BYTES_MAX:
+        if self.pending_gap_events and 2 * self.count <= EVENTS_COUNT_MAX and 2 * self.size <= EVENTS_BYTES_MAX:
             self._queue_gaps(index)
 
     def _queue_gaps(self, index: int) -> None:
-        gaps, self.gaps, self.missed_index = self.gaps, {}, 0
+        gaps, self.pending_gap_events, self.last_dropped_index = self.pending_gap_events, {}, 0
         for gap in gaps:
             self.add(index, gap)
 
     def add(self, index: int, event: bytes) -> None:
         """Queue an event published at `index`, which must not be lower than the index of the previous event."""
-        if self.gaps:
+        if self.pending_gap_events:
             self._queue_gaps(index)
         if index > self.index or not self._batches:
             size = len(event)
@@ -400,7 +404,7 @@ class EventQueue:
     def acknowledge(self, index: int) -> None:
         """Drop the events up to `index`, which the client has acknowledged. `index` is capped at the latest event."""
         self.ack = max(self.ack, min(index, self.index))
-        end = self._position_after(self.ack)
+        end = self._first_batch_position_after(self.ack)
         for batch in islice(self._batches, end):
             count = len(batch.events)
             size = batch.size
@@ -413,15 +417,15 @@ class EventQueue:
 
         The first batch is included even if it is larger.
         """
-        first = end = self._position_after(index)
+        first = end = self._first_batch_position_after(index)
         size = 0
         while end < len(self._batches) and (end == first or size + self._batches[end].size <= size_max):
             size += self._batches[end].size
             end += 1
         return self._batches[first:end]
 
-    def _position_after(self, index: int) -> int:
-        return bisect_right(self._batches, index, key=_index_of)
+    def _first_batch_position_after(self, index: int) -> int:
+        return bisect_right(self._batches, index, key=_get_batch_index)
 
     def unacknowledged_batches(self) -> list[EventBatch]:
         """Return the unacknowledged batches, oldest first.
@@ -440,5 +444,5 @@ class EventQueue:
     def clear(self) -> None:
         """Drop all events and pending gaps, because the session has ended."""
         self._batches.clear()
-        self.gaps.clear()
+        self.pending_gap_events.clear()
         self.count = self.size = 0

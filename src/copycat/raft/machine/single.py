@@ -5,7 +5,7 @@ from typing import Any
 
 from copycat.errors import Outcome, SerializationError
 from copycat.raft.machine.host import MachineHost, ReplicaContext, raise_if_process_specific
-from copycat.raft.machine.results import SCALARS
+from copycat.raft.machine.results import SCALAR_RESULT_TYPES
 from copycat.raft.machine.sessions import NO_SESSION, ServerSession
 from copycat.raft.machine.timers import Timer
 from copycat.raft.protocol import levels
@@ -14,15 +14,15 @@ from copycat.raft.protocol.operations import (
     BatchResults,
     EncodedResult,
     OperationFailure,
-    Oversized,
+    OversizedValue,
     ValueCodec,
     WireOperation,
 )
 from copycat.raft.protocol.state_machine import Commit, StateMachine, upgradable_versions
 
-TARGET = 0
+SINGLE_MACHINE_TARGET = 0
 
-_IMMUTABLE_RESULT_TYPES = frozenset({str, bytes, OperationFailure, Oversized})
+_IMMUTABLE_RESULT_TYPES = frozenset({str, bytes, OperationFailure, OversizedValue})
 """The result types, other than SCALARS, that no later operation in a batch can mutate."""
 
 
@@ -35,9 +35,9 @@ class SingleMachine:
 
     def __init__(self, machine: StateMachine, context: ReplicaContext, codec: ValueCodec) -> None:
         where = f"state machine {machine.type_name or type(machine).__name__!r} version {machine.type_version}"
-        self._host = MachineHost(TARGET, machine, context, codec, where)
+        self._host = MachineHost(SINGLE_MACHINE_TARGET, machine, context, codec, where)
         self._context = context
-        self.hosts = {TARGET: self._host}
+        self.hosts = {SINGLE_MACHINE_TARGET: self._host}
         self.codec = codec
 
     def execute(
@@ -47,7 +47,7 @@ class SingleMachine:
         host = self._host
         context = self._context
         results: BatchResults = []
-        if alike and operations[0][0] == TARGET:
+        if alike and operations[0][0] == SINGLE_MACHINE_TARGET:
             context.index = first_index
             commit = Commit(first_index, context.wall_ms, session, operations[0][1])
             results = host.execute_many(host.table.commands, commit, operations)
@@ -55,12 +55,12 @@ class SingleMachine:
         as_returned = context.has_level(
             levels.Level.RESULTS_AS_RETURNED if len(operations) > 1 else levels.Level.DEPTH_LIMITED
         )
-        take = self._encode_immediately if as_returned else self._count_if_immutable
+        take = self._encode_immediately if as_returned else self._add_to_budget_if_immutable
         results = list(map(take, results))
         done = len(results)
         for index, operation in enumerate(operations[done:], first_index + done):
             context.index = index
-            if operation[0] != TARGET:
+            if operation[0] != SINGLE_MACHINE_TARGET:
                 results.append(take(_unknown_resource_failure(operation[0])))
             else:
                 commit = Commit(index, context.wall_ms, session, operation[1])
@@ -80,21 +80,21 @@ class SingleMachine:
         encoded = self._encode_immediately(result)
         return result if encoded.__class__ is OperationFailure else encoded
 
-    def _count_if_immutable(self, result: Any) -> Any:
+    def _add_to_budget_if_immutable(self, result: Any) -> Any:
         """Add the size of an immutable result to the batch's total now, and return the result or its placeholder.
 
         A mutable result is returned unchanged, and is measured at the end of the batch.
         """
-        return self._context.budget.add(result) if result.__class__ in _IMMUTABLE_RESULT_TYPES else result
+        return self._context.result_budget.add(result) if result.__class__ in _IMMUTABLE_RESULT_TYPES else result
 
     def _encode_immediately(self, result: Any) -> Any:
         """Encode a mutable result before a later command can change it, and add the result to the size budget."""
-        if result.__class__ in SCALARS:
+        if result.__class__ in SCALAR_RESULT_TYPES:
             return result
-        budget = self._context.budget
+        budget = self._context.result_budget
         if result.__class__ not in _IMMUTABLE_RESULT_TYPES:
             try:
-                result = self._host.encode(result, budget.size_max)
+                result = self._host.encode(result, budget.next_result_bytes_max)
             except (SerializationError, TypeError, ValueError, OverflowError, RecursionError) as error:
                 result = OperationFailure("SerializationError", f"the result cannot be sent: {error}", Outcome.APPLIED)
             if result.__class__ is bytes:
@@ -106,11 +106,11 @@ class SingleMachine:
         host = self._host
         context = self._context
         results: BatchResults = []
-        if alike and operations[0][0] == TARGET:
+        if alike and operations[0][0] == SINGLE_MACHINE_TARGET:
             commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operations[0][1])
             results = list(map(self._encode_immediately, host.execute_many(host.table.queries, commit, operations)))
         for operation in operations[len(results) :]:
-            if operation[0] != TARGET:
+            if operation[0] != SINGLE_MACHINE_TARGET:
                 results.append(self._encode_immediately(_unknown_resource_failure(operation[0])))
             else:
                 commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operation[1])
@@ -123,8 +123,8 @@ class SingleMachine:
     def session_ended(self, session: ServerSession, expired: bool) -> None:
         self._host.session_ended(session, expired)
 
-    def fire(self, timer: Timer) -> None:
-        self._host.fire(timer)
+    def fire_timer(self, timer: Timer) -> None:
+        self._host.fire_timer(timer)
 
     def upgrade(self, host: MachineHost) -> None:
         """Upgrade the state machine. An ordinary exception is reported and ignored, identically on every replica."""
@@ -134,7 +134,7 @@ class SingleMachine:
             raise_if_process_specific(error)
             self._context.report_error(host, "upgrade", error)
 
-    def paths_of(self, operations: list[WireOperation]) -> set[str]:
+    def paths_written_by(self, operations: list[WireOperation]) -> set[str]:
         """Return only the root path, because a single state machine has no resource paths."""
         return {""}
 

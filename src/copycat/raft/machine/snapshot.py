@@ -24,7 +24,7 @@ from typing import Any
 from copycat.errors import CorruptionError, InvariantError, SnapshotError, check
 from copycat.raft.machine.access import ACCESS_TARGET_ID
 from copycat.raft.machine.executor import LogExecutor
-from copycat.raft.machine.host import MachineHost, Part, RunningSnapshot, is_process_specific
+from copycat.raft.machine.host import EncodedPart, MachineHost, RunningSnapshot, is_process_specific
 from copycat.raft.machine.sessions import EventBatch, Results, ServerSession
 from copycat.raft.machine.tables import Steps, run_to_completion
 from copycat.raft.machine.timers import IncrementalCopier, Timer
@@ -75,7 +75,7 @@ class Section(enum.IntEnum):
     ACCESS = ACCESS_TARGET_ID  # users and permissions, see `access`
 
 
-SectionView = tuple[int, Iterator[SnapshotRecord]]
+SectionRecords = tuple[int, Iterator[SnapshotRecord]]
 """The id of a section of the state, paired with an iterator over its records."""
 
 
@@ -118,13 +118,13 @@ def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[SnapshotRecord]]:
     return chain.from_iterable(chain(records, [RECORD_PENDING]) for _, records in found)
 
 
-def sections(executor: LogExecutor) -> Steps[Iterator[SectionView]]:
+def sections(executor: LogExecutor) -> Steps[Iterator[SectionRecords]]:
     """Incrementally capture the state as (section id, records) pairs, in order, for comparison between members.
 
     Call this only between two blocks. The records include RECORD_PENDING markers. If a state machine cannot be captured
     or encoded, only the iterator of its own section raises SnapshotError.
     """
-    view = partial(_capture_deferring_errors, to_compare=compares_without_defaults(executor))
+    view = partial(_capture_deferring_errors, to_compare=comparison_omits_defaults(executor))
     return (yield from _capture_sections(executor, view))
 
 
@@ -136,11 +136,11 @@ def is_snapshot_exact(executor: LogExecutor) -> bool:
     """
     context = executor.context
     hosts = executor.machines.hosts
-    late = context.timers.targets_due(context.time) & hosts.keys()
+    late = context.timers.targets_with_due_timers(context.time) & hosts.keys()
     return all(hosts[target].machine._is_snapshot_exact() for target in late)
 
 
-def compares_without_defaults(executor: LogExecutor) -> bool:
+def comparison_omits_defaults(executor: LogExecutor) -> bool:
     """Return whether members omit fields that have their default value when they compare their states.
 
     Members do so once the log records that all of them support it.
@@ -150,14 +150,14 @@ def compares_without_defaults(executor: LogExecutor) -> bool:
 
 def _capture_sections(
     executor: LogExecutor, view: Callable[[MachineHost], Steps[Iterator[SnapshotRecord]]]
-) -> Steps[Iterator[SectionView]]:
+) -> Steps[Iterator[SectionRecords]]:
     context = executor.context
     machines = executor.machines
     hosts = executor.hosts
     check(not context.applying and not context.overflowing_sessions, "a snapshot is taken between two blocks")
-    sessions = list[_SessionView]()
+    sessions = list[_CapturedSession]()
     for session in executor.sessions:
-        sessions.append(_session_view(session))
+        sessions.append(_capture_session(session))
         yield None
     copies = IncrementalCopier()
     timers, dues = context.timers.capture_pending(copies)
@@ -166,9 +166,9 @@ def _capture_sections(
     lazy_capture = LazyCapture(hosts, view)
     for target in dict.fromkeys([targets[0], *context.user_defined_hosts, ACCESS_TARGET_ID]):
         host = hosts.get(target)
-        if host is not None and (target == targets[0] or not host.is_small):
+        if host is not None and (target == targets[0] or not host.has_small_state):
             lazy_capture.store_captured(host, (yield from view(host)))
-            yield host.where
+            yield host.description
     head = [
         SnapshotRecordKind.HEAD,
         FORMAT_WITH_LEVELS if context.levels else FORMAT,
@@ -181,8 +181,8 @@ def _capture_sections(
         len(targets),
     ]
     levels = [[SnapshotRecordKind.LEVELS, sorted(context.levels.items())]] if context.levels else []
-    first: list[SectionView] = [
-        (Section.CLOCK, chain([head, *levels], lazy_capture.classify_by_size())),
+    first: list[SectionRecords] = [
+        (Section.CLOCK, chain([head, *levels], lazy_capture.drop_small_targets())),
         (Section.SESSIONS, chain.from_iterable(map(_session_records, sessions))),
         (Section.TIMERS, _timer_records(timers, dues, dict(machines.hosts), machines.codec)),
     ]
@@ -191,8 +191,11 @@ def _capture_sections(
 
 
 def _iterate_sections(
-    first: list[SectionView], targets: list[int], lazy_capture: "LazyCapture", running_snapshots: list[RunningSnapshot]
-) -> Iterator[SectionView]:
+    first: list[SectionRecords],
+    targets: list[int],
+    lazy_capture: "LazyCapture",
+    running_snapshots: list[RunningSnapshot],
+) -> Iterator[SectionRecords]:
     """Yield the sections in `first`, and then one section for each state machine in `targets`.
 
     Until the generator is closed, `lazy_capture` is in `running_snapshots`, and so captures each state machine before
@@ -211,14 +214,14 @@ class LazyCapture:
     """Captures each state machine for a snapshot in progress as late as possible.
 
     A state machine is captured when the snapshot writer reaches it, or just before it first changes. Code that changes
-    a state machine must therefore first call `ReplicaContext.before_change`.
+    a state machine must therefore first call `ReplicaContext.capture_before_change`.
 
     Args:
         hosts: The state machines that existed when the snapshot started, by id.
 
     Attributes:
         large_targets: The ids of the state machines that should be captured incrementally. The set contains all ids
-            until `classify_by_size` has run.
+            until `drop_small_targets` has run.
     """
 
     def __init__(
@@ -226,7 +229,7 @@ class LazyCapture:
     ) -> None:
         self.large_targets = set(hosts)
         self._uncaptured_hosts = hosts
-        self._view = view
+        self._start_capture = view
         self._partial_captures: dict[int, Steps[Iterator[SnapshotRecord]]] = {}
         self._captured_records: dict[int, Iterator[SnapshotRecord]] = {}
 
@@ -237,10 +240,10 @@ class LazyCapture:
         self._partial_captures.pop(host.target, None)
         self._captured_records[host.target] = records
 
-    def classify_by_size(self) -> Iterator[SnapshotRecord]:
+    def drop_small_targets(self) -> Iterator[SnapshotRecord]:
         """Remove the small state machines from `large_targets`, yielding RECORD_PENDING after each slice of work."""
         for number, target in enumerate(list(self.large_targets), 1):
-            if (host := self._uncaptured_hosts.get(target)) is None or not host.is_large:
+            if (host := self._uncaptured_hosts.get(target)) is None or not host.has_large_state:
                 self.large_targets.discard(target)
             if number % RESOURCES_SIZED_PER_STEP == 0:
                 yield RECORD_PENDING
@@ -252,7 +255,7 @@ class LazyCapture:
         """
         while (host := self._uncaptured_hosts.get(target)) is not None:
             if target not in self._partial_captures:
-                self._partial_captures[target] = self._view(host)
+                self._partial_captures[target] = self._start_capture(host)
             try:
                 next(self._partial_captures[target])
             except StopIteration as end:
@@ -279,10 +282,10 @@ class LazyCapture:
         yield from self._captured_records.pop(target)
 
 
-_SessionView = tuple[SnapshotRecord, list[Results], list[EventBatch]]
+_CapturedSession = tuple[SnapshotRecord, list[Results], list[EventBatch]]
 
 
-def _session_view(session: ServerSession) -> _SessionView:
+def _capture_session(session: ServerSession) -> _CapturedSession:
     runs = list(session.stored_results)
     queue = session.events
     batches = [] if queue is None else queue.unacknowledged_batches()
@@ -293,7 +296,7 @@ def _session_view(session: ServerSession) -> _SessionView:
         session.timeout_ms,
         session.sequence,
         session.ack,
-        session.activity_index,
+        session.last_activity_index,
         0 if queue is None else queue.index,
         0 if queue is None else queue.ack,
         len(runs),
@@ -301,20 +304,20 @@ def _session_view(session: ServerSession) -> _SessionView:
     ]
     if session.level > Level.FIRST:
         fields.append(session.level)
-    if queue is not None and queue.gaps:
-        fields.append([queue.missed_index, *queue.gaps])
+    if queue is not None and queue.pending_gap_events:
+        fields.append([queue.last_dropped_index, *queue.pending_gap_events])
     if session.name:
         fields.append(session.name)
     return [SnapshotRecordKind.SESSION, *fields], runs, batches
 
 
-def _session_records(view: _SessionView) -> Iterator[SnapshotRecord]:
+def _session_records(view: _CapturedSession) -> Iterator[SnapshotRecord]:
     head, runs, batches = view
     yield head
     for run in runs:
         yield [SnapshotRecordKind.RUN, *run[1:]]
     for batch in batches:
-        yield [SnapshotRecordKind.EVENTS, batch.index, batch.previous, batch.events]
+        yield [SnapshotRecordKind.EVENTS, batch.index, batch.previous_index, batch.events]
 
 
 def _timer_records(
@@ -327,7 +330,7 @@ def _timer_records(
         try:
             arguments = codec.encode_state(list(timer.arguments))
         except Exception as error:
-            raise _capture_error(error, f"a timer of {hosts[target].where}") from error
+            raise _capture_error(error, f"a timer of {hosts[target].description}") from error
         yield [
             SnapshotRecordKind.TIMER,
             sequence,
@@ -347,13 +350,13 @@ def _encode_time(time: float, codec: ValueCodec) -> float | bytes:
     return codec.encode_state(time) if isinstance(time, int) and time >> 64 else time
 
 
-def _capture_machine(host: MachineHost, looking: Steps[Iterator[Part]]) -> Steps[Iterator[SnapshotRecord]]:
+def _capture_machine(host: MachineHost, looking: Steps[Iterator[EncodedPart]]) -> Steps[Iterator[SnapshotRecord]]:
     try:
         parts = yield from looking
     except Exception as error:
-        raise _capture_error(error, host.where) from error
+        raise _capture_error(error, host.description) from error
     head = [SnapshotRecordKind.MACHINE, host.target, host.machine.type_name, host.version]
-    return chain([head], _part_records(parts, host.where), [[SnapshotRecordKind.END]])
+    return chain([head], _part_records(parts, host.description), [[SnapshotRecordKind.END]])
 
 
 def _capture_deferring_errors(host: MachineHost, *, to_compare: bool) -> Steps[Iterator[SnapshotRecord]]:
@@ -369,7 +372,7 @@ def _raise_when_iterated(error: SnapshotError) -> Iterator[SnapshotRecord]:
     raise error
 
 
-def _part_records(parts: Iterator[Part], where: str) -> Iterator[SnapshotRecord]:
+def _part_records(parts: Iterator[EncodedPart], where: str) -> Iterator[SnapshotRecord]:
     try:
         for part in parts:
             yield RECORD_PENDING if part is None else [SnapshotRecordKind.PART, part]
@@ -416,7 +419,7 @@ def restore(executor: LogExecutor, records: Iterable[SnapshotRecord]) -> None:
         context.levels = dict(levels)
         for host in executor.machines.hosts.values():
             while host.needs_upgrade:
-                host.upgrade(again=True)
+                host.upgrade(skip_hook=True)
     executor.applied_index = context.index = index
     remaining = _deduplicate_records(remaining)
     for _ in range(sessions):
@@ -454,11 +457,11 @@ def _restored_session(left: Iterator[SnapshotRecord]) -> ServerSession:
     *record, name = record if record[-1:] and record[-1].__class__ is str else (*record, "")
     *record, missed = record if len(record) > size + 1 else (*record, [0])
     *record, level = record if len(record) > size else (*record, Level.FIRST)
-    head = _checked_fields(record, SnapshotRecordKind.SESSION)
+    head = _validate_record_fields(record, SnapshotRecordKind.SESSION)
     session = ServerSession(*head[:4])
     session.level = level
     session.name = name
-    session.sequence, session.ack, session.activity_index, event_index, event_ack, runs, batches = head[4:]
+    session.sequence, session.ack, session.last_activity_index, event_index, event_ack, runs, batches = head[4:]
     for _ in range(runs):
         session.stored_results.append(Results(session.id, *_read_fields(left, SnapshotRecordKind.RUN)))
     if event_index:
@@ -467,8 +470,8 @@ def _restored_session(left: Iterator[SnapshotRecord]) -> ServerSession:
         queue.ack = event_ack
         for _ in range(batches):
             queue.restore_batch(*_read_fields(left, SnapshotRecordKind.EVENTS))
-        queue.missed_index, *gaps = missed
-        queue.gaps = dict.fromkeys(gaps)
+        queue.last_dropped_index, *gaps = missed
+        queue.pending_gap_events = dict.fromkeys(gaps)
     return session
 
 
@@ -480,12 +483,12 @@ def _restore_machine(executor: LogExecutor, left: Iterator[SnapshotRecord]) -> N
     if (name, version) != (host.machine.type_name, host.version):
         raise SnapshotError(
             f"the snapshot holds a state machine {name!r} version {version}, and this member runs "
-            f"{host.where}: start it with the same one"
+            f"{host.description}: start it with the same one"
         )
     try:
         host.restore(_read_parts(left))
     except Exception as error:
-        raise _restore_error(error, host.where) from error
+        raise _restore_error(error, host.description) from error
 
 
 def _read_parts(left: Iterator[SnapshotRecord]) -> Iterator[bytes]:
@@ -493,12 +496,12 @@ def _read_parts(left: Iterator[SnapshotRecord]) -> Iterator[bytes]:
         record = _next_record(left)
         if record == [SnapshotRecordKind.END]:
             return
-        (part,) = _checked_fields(record, SnapshotRecordKind.PART)
+        (part,) = _validate_record_fields(record, SnapshotRecordKind.PART)
         yield part
 
 
 def _read_fields(left: Iterator[SnapshotRecord], kind: SnapshotRecordKind) -> list[Any]:
-    return _checked_fields(_next_record(left), kind)
+    return _validate_record_fields(_next_record(left), kind)
 
 
 def _next_record(left: Iterator[SnapshotRecord]) -> SnapshotRecord:
@@ -508,7 +511,7 @@ def _next_record(left: Iterator[SnapshotRecord]) -> SnapshotRecord:
     return record
 
 
-def _checked_fields(record: SnapshotRecord, kind: SnapshotRecordKind) -> list[Any]:
+def _validate_record_fields(record: SnapshotRecord, kind: SnapshotRecordKind) -> list[Any]:
     """Return the fields of `record` after checking that it has the expected type and length."""
     if record[:1] != [kind] or len(record) != _RECORD_LENGTHS[kind]:
         raise InvariantError(

@@ -78,11 +78,11 @@ class _MethodTimers:
         count_by_due_time: The number of pending timers that are due at each log time.
     """
 
-    __slots__ = ("count_by_due_time", "pending", "repeats", "timers")
+    __slots__ = ("count_by_due_time", "has_repeating_timer", "pending", "timers")
 
     def __init__(self, timers: "Timers") -> None:
         self.timers: Timers | None = timers
-        self.repeats = False  # whether any timer in the group has had an interval
+        self.has_repeating_timer = False  # whether any timer in the group has had an interval
         self.pending: dict[int, Timer] = {}
         self.count_by_due_time: dict[int, int] = {}
 
@@ -115,7 +115,7 @@ class _Schedule:
         self.heap_key: _HeapKey | None = None
 
     @property
-    def first(self) -> Timer:
+    def next_timer(self) -> Timer:
         """The timer that fires next. The schedule must have at least one pending timer."""
         for _ in range(STALE_HEAP_ENTRIES_ALLOWED):
             if self.heap[0].is_pending:
@@ -162,7 +162,7 @@ class Timers:
     """
 
     def __init__(self) -> None:
-        self.deferred_free = DeferredFree()
+        self.deferred_free = IncrementalDeallocator()
         self._schedules: dict[int, _Schedule] = {}  # by target; only state machines that have timers
         self._schedule_heap: list[_HeapKey] = []  # a heap with each schedule's current key, plus stale keys
         self._count = 0
@@ -184,14 +184,14 @@ class Timers:
                 return timer
         return None
 
-    def targets_due(self, time: int) -> set[int]:
+    def targets_with_due_timers(self, time: int) -> set[int]:
         """Return the targets of the state machines that may have a timer due at `time`."""
         return {target for due, _, target in self._schedule_heap if due <= time} if self.may_be_due(time) else set()
 
-    def overdue(self, target: int, method: str, time: int) -> int:
+    def count_overdue(self, target: int, method: str, time: int) -> int:
         """Return the number of timers for a state machine's `method` that are due at `time` but have not fired yet."""
         schedule = self._schedules.get(target)
-        first = self.next_due()
+        first = self.next_due_time()
         if schedule is None or method not in schedule.timers_by_method or first is None or first > time:
             return 0
         dues = schedule.timers_by_method[method].count_by_due_time
@@ -206,7 +206,7 @@ class Timers:
         entries = self._schedule_heap
         return bool(entries) and entries[0][0] <= time
 
-    def next_due(self) -> int | None:
+    def next_due_time(self) -> int | None:
         """Return the log time at which the next timer is due, or None if there are no timers."""
         schedule = self._earliest_schedule()
         return None if schedule is None else schedule.heap[0].due
@@ -217,7 +217,7 @@ class Timers:
         A repeating timer is rescheduled for its next interval.
         """
         schedule = self._earliest_schedule()
-        return None if schedule is None or schedule.heap[0].due > time else self._pop(schedule)
+        return None if schedule is None or schedule.heap[0].due > time else self._pop_next_timer(schedule)
 
     def pop_due_for_block(self, time: int) -> Iterator[Timer]:
         """Remove and yield the due timers that one log block may fire, up to TIMERS_PER_BLOCK_MAX.
@@ -229,7 +229,7 @@ class Timers:
             fired: Counter[int] = Counter()  # by target
             while left and (schedule := self._earliest_schedule()) is not None and schedule.heap[0].due <= time:
                 left -= 1
-                timer = self._pop(schedule)
+                timer = self._pop_next_timer(schedule)
                 fired[timer.target] += 1
                 if fired[timer.target] == in_turn:
                     schedule.heap_key = None  # hide this schedule so that other state machines get their share
@@ -247,13 +247,13 @@ class Timers:
             if schedule is None or schedule.heap_key != entry:
                 heappop(entries)
                 continue
-            schedule.heap_key = schedule.first.heap_key
+            schedule.heap_key = schedule.next_timer.heap_key
             if schedule.heap_key == entry:
                 return schedule
             heapreplace(entries, schedule.heap_key)
         return None
 
-    def _pop(self, schedule: _Schedule) -> Timer:
+    def _pop_next_timer(self, schedule: _Schedule) -> Timer:
         timer = heappop(schedule.heap)
         if timer.interval_ms:
             calls = schedule.timers_by_method[timer.method]
@@ -267,7 +267,7 @@ class Timers:
 
     def _update_heap_key(self, schedule: _Schedule) -> None:
         """Update the schedule's key in the replica-wide heap, because its first timer has changed."""
-        schedule.heap_key = schedule.first.heap_key
+        schedule.heap_key = schedule.next_timer.heap_key
         if len(self._schedule_heap) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(self._schedules):
             self._schedule_heap = [each.heap_key for each in self._schedules.values() if each.heap_key is not None]
             heapify(self._schedule_heap)
@@ -325,7 +325,7 @@ class Timers:
         timers = [
             map(itemgetter(1), (copies.schedule_copy if copies else copy_at_once)(each.pending)) for each in methods
         ]
-        repeating = chain.from_iterable(each.pending.values() for each in methods if each.repeats)
+        repeating = chain.from_iterable(each.pending.values() for each in methods if each.has_repeating_timer)
         dues = {timer.sequence: timer.due for timer in repeating if timer.interval_ms}
         return merge(*timers, key=attrgetter("sequence")), dues
 
@@ -341,7 +341,7 @@ class Timers:
             calls = schedule.timers_by_method[method] = _MethodTimers(self)
         timer = calls.pending[sequence] = Timer(calls, target, method, arguments, due, interval_ms, sequence)
         calls.adjust_due_count(due, 1)
-        calls.repeats = calls.repeats or interval_ms > 0
+        calls.has_repeating_timer = calls.has_repeating_timer or interval_ms > 0
         schedule.count += 1
         self._count += 1
         if len(schedule.heap) > STALE_HEAP_ENTRIES_ALLOWED + 2 * schedule.count:
@@ -357,7 +357,7 @@ OBJECTS_FREED_PER_STEP: Final = 10_000
 """The number of objects freed in one step, which takes about 1 ms."""
 
 
-class DeferredFree:
+class IncrementalDeallocator:
     """Frees large, otherwise unreferenced containers incrementally.
 
     Python frees an object as soon as nothing refers to it. For a million entries, that blocks the process for a tenth
@@ -415,7 +415,7 @@ class IncrementalCopier:
             return copy_at_once(entries)
         parts = deque[Iterator[tuple[K, V]]]()
 
-        def make() -> Iterator[None]:
+        def copy_in_steps() -> Iterator[None]:
             # Use the methods of `dict`, because those of an OrderedDict are ten times slower.
             keys, values = iter(dict.keys(entries)), iter(dict.values(entries))
             # The garbage collector soon stops tracking tuples of plain values.
@@ -423,13 +423,13 @@ class IncrementalCopier:
                 parts.append(zip(some, tuple(islice(values, ENTRIES_COPIED_PER_STEP)), strict=True))
                 yield None
 
-        def read() -> Iterator[Iterator[tuple[K, V]]]:
+        def read_copied_slices() -> Iterator[Iterator[tuple[K, V]]]:
             deque(making, maxlen=0)
             while parts:
                 yield parts.popleft()
 
-        self._pending_copies.append(making := make())
-        return chain.from_iterable(read())
+        self._pending_copies.append(making := copy_in_steps())
+        return chain.from_iterable(read_copied_slices())
 
     def run_steps(self) -> Iterator[None]:
         """Return an iterator that performs the scheduled copies, one slice per step."""

@@ -41,12 +41,12 @@ from copycat.raft.protocol.messages import SnapshotId
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.wire import encode_chunks
 from copycat.raft.server.directory import (
-    identity_of,
-    read_earlier_starts,
+    identity_from_metadata,
+    initial_term_and_vote,
+    read_earlier_start_records,
     read_membership,
     read_peer_acks,
-    read_starts,
-    term_and_vote,
+    read_start_records,
 )
 from copycat.raft.server.identity import Identity
 from copycat.raft.server.incoming import find_rollback_evidence
@@ -61,7 +61,8 @@ class RepairCandidate:
         inspection: The result of inspecting the directory's files.
         log_end: The position at which the valid part of the log ends.
         is_undamaged: Whether the directory has lost no data to corruption.
-        diverged_at: The index at which the member's state was found to differ from the others, or 0 if it never did.
+        diverged_at_index: The index at which the member's state was found to differ from the others, or 0 if it never
+            did.
     """
 
     inspection: Inspection
@@ -70,7 +71,7 @@ class RepairCandidate:
     configuration_index: int
     cluster_id: bytes
     is_undamaged: bool
-    diverged_at: int
+    diverged_at_index: int
 
     @property
     def member(self) -> str | None:
@@ -83,11 +84,11 @@ class RepairPlan:
     """The best data directory for a repair, and the data that may be lost by using it.
 
     Attributes:
-        best: The directory with the most up-to-date usable data.
+        best_candidate: The directory with the most up-to-date usable data.
         losses: Human-readable descriptions of the possible losses. The list is empty if nothing is lost.
     """
 
-    best: RepairCandidate
+    best_candidate: RepairCandidate
     losses: list[str]
 
 
@@ -110,16 +111,16 @@ def plan_repair(disk: Disk, inspections: Sequence[Inspection]) -> RepairPlan:
         raise LogError(f"nothing can be saved. {'; '.join(useless)}. Restore a backup: `copycat restore`")
     _require_one_cluster(candidates)
     hellos = _simulate_hellos(inspections, candidates)
-    outgrown = [each for each in candidates if _why_predates_join(each, hellos)]
+    outgrown = [each for each in candidates if _why_stale_sole_voter_copy(each, hellos)]
     current = [each for each in candidates if each not in outgrown] or candidates
-    agreeing = [each for each in current if not each.diverged_at]
-    best = max(agreeing or current, key=_log_position)
-    furthest = max(current, key=_log_position)
+    agreeing = [each for each in current if not each.diverged_at_index]
+    best = max(agreeing or current, key=_last_term_and_index)
+    furthest = max(current, key=_last_term_and_index)
     forks = [
         f"{each.inspection.path}: this older copy has continued alone, to index {each.log_end.index} of term "
         f"{each.log_end.term}. Writes that only this copy acknowledged are not included"
         for each in outgrown
-        if _log_position(each) > _log_position(furthest)
+        if _last_term_and_index(each) > _last_term_and_index(furthest)
     ]
     forks += [
         f"{each.inspection.path}: it was the only voter, and has entries that {furthest.inspection.path} lacks: one "
@@ -129,7 +130,7 @@ def plan_repair(disk: Disk, inspections: Sequence[Inspection]) -> RepairPlan:
         if _has_forked_as_sole_voter(disk, each, furthest)
     ]
     losses = _list_possible_losses(best, furthest.configuration, candidates, inspections, hellos)
-    return RepairPlan(best=best, losses=_divergence_warnings(best, furthest) + forks + losses + useless)
+    return RepairPlan(best_candidate=best, losses=_divergence_warnings(best, furthest) + forks + losses + useless)
 
 
 def write_backup(
@@ -142,7 +143,7 @@ def write_backup(
     Raises:
         StorageError: When the backup cannot be written.
     """
-    best = plan.best
+    best = plan.best_candidate
     executor = replay(disk, best.inspection, make_machines, codec)
     check(
         executor.applied_index == best.log_end.index, "the replay must reach the end of the log", executor.applied_index
@@ -195,11 +196,11 @@ def _make_candidate(disk: Disk, found: Inspection) -> RepairCandidate | None:
         is_undamaged=found.faulty_from is None
         and not _has_lost_newer_snapshot(found)
         and not _log_contradicts_snapshot(found),
-        diverged_at=found.diverged_at,
+        diverged_at_index=found.diverged_at,
     )
 
 
-def _log_position(candidate: RepairCandidate) -> tuple[int, int]:
+def _last_term_and_index(candidate: RepairCandidate) -> tuple[int, int]:
     """Return the candidate's (last term, last index), by which logs are compared in a Raft election."""
     return candidate.log_end.term, candidate.log_end.index
 
@@ -240,19 +241,19 @@ def _divergence_warnings(best: RepairCandidate, furthest: RepairCandidate) -> li
         best: The directory that was chosen for the repair.
         furthest: The directory with the most up-to-date log.
     """
-    if best.diverged_at:
+    if best.diverged_at_index:
         return [
-            f"{best.inspection.path}: at index {best.diverged_at} the state of this member differed from the other "
-            "members' states, and there is no way to tell whether the saved state is correct. Also pass the "
+            f"{best.inspection.path}: at index {best.diverged_at_index} the state of this member differed from the "
+            "other members' states, and there is no way to tell whether the saved state is correct. Also pass the "
             "directory of a member that did not differ; if no majority agreed, inspect each state, and pass only the "
             "directory with the correct one"
         ]
-    if _log_position(furthest) > _log_position(best):
+    if _last_term_and_index(furthest) > _last_term_and_index(best):
         return [
             f"{furthest.inspection.path}: its log continues to index {furthest.log_end.index} of term "
             f"{furthest.log_end.term}, and that of {best.inspection.path} to {best.log_end.index} of term "
             f"{best.log_end.term}. Its additional entries may have been acknowledged, but they are not included, "
-            f"because its state differed from the other members' states at index {furthest.diverged_at}"
+            f"because its state differed from the other members' states at index {furthest.diverged_at_index}"
         ]
     return []
 
@@ -273,7 +274,7 @@ def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
     restored = [each for each in candidates if not each.cluster_id]
     for each in restored:
         if formed:
-            belongs = any(_has_incarnation(other.configuration, each) for other in formed)
+            belongs = any(_lists_candidate_incarnation(other.configuration, each) for other in formed)
         else:
             belongs = each.inspection.base == restored[0].inspection.base
         if not belongs:
@@ -283,16 +284,16 @@ def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
             )
 
 
-def _has_incarnation(configuration: Configuration, candidate: RepairCandidate) -> bool:
+def _lists_candidate_incarnation(configuration: Configuration, candidate: RepairCandidate) -> bool:
     """Return whether `configuration` lists the candidate's incarnation, and not just the same member id."""
     metadata = candidate.inspection.metadata
     return metadata is not None and configuration.incarnations.get(metadata.member_id) == metadata.incarnation
 
 
-def _load_as_server(candidate: RepairCandidate, metadata: Metadata) -> tuple[Identity, Raft]:
+def _load_identity_and_raft(candidate: RepairCandidate, metadata: Metadata) -> tuple[Identity, Raft]:
     """Return the identity and the Raft core that a server would load from this directory."""
     end = candidate.log_end
-    term, vote = term_and_vote(metadata, end.term)
+    term, vote = initial_term_and_vote(metadata, end.term)
     raft = Raft(
         member_id=metadata.member_id,
         memberships=[read_membership(candidate.configuration_index, candidate.configuration.encode())],
@@ -309,7 +310,7 @@ def _load_as_server(candidate: RepairCandidate, metadata: Metadata) -> tuple[Ide
         is_rolled_back=metadata.outdated,
     )
     own = Member(metadata.member_id, STANDALONE_MEMBER.host, STANDALONE_MEMBER.port)  # it is never dialled
-    identity = identity_of(metadata, own, candidate.configuration.all_members, ())
+    identity = identity_from_metadata(metadata, own, candidate.configuration.all_members, ())
     identity.starts.setdefault(own.id, MemberStart(0, b""))  # a restored directory may never have been started
     identity.raft = raft
     return identity, raft
@@ -322,7 +323,7 @@ def _simulate_hellos(inspections: Sequence[Inspection], candidates: Sequence[Rep
     directory.
     """
     log_ends = {
-        each.inspection.path: electable_log_end(_load_as_server(each, each.inspection.metadata)[1])
+        each.inspection.path: electable_log_end(_load_identity_and_raft(each, each.inspection.metadata)[1])
         for each in candidates
         if each.inspection.metadata is not None
     }
@@ -332,8 +333,8 @@ def _simulate_hellos(inspections: Sequence[Inspection], candidates: Sequence[Rep
             role="member",
             cluster_id=metadata.cluster_id,
             member_id=metadata.member_id,
-            lives=read_starts(metadata),
-            earlier_starts=read_earlier_starts(metadata),
+            lives=read_start_records(metadata),
+            earlier_starts=read_earlier_start_records(metadata),
             vouched=read_peer_acks(metadata),
             log_end=log_ends.get(found.path, (0, 0)),
         )
@@ -342,7 +343,7 @@ def _simulate_hellos(inspections: Sequence[Inspection], candidates: Sequence[Rep
     ]
 
 
-def _why_predates_join(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
+def _why_stale_sole_voter_copy(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
     """Return why the candidate directory is an outdated copy, or None if there is no evidence of that.
 
     This detects a copy that was made while its member was the only voter, before the sender of one of the `hellos`
@@ -350,10 +351,10 @@ def _why_predates_join(candidate: RepairCandidate, hellos: Sequence[Hello]) -> s
     """
     if candidate.inspection.metadata is None:
         return None
-    identity, _ = _load_as_server(candidate, candidate.inspection.metadata)
+    identity, _ = _load_identity_and_raft(candidate, candidate.inspection.metadata)
     for hello in hellos:
         try:
-            identity.check_no_unknown_joiner(hello)
+            identity.check_not_stale_directory_copy(hello)
         except ForeignDirectoryError:
             return f"it is an older copy, from before {hello.member_id} joined"
     return None
@@ -373,7 +374,9 @@ def _has_forked_as_sole_voter(disk: Disk, candidate: RepairCandidate, furthest: 
     )
 
 
-def _why_not_counted(candidate: RepairCandidate, configuration: Configuration, hellos: Sequence[Hello]) -> str | None:
+def _why_excluded_from_quorum(
+    candidate: RepairCandidate, configuration: Configuration, hellos: Sequence[Hello]
+) -> str | None:
     """Return why the candidate does not count towards a quorum of `configuration`, or None if it counts."""
     metadata = candidate.inspection.metadata
     if not candidate.is_undamaged:
@@ -387,15 +390,15 @@ def _why_not_counted(candidate: RepairCandidate, configuration: Configuration, h
         return f"{name} has no vote, so writes were acknowledged without it"
     if name not in [each.id for each in configuration.voter_members]:
         return f"{name} was removed" if name in configuration.removed else f"{name} is not among the members"
-    if configuration.incarnations and not _has_incarnation(configuration, candidate):
+    if configuration.incarnations and not _lists_candidate_incarnation(configuration, candidate):
         return f"the cluster has recorded a different directory for {name}"
     if metadata.outdated:
         return "it is an older copy, and has not caught up"
-    identity, raft = _load_as_server(candidate, metadata)
+    identity, raft = _load_identity_and_raft(candidate, metadata)
     for hello in hellos:
         if why := find_rollback_evidence(identity, raft, hello):
             return f"it is an older copy, or lacks what was there: {why}"
-    return _why_predates_join(candidate, hellos)
+    return _why_stale_sole_voter_copy(candidate, hellos)
 
 
 def _list_possible_losses(
@@ -406,7 +409,7 @@ def _list_possible_losses(
     hellos: Sequence[Hello],
 ) -> list[str]:
     """Describe the data that may be lost, or return [] if the valid directories form a quorum of the voters."""
-    reasons = [(each, _why_not_counted(each, configuration, hellos)) for each in candidates]
+    reasons = [(each, _why_excluded_from_quorum(each, configuration, hellos)) for each in candidates]
     counted = {each.member or configuration.voter_members[0].id for each, why in reasons if why is None}
     voters = len(configuration.members)
     needed = quorum_size(voters)

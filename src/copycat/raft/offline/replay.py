@@ -76,7 +76,7 @@ def replay(
     return executor
 
 
-def oldest_state(found: Inspection, make_machines: MakeMachines, codec: ValueCodec) -> LogExecutor:
+def load_oldest_state(found: Inspection, make_machines: MakeMachines, codec: ValueCodec) -> LogExecutor:
     """Return an executor with the oldest state from which the valid log can be replayed to its end.
 
     Errors from restoring the state propagate, as in `replay`.

@@ -72,7 +72,7 @@ def _commands_in_block(
             results: BatchResults = []
             while isinstance(outcome, Results):
                 results += decode_results(outcome.data)
-                if outcome.first + outcome.count == sequence + count:
+                if outcome.first_sequence + outcome.count == sequence + count:
                     break
                 outcome = next(left)  # large results are split into parts
             # Otherwise the batch is a duplicate that was applied earlier.
@@ -121,9 +121,9 @@ def state_digests(executor: LogExecutor) -> dict[str, str]:
         parts = list(host.snapshot(to_compare=True))
         if type(host.machine).snapshot is StateMachine.snapshot:
             named = [codec.decode_state(part) for part in parts]
-            digests |= {f"{name!r} of {host.where}": _digest(value) for name, value in named}
+            digests |= {f"{name!r} of {host.description}": _digest(value) for name, value in named}
         else:
-            digests[host.where] = _digest(b"".join(parts))
+            digests[host.description] = _digest(b"".join(parts))
     return digests
 
 

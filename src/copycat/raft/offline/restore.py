@@ -44,10 +44,10 @@ METADATA_PREFIX = "metadata-"
 RESTORED_FILE_PREFIXES = (METADATA_PREFIX, "copycat-")
 NON_DATA_FILES = (LOCK_FILE, GITIGNORE_FILE)  # `rm data/*` leaves the latter
 
-INDICES_PER_MS: Final = 1000
+SKIPPED_INDICES_PER_MS: Final = 1000
 # The largest unit spans fewer than 2**32 indices, which is the limit of a block's count.
-GAP_UNITS_MS: Final = (4_000_000, 20_000, 100, 1)
-GAP_TERMS: Final = sum(larger // size for larger, size in pairwise(GAP_UNITS_MS))
+INDEX_GAP_UNITS_MS: Final = (4_000_000, 20_000, 100, 1)
+INDEX_GAP_TERM_COUNT: Final = sum(larger // size for larger, size in pairwise(INDEX_GAP_UNITS_MS))
 EPOCH_MS: Final = 1_767_225_600_000  # the start of 2026, before the first release
 DAY_MS: Final = 86_400_000
 DAYS_SINCE_EPOCH_MAX: Final = 100 * 366  # a clock that is further ahead is wrong
@@ -68,8 +68,8 @@ class IndexGap:
     every release can read. Members are restored at different times, so their logs have different lengths, and the log
     of the first leader wins. These logs still satisfy Raft's Log Matching Property: two logs with an entry of the same
     index and term are identical up to that entry. To achieve this, the elapsed time is split into the units of
-    `GAP_UNITS_MS`. Blocks of the largest unit come first, all in one term, and are common to all logs. Then there is
-    one block for each smaller unit, whose term encodes how many of those units it contains. Elections use the terms
+    `INDEX_GAP_UNITS_MS`. Blocks of the largest unit come first, all in one term, and are common to all logs. Then there
+    is one block for each smaller unit, whose term encodes how many of those units it contains. Elections use the terms
     above these.
 
     Attributes:
@@ -91,16 +91,16 @@ class RestoredState:
     """The state from a backup, prepared as the initial state of a new cluster.
 
     Attributes:
-        backup: The header of the backup file.
+        backup_header: The header of the backup file.
         base: The log position of the state.
-        gap: The skipped indices that follow `base`.
+        index_gap: The skipped indices that follow `base`.
         digest: The hash of the state, which the members compare before they form the cluster.
         executor: The executor that holds the state.
     """
 
-    backup: SnapshotHeader
+    backup_header: SnapshotHeader
     base: LogBase
-    gap: IndexGap
+    index_gap: IndexGap
     digest: bytes
     executor: LogExecutor
 
@@ -145,7 +145,9 @@ def read_backup(
         executor.access.turn_permissions_off()
     base = LogBase(executor.applied_index, header.term, header.chain, executor.context.time)
     digest = state_digest(base, encode_chunks(capture(executor)))
-    return RestoredState(backup=header, base=base, gap=make_index_gap(base, now_ms), digest=digest, executor=executor)
+    return RestoredState(
+        backup_header=header, base=base, index_gap=make_index_gap(base, now_ms), digest=digest, executor=executor
+    )
 
 
 def write_directory(
@@ -215,7 +217,7 @@ def _write_restored_files(
     disk = storage.disk
     directory = storage.directory
     base = restored.base
-    gap = restored.gap
+    gap = restored.index_gap
     incarnation = random.getrandbits(128).to_bytes(16, "big")
     keeper = storage.open_metadata()
     keeper.load()
@@ -229,7 +231,7 @@ def _write_restored_files(
         chain=base.chain,
         synced_index=gap.last_index,
         previous_time=base.time,
-        supersedes_all=True,
+        supersedes_older_segments=True,
     )
     segment = Segment(disk, directory, "copycat", header, SEGMENT_HEADER_BYTES)
     segment.create(gap.records)
@@ -259,7 +261,7 @@ def restored_state_index(last_index: int, written_ms: int) -> int:
         written_ms: When the backup's last entry was written, in milliseconds since 1970.
     """
     since_ms = min(max(written_ms - EPOCH_MS, 0), DAYS_SINCE_EPOCH_MAX * DAY_MS)
-    return max(last_index, since_ms * INDICES_PER_MS) + 1
+    return max(last_index, since_ms * SKIPPED_INDICES_PER_MS) + 1
 
 
 def make_index_gap(base: LogBase, now_ms: int) -> IndexGap:
@@ -270,33 +272,35 @@ def make_index_gap(base: LogBase, now_ms: int) -> IndexGap:
     """
     if (days := (now_ms - EPOCH_MS) // DAY_MS) > DAYS_SINCE_EPOCH_MAX:
         raise ConfigurationError(f"the clock of this host is {days // 366} years ahead: set it, and restore again")
-    passed_ms = now_ms - EPOCH_MS - base.index // INDICES_PER_MS
+    passed_ms = now_ms - EPOCH_MS - base.index // SKIPPED_INDICES_PER_MS
     is_unsure = passed_ms <= 0
     index = base.index
     chain = base.chain
     records = list[bytes]()
-    for piece_ms, term in _gap_blocks(GAP_UNITS_MS[1] if is_unsure else passed_ms):
-        count = piece_ms * INDICES_PER_MS
-        wall_ms = EPOCH_MS + (index + count) // INDICES_PER_MS
+    for piece_ms, term in _split_gap_into_blocks(INDEX_GAP_UNITS_MS[1] if is_unsure else passed_ms):
+        count = piece_ms * SKIPPED_INDICES_PER_MS
+        wall_ms = EPOCH_MS + (index + count) // SKIPPED_INDICES_PER_MS
         body = pack_item(ItemKind.TICK, 0, 0, 0, count, b"")
         before, chain = chain, zlib.crc32(body, chain)
         block = Block(index + 1, count, base.term + term, BlockKind.ITEMS, base.time, wall_ms, before, chain, body)
         records.append(encode_record(block, base.index))
         index += count
-    return IndexGap(records=b"".join(records), last_index=index, term=base.term + GAP_TERMS, is_clock_behind=is_unsure)
+    return IndexGap(
+        records=b"".join(records), last_index=index, term=base.term + INDEX_GAP_TERM_COUNT, is_clock_behind=is_unsure
+    )
 
 
-def _gap_blocks(passed_ms: int) -> Iterator[tuple[int, int]]:
+def _split_gap_into_blocks(passed_ms: int) -> Iterator[tuple[int, int]]:
     """Split the index gap for `passed_ms` of elapsed time into log blocks, as `IndexGap` describes.
 
     Yields:
         For each block, the milliseconds that it stands for, and the number to add to the backup's term to get the
         block's term.
     """
-    blocks, rest = divmod(passed_ms, GAP_UNITS_MS[0])
-    yield from [(GAP_UNITS_MS[0], 0)] * blocks
+    blocks, rest = divmod(passed_ms, INDEX_GAP_UNITS_MS[0])
+    yield from [(INDEX_GAP_UNITS_MS[0], 0)] * blocks
     term = 0
-    for larger, size in pairwise(GAP_UNITS_MS):
+    for larger, size in pairwise(INDEX_GAP_UNITS_MS):
         count, rest = divmod(rest, size)
         if count:
             yield count * size, term + count

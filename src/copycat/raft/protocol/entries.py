@@ -230,17 +230,17 @@ def accepted_argument_counts(recorded: Iterable[Capability]) -> dict[str, dict[i
             counts = found.setdefault(call[1], {})
             counts[operation_id] = (counts.get(operation_id) or set()) | {int(call[2])}
     for name, operation_id in recorded:
-        if is_command((name, operation_id)):
+        if is_command_capability((name, operation_id)):
             found.get(name.partition(": ")[0].rpartition(" ")[0], {}).setdefault(operation_id, None)
     return found
 
 
-def is_argument_count(recorded: Capability) -> bool:
+def is_argument_count_capability(recorded: Capability) -> bool:
     """Return whether a recorded capability states how many arguments a command accepts."""
     return _ARGUMENT_COUNT_PATTERN.fullmatch(recorded[0]) is not None
 
 
-def is_command(recorded: Capability) -> bool:
+def is_command_capability(recorded: Capability) -> bool:
     """Return whether a recorded capability describes a command rather than a state machine type."""
     return ": " in recorded[0] and recorded[0].endswith("()")
 
@@ -264,8 +264,8 @@ def capabilities_to_record(
     anywhere = set[Capability]().union(*announced)
     common = anywhere.intersection(*announced)
     if COMMAND_RECORDING_MARKER not in common:
-        return sorted(each for each in common if not is_command(each))
-    return sorted(common | {each for each in recorded if each in anywhere and is_command(each)})
+        return sorted(each for each in common if not is_command_capability(each))
+    return sorted(common | {each for each in recorded if each in anywhere and is_command_capability(each)})
 
 
 class MemberStart(NamedTuple):
@@ -306,7 +306,7 @@ PEER_STARTS_MAX: Final = 32
 """The maximum number of process starts that a member remembers for each peer."""
 
 
-def append_start(history: Sequence[MemberStart], start: MemberStart, limit: int) -> tuple[MemberStart, ...]:
+def append_to_start_history(history: Sequence[MemberStart], start: MemberStart, limit: int) -> tuple[MemberStart, ...]:
     """Return a member's `history` of process starts with `start` appended, shortened to at most `limit` records.
 
     A full history drops a record from the middle, because both ends are needed to detect a copied data directory. The
@@ -349,4 +349,4 @@ class FragmentedPart(NamedTuple):
     """
 
     name: str
-    pieces: Sequence[bytes]
+    fragments: Sequence[bytes]

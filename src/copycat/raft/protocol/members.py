@@ -39,7 +39,7 @@ class Member:
     def __post_init__(self) -> None:
         # In a client's list of servers, an address may stand in for the id.
         if self.id != self.address:
-            check_id(self.id)
+            check_member_id(self.id)
         if not self.host or not 0 < self.port < 65536:
             raise ConfigurationError(f"member {self.id!r} has no usable address: {self.host!r}:{self.port!r}")
 
@@ -77,7 +77,7 @@ class Member:
         return cls(name if equals else address, host, int(port))
 
 
-def check_id(name: str) -> None:
+def check_member_id(name: str) -> None:
     """Raise ConfigurationError if `name` is not a valid member id."""
     if not _MEMBER_ID_PATTERN.fullmatch(name) or len(name.encode()) > MEMBER_ID_BYTES_MAX:
         raise ConfigurationError(
@@ -101,9 +101,9 @@ def parse_members(members: str | Iterable[str | Member]) -> tuple[Member, ...]:
     Raises:
         ConfigurationError: If the list is empty, or has a malformed member, a duplicate id or a duplicate address.
     """
-    parsed = _parse(members.split(",") if isinstance(members, str) else members)
+    parsed = _parse_member_list(members.split(",") if isinstance(members, str) else members)
     for each in parsed:
-        check_id(each.id)
+        check_member_id(each.id)
     return parsed
 
 
@@ -119,10 +119,10 @@ def parse_servers(members: str | Iterable[str | Member]) -> tuple[Member, ...]:
         host, _, port = text.rpartition(":")
         if ":" in host and not set("[=/") & set(text):
             raise ConfigurationError(f"{text!r} has two readings: write [{host}]:{port}, or with a port [{text}]:5001")
-    return _parse(parts)
+    return _parse_member_list(parts)
 
 
-def _parse(parts: Iterable[str | Member]) -> tuple[Member, ...]:
+def _parse_member_list(parts: Iterable[str | Member]) -> tuple[Member, ...]:
     parsed = [part if isinstance(part, Member) else Member.parse(part) for part in parts if part != ""]
     if not parsed:
         raise ConfigurationError("the member list is empty: name at least one member as id=host:port")
@@ -456,7 +456,7 @@ class ChangeOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
-_decode_change = msgspec.msgpack.Decoder(ChangeRequest).decode
+_decode_change_request = msgspec.msgpack.Decoder(ChangeRequest).decode
 _decode_change_outcome = msgspec.msgpack.Decoder(ChangeOutcome).decode
 
 
@@ -479,7 +479,7 @@ def decode_change_request(data: bytes) -> ChangeRequest:
         ProtocolError: If the data is malformed.
     """
     try:
-        return _decode_change(data)
+        return _decode_change_request(data)
     except DECODE_ERRORS as error:
         raise ProtocolError(f"a change of members cannot be read: {error}") from None
 

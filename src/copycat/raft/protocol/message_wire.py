@@ -38,7 +38,7 @@ _MESSAGE_CLASSES: dict[int, type] = {
     Tag.INSTALL_RESPONSE: InstallResponse,
     Tag.TIMEOUT_NOW: TimeoutNow,
 }
-_TAGS = {cls: bytes([tag]) for tag, cls in _MESSAGE_CLASSES.items()}
+_TAG_BY_MESSAGE_CLASS = {cls: bytes([tag]) for tag, cls in _MESSAGE_CLASSES.items()}
 
 
 MessageFields = tuple[Any, ...]
@@ -63,7 +63,7 @@ def _field_getter(names: list[str]) -> Callable[[Message], MessageFields]:
 
 
 _FIELD_GETTERS = {cls: _field_getter(_field_names(cls)) for cls in _MESSAGE_CLASSES.values()}
-_DECODERS = {tag: (cls, _field_decoder(cls)) for tag, cls in _MESSAGE_CLASSES.items()}
+_DECODERS_BY_TAG = {tag: (cls, _field_decoder(cls)) for tag, cls in _MESSAGE_CLASSES.items()}
 # Keyed by the MessagePack array header.
 _APPEND_DECODERS = {0x90 | count: _field_decoder(Append, count) for count in (11, 12)}
 APPEND_LENGTH = Struct("<I")
@@ -71,7 +71,7 @@ APPEND_LENGTH = Struct("<I")
 
 def encode_message(message: Message) -> bytes:
     """Encode a Raft message that carries no blocks. Use `encode_append` for an append with blocks."""
-    return _TAGS[type(message)] + encode_msgpack(_FIELD_GETTERS[type(message)](message))
+    return _TAG_BY_MESSAGE_CLASS[type(message)] + encode_msgpack(_FIELD_GETTERS[type(message)](message))
 
 
 def encode_append(fields_in_order: MessageFields, records: bytes) -> bytes:
@@ -80,7 +80,7 @@ def encode_append(fields_in_order: MessageFields, records: bytes) -> bytes:
     Releases up to 0.8 cannot decode an append that includes `leader_durable_index`.
     """
     head = encode_msgpack(fields_in_order)
-    return b"".join((_TAGS[Append], APPEND_LENGTH.pack(len(head)), head, records))
+    return b"".join((_TAG_BY_MESSAGE_CLASS[Append], APPEND_LENGTH.pack(len(head)), head, records))
 
 
 def decode_message(frame: bytes) -> Message:
@@ -90,7 +90,7 @@ def decode_message(frame: bytes) -> Message:
         ProtocolError: If the frame is malformed.
     """
     try:
-        cls, decode = _DECODERS[frame[0]]
+        cls, decode = _DECODERS_BY_TAG[frame[0]]
         values = decode(frame[1:])
     except (KeyError, IndexError, *DECODE_ERRORS) as error:
         raise ProtocolError(f"a consensus message cannot be read: {error}") from None

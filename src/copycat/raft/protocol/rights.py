@@ -114,7 +114,7 @@ def is_superuser(name: str) -> bool:
     return name == ADMINISTRATOR or name.startswith(MEMBER_PREFIX)
 
 
-def full_name(name: str) -> str:
+def qualified_user_name(name: str) -> str:
     """Return `name` with the prefix `user/` added, unless it already starts with `user/` or `member/`."""
     return name if name.startswith((MEMBER_PREFIX, USER_PREFIX)) else USER_PREFIX + name
 
@@ -195,7 +195,7 @@ def validate_quota(kind: str, name: str, numbers: tuple[int, ...]) -> Quota:
         if number and field not in QUOTA_FIELDS_BY_SCOPE[kind]:
             why = "what is stored belongs to a path" if kind == USER_QUOTA else "a path has none of its own"
             raise ConfigurationError(f"a quota of {unit} is no {kind}'s: {why}")
-    if kind == USER_QUOTA and name and is_superuser(full_name(name)):
+    if kind == USER_QUOTA and name and is_superuser(qualified_user_name(name)):
         raise ConfigurationError(f"{name} may do everything: quotas are for other users")
     return quota
 

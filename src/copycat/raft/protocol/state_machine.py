@@ -431,13 +431,13 @@ class _InjectedAttribute:
     """A placeholder for `self.commit` or `self.executor` that raises a helpful AttributeError while it is unset."""
 
     def __init__(self, when: str) -> None:
-        self._availability = when
+        self._availability_message = when
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
     def __get__(self, machine: object | None, owner: type) -> NoReturn:
-        raise AttributeError(f"{owner.__name__} has a self.{self._name} {self._availability}")
+        raise AttributeError(f"{owner.__name__} has a self.{self._name} {self._availability_message}")
 
 
 class StateMachine:
@@ -496,7 +496,7 @@ class StateMachine:
         cls._errors = {**cls._errors, **_errors_by_name(cls.__name__, errors)}
         if type_arguments(cls):
             for method in operation_methods(cls):
-                setattr(cls, method.name, method.within(cls))
+                setattr(cls, method.name, method.specialized_for(cls))
         methods = operation_methods(cls)
         if methods:
             name = name or cls.__name__
@@ -583,7 +583,7 @@ class StateMachine:
         """
         return True
 
-    def _count_ended_entries(self) -> int:
+    def _count_expired_entries(self) -> int:
         """Return the number of entries that clients can no longer see, but that a timer has not yet removed."""
         return 0
 

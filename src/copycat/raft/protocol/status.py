@@ -70,7 +70,7 @@ class StaleAnswer(msgspec.Struct, frozen=True, kw_only=True):
 _decode_details = msgspec.msgpack.Decoder(StatusDetailsRequest).decode
 
 
-def decode_details(data: bytes) -> StatusDetailsRequest | None:
+def decode_status_details_request(data: bytes) -> StatusDetailsRequest | None:
     """Decode the details appended to a status request, or return None if `data` is empty.
 
     Raises:
@@ -86,7 +86,7 @@ DIGEST_BYTES = 16
 NOT_HASHED = b""
 """A placeholder digest for a part of a member's state that could not be encoded, and so is not compared."""
 
-Hashes = list[tuple[int, bytes]]
+SectionHashes = list[tuple[int, bytes]]
 """The (section id, digest) pairs of a member's state, in snapshot order.
 
 The state is hashed in sections so that a divergence can be located. Each state machine is one section, whose id is its
@@ -116,7 +116,7 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True):
 
     index: int
     format: int
-    hashes: Hashes
+    hashes: SectionHashes
     attributes: list[AttributeHash] = []
 
 
@@ -133,7 +133,7 @@ class StateVerdict(msgspec.Struct, frozen=True, array_like=True):
 
     index: int
     finding: int
-    hashes: Hashes
+    hashes: SectionHashes
     detail: str
     attributes: dict[int, list[str]] = {}
 
@@ -155,7 +155,7 @@ _decode_report = msgspec.msgpack.Decoder(StateReport).decode
 _decode_verdict = msgspec.msgpack.Decoder(StateVerdict).decode
 
 
-def decode_report(data: bytes) -> StateReport:
+def decode_state_report(data: bytes) -> StateReport:
     """Decode a member's report of its state hashes.
 
     Raises:
@@ -167,7 +167,7 @@ def decode_report(data: bytes) -> StateReport:
         raise ProtocolError(f"the hashes of a state cannot be read: {error}") from None
 
 
-def decode_verdict(data: bytes) -> StateVerdict:
+def decode_state_verdict(data: bytes) -> StateVerdict:
     """Decode the leader's verdict on a member's state hashes.
 
     Raises:
@@ -201,7 +201,7 @@ class AccessOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
     found: Any = None
 
 
-_decode_access = msgspec.msgpack.Decoder(AccessRequest).decode
+_decode_access_request = msgspec.msgpack.Decoder(AccessRequest).decode
 _decode_access_outcome = msgspec.msgpack.Decoder(AccessOutcome).decode
 
 
@@ -212,7 +212,7 @@ def decode_access_request(data: bytes) -> AccessRequest:
         ProtocolError: If the data is malformed.
     """
     try:
-        return _decode_access(data)
+        return _decode_access_request(data)
     except DECODE_ERRORS as error:
         raise ProtocolError(f"an admin command cannot be read: {error}") from None
 

@@ -186,11 +186,11 @@ def keep_alive_entries(frame: bytes) -> bytes:
     return frame[HEADER_KEEP_ALIVE.size :]
 
 
-_ROUTE = Struct("<Q")
+_ROUTE_ID_STRUCT = Struct("<Q")
 COMBINED_FRAME_BYTES_MAX = 256 * 1024  # the size of a combined frame, unless a single client frame is larger
 
 
-def encode_many(tag: Tag, frames: list[tuple[int, bytes]]) -> list[bytes]:
+def encode_combined_frames(tag: Tag, frames: list[tuple[int, bytes]]) -> list[bytes]:
     """Combine many client frames into a few frames for another member, grouping client frames of equal size.
 
     Args:
@@ -198,16 +198,16 @@ def encode_many(tag: Tag, frames: list[tuple[int, bytes]]) -> list[bytes]:
     """
     sizes: dict[int, list[bytes]] = {}
     for route, frame in frames:
-        sizes.setdefault(len(frame), []).append(_ROUTE.pack(route) + frame)
+        sizes.setdefault(len(frame), []).append(_ROUTE_ID_STRUCT.pack(route) + frame)
     many: list[bytes] = []
     for size, packed in sizes.items():
-        count = COMBINED_FRAME_BYTES_MAX // (_ROUTE.size + size) or 1
+        count = COMBINED_FRAME_BYTES_MAX // (_ROUTE_ID_STRUCT.size + size) or 1
         head = HEADER_MANY.pack(tag, size)
         many += [head + b"".join(packed[at : at + count]) for at in range(0, len(packed), count)]
     return many
 
 
-def decode_many(frame: bytes) -> Iterator[tuple[int, bytes]]:
+def decode_combined_frame(frame: bytes) -> Iterator[tuple[int, bytes]]:
     """Return an iterator over the (route, client frame) pairs in a FORWARD_MANY or RELAY_MANY frame.
 
     Raises:
@@ -427,7 +427,7 @@ def decode_events(frame: bytes) -> list[WireEventBatch]:
         ProtocolError: If the frame is malformed.
     """
     batches = _decode_arrays(frame, HEADER_EVENTS)
-    are_numbered = all(batches) and _INTEGER.issuperset([type(batch[0]) for batch in batches])
+    are_numbered = all(batches) and _INTEGER_TYPES.issuperset([type(batch[0]) for batch in batches])
     if not are_numbered or not _are_events([event for batch in batches for event in batch[1:]]):
         raise ProtocolError("a batch of events must consist of an index followed by events")
     return batches
@@ -461,12 +461,12 @@ def _decode_arrays(frame: bytes, header: Struct) -> list[list[Any]]:
         raise ProtocolError(f"events cannot be read: {error}") from None
 
 
-_INTEGER = frozenset({int})
-_LIST = frozenset({list})
+_INTEGER_TYPES = frozenset({int})
+_LIST_TYPES = frozenset({list})
 
 
 def _are_events(events: list[Any]) -> bool:
-    return _LIST.issuperset(map(type, events)) and min(map(len, events), default=3) >= 3
+    return _LIST_TYPES.issuperset(map(type, events)) and min(map(len, events), default=3) >= 3
 
 
 # -- leader notices ----------------------------------------------------------------------------------------------------
@@ -489,12 +489,12 @@ _LEADER_TAG = bytes([Tag.LEADER])
 _notice_decoder = msgspec.msgpack.Decoder(LeaderNotice)
 
 
-def encode_notice(notice: LeaderNotice) -> bytes:
+def encode_leader_notice(notice: LeaderNotice) -> bytes:
     """Encode a LEADER frame."""
     return _LEADER_TAG + encode_msgpack(notice)
 
 
-def decode_notice(frame: bytes) -> LeaderNotice:
+def decode_leader_notice(frame: bytes) -> LeaderNotice:
     """Decode a LEADER frame.
 
     Raises:
@@ -561,7 +561,7 @@ def decode_chunks(chunks: Iterable[bytes]) -> Iterator[SnapshotRecord]:
     pieces: _RecordAssembler | None = None
     arguments: dict[memoryview, memoryview] = {}
     for chunk in chunks:
-        for record in _read_chunk(_decode_chunk, chunk):
+        for record in _decode_snapshot_bytes(_decode_chunk, chunk):
             if record[:1] != [FRAGMENT_KIND]:
                 if pieces:
                     raise ProtocolError("a fragmented snapshot record lacks its last fragment")
@@ -579,11 +579,13 @@ def decode_chunks(chunks: Iterable[bytes]) -> Iterator[SnapshotRecord]:
         raise ProtocolError("the last record of a snapshot lacks its last fragment")
 
 
-_UNSIGNED = rb"(?:[\x00-\x7f]|\xcc.|\xcd..|\xce....|\xcf.{8})"
-_ARRAY = rb"(?:[\x90-\x9f]|\xdc..|\xdd....)"
-_EVENTS_HEAD = re.compile(rb"\x94\x04" + 2 * _UNSIGNED + _ARRAY, re.DOTALL)  # [EVENTS, index, previous, [
-_EVENT_HEAD = re.compile(_ARRAY + 2 * _UNSIGNED, re.DOTALL)  # [target, instance,
-_BYTES_HEAD = re.compile(rb"\xc4.|\xc5..|\xc6....", re.DOTALL)
+_UNSIGNED_INT_PATTERN = rb"(?:[\x00-\x7f]|\xcc.|\xcd..|\xce....|\xcf.{8})"
+_ARRAY_HEADER_PATTERN = rb"(?:[\x90-\x9f]|\xdc..|\xdd....)"
+_EVENTS_RECORD_HEADER_PATTERN = re.compile(
+    rb"\x94\x04" + 2 * _UNSIGNED_INT_PATTERN + _ARRAY_HEADER_PATTERN, re.DOTALL
+)  # [EVENTS, index, previous, [
+_EVENT_HEADER_PATTERN = re.compile(_ARRAY_HEADER_PATTERN + 2 * _UNSIGNED_INT_PATTERN, re.DOTALL)  # [target, instance,
+_BYTES_HEADER_PATTERN = re.compile(rb"\xc4.|\xc5..|\xc6....", re.DOTALL)
 
 
 class _RecordAssembler:
@@ -598,20 +600,20 @@ class _RecordAssembler:
     """
 
     def __init__(self, arguments: dict[memoryview, memoryview]) -> None:
-        self._arguments = arguments
-        self._head = b""  # the header, if this is a record of events
+        self._shared_payloads = arguments
+        self._events_header = b""  # the header, if this is a record of events
         self._events: list[bytes | SharedEvent] = []
         self._buffer = bytearray()
 
     def add(self, piece: bytes) -> None:
         rest = self._buffer
         rest += piece
-        if not self._head:
-            if (head := _EVENTS_HEAD.match(rest)) is None:
+        if not self._events_header:
+            if (head := _EVENTS_RECORD_HEADER_PATTERN.match(rest)) is None:
                 return
-            self._head = bytes(head[0])
+            self._events_header = bytes(head[0])
             del rest[: head.end()]
-        while (header := _BYTES_HEAD.match(rest)) is not None:
+        while (header := _BYTES_HEADER_PATTERN.match(rest)) is not None:
             end = header.end() + int.from_bytes(header[0][1:], "big")
             if end > len(rest):
                 return
@@ -619,10 +621,10 @@ class _RecordAssembler:
             del rest[:end]
 
     def _deduplicate_event(self, event: bytes) -> bytes | SharedEvent:
-        if len(event) <= SHARED_EVENT_BYTES_MIN or (head := _EVENT_HEAD.match(event)) is None:
+        if len(event) <= SHARED_EVENT_BYTES_MIN or (head := _EVENT_HEADER_PATTERN.match(event)) is None:
             return event
         own = memoryview(event)[head.end() :]
-        first = self._arguments.setdefault(own, own)
+        first = self._shared_payloads.setdefault(own, own)
         return event if first is own else SharedEvent(head[0], first)
 
     def decode(self) -> SnapshotRecord:
@@ -631,8 +633,8 @@ class _RecordAssembler:
         Raises:
             ProtocolError: If the record is malformed.
         """
-        self._buffer[:0] = self._head + encode_msgpack(None) * len(self._events)
-        record = _read_chunk(_decode_record, self._buffer)
+        self._buffer[:0] = self._events_header + encode_msgpack(None) * len(self._events)
+        record = _decode_snapshot_bytes(_decode_record, self._buffer)
         if self._events:
             record[-1][: len(self._events)] = self._events
         return record
@@ -640,7 +642,7 @@ class _RecordAssembler:
 
 def _encode_record(record: SnapshotRecord) -> Iterator[bytes]:
     """Yield the encoding of one snapshot record, split into fragment records if it is too large."""
-    parts = iter(encode_in_parts(record))
+    parts = iter(encode_record_in_pieces(record))
     first: list[bytes] = []
     size = 0
     for part in parts:
@@ -655,7 +657,7 @@ def _encode_record(record: SnapshotRecord) -> Iterator[bytes]:
         yield encode_msgpack([FRAGMENT_KIND, piece, following is not None])
 
 
-def encode_in_parts(record: SnapshotRecord) -> Iterable[bytes]:
+def encode_record_in_pieces(record: SnapshotRecord) -> Iterable[bytes]:
     """Encode a snapshot record as byte strings whose concatenation is its MessagePack encoding.
 
     If the record ends with a list, such as the events of one index, the list's elements are encoded lazily. Their total
@@ -672,7 +674,7 @@ def encode_in_parts(record: SnapshotRecord) -> Iterable[bytes]:
 
 def _encode_fragmented_part(kind: int, part: FragmentedPart) -> list[bytes]:
     """Encode the record `[kind, <encoding of [name, bytes]>]` as a list of byte strings, without joining them."""
-    inner = [array_header(2), encode_msgpack(part.name), _bytes_header(part.pieces), *part.pieces]
+    inner = [array_header(2), encode_msgpack(part.name), _bytes_header(part.fragments), *part.fragments]
     return [array_header(2), encode_msgpack(kind), _bytes_header(inner), *inner]
 
 
@@ -693,7 +695,7 @@ def _split_into_fragments(parts: Iterable[bytes]) -> Iterator[bytes]:
         yield bytes(waiting)
 
 
-def _read_chunk(decode: Callable[[bytes | bytearray], T], data: bytes | bytearray) -> T:
+def _decode_snapshot_bytes(decode: Callable[[bytes | bytearray], T], data: bytes | bytearray) -> T:
     try:
         read = decode(data)
     except DECODE_ERRORS as error:

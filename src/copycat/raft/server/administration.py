@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from copycat.errors import NOT_ALLOWED, PERMISSION_DENIED, ProtocolError
+from copycat.errors import NOT_ALLOWED_MESSAGE_PREFIX, PERMISSION_DENIED, ProtocolError
 from copycat.raft.machine.access import (
     READ_ONLY_COMMANDS,
     AccessMachine,
@@ -37,8 +37,8 @@ from copycat.raft.protocol.rights import (
     escape_unprintable,
     format_admin_command,
     format_rights,
-    full_name,
     normalize_serial,
+    qualified_user_name,
     quote_unprintable,
 )
 from copycat.raft.protocol.status import AccessOutcome, AccessRequest, decode_access_request
@@ -66,12 +66,12 @@ def find_obvious_mistake(
     """
     match act, [*arguments]:
         case AdminCommand.GRANT, [str(), str(path), _]:
-            return _find_path_mistake(path, paths)
+            return _find_grant_path_mistake(path, paths)
     certificate = _revoked_certificate(act, arguments)
-    return "" if certificate is None else _find_certificate_mistake(certificate, access, callers)
+    return "" if certificate is None else _find_wrong_certificate_owner(certificate, access, callers)
 
 
-def _find_path_mistake(path: str, paths: Iterable[str]) -> str:
+def _find_grant_path_mistake(path: str, paths: Iterable[str]) -> str:
     """Return an error message if a grant's path looks like a pattern, such as `orders/*` or `/orders`, or else "".
 
     Users write such paths when they mean everything below `orders`. The path is accepted if a resource really exists
@@ -90,7 +90,7 @@ def _find_path_mistake(path: str, paths: Iterable[str]) -> str:
     )
 
 
-def _find_certificate_mistake(certificate: Caller, access: AccessMachine, callers: Iterable[Caller]) -> str:
+def _find_wrong_certificate_owner(certificate: Caller, access: AccessMachine, callers: Iterable[Caller]) -> str:
     """Return an error message if the certificate to revoke is known to belong to another user, or else "".
 
     A revocation under the wrong user name would leave the certificate valid.
@@ -106,7 +106,7 @@ def _revoked_certificate(act: str, arguments: Sequence[object]) -> Caller | None
     """Return the certificate that an admin command revokes, or None for any other type of command."""
     match act, [*arguments]:
         case AdminCommand.REVOKE_CERTIFICATE, [str(user), str(serial)]:
-            return Caller(full_name(user), normalize_serial(serial))
+            return Caller(qualified_user_name(user), normalize_serial(serial))
     return None
 
 
@@ -116,12 +116,12 @@ def users_of_certificate(serial: str, access: AccessMachine, callers: Iterable[C
     return {each.name for each in known if each.name and each.serial == serial}
 
 
-_audit = logging.getLogger("copycat.audit")
+_audit_log = logging.getLogger("copycat.audit")
 
 ADMIN_COMMAND_BYTES_MAX = 4096
 """The maximum size of an encoded admin command. Any client can send one, and even refused ones are logged."""
 
-REQUESTABLE_COMMANDS = frozenset(AdminCommand) - {AdminCommand.MEMBERS, AdminCommand.BACKUP}
+CLIENT_ADMIN_COMMANDS = frozenset(AdminCommand) - {AdminCommand.MEMBERS, AdminCommand.BACKUP}
 """The admin commands that a client may send directly.
 
 The leader itself appends MEMBERS and BACKUP to the log, when it handles a membership change or a backup request.
@@ -137,21 +137,21 @@ class Administration:
         confirm: Runs a callback once a quorum has confirmed that this server is still the leader.
 
     Attributes:
-        manual_actions: Descriptions of recent operator actions that may surprise other users. The health checks remove
-            them from the list, and report them as incidents.
+        unreported_operator_actions: Descriptions of recent operator actions that may surprise other users. The health
+            checks remove them from the list, and report them as incidents.
     """
 
     def __init__(
         self, state: HasExecutor, callers: Callable[[], Iterable[Caller]], confirm: AfterLeadershipConfirmed
     ) -> None:
         self._state = state
-        self._callers = callers
+        self._get_connected_callers = callers
         self._after_leadership_confirmed = confirm
         self._pending_callbacks: deque[Callable[[AdminCommandApplied], None]] = deque()  # in log order
         self._pending_revocations: list[Caller] = []  # certificates that an administrator's in-flight command revokes
         self._logged_denials: set[RefusalRecord] = set()
-        self._last_command: tuple[object, ...] = ()  # the latest admin command and its refusal, if any
-        self.manual_actions: list[str] = []
+        self._last_audited_command: tuple[object, ...] = ()  # the latest admin command and its refusal, if any
+        self.unreported_operator_actions: list[str] = []
 
     def handle_request(self, admission: Admission, origin: Origin, frame: bytes) -> None:
         """Validate the admin command in an ACCESS frame, and then propose, answer or refuse it.
@@ -162,7 +162,7 @@ class Administration:
         request, command = decode_access_frame(frame)
         level, what = _required_feature_level(command)
         if not admission.has_feature_level(level):
-            self._after_leadership_confirmed(origin, partial(refuse_unsupported, origin, frame, what))
+            self._after_leadership_confirmed(origin, partial(refuse_unsupported_command, origin, frame, what))
             return
         access = self._state.executor.access
         hosts = self._state.executor.machines.hosts
@@ -180,18 +180,20 @@ class Administration:
         # Commands of other callers are refused when they are applied, so that the log records the attempt.
         if administers:
             paths = (host.path for host in hosts.values())
-            if why := find_obvious_mistake(command.act, command.arguments, access, paths, self._callers()):
+            if why := find_obvious_mistake(
+                command.act, command.arguments, access, paths, self._get_connected_callers()
+            ):
                 refusal = AccessOutcome(error=escape_unprintable(why), is_final=True)
                 self._after_leadership_confirmed(origin, partial(send_outcome, origin, request, refusal))
                 return
             if command.act not in READ_ONLY_COMMANDS:
-                admission.record_existing_owners()
+                admission.record_existing_session_owners()
 
         def respond(done: AdminCommandApplied) -> None:
             if certificate is not None and administers:
                 self._pending_revocations.remove(certificate)
             is_final = done.refusal is not None and not _is_temporary_refusal(done)
-            found = done.found
+            found = done.result
             if (
                 command.act == AdminCommand.LOG and found is not None
             ):  # denials are not replicated, so add the leader's own
@@ -222,7 +224,7 @@ class Administration:
             return retry if self._pending_callbacks else None  # a command in flight may make this caller an admin
         if any(each.serial == certificate.serial and each != certificate for each in self._pending_revocations):
             return retry
-        before = self._state.executor.access.revoked.get(certificate.serial, certificate.name)
+        before = self._state.executor.access.revoked_user_by_serial.get(certificate.serial, certificate.name)
         if before == certificate.name:
             return None
         why = (
@@ -280,24 +282,27 @@ class Administration:
         refusal = "" if done.refusal is None else escape_unprintable(done.refusal.message)
         is_denied = done.refusal is not None and done.refusal.kind == PERMISSION_DENIED
         if is_denied:
-            self._logged_denials.add(admin_refusal_record(done.caller, done.act, done.arguments))
-        before, self._last_command = self._last_command, (done.caller, done.act, done.arguments, refusal)
+            self._logged_denials.add(admin_refusal_record(done.caller, done.command, done.arguments))
+        before, self._last_audited_command = (
+            self._last_audited_command,
+            (done.caller, done.command, done.arguments, refusal),
+        )
         # Log a repeated temporary refusal only once, because the client retries ten times a second.
-        if before != self._last_command or not _is_temporary_refusal(done):
-            _audit.log(
+        if before != self._last_audited_command or not _is_temporary_refusal(done):
+            _audit_log.log(
                 logging.WARNING if is_denied else logging.INFO,
                 "%s: %s%s",
                 who,
-                format_admin_command(done.act, done.arguments),
+                format_admin_command(done.command, done.arguments),
                 f": refused: {refusal}" if refusal else "",
-                extra={"index": done.index, "caller": done.caller.name, "act": done.act, "refusal": refusal},
+                extra={"index": done.index, "caller": done.caller.name, "act": done.command, "refusal": refusal},
             )
-        if done.act == AdminCommand.END_SESSION and done.refusal is None:
+        if done.command == AdminCommand.END_SESSION and done.refusal is None:
             (session_id,) = done.arguments
             session = self._state.executor.sessions.get(session_id)
             name = session.name if session is not None and session.name else f"client {session_id}"
             by = f" by {done.caller.name}" if done.caller.name else ""
-            self.manual_actions.append(f"{name} had its session ended{by}")
+            self.unreported_operator_actions.append(f"{name} had its session ended{by}")
         self._pending_callbacks.popleft()(done)
 
     def log_new_denials(self) -> None:
@@ -313,7 +318,7 @@ class Administration:
     def _log_denials(self, refusals: set[RefusalRecord]) -> None:
         verb = "has" if self._state.executor.access.mode == Mode.ON else "would have"
         for name, rights, path, what in sorted(refusals - self._logged_denials):
-            _audit.warning(
+            _audit_log.warning(
                 "%s %s no right to %s %s%s",
                 quote_unprintable(name) or "a caller without a certificate",
                 verb,
@@ -344,7 +349,7 @@ def decode_access_frame(frame: bytes) -> tuple[int, AccessRequest]:
     """
     _, request = unpack(HEADER_ACCESS, frame)
     command = decode_access_request(frame[HEADER_ACCESS.size :])
-    if command.act not in REQUESTABLE_COMMANDS:
+    if command.act not in CLIENT_ADMIN_COMMANDS:
         raise ProtocolError(f"a client sent the admin command {command.act}, which only a leader may log")
     return request, command
 
@@ -368,7 +373,7 @@ def _required_feature_level(command: AccessRequest) -> tuple[Level, str]:
     return Level.ACCESS, "permissions"
 
 
-def refuse_unsupported(origin: Origin, frame: bytes, feature: str = "permissions") -> None:
+def refuse_unsupported_command(origin: Origin, frame: bytes, feature: str = "permissions") -> None:
     """Refuse the admin command in `frame`, because not every member supports `feature` yet.
 
     Raises:
@@ -388,4 +393,6 @@ def refusal_message(done: AdminCommandApplied) -> str:
     """Return the error message for a refused admin command, or "" if the command succeeded."""
     if done.refusal is None:
         return ""
-    return (NOT_ALLOWED if done.refusal.kind == PERMISSION_DENIED else "") + escape_unprintable(done.refusal.message)
+    return (NOT_ALLOWED_MESSAGE_PREFIX if done.refusal.kind == PERMISSION_DENIED else "") + escape_unprintable(
+        done.refusal.message
+    )

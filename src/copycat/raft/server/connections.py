@@ -31,7 +31,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from copycat.errors import CopycatError, HandshakeError, TransportError
-from copycat.io.transport.connection import SENDER_SHARE_BYTES, FairQueue, FramedConnection
+from copycat.io.transport.connection import SENDER_BYTES_PER_ROUND, FairQueue, FramedConnection
 from copycat.io.transport.frame import MAX_FRAME
 from copycat.io.transport.transport import Connection, DialError, FrameHandler, Transport, connection_error_reason
 from copycat.raft.core.events import PeerActivity, Reachable, Unreachable
@@ -90,7 +90,7 @@ class Peers:
     ) -> None:
         self._transport = transport
         self._identity = identity
-        self._handler = handler
+        self._frame_handler = handler
         self._on_handshake = on_handshake
         self._post_event = post
         self._random = random
@@ -102,10 +102,10 @@ class Peers:
         self._unflushed_links: dict[str, Connection] = {}  # sent to since the last `flush`
         # The members that were sent a frame since the last link check. The set is never iterated, so its order cannot
         # affect determinism.
-        self._sent_to_since_check: set[str] = set()
+        self._recipients_since_link_check: set[str] = set()
         self._link_monitors: dict[str, LinkMonitor] = {}
         # Each event is set when that member connects to this one, which cuts the redial backoff short.
-        self._inbound_events: dict[str, asyncio.Event] = {}
+        self._peer_connected_events: dict[str, asyncio.Event] = {}
         self._client_frame_queue = ClientFrameQueue()
         self._timer: asyncio.TimerHandle | None = None
         self._dial_tasks: dict[str, asyncio.Task[None]] = {}
@@ -158,7 +158,7 @@ class Peers:
         """
         self._inbound_connections[member] = connection
         connection.on_close.append(lambda _connection, _error: self._on_inbound_closed(member, connection))
-        if (called := self._inbound_events.get(member)) is not None:
+        if (called := self._peer_connected_events.get(member)) is not None:
             called.set()
         if (link := self._links.get(member)) is not None and self._link_monitors[
             member
@@ -189,16 +189,16 @@ class Peers:
         self._unflushed_links[member] = link
         return True
 
-    def supports_held_index(self, member: str) -> bool:
+    def accepts_leader_durable_index(self, member: str) -> bool:
         """Return whether `member` can decode append messages that also carry the leader's durable index."""
-        return self._identity.supports_held_index.get(member, False)
+        return self._identity.accepts_leader_durable_index.get(member, False)
 
     def send_now(self, member: str, frame: bytes) -> None:
         """Write a Raft message to `member` immediately, or drop it if there is no connection."""
         link = self._links.get(member) or self._inbound_connections.get(member)
         if link is not None:
             link.send_now([frame])
-            self._sent_to_since_check.add(member)
+            self._recipients_since_link_check.add(member)
 
     def broadcast(self, frame: bytes) -> None:
         """Send a frame to every member to which a link is established."""
@@ -209,7 +209,7 @@ class Peers:
         """Write the frames that `send` has queued since the last flush."""
         if self._unflushed_links:
             links, self._unflushed_links = self._unflushed_links, {}
-            self._sent_to_since_check.update(links)
+            self._recipients_since_link_check.update(links)
             for link in links.values():
                 link.flush()
 
@@ -230,7 +230,7 @@ class Peers:
 
     def _check_links(self) -> None:
         """Probe the members that have been silent, and redial the members that have not responded to a probe."""
-        sent_to, self._sent_to_since_check = self._sent_to_since_check, set()
+        sent_to, self._recipients_since_link_check = self._recipients_since_link_check, set()
         for member, link in list(self._links.items()):
             inbound = self._inbound_connections.get(member)
             received = [getattr(each, "received_bytes", None) for each in (link, inbound)]
@@ -256,7 +256,7 @@ class Peers:
 
     async def _maintain_link(self, member: Member) -> None:
         loop = asyncio.get_running_loop()
-        inbound_event = self._inbound_events[member.id] = asyncio.Event()
+        inbound_event = self._peer_connected_events[member.id] = asyncio.Event()
         self._link_monitors[member.id] = LinkMonitor(
             silent_checks_max=max(1, round(self._dial_timeout / LINK_CHECK_INTERVAL_SECONDS))
         )
@@ -273,7 +273,7 @@ class Peers:
             pause_max = math.inf
             try:
                 link = await self._transport.connect(
-                    address, encode_hello(self._identity.hello()), self._handler, timeout=self._dial_timeout
+                    address, encode_hello(self._identity.hello()), self._frame_handler, timeout=self._dial_timeout
                 )
                 self._verify_handshake(candidate, link)
             except DialError as error:
@@ -343,9 +343,9 @@ class Peers:
 
 
 LINK_CHECK_INTERVAL_SECONDS = 0.25
-SILENCE_MULTIPLIER_MAX = 16
+SILENCE_LIMIT_MULTIPLIER_MAX = 16
 # A member that connects twice within this many checks is assumed to receive nothing over the outgoing link.
-RECONNECT_WINDOW_CHECKS = 20
+RECONNECT_WINDOW_CHECK_COUNT = 20
 
 PROBE_FRAME = encode_message(PreVoteRequest(term=0, last_index=0, last_term=0))
 """A pre-vote request for term 0, which serves as a ping to check that a link still works.
@@ -384,8 +384,8 @@ class LinkMonitor(Struct, kw_only=True):
     silent_checks_max: int
     silent_checks: int = 0  # checks without incoming data since a frame was sent
     received_bytes: int = 0  # as of the last check
-    silence_multiplier: int = 1
-    reconnect_window_left: int = 0  # checks until the last inbound connection stops counting as recent
+    silence_limit_multiplier: int = 1
+    reconnect_window_checks_left: int = 0  # checks until the last inbound connection stops counting as recent
 
     def check(self, received: int, *, has_sent: bool, is_receiving: bool) -> LinkAction:
         """Run one periodic check of the link, and return the action to take.
@@ -395,23 +395,23 @@ class LinkMonitor(Struct, kw_only=True):
             has_sent: Whether a frame was sent to the member since the last check.
             is_receiving: Whether a frame from the member has partly arrived.
         """
-        self.reconnect_window_left = max(0, self.reconnect_window_left - 1)
+        self.reconnect_window_checks_left = max(0, self.reconnect_window_checks_left - 1)
         if received != self.received_bytes:
             self.received_bytes = received
             self.silent_checks = 0
-            self.silence_multiplier = 1
+            self.silence_limit_multiplier = 1
             return LinkAction.PROBE if is_receiving and not has_sent else LinkAction.NOTHING
         if not (has_sent or self.silent_checks):
             return LinkAction.NOTHING
         self.silent_checks += 1
-        if self.silent_checks > self.silent_checks_max * self.silence_multiplier:
-            self.silence_multiplier = min(2 * self.silence_multiplier, SILENCE_MULTIPLIER_MAX)
+        if self.silent_checks > self.silent_checks_max * self.silence_limit_multiplier:
+            self.silence_limit_multiplier = min(2 * self.silence_limit_multiplier, SILENCE_LIMIT_MULTIPLIER_MAX)
             return LinkAction.REDIAL
         return LinkAction.PROBE if self.silent_checks == 1 else LinkAction.NOTHING
 
     def reset(self) -> None:
         """Reset the counters after a new link to the member is established."""
-        self.silent_checks = self.reconnect_window_left = 0
+        self.silent_checks = self.reconnect_window_checks_left = 0
 
     def on_inbound_connection(self) -> LinkAction:
         """Return whether to redial after the member has reconnected while the outgoing link is still open.
@@ -419,15 +419,15 @@ class LinkMonitor(Struct, kw_only=True):
         The outgoing link is probably broken if a response from the member is overdue, or if the member reconnects
         repeatedly.
         """
-        is_doubtful = self.silent_checks > 0 or self.reconnect_window_left > 0
-        self.reconnect_window_left = RECONNECT_WINDOW_CHECKS
+        is_doubtful = self.silent_checks > 0 or self.reconnect_window_checks_left > 0
+        self.reconnect_window_checks_left = RECONNECT_WINDOW_CHECK_COUNT
         return LinkAction.REDIAL if is_doubtful else LinkAction.NOTHING
 
 
 CLIENT_TRAFFIC_TAGS = frozenset((Tag.FORWARD, Tag.FORWARD_MANY, Tag.RELAY, Tag.RELAY_MANY))
 
-UNSENT_BYTES_MAX = 64 << 10  # buffered in one link: 50 ms at 10 Mbit/s
-QUEUED_BYTES_MAX = 64 << 20  # above this, the peer is not reading and the link is aborted
+LINK_SEND_BUFFER_BYTES_MAX = 64 << 10  # buffered in one link: 50 ms at 10 Mbit/s
+LINK_QUEUE_BYTES_MAX = 64 << 20  # above this, the peer is not reading and the link is aborted
 DRAIN_INTERVAL_SECONDS = 0.002
 
 
@@ -454,14 +454,14 @@ class ClientFrameQueue:
             return
         waiting = self._queues.get(link)
         if waiting is None:
-            if link.buffered_bytes <= UNSENT_BYTES_MAX:
+            if link.buffered_bytes <= LINK_SEND_BUFFER_BYTES_MAX:
                 link.send(frame)
                 return
             waiting = self._queues[link] = deque()
             self._queued_bytes[link] = 0
         waiting.append(frame)
         self._queued_bytes[link] += len(frame)
-        if self._queued_bytes[link] > QUEUED_BYTES_MAX:
+        if self._queued_bytes[link] > LINK_QUEUE_BYTES_MAX:
             link.abort(TransportError(f"{link.remote} does not read: {self._queued_bytes[link]} bytes wait for it"))
         if self._timer is None:
             self._timer = self._loop.call_later(DRAIN_INTERVAL_SECONDS, self._drain)
@@ -469,7 +469,7 @@ class ClientFrameQueue:
     def _drain(self) -> None:
         self._timer = None
         for link, waiting in list(self._queues.items()):
-            while waiting and not link.is_closed and link.buffered_bytes <= UNSENT_BYTES_MAX:
+            while waiting and not link.is_closed and link.buffered_bytes <= LINK_SEND_BUFFER_BYTES_MAX:
                 frame = waiting.popleft()
                 self._queued_bytes[link] -= len(frame)
                 link.send(frame)
@@ -631,22 +631,22 @@ class ClientConnection:
     all clients resend their requests once the queues have drained.
 
     Attributes:
-        route: The number that identifies this connection in frames forwarded to the leader. It is never reused within a
-            process.
+        route_id: The number that identifies this connection in frames forwarded to the leader. It is never reused
+            within a process.
         caller: The authenticated user of the connection.
         accepts_split_frames: Whether the clients accept large frames that are split into parts.
     """
 
-    route: int
+    route_id: int
     connection: Connection
     caller: Caller = UNKNOWN_CALLER
     accepts_split_frames: InitVar[bool] = False
     sessions: set[int] = field(default_factory=set)  # bound here, tracked only on the leader
     # The sessions whose events are sent over this connection, each mapped to the number of its client.
-    event_sessions: dict[int, int] = field(default_factory=dict)
+    client_number_by_session: dict[int, int] = field(default_factory=dict)
     last_leader_notice: bytes = b""
-    # The sessions in `event_sessions` that the leader has confirmed since the last LEADER notice.
-    confirmed_sessions: set[int] = field(default_factory=set)
+    # The sessions in `client_number_by_session` that the leader has confirmed since the last LEADER notice.
+    leader_confirmed_sessions: set[int] = field(default_factory=set)
     has_dropped_responses: bool = False
     queue: FairQueue = field(init=False)
     frame_bytes_max: int = field(init=False)
@@ -655,7 +655,7 @@ class ClientConnection:
     def __post_init__(self, takes_parts: bool) -> None:
         if takes_parts and isinstance(self.connection, FramedConnection):
             self.connection.enable_flow_control()
-        self.queue = FairQueue(self.connection, flush_bytes=SENDER_SHARE_BYTES)
+        self.queue = FairQueue(self.connection, flush_bytes=SENDER_BYTES_PER_ROUND)
         self.caller_header = encode_caller(self.caller)
         self.frame_bytes_max = getattr(self.connection, "max_frame", MAX_FRAME)  # a transport may not define it
 
@@ -666,21 +666,21 @@ class ClientConnection:
         queue = self.queue
         if queue.can_send_directly(frame):
             connection.send(frame)
-            if connection.buffered_bytes > queue.flush_bytes:
+            if connection.buffered_bytes > queue.flush_threshold_bytes:
                 connection.flush()  # keeps `writable` accurate
             return
         client = self._queue_key_for_frame(frame)
         if client is None:
             connection.send(frame)  # small, and not specific to one client
             return
-        if self._exceeds_share(client, len(frame)):
+        if self._exceeds_queue_share(client, len(frame)):
             frame = _encode_retry_later(frame) or frame
             if queue.sender_queues[client].size + len(frame) > UNREAD_BYTES_MAX:
                 self.has_dropped_responses = True
                 return
         queue.send(client, [frame])
 
-    def _exceeds_share(self, client: int, size: int) -> bool:
+    def _exceeds_queue_share(self, client: int, size: int) -> bool:
         """Return whether `size` more bytes would exceed both the connection's limit and this client's fair share."""
         lines = self.queue.sender_queues
         if client not in lines or self.queue.size + size <= UNREAD_BYTES_MAX:
@@ -690,7 +690,11 @@ class ClientConnection:
     def send_responses(self, frames: list[bytes]) -> None:
         connection = self.connection
         sizes = list(map(len, frames))
-        if connection.writable and sum(sizes) <= self.queue.flush_bytes and max(sizes) <= self.frame_bytes_max:
+        if (
+            connection.writable
+            and sum(sizes) <= self.queue.flush_threshold_bytes
+            and max(sizes) <= self.frame_bytes_max
+        ):
             connection.send_now(frames)
         else:
             for frame in frames:
@@ -700,17 +704,17 @@ class ClientConnection:
     def flush(self) -> None:
         self.connection.flush()
 
-    def record_query(self, frame: bytes) -> None:
+    def record_query_sender(self, frame: bytes) -> None:
         """Learn from a QUERY frame which of the clients that share this connection owns the query's session.
 
         Each client has its own send queue. Query responses are assigned to a queue by the client number in the high
         bits of their request id, and other frames by their session id. The recorded owner makes both go to the same
         queue.
         """
-        if len(frame) > _REQUEST_AND_SESSION.size:  # a shorter frame is rejected during decoding
-            request, session_id = _REQUEST_AND_SESSION.unpack_from(frame, 1)
-            if session_id in self.event_sessions:
-                self.event_sessions[session_id] = request >> REQUEST_BITS
+        if len(frame) > _REQUEST_AND_SESSION_IDS_STRUCT.size:  # a shorter frame is rejected during decoding
+            request, session_id = _REQUEST_AND_SESSION_IDS_STRUCT.unpack_from(frame, 1)
+            if session_id in self.client_number_by_session:
+                self.client_number_by_session[session_id] = request >> REQUEST_BITS
 
     def can_send_now(self, session_id: int) -> bool:
         """Return whether a frame for this session would be written now, without waiting in a queue."""
@@ -738,7 +742,7 @@ class ClientConnection:
         return None
 
     def _queue_key_for_session(self, session_id: int) -> int:
-        client = self.event_sessions.get(session_id, UNKNOWN_CLIENT)
+        client = self.client_number_by_session.get(session_id, UNKNOWN_CLIENT)
         return client if client != UNKNOWN_CLIENT else -session_id
 
 
@@ -760,7 +764,7 @@ UNKNOWN_CLIENT = -1
 """The placeholder for the client number of a session that has not sent a query yet."""
 
 _UINT64 = struct_Struct("<Q")
-_REQUEST_AND_SESSION = struct_Struct("<QQ")
+_REQUEST_AND_SESSION_IDS_STRUCT = struct_Struct("<QQ")
 _TAGS_WITH_SESSION_ID = frozenset({Tag.RESULTS, Tag.REJECTED, Tag.ENDED, Tag.EVENTS, Tag.EVENTS_PART})
 _TAGS_WITH_REQUEST_ID = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
 
@@ -770,12 +774,12 @@ class RelayedClient:
     """The leader's return path to a client that is connected to the follower `member`."""
 
     member: str
-    route: int
+    route_id: int
     peers: Peers = field(compare=False, repr=False)
     caller: Caller = field(default=UNKNOWN_CALLER, compare=False)
 
     def send(self, frame: bytes) -> None:
-        self.peers.send(self.member, HEADER_RELAY.pack(_RELAY_TAG, self.route) + frame)
+        self.peers.send(self.member, HEADER_RELAY.pack(_RELAY_TAG, self.route_id) + frame)
 
     def send_responses(self, frames: list[bytes]) -> None:
         for frame in frames:

@@ -33,8 +33,8 @@ from copycat.raft.server.reads import HasExecutor
 FRAME_BYTES_MAX = 64 << 10
 """The approximate maximum size of the events in one frame, so that a response is not delayed behind them."""
 
-WINDOW_EVENTS = 8192
-WINDOW_BYTES = 1 << 20
+FLOW_CONTROL_WINDOW_EVENTS = 8192
+FLOW_CONTROL_WINDOW_BYTES = 1 << 20
 """The number of event bytes that fills one flow-control window. A window is also limited in its number of events.
 
 Clients acknowledge immediately after each full window. At most two windows are in flight.
@@ -46,7 +46,7 @@ class Cursor(Struct):
 
     Attributes:
         sent_index: The log index of the last event batch that was sent completely.
-        partial_count: The number of events of the next batch that were sent.
+        partial_batch_events_sent: The number of events of the next batch that were sent.
         required_ack_index: The index that the client must acknowledge before more events are sent. It is where the
             previous window started.
         window_start_index: The index at which the current window started.
@@ -56,7 +56,7 @@ class Cursor(Struct):
 
     client: ClientConnection
     sent_index: int = 0
-    partial_count: int = 0
+    partial_batch_events_sent: int = 0
     required_ack_index: int = 0
     window_start_index: int = 0
     window_events: int = 0
@@ -67,9 +67,9 @@ class Cursor(Struct):
 
         The window moves back too, because the client cannot acknowledge events that it does not have.
         """
-        if (index, count) < (self.sent_index, self.partial_count):
+        if (index, count) < (self.sent_index, self.partial_batch_events_sent):
             self.sent_index = index
-            self.partial_count = count
+            self.partial_batch_events_sent = count
             self.required_ack_index, self.window_start_index = (
                 min(self.required_ack_index, index),
                 min(self.window_start_index, index),
@@ -79,11 +79,11 @@ class Cursor(Struct):
     def advance(self, batches: list[EventBatch]) -> None:
         """Move the cursor past the fully sent `batches`. If that fills the flow-control window, start a new one."""
         self.sent_index = batches[-1].index
-        self.partial_count = 0
+        self.partial_batch_events_sent = 0
         for batch in batches:
             self.window_events += len(batch.events)
             self.window_bytes += batch.size
-        if self.window_events >= WINDOW_EVENTS or self.window_bytes >= WINDOW_BYTES:
+        if self.window_events >= FLOW_CONTROL_WINDOW_EVENTS or self.window_bytes >= FLOW_CONTROL_WINDOW_BYTES:
             self.required_ack_index, self.window_start_index = self.window_start_index, self.sent_index
             self.window_events = self.window_bytes = 0
 
@@ -95,7 +95,7 @@ class EventDelivery:
         self._state = state
         self._cursors: dict[int, Cursor] = {}  # keyed by session id
 
-    def confirm_binding(self, session_id: int, client: ClientConnection) -> None:
+    def bind_confirmed_session(self, session_id: int, client: ClientConnection) -> None:
         """Bind a session to `client`, after the leader has confirmed that this is the session's connection."""
         executor = self._state.executor
         if session_id <= executor.applied_index and executor.sessions.get(session_id) is None:
@@ -103,7 +103,7 @@ class EventDelivery:
             # higher id.
             return
         self.bind(session_id, client)
-        client.confirmed_sessions.add(session_id)
+        client.leader_confirmed_sessions.add(session_id)
 
     def bind(self, session_id: int, client: ClientConnection) -> None:
         """Deliver the session's events to `client` from now on. A new connection gets all unacknowledged events."""
@@ -113,10 +113,10 @@ class EventDelivery:
                 cursor.client.drop_queued_frames(session_id)
             self.unbind(session_id)
             self._cursors[session_id] = Cursor(client)
-            client.event_sessions[session_id] = UNKNOWN_CLIENT
-            self._send_pending(session_id)
+            client.client_number_by_session[session_id] = UNKNOWN_CLIENT
+            self._send_pending_events(session_id)
 
-    def send_published(self, session_ids: list[int]) -> list[ClientConnection]:
+    def send_published_events(self, session_ids: list[int]) -> list[ClientConnection]:
         """Send the new events of the given sessions that are connected to this server.
 
         Returns:
@@ -125,11 +125,11 @@ class EventDelivery:
         clients = []
         for session_id in session_ids:
             if (cursor := self._cursors.get(session_id)) is not None:
-                self._send_pending(session_id)
+                self._send_pending_events(session_id)
                 clients.append(cursor.client)
         return clients
 
-    def resend_after(self, session_id: int, client: ClientConnection, index: int, count: int = 0) -> None:
+    def resend_events_after(self, session_id: int, client: ClientConnection, index: int, count: int = 0) -> None:
         """Resend the events that a client is missing.
 
         The client has received the event batches up to log index `index`, and the first `count` events of the next
@@ -139,7 +139,7 @@ class EventDelivery:
         cursor = self._cursors.get(session_id)
         if cursor is not None and cursor.client is client and not client.has_queued_frames(session_id):
             cursor.rewind(index, count)
-            self._send_pending(session_id)
+            self._send_pending_events(session_id)
 
     def on_writable(self, client: ClientConnection) -> None:
         """Resume sending events on a connection that has become writable again.
@@ -147,22 +147,22 @@ class EventDelivery:
         The connection's sessions are served round-robin, one frame each, so that a session with many events does not
         delay the others. A session that was not reached goes first next time. Queued responses are sent in between.
         """
-        waiting = list(client.event_sessions)
+        waiting = list(client.client_number_by_session)
         while waiting and client.connection.writable:
             behind = [session_id for session_id in waiting if not client.can_send_now(session_id)]
-            waiting = [session_id for session_id in waiting if self._send_next(session_id)]
+            waiting = [session_id for session_id in waiting if self._send_next_event_frame(session_id)]
             for session_id in waiting:
-                client.event_sessions[session_id] = client.event_sessions.pop(session_id)
-            client.queue.send_waiting()
+                client.client_number_by_session[session_id] = client.client_number_by_session.pop(session_id)
+            client.queue.send_queued_frames()
             waiting += behind  # their queues may have drained by now
-        client.queue.send_waiting()
+        client.queue.send_queued_frames()
 
     def unbind(self, session_id: int) -> None:
         """Stop delivering the events of a session that has ended or has moved to another connection."""
         cursor = self._cursors.pop(session_id, None)
         if cursor is not None:
-            del cursor.client.event_sessions[session_id]
-            cursor.client.confirmed_sessions.discard(session_id)
+            del cursor.client.client_number_by_session[session_id]
+            cursor.client.leader_confirmed_sessions.discard(session_id)
 
     def on_snapshot_installed(self) -> None:
         """Send the new events and unbind the ended sessions, after a leader's snapshot has replaced the state."""
@@ -170,18 +170,18 @@ class EventDelivery:
             if self._state.executor.sessions.get(session_id) is None:
                 self.unbind(session_id)
             else:
-                self._send_pending(session_id)
+                self._send_pending_events(session_id)
 
     def on_disconnected(self, client: ClientConnection) -> None:
         """Unbind all sessions of a connection that has closed."""
-        for session_id in list(client.event_sessions):
+        for session_id in list(client.client_number_by_session):
             self.unbind(session_id)
 
-    def _send_pending(self, session_id: int) -> None:
-        while self._send_next(session_id):
+    def _send_pending_events(self, session_id: int) -> None:
+        while self._send_next_event_frame(session_id):
             pass
 
-    def _send_next(self, session_id: int) -> bool:
+    def _send_next_event_frame(self, session_id: int) -> bool:
         """Send the next frame of the session's events.
 
         Returns:
@@ -195,35 +195,37 @@ class EventDelivery:
         events = session.events
         if cursor.sent_index < events.ack:
             cursor.sent_index = events.ack
-            cursor.partial_count = 0
+            cursor.partial_batch_events_sent = 0
         batches = events.batches_after(cursor.sent_index, FRAME_BYTES_MAX)
         if not batches or (events.supports_gaps and events.ack < cursor.required_ack_index):
             return False
         if events.supports_split_batches and batches[0].size > FRAME_BYTES_MAX:
-            cursor.client.send(_encode_next_part(session_id, cursor, batches[0]))
+            cursor.client.send(_encode_next_batch_part(session_id, cursor, batches[0]))
         else:
-            cursor.client.send(encode_events(session_id, batches[0].previous, batches))
+            cursor.client.send(encode_events(session_id, batches[0].previous_index, batches))
             cursor.advance(batches)
         if cursor.sent_index < events.index:
             connection.flush()  # keeps `writable` accurate
         return True
 
 
-def _encode_next_part(session_id: int, cursor: Cursor, batch: EventBatch) -> bytes:
+def _encode_next_batch_part(session_id: int, cursor: Cursor, batch: EventBatch) -> bytes:
     """Encode the next part of an event batch that is too large for one frame, and advance `cursor`.
 
     A part has about `FRAME_BYTES_MAX` bytes, and at least one event.
     """
-    first = end = min(cursor.partial_count, len(batch.events) - 1)  # a client may claim more events than exist
+    first = end = min(
+        cursor.partial_batch_events_sent, len(batch.events) - 1
+    )  # a client may claim more events than exist
     size = 0
     while end < len(batch.events) and (end == first or size + len(batch.events[end]) <= FRAME_BYTES_MAX):
         size += len(batch.events[end])
         end += 1
     is_last = end == len(batch.events)
-    cursor.partial_count = end
+    cursor.partial_batch_events_sent = end
     if is_last:
         cursor.advance([batch])
-    return encode_events_part(session_id, batch.previous, batch.index, first, batch.events[first:end], is_last)
+    return encode_events_part(session_id, batch.previous_index, batch.index, first, batch.events[first:end], is_last)
 
 
 KEEP_ALIVE_DELAY_SECONDS = 0.1
@@ -263,7 +265,7 @@ class KeepAliveBatcher:
         for at in range(0, len(records), KEEP_ALIVE_ENTRY.size):
             session_id, _, _, event_ack, _ = KEEP_ALIVE_ENTRY.unpack_from(records, at)
             record = records[at : at + KEEP_ALIVE_ENTRY.size]
-            if self._can_wait(client, session_id, event_ack):
+            if self._can_delay_keep_alive(client, session_id, event_ack):
                 # A newer keep-alive supersedes the buffered one.
                 self.pending.setdefault(client, {})[session_id] = record
             else:
@@ -282,8 +284,8 @@ class KeepAliveBatcher:
         """Drop the buffered keep-alives of a closed connection, whose sessions may have moved to other connections."""
         self.pending.pop(client, None)
 
-    def _can_wait(self, client: ClientConnection, session_id: int, event_ack: int) -> bool:
-        is_known = session_id in client.confirmed_sessions and session_id in client.event_sessions
+    def _can_delay_keep_alive(self, client: ClientConnection, session_id: int, event_ack: int) -> bool:
+        is_known = session_id in client.leader_confirmed_sessions and session_id in client.client_number_by_session
         session = self._state.executor.sessions.get(session_id) if is_known else None
         if session is None or session.timeout_ms < BATCHED_SESSION_TIMEOUT_MS_MIN:
             return False

@@ -23,8 +23,14 @@ from msgspec import Struct, field
 
 from copycat.errors import ConfigurationError, ForeignDirectoryError, HandshakeError
 from copycat.raft.core.raft import Raft
-from copycat.raft.core.recovering import acknowledgements, electable_log_end
-from copycat.raft.protocol.entries import PEER_STARTS_MAX, Capability, MemberStart, append_start, capabilities_to_record
+from copycat.raft.core.recovering import electable_log_end, latest_peer_acknowledgements
+from copycat.raft.protocol.entries import (
+    PEER_STARTS_MAX,
+    Capability,
+    MemberStart,
+    append_to_start_history,
+    capabilities_to_record,
+)
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level, cap_levels, unsupported_level_reason
 from copycat.raft.protocol.members import (
     ChangeRequest,
@@ -98,7 +104,7 @@ class MemberAddresses:
         known = [each[dialled.id] for each in (self._configured, self.recorded) if dialled.id in each]
         return list(dict.fromkeys([dialled, *known]))
 
-    def has_moved(self, member: Member) -> bool:
+    def has_address_changed(self, member: Member) -> bool:
         """Return whether `member` has a different address than the log records, or has had one before."""
         return member != self.recorded.get(member.id) or bool(self._former_addresses.get(member.id))
 
@@ -128,7 +134,8 @@ class Identity(Struct, kw_only=True):
         learners: The ids of the non-voting members.
         removed: The ids of the most recently removed members, for committed removals only.
         is_joining: Whether this member is asking to join an existing cluster instead of forming one.
-        delay_reason: Why this member's latest membership request is still pending, as a human-readable message.
+        membership_delay_reason: Why this member's latest membership request is still pending, as a human-readable
+            message.
         awaits_promotion: Whether this member has joined as a learner, and becomes a voter once it has caught up.
         formation_hellos: The latest hello on each open connection, until the cluster has formed.
         restored_digest: The digest of the backup state that this member was restored from, or b"" if there is none. All
@@ -140,13 +147,13 @@ class Identity(Struct, kw_only=True):
         levels_stable_since_ms: For the only member of a cluster, the `Clock.boottime_ms` time since which every run has
             supported the same levels. Otherwise, the time at which this process started.
         announced_levels: The highest feature levels that each other member supports and allows.
-        supports_held_index: Whether each member can decode the leader's durable index in an append.
+        accepts_leader_durable_index: Whether each member can decode the leader's durable index in an append.
         starts: The latest known start of each member, including this one.
         earlier_starts: The starts before those in `starts`, oldest first. Under this member's id, they are the history
             of its directory since all other members last knew its current start. Under another id, they are the starts
             that this member knew before, and that the other member has not yet compared with its history.
-        start_known_by: The members that know this member's current start, and know no start that conflicts with its
-            history.
+        peers_knowing_current_start: The members that know this member's current start, and know no start that conflicts
+            with its history.
         addresses: The sources of the addresses in `members`.
         raft: The Raft core, once the cluster has formed.
         active_levels: The feature levels that are active in the log, by name.
@@ -161,7 +168,7 @@ class Identity(Struct, kw_only=True):
     learners: frozenset[str] = frozenset()
     removed: tuple[str, ...] = ()
     is_joining: bool = False
-    delay_reason: str = ""
+    membership_delay_reason: str = ""
     awaits_promotion: bool = False
     formation_hellos: Sequence[Hello] = ()
     restored_digest: bytes = b""
@@ -171,10 +178,10 @@ class Identity(Struct, kw_only=True):
     level_max: int = 0
     levels_stable_since_ms: int = 0
     announced_levels: dict[str, dict[str, int]] = {}
-    supports_held_index: dict[str, bool] = {}
+    accepts_leader_durable_index: dict[str, bool] = {}
     starts: dict[str, MemberStart] = {}
     earlier_starts: dict[str, tuple[MemberStart, ...]] = {}
-    start_known_by: set[str] = set()
+    peers_knowing_current_start: set[str] = set()
     addresses: MemberAddresses = field(default_factory=MemberAddresses)
     raft: Raft | None = None
     active_levels: Mapping[str, int] = {}
@@ -202,7 +209,9 @@ class Identity(Struct, kw_only=True):
 
         That is possible if the member list or this member's address has changed since the cluster formed.
         """
-        is_as_formed = self.cluster_id == cluster_id_of(self.incarnations) and not self.addresses.has_moved(self.member)
+        is_as_formed = self.cluster_id == cluster_id_of(self.incarnations) and not self.addresses.has_address_changed(
+            self.member
+        )
         return self.is_formed and not is_as_formed
 
     def apply_configuration(self, configuration: Configuration) -> None:
@@ -252,7 +261,7 @@ class Identity(Struct, kw_only=True):
             level_max=self.level_max,
             lives=self.starts,
             earlier_starts=self.earlier_starts,
-            vouched=acknowledgements(raft) if raft is not None else {},
+            vouched=latest_peer_acknowledgements(raft) if raft is not None else {},
             places={
                 **{name: each.address for name, each in self.addresses.recorded.items()},
                 self.member.id: self.member.address,
@@ -284,7 +293,7 @@ class Identity(Struct, kw_only=True):
         # A new member that is not in the local configuration yet repeats its hello when it is dialled.
         if hello.member_id in self.ids:
             self.announced_types[hello.member_id] = hello.types
-            self.supports_held_index[hello.member_id] = hello.reads_held
+            self.accepts_leader_durable_index[hello.member_id] = hello.reads_held
         return formed
 
     def _check_or_adopt_cluster(self, hello: Hello) -> bool:
@@ -318,7 +327,7 @@ class Identity(Struct, kw_only=True):
         known = self.starts.keys() - {hello.member_id, self.member.id}
         return [name for name, start in hello.lives.items() if name in known and start.supersedes(self.starts[name])]
 
-    def merge_starts(self, hello: Hello) -> bool:
+    def merge_start_records(self, hello: Hello) -> bool:
         """Update the records of the members' process starts from a peer's `hello`, and drop the obsolete records.
 
         Returns:
@@ -334,16 +343,16 @@ class Identity(Struct, kw_only=True):
         # been started more often than the original.
         for name in sorted(later.keys() & self.starts.keys()):
             kept = self.earlier_starts.get(name, ())
-            self.earlier_starts[name] = append_start(kept, self.starts[name], PEER_STARTS_MAX)
+            self.earlier_starts[name] = append_to_start_history(kept, self.starts[name], PEER_STARTS_MAX)
         self.starts.update(later)
         for name in later.keys() - {hello.member_id}:
             # The address belongs to an earlier run. The member will announce its current address itself.
             self.addresses.announced.pop(name, None)
         if hello.member_id != self.member.id:
-            self._forget_compared_starts(hello)
+            self._prune_earlier_start_records(hello)
         return bool(later) or self.earlier_starts != before
 
-    def _forget_compared_starts(self, hello: Hello) -> None:
+    def _prune_earlier_start_records(self, hello: Hello) -> None:
         """Drop the records of earlier process starts that can no longer reveal a rolled-back data directory.
 
         This covers the records of this member and of the sender of `hello`.
@@ -360,13 +369,13 @@ class Identity(Struct, kw_only=True):
         if (
             knows_no_other
             and hello.lives.get(own) == self.starts.get(own)
-            and self.find_conflicting_start(hello) is None
+            and self.find_conflicting_start_record(hello) is None
         ):
-            self.start_known_by.add(sender)
-        if self.start_known_by >= set(self.ids) - {own}:
+            self.peers_knowing_current_start.add(sender)
+        if self.peers_knowing_current_start >= set(self.ids) - {own}:
             self.earlier_starts.pop(own, None)
 
-    def find_conflicting_start(self, hello: Hello) -> MemberStart | None:
+    def find_conflicting_start_record(self, hello: Hello) -> MemberStart | None:
         """Return the record of a run of this member that a peer remembers, but this directory does not, or else None.
 
         Such a record in the peer's `hello` shows that this data directory was rolled back or copied.
@@ -446,7 +455,7 @@ class Identity(Struct, kw_only=True):
         }
         return unsupported_level_reason(change.member, in_force, change.levels or {})
 
-    def form_if_all_agree(self) -> bool:
+    def form_cluster_if_all_agree(self) -> bool:
         """Form the cluster if every listed member is connected and proposes the same cluster id.
 
         The only member of a cluster needs no agreement.
@@ -458,7 +467,7 @@ class Identity(Struct, kw_only=True):
         if self.is_formed or self.is_joining or sorted(known) != sorted(self.ids):
             return False
         cluster_id = cluster_id_of(known)
-        if not all_agree(known.keys() - {self.member.id}, cluster_id, self.formation_hellos):
+        if not all_agree_on_cluster_id(known.keys() - {self.member.id}, cluster_id, self.formation_hellos):
             return False
         self.cluster_id = cluster_id
         self.incarnations = known
@@ -491,7 +500,7 @@ class Identity(Struct, kw_only=True):
                 f"{hello.member_id} belongs to cluster {hello.cluster_id.hex()[:8]}, {self.member.id} to cluster "
                 f"{self.cluster_name}: check addresses and data directories"
             )
-        self.check_no_unknown_joiner(hello)
+        self.check_not_stale_directory_copy(hello)
         if known is not None and hello.incarnation != known:
             if hello.begins_with not in (b"", self.restored_digest):
                 raise HandshakeError(
@@ -505,7 +514,7 @@ class Identity(Struct, kw_only=True):
         if why := unsupported_level_reason(hello.member_id, self.active_levels, hello.levels, hello.types):
             raise HandshakeError(why)
 
-    def check_no_unknown_joiner(self, hello: Hello) -> None:
+    def check_not_stale_directory_copy(self, hello: Hello) -> None:
         """Check that this data directory is not a stale copy from before the sender of `hello` joined the cluster.
 
         A member that runs on such a copy may have acted as leader under its old configuration.
@@ -610,6 +619,6 @@ def choose_incarnations(ids: Sequence[str], known: Incarnations, hellos: Iterabl
     return complete[0]
 
 
-def all_agree(ids: Iterable[str], cluster_id: bytes, hellos: Iterable[Hello]) -> bool:
+def all_agree_on_cluster_id(ids: Iterable[str], cluster_id: bytes, hellos: Iterable[Hello]) -> bool:
     """Return whether every member in `ids` has announced that it would form the cluster `cluster_id`."""
     return set(ids) <= {hello.member_id for hello in hellos if hello.would_form == cluster_id}

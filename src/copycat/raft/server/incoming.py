@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from copycat.errors import (
-    NOT_ALLOWED,
+    NOT_ALLOWED_MESSAGE_PREFIX,
     AuthenticationError,
     ForeignDirectoryError,
     HandshakeError,
@@ -32,7 +32,7 @@ from copycat.errors import (
 )
 from copycat.io.storage.record import decode_records
 from copycat.io.transport.transport import Connection, Principal, Server, Transport
-from copycat.raft.core.events import LogAnnounced
+from copycat.raft.core.events import PeerLogEndReported
 from copycat.raft.core.raft import Raft
 from copycat.raft.core.recovering import has_lost_acknowledged_state
 from copycat.raft.protocol.members import Hello, decode_hello, encode_hello, negotiate_version
@@ -48,7 +48,7 @@ from copycat.raft.protocol.rights import (
     is_superuser,
     normalize_serial,
 )
-from copycat.raft.protocol.status import StaleAnswer, StatusDetailsRequest, decode_details
+from copycat.raft.protocol.status import StaleAnswer, StatusDetailsRequest, decode_status_details_request
 from copycat.raft.protocol.wire import CALLER_BYTES_MAX, HEADER_STATUS, Tag, encode_msgpack, unpack
 from copycat.raft.server.clients import ClientRequests
 from copycat.raft.server.connections import ClientConnection, MemberConnections
@@ -104,20 +104,22 @@ class Authorizer:
         driver = self._server.driver
         caller = caller_of(principal)
         if len(" ".join(caller).encode()) > CALLER_BYTES_MAX:
-            raise AuthenticationError(f"{NOT_ALLOWED}the name in the certificate is too long")
+            raise AuthenticationError(f"{NOT_ALLOWED_MESSAGE_PREFIX}the name in the certificate is too long")
         if driver is not None and driver.executor.access.is_revoked(caller):
-            raise AuthenticationError(f"{NOT_ALLOWED}certificate {caller.serial} of {caller.name} is revoked")
+            raise AuthenticationError(
+                f"{NOT_ALLOWED_MESSAGE_PREFIX}certificate {caller.serial} of {caller.name} is revoked"
+            )
         if role == "client" and is_removed_member(self._server.identity, caller):
-            raise AuthenticationError(f"{NOT_ALLOWED}{caller.name} has left the cluster")
+            raise AuthenticationError(f"{NOT_ALLOWED_MESSAGE_PREFIX}{caller.name} has left the cluster")
 
     @property
-    def is_current(self) -> bool:
+    def is_state_up_to_date(self) -> bool:
         """Whether this member has applied all committed entries, apart from a brief replication delay.
 
         This may be read from any thread.
         """
         driver = self._server.driver
-        return driver is not None and driver.requests.rules.check_current()
+        return driver is not None and driver.requests.access_rules.check_state_up_to_date()
 
     @property
     def rules_unknown_message(self) -> str:
@@ -125,7 +127,7 @@ class Authorizer:
         own = self._server.member.id
         return f"unavailable: {own} does not know the current access rules yet: ask another member"
 
-    async def confirm_rules(self, wait_seconds: float, answer_seconds: float) -> bool:
+    async def wait_for_current_rules(self, wait_seconds: float, answer_seconds: float) -> bool:
         """Wait until this member has applied all committed access rule changes, and return whether it has.
 
         See `AccessRulesTracker.confirm` for the arguments and errors.
@@ -133,7 +135,7 @@ class Authorizer:
         driver = self._server.driver
         if driver is None:
             raise NoLeaderError(self.rules_unknown_message)
-        return await driver.requests.rules.confirm(wait_seconds, answer_seconds)
+        return await driver.requests.access_rules.wait_for_current_rules(wait_seconds, answer_seconds)
 
     async def refresh_rules(self) -> None:
         """Try briefly to establish that this member's access rules are current.
@@ -145,18 +147,19 @@ class Authorizer:
             return
         if self.has_leader:
             with suppress(NoLeaderError):
-                await self.confirm_rules(RULES_APPLY_TIMEOUT_SECONDS, RULES_RESPONSE_TIMEOUT_SECONDS)
+                await self.wait_for_current_rules(RULES_APPLY_TIMEOUT_SECONDS, RULES_RESPONSE_TIMEOUT_SECONDS)
         else:
-            await driver.requests.rules.search_log(RULES_RESPONSE_TIMEOUT_SECONDS)
+            await driver.requests.access_rules.search_log(RULES_RESPONSE_TIMEOUT_SECONDS)
 
     @property
     def should_refresh_rules(self) -> bool:
         """Whether this member's access rules may be stale, and `refresh_rules` has a way to find out."""
         driver = self._server.driver
-        if driver is None or self.is_current:
+        if driver is None or self.is_state_up_to_date:
             return False
         return self.has_leader or (
-            driver.requests.rules.relies_on_log and not driver.requests.rules.has_applied_logged_rules
+            driver.requests.access_rules.must_derive_rules_from_log
+            and not driver.requests.access_rules.has_applied_logged_rules
         )
 
     @property
@@ -166,7 +169,7 @@ class Authorizer:
         return driver is not None and driver.requests.known_leader is not None
 
     @property
-    def knows_rules(self) -> bool:
+    def has_recent_access_rules(self) -> bool:
         """Whether this member's access rules are recent enough to decide who may see its status and metrics.
 
         Status and metrics matter most during an outage. A member without a leader therefore keeps using its last known
@@ -175,8 +178,8 @@ class Authorizer:
         driver = self._server.driver
         if driver is None:
             return False
-        rules = driver.requests.rules
-        return rules.are_known or (not self.has_leader and rules.has_applied_logged_rules)
+        rules = driver.requests.access_rules
+        return rules.has_current_rules or (not self.has_leader and rules.has_applied_logged_rules)
 
     def is_unsecured(self, principal: Principal | None) -> bool:
         """Return whether neither side has a certificate, and this member knows of no access rules."""
@@ -200,7 +203,7 @@ class Authorizer:
         if driver is None or not driver.executor.access.is_used:
             return self.is_unsecured(principal)
         access = driver.executor.access
-        if access.mode == Mode.OFF or access.is_etcd_closed:
+        if access.mode == Mode.OFF or access.etcd_requires_rights:
             return False
         rights = access.rights_of(caller_of(principal))
         return rights is not None and bool((Right.READ | Right.WRITE) & ~rights.rights_at(ETCD_PATH))
@@ -245,9 +248,9 @@ class IncomingFrames:
     ) -> None:
         self._server = server
         self.authorizer = Authorizer(server)
-        self._body_bytes_max = max_body
+        self._block_body_bytes_max = max_body
         # Routes start at a random number, so that a response for an earlier run of this server reaches no client.
-        self._last_route = random.getrandbits(62)
+        self._last_route_id = random.getrandbits(62)
         self._member_connections = MemberConnections()
         self._stray_filter = StrayMemberFilter(now_ms)
         self._now_ms = now_ms
@@ -255,7 +258,7 @@ class IncomingFrames:
         # Client connections whose handshake finished before the cluster formed.
         self._clients_before_formation: set[Connection] = set()
         # Client connections whose status request waits for `Authorizer.refresh_rules`.
-        self._awaiting_rules: set[Connection] = set()
+        self._connections_awaiting_access_rules: set[Connection] = set()
 
     # -- handshakes --------------------------------------------------------------------------------------------------
 
@@ -309,7 +312,7 @@ class IncomingFrames:
     def disconnect_revoked(self) -> None:
         """Close the connections of callers whose certificates were revoked. A reconnect is refused in the handshake."""
         driver = self._server.driver
-        if driver is not None and driver.executor.access.revoked:
+        if driver is not None and driver.executor.access.revoked_user_by_serial:
             for connection in [*self._clients, *self._member_connections.open_connections]:
                 if driver.executor.access.is_revoked(caller_of(principal_of(connection))):
                     connection.close()
@@ -326,7 +329,7 @@ class IncomingFrames:
         server = self._server
         identity = self._server.identity
         try:
-            self._stray_filter.screen(identity, hello)
+            self._stray_filter.reject_if_stray(identity, hello)
             formed = identity.process_hello(hello)
         except ForeignDirectoryError as error:
             server.on_rejected_by_cluster(error)
@@ -339,16 +342,16 @@ class IncomingFrames:
         if identity.may_be_unknown_to_peers:
             server.links.peers.redial(identity.restarted_members(hello))
         # Accept start counters only from members, so that the claims of a stray process do not spread.
-        if hello.member_id in identity.ids and identity.merge_starts(hello):
-            server.links.own_membership.save_starts()
+        if hello.member_id in identity.ids and identity.merge_start_records(hello):
+            server.links.own_membership.save_start_records()
             self._member_connections.disconnect_superseded(identity.starts)
         if identity.record_address(hello):
             server.links.own_membership.on_address_changed(hello.member_id)
         if server.driver is not None and (why := find_rollback_evidence(identity, server.driver.raft, hello)):
             server.links.own_membership.handle_rollback(hello, why)
         if server.driver is not None:
-            server.driver.post(LogAnnounced(hello.member_id, *hello.log_end))
-        server.health.clocks.record_peer_time(hello.member_id, hello.wall_ms)
+            server.driver.post(PeerLogEndReported(hello.member_id, *hello.log_end))
+        server.health.clock_comparison.record_peer_time(hello.member_id, hello.wall_ms)
 
     def register_member_connection(self, hello: Hello, connection: Connection) -> None:
         """Attribute all further frames on `connection` to the peer that sent the handshake message `hello`.
@@ -357,14 +360,14 @@ class IncomingFrames:
         server broadcasts its own hello, which prompts the third member to dial the new peer.
         """
         connection.on_close.append(self._on_member_disconnected)
-        if any(lacks_address_of(hello, each) for each in self._member_connections.open_connections.values()):
+        if any(lacks_peer_address(hello, each) for each in self._member_connections.open_connections.values()):
             self.broadcast_hello()
         self._record_hello(hello, connection)
 
     def _record_hello(self, hello: Hello, connection: Connection) -> None:
         self._member_connections.add(connection, hello, self._now_ms())
         self._update_formation_peers()
-        if self._server.identity.form_if_all_agree():
+        if self._server.identity.form_cluster_if_all_agree():
             self._server.on_cluster_formed()
 
     def _update_formation_peers(self) -> None:
@@ -398,8 +401,8 @@ class IncomingFrames:
             driver.requests.announce_leader(again=True)
 
     def _on_client_connected(self, connection: Connection, caller: Caller, *, takes_parts: bool) -> None:
-        self._last_route += 1
-        client = ClientConnection(self._last_route, connection, caller, accepts_split_frames=takes_parts)
+        self._last_route_id += 1
+        client = ClientConnection(self._last_route_id, connection, caller, accepts_split_frames=takes_parts)
         self._clients[connection] = client
         connection.on_close.append(self._on_client_disconnected)
         if not self._server.identity.is_formed:
@@ -461,13 +464,15 @@ class IncomingFrames:
             raise ProtocolError("a client sent an empty frame")
         if frame[0] == _STATUS_TAG:
             _, request = unpack(HEADER_STATUS, frame)
-            details = decode_details(frame[HEADER_STATUS.size :])
-            if not _is_subject_to_rules(client.caller) or not self.authorizer.should_refresh_rules:
-                self._send_status(client, request, details, knows_rules=self.authorizer.knows_rules)
-            elif client.connection in self._awaiting_rules or self._server._tasks.is_closed:  # one task per connection
+            details = decode_status_details_request(frame[HEADER_STATUS.size :])
+            if not _status_needs_recent_access_rules(client.caller) or not self.authorizer.should_refresh_rules:
+                self._send_status(client, request, details, knows_rules=self.authorizer.has_recent_access_rules)
+            elif (
+                client.connection in self._connections_awaiting_access_rules or self._server._tasks.is_closed
+            ):  # one task per connection
                 self._send_status(client, request, details, knows_rules=False)
             else:
-                self._awaiting_rules.add(client.connection)
+                self._connections_awaiting_access_rules.add(client.connection)
                 self._server._tasks.start(self._send_status_after_refresh(client, request, details), name="status")
         elif (driver := self._server.driver) is not None:
             driver.requests.handle_client_frame(client, frame)
@@ -478,16 +483,16 @@ class IncomingFrames:
         try:
             await self.authorizer.refresh_rules()
         finally:
-            self._awaiting_rules.discard(client.connection)
+            self._connections_awaiting_access_rules.discard(client.connection)
         if not client.connection.is_closed:
-            self._send_status(client, request, details, knows_rules=self.authorizer.knows_rules)
+            self._send_status(client, request, details, knows_rules=self.authorizer.has_recent_access_rules)
 
     def _send_status(
         self, client: ClientConnection, request: int, details: StatusDetailsRequest | None, *, knows_rules: bool
     ) -> None:
-        stale = self._read_stale(client, details)
+        stale = self._answer_stale_reads(client, details)
         may_see_all = self._may_see_full_status(client)
-        if not may_see_all or knows_rules or not _is_subject_to_rules(client.caller):
+        if not may_see_all or knows_rules or not _status_needs_recent_access_rules(client.caller):
             client.send(self._server.status_frame(request, details, is_whole=may_see_all, stale=stale))
             return
         status = self._server.status().as_dict()
@@ -498,7 +503,7 @@ class IncomingFrames:
             response["details"] = {"queries": stale}
         client.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, request) + encode_msgpack(response))
 
-    def _read_stale(self, client: ClientConnection, details: StatusDetailsRequest | None) -> StaleAnswer | None:
+    def _answer_stale_reads(self, client: ClientConnection, details: StatusDetailsRequest | None) -> StaleAnswer | None:
         """Answer the queries attached to a status request from the local, possibly stale state.
 
         Returns None if the request has no queries, or if the cluster has not formed yet.
@@ -546,7 +551,7 @@ class IncomingFrames:
             ProtocolError: When the frame is malformed, or the blocks do not match the header.
         """
         append, records = decode_append(frame)
-        blocks = decode_records(records, self._body_bytes_max)
+        blocks = decode_records(records, self._block_body_bytes_max)
         if blocks:
             first = blocks[0]
             follows = (first.first_index, first.chain_before) == (append.previous_index + 1, append.previous_chain)
@@ -564,14 +569,14 @@ _IDENTITY_TAG, _APPEND_TAG, _STATUS_TAG = int(Tag.IDENTITY), int(Tag.APPEND), in
 REQUEST_FRAME_HANDLERS: dict[int, Callable[[ClientRequests, str, bytes], None]] = {
     Tag.FORWARD: lambda requests, member, frame: requests.handle_forward(member, frame),
     Tag.RELAY: lambda requests, _member, frame: requests.handle_relay(frame),
-    Tag.FORWARD_MANY: lambda requests, member, frame: requests.handle_forward_many(member, frame),
-    Tag.RELAY_MANY: lambda requests, _member, frame: requests.handle_relay_many(frame),
+    Tag.FORWARD_MANY: lambda requests, member, frame: requests.handle_forward_batch(member, frame),
+    Tag.RELAY_MANY: lambda requests, _member, frame: requests.handle_relay_batch(frame),
     Tag.STATE_REPORT: lambda requests, member, frame: requests.state_checks.handle_report(member, frame[1:]),
     Tag.STATE_VERDICT: lambda requests, member, frame: requests.state_checks.handle_verdict(member, frame[1:]),
 }
 
 
-def _is_subject_to_rules(caller: Caller) -> bool:
+def _status_needs_recent_access_rules(caller: Caller) -> bool:
     """Return whether the caller may see the full status only if this member's access rules are up to date.
 
     Operators are exempt, because they must be able to see why a member is behind. They connect as `admin`, as a member,
@@ -585,7 +590,7 @@ def principal_of(connection: Connection) -> Principal | None:
     return getattr(connection, "principal", None)
 
 
-def lacks_address_of(hello: Hello, other: Hello) -> bool:
+def lacks_peer_address(hello: Hello, other: Hello) -> bool:
     """Return whether one peer lacks the current address of another peer, judging by their handshake messages.
 
     Args:
@@ -607,7 +612,7 @@ def find_rollback_evidence(identity: Identity, raft: Raft, hello: Hello) -> str 
     latest = hello.lives.get(name)
     if latest is not None and latest.supersedes(identity.starts[name]):
         return f"{hello.member_id} knows of a later start of {name}"
-    if (forgotten := identity.find_conflicting_start(hello)) is not None:
+    if (forgotten := identity.find_conflicting_start_record(hello)) is not None:
         return f"{hello.member_id} knows of a later start of {name}, number {forgotten.number}"
     acknowledged = hello.vouched.get(name)
     if acknowledged is None or not has_lost_acknowledged_state(raft, acknowledged):
@@ -638,9 +643,9 @@ def check_certificate(hello: Hello, connection: Connection, identity: Identity) 
         return
     if not principal.is_member(name):
         raise AuthenticationError(
-            f"{NOT_ALLOWED}the presented certificate belongs to {principal}, not to member {name!r}"
+            f"{NOT_ALLOWED_MESSAGE_PREFIX}the presented certificate belongs to {principal}, not to member {name!r}"
         )
     if name != principal.name and principal.name in identity.removed and name not in identity.ids:
         raise AuthenticationError(
-            f"{NOT_ALLOWED}{principal} was removed, and its certificate with it: make one for {name!r}"
+            f"{NOT_ALLOWED_MESSAGE_PREFIX}{principal} was removed, and its certificate with it: make one for {name!r}"
         )

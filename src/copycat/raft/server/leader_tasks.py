@@ -54,7 +54,7 @@ def propose_address_changes(raft: Raft, identity: Identity, post: Callable[[Even
             post(ChangeProposed(moved.encode()))
 
 
-def propose_types(admission: Admission, machines: Machines, identity: Identity) -> None:
+def propose_machine_types(admission: Admission, machines: Machines, identity: Identity) -> None:
     """Propose a log entry that lists the state machine types and commands that every member supports.
 
     Nothing is proposed if the list is unchanged, or if some member has not announced its types yet.
@@ -81,7 +81,7 @@ def next_tick_time(timers: Timers, log_time: int) -> float:
     Args:
         log_time: The log time of the latest entry.
     """
-    due = timers.next_due()
+    due = timers.next_due_time()
     return (
         inf
         if due is None
@@ -110,7 +110,7 @@ class FeatureLevelRaiser:
 
     def __init__(self, identity: Identity, is_up: Callable[[str], bool], quiet_ms: int = QUIET_MS) -> None:
         self._identity = identity
-        self._is_up = is_up
+        self._is_peer_connected = is_up
         self._delay_ms = quiet_ms
         self.reset()
 
@@ -130,14 +130,15 @@ class FeatureLevelRaiser:
         identity = self._identity
         others = [name for name in identity.ids if name != identity.member.id]
         peer_states = {
-            name: (identity.starts.get(name), identity.announced_levels.get(name), self._is_up(name)) for name in others
+            name: (identity.starts.get(name), identity.announced_levels.get(name), self._is_peer_connected(name))
+            for name in others
         }
         if peer_states != self._last_peer_states:
             self._last_peer_states = peer_states
             self._stable_since_ms = now_ms if others else identity.levels_stable_since_ms
         is_new = log_time < self._delay_ms and identity.highest_start_counter <= 1
         is_early = not is_new and now_ms < self._stable_since_ms + self._delay_ms
-        if is_early or not all(map(self._is_up, others)):
+        if is_early or not all(map(self._is_peer_connected, others)):
             return
         common = identity.common_levels()
         rising = [(name, level) for name, level in common.items() if level > in_force.get(name, Level.FIRST)]
@@ -145,10 +146,10 @@ class FeatureLevelRaiser:
         self._proposed_levels += rising
         for is_own in (True, False):
             if levels := [each for each in rising if (each[0] == CORE_LEVEL_NAME) is is_own]:
-                admission.raise_levels(levels)
+                admission.propose_feature_levels(levels)
 
 
-HEARTBEATS_BEFORE_EXPIRY = 4
+WAKE_HEARTBEATS_BEFORE_SESSION_EXPIRY = 4
 """How many heartbeat intervals before a session's expiry the idle leader of a single-member cluster wakes up.
 
 From then on, the leader runs its tasks on every heartbeat. This margin lets it notice a stall of its own process, and
@@ -182,7 +183,7 @@ class LeaderTasks:
         self.next_run_ms = 0
         self._level_raiser.reset()
         self._propose_levels(admission)
-        propose_types(admission, self._driver.executor.machines, self._identity)
+        propose_machine_types(admission, self._driver.executor.machines, self._identity)
 
     def run(self, now: int) -> None:
         """Run all leader tasks, and schedule the next run.
@@ -197,12 +198,12 @@ class LeaderTasks:
         if not isinstance(role, Leader):
             return
         if admission is not None and 0 < self.next_run_ms < now - heartbeat_ms:
-            admission.expiry_tracker.discount_stall(now - self._last_run_ms - heartbeat_ms, now)
+            admission.expiry_tracker.extend_deadlines_after_stall(now - self._last_run_ms - heartbeat_ms, now)
         self._last_run_ms = now
         self.next_run_ms = now + heartbeat_ms
         self.close()
-        lacking, stops = full_disks.find_full_followers(raft, role)
-        driver.snapshots.space.update_full_members(lacking, blocks_quorum=stops)
+        lacking, stops = full_disks.find_followers_with_full_disk(raft, role)
+        driver.snapshots.disk_space.update_members_with_full_disks(lacking, blocks_quorum=stops)
         if admission is not None:
             self._propose_housekeeping(admission, now)
         if not role.members:
@@ -217,13 +218,13 @@ class LeaderTasks:
         propose_address_changes(raft, self._identity, driver.post)
         admission.expire_idle_sessions(now)
         if admission.quotas is not None:
-            admission.quotas.request_background_counts()
+            admission.quotas.request_background_usage_recounts()
         admission.send_delayed_refusals()
         self._propose_levels(admission)
         if executor.access.refusals.total_count:
             self._requests.administration.log_new_denials()
         if executor.applied_index == raft.log.last_index:  # all entries are applied
-            propose_types(admission, executor.machines, self._identity)
+            propose_machine_types(admission, executor.machines, self._identity)
             # Append a TICK if no other entry will advance the log time, and a timer is due or has been pending for a
             # while without any write.
             if not admission.has_pending_items and raft.log_time_at(now) >= next_tick_time(
@@ -241,10 +242,10 @@ class LeaderTasks:
         if self._driver.executor.has_overdue_timers:
             self.next_run_ms = now
             self._driver.wake()
-        elif self._timer is not None and now + self._idle_ms(now) < self.next_run_ms:
+        elif self._timer is not None and now + self._allowed_sleep_ms(now) < self.next_run_ms:
             self._schedule_wakeup(now)
 
-    def _idle_ms(self, now: int) -> float:
+    def _allowed_sleep_ms(self, now: int) -> float:
         """Return how long the leader can sleep before a timer tick or a session expiry needs attention.
 
         The result is at least one heartbeat interval.
@@ -255,14 +256,17 @@ class LeaderTasks:
         if admission is None:
             return heartbeat_ms
         due = next_tick_time(self._driver.executor.context.timers, raft.log_time) - raft.log_time_at(now)
-        return max(heartbeat_ms, min(due, admission.ms_until_next_expiry(now, HEARTBEATS_BEFORE_EXPIRY * heartbeat_ms)))
+        return max(
+            heartbeat_ms,
+            min(due, admission.ms_until_next_expiry(now, WAKE_HEARTBEATS_BEFORE_SESSION_EXPIRY * heartbeat_ms)),
+        )
 
     def _schedule_wakeup(self, now: int) -> None:
         loop = asyncio.get_running_loop()
         self.close()
         self._timer = call_at_next_tick(self._on_timer)
         beat_ms = (self._timer.when() - loop.time()) * 1000
-        idle_ms = self._idle_ms(now)
+        idle_ms = self._allowed_sleep_ms(now)
         if idle_ms < beat_ms:
             self.close()
             self._timer = loop.call_later(idle_ms / 1000, self._on_timer)

@@ -44,7 +44,7 @@ def new_executor(make_machines: MakeMachines, codec: ValueCodec) -> LogExecutor:
     )
 
 
-LOGGED_OCCURRENCES = frozenset(10**power for power in range(19))
+OCCURRENCE_COUNTS_TO_LOG = frozenset(10**power for power in range(19))
 """The occurrences of a recurring problem that are logged: the 1st, the 10th, the 100th, and so on."""
 _PROGRAMMING_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
 """The exception types that usually indicate a bug in an operation, rather than a deliberate refusal of the call."""
@@ -72,7 +72,7 @@ class MachineErrorLogger:
         kind = type(host.machine), method, type(error)
         self._counts[kind] += 1
         count = self._counts[kind]
-        if count not in LOGGED_OCCURRENCES:
+        if count not in OCCURRENCE_COUNTS_TO_LOG:
             return
         level = logging.ERROR
         if has_caller:
@@ -84,7 +84,7 @@ class MachineErrorLogger:
             _log.log(
                 level,
                 "%s: %s raised %s%s%s",
-                host.where,
+                host.description,
                 name,
                 _safe_repr(error),
                 caller_note,
@@ -162,7 +162,7 @@ class SlowOperationLogger:
 
     def _warn_throttled(self, kind: str, message: str) -> None:
         self._counts[kind] += 1
-        if self._counts[kind] in LOGGED_OCCURRENCES:
+        if self._counts[kind] in OCCURRENCE_COUNTS_TO_LOG:
             _log.warning("%s", message, extra={"event": "slow"})
 
 
@@ -178,5 +178,5 @@ def _describe_operations(executor: LogExecutor, blob: bytes) -> list[str]:
             continue  # malformed operation: any client can send one, and gets an error result
         host = executor.machines.hosts.get(operation[0])
         if host is not None:
-            names.append(f"{host.operation_name(operation[2])} on {host.path or host.where!r}")
+            names.append(f"{host.operation_name(operation[2])} on {host.path or host.description!r}")
     return names

@@ -12,7 +12,13 @@ from functools import partial
 
 from msgspec import Struct
 
-from copycat.errors import NOT_ALLOWED, ConfigurationError, CopycatError, ForeignDirectoryError, HandshakeError
+from copycat.errors import (
+    NOT_ALLOWED_MESSAGE_PREFIX,
+    ConfigurationError,
+    CopycatError,
+    ForeignDirectoryError,
+    HandshakeError,
+)
 from copycat.io.transport.transport import Transport
 from copycat.raft.core.events import ChangeProposed, Event, LeadershipTransferRequested
 from copycat.raft.core.leader import Leader
@@ -130,7 +136,7 @@ class OwnMembership:
                     "joined: join with an empty directory"
                 )
 
-    async def require_no_unknown_joiners(self) -> None:
+    async def require_not_stale_directory_copy(self) -> None:
         """If this member is the only voter, check that its data directory is not a copy from before others joined.
 
         This runs before any client is served. It queries the servers that appear in the startup arguments but not in
@@ -143,7 +149,7 @@ class OwnMembership:
         if identity.voters == [identity.member]:
             unknown = [each for each in identity.configured if each.id not in (*identity.ids, *identity.removed)]
             for hello in await asyncio.gather(*map(self._fetch_hello, unknown)):
-                identity.check_no_unknown_joiner(hello)
+                identity.check_not_stale_directory_copy(hello)
 
     async def _fetch_hello(self, member: Member) -> Hello:
         """Connect to `member` as a client and return its hello, or an empty hello if it does not respond."""
@@ -193,9 +199,12 @@ class OwnMembership:
         Raises:
             ConfigurationError: When this member was removed while it was joining.
         """
-        self._identity.delay_reason = why
+        self._identity.membership_delay_reason = why
         # Servers refuse the certificate of a removed member, so its request never gets the leader's final answer.
-        if self._identity.is_joining and f"{NOT_ALLOWED}{MEMBER_PREFIX}{self._own_id} has left the cluster" in why:
+        if (
+            self._identity.is_joining
+            and f"{NOT_ALLOWED_MESSAGE_PREFIX}{MEMBER_PREFIX}{self._own_id} has left the cluster" in why
+        ):
             raise ConfigurationError(
                 f"{self._own_id} was removed before it had finished joining: join under another id, with an empty "
                 "directory"
@@ -217,14 +226,14 @@ class OwnMembership:
         """Apply a new configuration from the log: persist it for the next start, and dial any new members."""
         self._identity.apply_configuration(decode_configuration(membership.body))
         self._identity.record_removals(committed_removals(raft))
-        self._save_metadata(self._directory.save_members(self._identity))
+        self._save_metadata(self._directory.make_save_members_job(self._identity))
         self._peers.start()
 
     def on_levels_raised(self, levels: Mapping[str, int]) -> None:
         """Record and persist the active feature levels, so that an older release cannot open this directory."""
         self._identity.active_levels = levels
         if levels:
-            self._save_metadata(self._directory.save_levels(levels))
+            self._save_metadata(self._directory.make_save_levels_job(levels))
 
     def on_membership_committed(self, index: int, body: bytes) -> None:
         """Handle a committed configuration: record promotions and removals, and halt if this member was removed."""
@@ -232,7 +241,7 @@ class OwnMembership:
         self._identity.record_removals(configuration.removed)
         if self._identity.awaits_promotion and self._own_id in [member.id for member in configuration.voter_members]:
             self._identity.awaits_promotion = False
-            self._save_metadata(self._directory.save_members(self._identity))
+            self._save_metadata(self._directory.make_save_members_job(self._identity))
         asyncio.get_running_loop().call_later(REMOVAL_GRACE_SECONDS, self._drop_removed_members)
         if self._own_id in configuration.removed and not self.is_leaving:
             self._fail(
@@ -257,9 +266,9 @@ class OwnMembership:
 
     # -- rolled-back data directories --------------------------------------------------------------------------------
 
-    def save_starts(self) -> None:
+    def save_start_records(self) -> None:
         """Persist the latest known start counter of each member."""
-        self._save_metadata(self._directory.save_starts(self._identity))
+        self._save_metadata(self._directory.make_save_start_records_job(self._identity))
 
     def handle_rollback(self, hello: Hello, why: str) -> None:
         """Stop voting until a leader has caught this member up, because its data directory was rolled back.
@@ -273,7 +282,7 @@ class OwnMembership:
         acknowledged = hello.vouched.get(self._own_id)
         driver.report_rollback(acknowledged.term if acknowledged is not None else 0)
         identity.advance_start_counter(hello)
-        driver.save_metadata(self._directory.save_starts(identity, outdated=True))
+        driver.save_metadata(self._directory.make_save_start_records_job(identity, outdated=True))
         self._peers.broadcast(bytes([Tag.IDENTITY]) + encode_hello(identity.hello()))
         _log.warning(
             "%s: the data in %s is an older copy, or lacks what was there: %s. It has no vote until a leader has given "
@@ -345,7 +354,7 @@ def check_is_member(raft: Raft, hello: Hello) -> None:
 
 
 # A learner repeats its promotion request within this time, even over a slow link.
-CATCH_UP_VALID_SECONDS = 5.0
+CATCH_UP_RESULT_TTL_SECONDS = 5.0
 
 
 class MembershipChanges:
@@ -447,7 +456,7 @@ class MembershipChanges:
             rounds = self._catch_up_rounds[name] = CatchUpRounds(progress)
         held = progress.match_index
         last = raft.log.last_index
-        keeps_up = held >= last or rounds.keeps_up
+        keeps_up = held >= last or rounds.has_passed_recent_round
         rounds.start_round(last, raft.config.election_timeout_ms / 2000)
         if progress.probing or progress.outgoing_snapshot is not None or progress.is_recovering or not keeps_up:
             return f"{name} has not caught up yet: it holds entries up to {held} of {last}"
@@ -496,11 +505,11 @@ class CatchUpRounds(Struct):
         self.last_success_at = asyncio.get_running_loop().time() if kept_up else None
 
     @property
-    def keeps_up(self) -> bool:
+    def has_passed_recent_round(self) -> bool:
         """Whether the learner passed the latest catch-up round, and that round ended recently."""
         return (
             self.last_success_at is not None
-            and asyncio.get_running_loop().time() < self.last_success_at + CATCH_UP_VALID_SECONDS
+            and asyncio.get_running_loop().time() < self.last_success_at + CATCH_UP_RESULT_TTL_SECONDS
         )
 
 
@@ -519,7 +528,7 @@ def apply_change(configuration: Configuration, change: ChangeRequest) -> Configu
     return configuration.without(change.member)
 
 
-MEMBER_BYTES_MAX = 512
+MEMBER_DESCRIPTION_BYTES_MAX = 512
 """The maximum combined size of a new member's id, address and incarnation. A host name has up to 253 bytes."""
 
 CONFIGURATION_BYTES_MAX = 128 << 10
@@ -537,9 +546,10 @@ def _with_new_member(configuration: Configuration, change: ChangeRequest) -> Con
     Raises:
         ConfigurationError: When the member cannot be added.
     """
-    if len(change.member.encode()) + len(change.incarnation) > MEMBER_BYTES_MAX:
+    if len(change.member.encode()) + len(change.incarnation) > MEMBER_DESCRIPTION_BYTES_MAX:
         raise ConfigurationError(
-            f"member {change.member!r:.50} takes more than {MEMBER_BYTES_MAX} bytes: give a shorter id or address"
+            f"member {change.member!r:.50} takes more than {MEMBER_DESCRIPTION_BYTES_MAX} bytes: give a shorter id or "
+            "address"
         )
     member = Member.parse(change.member)
     if Member.parse(str(member)) != member:

@@ -43,7 +43,7 @@ HYSTERESIS_DIVISOR = 8
 RESPONSE_HEADROOM_BYTES = 64 * MEBIBYTE
 
 
-POLL_AFTER_COMMAND_BYTES = 8 * MEBIBYTE  # measure again after this many bytes, so that a burst is noticed early
+COMMAND_BYTES_BETWEEN_POLLS = 8 * MEBIBYTE  # measure again after this many bytes, so that a burst is noticed early
 TRIM_INTERVAL_SECONDS = 10.0  # releasing free pages takes 30 ms per GiB
 
 GROWTH_SAMPLE_SECONDS, GROWTH_SAMPLES = 60.0, 11  # one sample a minute, covering ten minutes
@@ -103,7 +103,8 @@ class MemoryMonitor:
         used_bytes: The latest measurement, or None before the first one.
         problem: A human-readable reason why a leader accepts only commands that free memory, or None if there is enough
             memory.
-        growth: A human-readable note on how much the usage has grown in the last minutes, or "" if it has not grown.
+        growth_description: A human-readable note on how much the usage has grown in the last minutes, or "" if it has
+            not grown.
     """
 
     def __init__(self, limit_bytes: int, member: str, memory: MemoryProbe) -> None:
@@ -111,10 +112,10 @@ class MemoryMonitor:
         self.used_bytes: int | None = None
         self.problem: str | None = None
         self._member = member
-        self._memory = memory
+        self._probe = memory
         self._has_logged_unsupported = False
-        self._peak_objects = 0  # since the limit was reached; 0 while below it
-        self._now = 0.0
+        self._peak_object_count = 0  # since the limit was reached; 0 while below it
+        self._last_poll_at = 0.0
         self._last_trim_at = -TRIM_INTERVAL_SECONDS
         self._admitted_bytes_since_poll = 0
         self._usage_samples: deque[tuple[float, int]] = deque(maxlen=GROWTH_SAMPLES)  # (time, used bytes)
@@ -122,8 +123,8 @@ class MemoryMonitor:
     def record_admitted_bytes(self, size: int) -> None:
         """Count `size` bytes of admitted commands, and measure early if enough have accumulated to matter."""
         self._admitted_bytes_since_poll += size
-        if self._admitted_bytes_since_poll >= POLL_AFTER_COMMAND_BYTES:
-            self.poll(self._now)
+        if self._admitted_bytes_since_poll >= COMMAND_BYTES_BETWEEN_POLLS:
+            self.poll(self._last_poll_at)
 
     def poll(self, now: float = 0.0) -> None:
         """Measure the memory usage, and update `problem`. Call this regularly.
@@ -134,11 +135,11 @@ class MemoryMonitor:
         self._admitted_bytes_since_poll = 0
         if not self.limit_bytes:
             return
-        used = self._memory.used_bytes()
+        used = self._probe.used_bytes()
         if used is not None:
             if not self._usage_samples or now - self._usage_samples[-1][0] >= GROWTH_SAMPLE_SECONDS:
                 self._usage_samples.append((now, used))
-            self._now = now
+            self._last_poll_at = now
             self._update_problem(used)
         elif not self._has_logged_unsupported:
             self._has_logged_unsupported = True
@@ -148,15 +149,19 @@ class MemoryMonitor:
 
     def _update_problem(self, used: int) -> None:
         self.used_bytes, limit, was_low = used, self.limit_bytes, self.problem is not None
-        if used < (limit - limit // HYSTERESIS_DIVISOR if self._peak_objects else limit):
-            self._peak_objects = 0
+        if used < (limit - limit // HYSTERESIS_DIVISOR if self._peak_object_count else limit):
+            self._peak_object_count = 0
             is_low = False
         else:
-            objects = self._memory.objects()
+            objects = self._probe.objects()
             # While commands are refused, only entries that are already in the log add objects, as after a restart.
-            if was_low or not self._peak_objects:
-                self._peak_objects = max(self._peak_objects, objects)
-            enough = self._peak_objects - self._peak_objects // HYSTERESIS_DIVISOR if was_low else self._peak_objects
+            if was_low or not self._peak_object_count:
+                self._peak_object_count = max(self._peak_object_count, objects)
+            enough = (
+                self._peak_object_count - self._peak_object_count // HYSTERESIS_DIVISOR
+                if was_low
+                else self._peak_object_count
+            )
             is_low = objects >= enough or self._usage_after_trim(used) >= self._hard_limit_bytes
         self.problem = (
             f"member {self._member} takes {used // MEBIBYTE} MiB of memory, and its limit is {limit // MEBIBYTE} MiB: "
@@ -174,18 +179,18 @@ class MemoryMonitor:
 
         Pages are released at most once per `TRIM_INTERVAL_SECONDS`.
         """
-        if used >= self._hard_limit_bytes and self._now - self._last_trim_at >= TRIM_INTERVAL_SECONDS:
-            self._last_trim_at = self._now
-            self._memory.release_free_pages()
-            self.used_bytes = used = self._memory.used_bytes() or used
+        if used >= self._hard_limit_bytes and self._last_poll_at - self._last_trim_at >= TRIM_INTERVAL_SECONDS:
+            self._last_trim_at = self._last_poll_at
+            self._probe.release_free_pages()
+            self.used_bytes = used = self._probe.used_bytes() or used
         return used
 
     @property
-    def growth(self) -> str:
+    def growth_description(self) -> str:
         if not self._usage_samples or self.used_bytes is None:
             return ""
         then, before = self._usage_samples[0]
-        minutes = round((self._now - then) / 60)
+        minutes = round((self._last_poll_at - then) / 60)
         grown = (self.used_bytes - before) // MEBIBYTE
         return f"{grown} MiB more than {minutes} min ago" if minutes and grown > 0 else ""
 

@@ -118,10 +118,10 @@ class MemberOptions(Options):
     random: Random | None = None
 
     RANGES: ClassVar[Mapping[str, Range]] = {
-        "check_interval": Range(0.05, 366 * 86400, "seconds", zero="never"),
-        "level_after": Range(0, unit="seconds", zero="at once"),
+        "check_interval": Range(0.05, 366 * 86400, "seconds", zero_meaning="never"),
+        "level_after": Range(0, unit="seconds", zero_meaning="at once"),
         "level_max": Range(1),
-        "memory_limit": Range(0, unit="bytes", zero="no limit"),
+        "memory_limit": Range(0, unit="bytes", zero_meaning="no limit"),
     }
 
     def __post_init__(self) -> None:

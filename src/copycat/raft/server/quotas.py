@@ -31,9 +31,9 @@ from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.protocol.rights import PATH_QUOTA, USER_QUOTA, Quota, quota_key
 from copycat.raft.protocol.rights import describe_quota_key as in_words
 from copycat.raft.protocol.status import QuotaUsageRow
-from copycat.raft.server.usage import Fit, PathUsage, Scanner, UsageMeter
+from copycat.raft.server.usage import PathUsage, QuotaVerdict, Scanner, UsageMeter
 
-REFUSAL_REPORTED_MS: Final = 10_000
+REFUSAL_REPORT_DURATION_MS: Final = 10_000
 """How long a quota refusal is reported as a health problem."""
 
 IMMEDIATE_REFUSALS_BURST, IMMEDIATE_REFUSALS_PER_SECOND = 100, 2
@@ -45,7 +45,7 @@ REFUSAL_DELAY_MS: Final = 250
 The delay slows down a client that retries in a loop, because each retry costs the leader as much as a write.
 """
 
-COUNT_MS_PER_PASS: Final = 3
+USAGE_COUNTING_MS_PER_PASS: Final = 3
 """The time that the leader may spend on measuring quota usage before it returns to its other work.
 
 The remaining measurements continue in the driver's next pass. The limit matters for a new leader, which has to measure
@@ -54,7 +54,7 @@ the usage of every quota.
 
 CACHED_PATHS_MAX: Final = 10_000  # the cache also holds paths without a quota
 
-REMOVAL_HINT: Final = "removing still works"
+REMOVALS_ALLOWED_HINT: Final = "removing still works"
 
 
 class TokenBucket:
@@ -71,14 +71,14 @@ class TokenBucket:
     """
 
     def __init__(self, rate_per_second: int, capacity: int, now_ms: int) -> None:
-        self.may_overfill = False
+        self.may_exceed_capacity = False
         self._rate_per_second = rate_per_second
         self._capacity = capacity
         self._tokens = float(capacity)
         self._refilled_at_ms = now_ms
         self._current_second = now_ms // 1000
-        self._current_second_count = 0
-        self._previous_second_count = 0
+        self._tokens_consumed_this_second = 0
+        self._tokens_consumed_last_second = 0
 
     def can_consume(self, count: int, now_ms: int) -> bool:
         """Refill the bucket, and return whether `count` tokens may be taken.
@@ -87,7 +87,7 @@ class TokenBucket:
         bucket's capacity.
         """
         filled = self._tokens + (now_ms - self._refilled_at_ms) * self._rate_per_second / 1000
-        self._tokens = filled if self.may_overfill else min(self._capacity, filled)
+        self._tokens = filled if self.may_exceed_capacity else min(self._capacity, filled)
         self._refilled_at_ms = now_ms
         return self._tokens >= 1 and self._tokens - count >= -self._capacity
 
@@ -95,19 +95,21 @@ class TokenBucket:
         """Take `count` tokens from the bucket. The balance may become negative, but stops at minus the capacity."""
         self._tokens = max(self._tokens - count, -self._capacity)
         self._roll_over_second(now_ms)
-        self._current_second_count += count
+        self._tokens_consumed_this_second += count
 
     def consumed_last_second(self, now_ms: int) -> int:
         """Return the number of tokens that were consumed in the last full second."""
         self._roll_over_second(now_ms)
-        return self._previous_second_count
+        return self._tokens_consumed_last_second
 
     def _roll_over_second(self, now_ms: int) -> None:
         second = now_ms // 1000
         if second != self._current_second:
-            self._previous_second_count = self._current_second_count if second == self._current_second + 1 else 0
+            self._tokens_consumed_last_second = (
+                self._tokens_consumed_this_second if second == self._current_second + 1 else 0
+            )
             self._current_second = second
-            self._current_second_count = 0
+            self._tokens_consumed_this_second = 0
 
 
 class QuotaRefusal(NamedTuple):
@@ -140,9 +142,9 @@ class TeamQuota:
         self.quota = quota
         self.command_bucket = TokenBucket(quota.commands, quota.commands, now_ms)
         self.usage = usage
-        self.refusals = 0
+        self.refusal_count = 0
         self._refusal_bucket = TokenBucket(IMMEDIATE_REFUSALS_PER_SECOND, IMMEDIATE_REFUSALS_BURST, now_ms)
-        self.refused_at = -REFUSAL_REPORTED_MS
+        self.last_refusal_ms = -REFUSAL_REPORT_DURATION_MS
         self.last_refusal_reason = ""
 
     @property
@@ -173,10 +175,10 @@ class TeamQuota:
             (usage.entries, usage.entries_added_by(commands, paths), quota.entries, "entries"),
             (usage.size, size, quota.size_bytes, "bytes"),
         ):
-            fit = meter.fit(amount, limit, ticket, now_ms) if limit else Fit.FITS
-            if fit is Fit.EXCEEDS:
+            fit = meter.check_limit(amount, limit, ticket, now_ms) if limit else QuotaVerdict.FITS
+            if fit is QuotaVerdict.EXCEEDS:
                 return self._describe_limit(f"{limit:,} {unit}"), []
-            if fit is Fit.UNKNOWN:
+            if fit is QuotaVerdict.UNKNOWN:
                 undecided.append(meter)
         return "", undecided
 
@@ -185,8 +187,8 @@ class TeamQuota:
 
     def record_refusal(self, why: str, now_ms: int) -> str:
         """Record a refusal with the reason `why` for the statistics and the health check, and return `why`."""
-        self.refusals += 1
-        self.refused_at = now_ms
+        self.refusal_count += 1
+        self.last_refusal_ms = now_ms
         self.last_refusal_reason = why
         return why
 
@@ -195,14 +197,14 @@ class TeamQuota:
         at_once = self._refusal_bucket.can_consume(1, now_ms)
         if at_once:
             self._refusal_bucket.consume(1, now_ms)
-        return QuotaRefusal(f"{self.record_refusal(why, now_ms)}: {REMOVAL_HINT}", at_once)
+        return QuotaRefusal(f"{self.record_refusal(why, now_ms)}: {REMOVALS_ALLOWED_HINT}", at_once)
 
 
 class Quotas:
     """Enforces all quotas of the cluster, for the duration of one leadership.
 
     Attributes:
-        has_work: Whether `advance` has anything to do.
+        has_work: Whether `advance_usage_counts` has anything to do.
         last_admitted_sequence: The last admitted sequence number of each session. `Admission` maintains it, even
             without quotas.
     """
@@ -217,8 +219,10 @@ class Quotas:
         self._teams: dict[str, TeamQuota] = {}
         self._has_path_quotas = False
         self._teams_by_path: dict[str, list[str]] = {}  # the teams whose quotas cover each path
-        self._tickets = itertools.count(1)  # orders batches, usage requests and counts
-        self._counting_meters: dict[UsageMeter, None] = {}  # meters with a count that is requested or in progress
+        self._order_ticket_counter = itertools.count(1)  # orders batches, usage requests and counts
+        self._meters_being_recounted: dict[
+            UsageMeter, None
+        ] = {}  # meters with a count that is requested or in progress
         self._usage_requests: list[tuple[int, Callable[[], object]]] = []
         self._have_limits_changed = False
         self._buckets_with_deferred_batches: set[TokenBucket] = set()
@@ -236,7 +240,7 @@ class Quotas:
             count.
         """
         known = self._current_teams()
-        paths = self._executor.paths_of(blob, count) if self._has_path_quotas else set[str]()
+        paths = self._executor.paths_written_by(blob, count) if self._has_path_quotas else set[str]()
         names = set(chain.from_iterable(map(self._teams_for_path, paths)))
         if (own := quota_key(USER_QUOTA, user)) in known:
             names.add(own)
@@ -245,13 +249,13 @@ class Quotas:
         now = self._now_ms()
         size = len(blob)
         teams = [known[name] for name in sorted(names)]
-        ticket = ticket or next(self._tickets)
+        ticket = ticket or next(self._order_ticket_counter)
         verdicts = [(team, *team.check(count, size, paths, ticket, now)) for team in teams]
         is_within = not any(why or undecided for _, why, undecided in verdicts)
         if not is_within and not self._executor.batch_frees_memory(blob, count):
             return self._refuse_or_defer(verdicts, ticket, now)
         # Batches are applied in the order of admission, which is not the order of arrival if one was deferred.
-        admitted = next(self._tickets)
+        admitted = next(self._order_ticket_counter)
         growth = (count, size) if is_within else (0, 0)
         for team in teams:
             team.command_bucket.consume(count, now)
@@ -265,19 +269,19 @@ class Quotas:
             if why:
                 return team.refuse_commands(why, now_ms)
         for team, _, undecided in verdicts:
-            team.command_bucket.may_overfill = True
+            team.command_bucket.may_exceed_capacity = True
             self._buckets_with_deferred_batches.add(team.command_bucket)
             for meter in undecided:
                 meter.defer(ticket)
-                self._request_count(meter, next(self._tickets))  # including batches admitted since
+                self._request_usage_recount(meter, next(self._order_ticket_counter))  # including batches admitted since
         return Deferred(ticket)
 
-    def _request_count(self, meter: UsageMeter, ticket: int) -> None:
+    def _request_usage_recount(self, meter: UsageMeter, ticket: int) -> None:
         meter.request_count(ticket, self._now_ms())
-        self._counting_meters[meter] = None
+        self._meters_being_recounted[meter] = None
         self.has_work = True
 
-    def advance(self) -> bool:
+    def advance_usage_counts(self) -> bool:
         """Start or continue the requested measurements of quota usage.
 
         The driver calls this each time that it has applied entries.
@@ -289,10 +293,12 @@ class Quotas:
         teams = self._current_teams()
         has_changed = self._advance_meters() or self._have_limits_changed
         self._have_limits_changed = False
-        self.has_work = bool(self._counting_meters)
+        self.has_work = bool(self._meters_being_recounted)
         if has_changed:
             for team in teams.values():
-                team.usage.entries.is_reserved = team.usage.size.is_reserved = False
+                team.usage.entries.is_reserved_for_deferred_batch = team.usage.size.is_reserved_for_deferred_batch = (
+                    False
+                )
             requests = self._usage_requests
             self._usage_requests = []
             for ticket, answer in requests:
@@ -300,22 +306,22 @@ class Quotas:
         return has_changed
 
     def _advance_meters(self) -> bool:
-        """Advance the usage counts round-robin for up to `COUNT_MS_PER_PASS`, and return whether any has finished."""
+        """Advance the usage counts in turn for up to `USAGE_COUNTING_MS_PER_PASS`; return whether any finished."""
         now = self._now_ms()
         is_any_complete = False
-        for meter in list(self._counting_meters):
-            if self._now_ms() - now >= COUNT_MS_PER_PASS:
+        for meter in list(self._meters_being_recounted):
+            if self._now_ms() - now >= USAGE_COUNTING_MS_PER_PASS:
                 self._scanner.wake()
                 break
-            del self._counting_meters[meter]
-            if meter.advance(next(self._tickets), now):
+            del self._meters_being_recounted[meter]
+            if meter.advance(next(self._order_ticket_counter), now):
                 is_any_complete = True
             else:
-                self._counting_meters[meter] = None
+                self._meters_being_recounted[meter] = None
         return is_any_complete
 
     @contextmanager
-    def resuming(self) -> Iterator[None]:
+    def retrying_deferred_batches(self) -> Iterator[None]:
         """Return a context manager inside which the caller retries all deferred batches.
 
         A quota's token bucket may fill beyond its capacity while batches are deferred. On exit, this exception ends for
@@ -325,7 +331,7 @@ class Quotas:
         self._buckets_with_deferred_batches = set()
         yield
         for account in before - self._buckets_with_deferred_batches:
-            account.may_overfill = False
+            account.may_exceed_capacity = False
 
     def _teams_for_path(self, path: str) -> list[str]:
         found = self._teams_by_path.get(path)
@@ -352,23 +358,24 @@ class Quotas:
             now = self._now_ms()
             self._quota_definitions, before = quotas, self._teams
             self._teams = {
-                name: self._updated_team(before.get(name), name, quota, now) for name, quota in quotas.items()
+                name: self._make_or_reuse_team_quota(before.get(name), name, quota, now)
+                for name, quota in quotas.items()
             }
             self._teams_by_path.clear()
             self._have_limits_changed = self.has_work = True
             self._has_path_quotas = any(name.startswith(f"{PATH_QUOTA}/") for name in quotas)
         return self._teams
 
-    def _updated_team(self, before: TeamQuota | None, name: str, quota: Quota, now_ms: int) -> TeamQuota:
+    def _make_or_reuse_team_quota(self, before: TeamQuota | None, name: str, quota: Quota, now_ms: int) -> TeamQuota:
         if before is not None and before.quota == quota:
             return before
-        usage = self._new_usage(name.partition("/")[2]) if before is None else before.usage
+        usage = self._create_path_usage(name.partition("/")[2]) if before is None else before.usage
         team = TeamQuota(name, quota, usage, now_ms)
         for meter in team.meters:
-            self._request_count(meter, next(self._tickets))
+            self._request_usage_recount(meter, next(self._order_ticket_counter))
         return team
 
-    def _new_usage(self, path: str) -> PathUsage:
+    def _create_path_usage(self, path: str) -> PathUsage:
         """Create the usage meters for a new quota on `path`.
 
         The first measurement waits until all batches that are already admitted have been applied, because any of them
@@ -376,10 +383,10 @@ class Quotas:
         """
         usage = PathUsage(path, self._executor, self._scanner)
         for session_id, last_sequence in self.last_admitted_sequence.items():
-            usage.admit(next(self._tickets), session_id, last_sequence, 0, 0)
+            usage.admit(next(self._order_ticket_counter), session_id, last_sequence, 0, 0)
         return usage
 
-    def request_background_counts(self) -> None:
+    def request_background_usage_recounts(self) -> None:
         """Request measurements of quota usage that no client is waiting for. Call this a few times a second.
 
         This measures new quotas for the first time, and recounts the entries under paths that were written to. Between
@@ -388,7 +395,7 @@ class Quotas:
         now = self._now_ms()
         for team in self._current_teams().values():
             if team.quota.entries and team.usage.entries.is_outdated(now):
-                self._request_count(team.usage.entries, next(self._tickets))
+                self._request_usage_recount(team.usage.entries, next(self._order_ticket_counter))
 
     @property
     def problem(self) -> str | None:
@@ -397,25 +404,25 @@ class Quotas:
         reasons = [
             each.last_refusal_reason
             for each in self._current_teams().values()
-            if now - each.refused_at < REFUSAL_REPORTED_MS
+            if now - each.last_refusal_ms < REFUSAL_REPORT_DURATION_MS
         ]
         return f"quota reached: {'; '.join(reasons)}" if reasons else None
 
     def call_when_usage_counted(self, answer: Callable[[], object], ticket: int = 0) -> None:
         """Call `answer` as soon as `usage` has a recent count for every quota, which may be immediately."""
-        ticket = ticket or next(self._tickets)
-        if self._request_outdated_counts(ticket):
+        ticket = ticket or next(self._order_ticket_counter)
+        if self._recount_outdated_usage(ticket):
             self._usage_requests.append((ticket, answer))
         else:
             answer()
 
-    def _request_outdated_counts(self, ticket: int) -> bool:
+    def _recount_outdated_usage(self, ticket: int) -> bool:
         """Request a recount of each quota usage that is too old to report, and return whether there was any."""
         now = self._now_ms()
         meters = [meter for team in self._current_teams().values() for meter in team.meters]
         outdated = [meter for meter in meters if meter.needs_count_to_report(ticket, now)]
         for meter in outdated:
-            self._request_count(meter, ticket)
+            self._request_usage_recount(meter, ticket)
         return bool(outdated)
 
     def usage(self, sessions: Mapping[str, int]) -> list[QuotaUsageRow]:
@@ -428,7 +435,7 @@ class Quotas:
             One row per quota: the team, its four limits, their usage, and the number of refusals in this leadership. A
             path is omitted until its first count is complete.
         """
-        self._request_outdated_counts(next(self._tickets))
+        self._recount_outdated_usage(next(self._order_ticket_counter))
         now = self._now_ms()
         found = list[QuotaUsageRow]()
         for name, team in sorted(self._teams.items()):
@@ -442,7 +449,7 @@ class Quotas:
                 sessions.get(user, 0) if kind == USER_QUOTA else 0,
                 team.command_bucket.consumed_last_second(now),
             )
-            found.append([name, list(team.quota), list(used), team.refusals])
+            found.append([name, list(team.quota), list(used), team.refusal_count])
         return found
 
 

@@ -39,7 +39,7 @@ RULES_QUERY_ROUTE: Final = 0
 A route number normally identifies the client connection that a forwarded frame came from. Those numbers are higher.
 """
 
-RETRY_SECONDS: Final = 0.2
+RULES_QUERY_RETRY_SECONDS: Final = 0.2
 """The interval for resending the rules query, which is lost when the leader or the connection to it changes."""
 
 POLL_SECONDS: Final = 0.01
@@ -47,10 +47,10 @@ POLL_SECONDS: Final = 0.01
 SEARCH_CHUNK_BYTES: Final = 256 << 10
 """The number of log bytes that are searched for rule changes in one event-loop iteration."""
 
-_RESTRICTIONS: Final = PERMISSION_CHANGING_COMMANDS - {AdminCommand.GRANT, AdminCommand.OPEN_ETCD}
+_ACCESS_RESTRICTING_COMMANDS: Final = PERMISSION_CHANGING_COMMANDS - {AdminCommand.GRANT, AdminCommand.OPEN_ETCD}
 """The admin commands that can take away a caller's access to the status or the metrics."""
 
-_NO_OPERATION: Final = encode_operations([[ACCESS_TARGET_ID, 0, 0]])  # no operation reaches this target
+_ENCODED_NO_OP_QUERY: Final = encode_operations([[ACCESS_TARGET_ID, 0, 0]])  # no operation reaches this target
 
 
 class AccessRulesTracker:
@@ -66,7 +66,7 @@ class AccessRulesTracker:
 
     def __init__(self, driver: Driver, is_current: Callable[[], bool], send_to_leader: Callable[[bytes], bool]) -> None:
         self._driver = driver
-        self._is_current = is_current
+        self._is_state_up_to_date = is_current
         self._send_to_leader = send_to_leader
         self._required_rules_index: int | None = (
             None  # None until the member was up to date once, or a leader has responded
@@ -76,40 +76,40 @@ class AccessRulesTracker:
         self._pending_responses: dict[int, asyncio.Future[int]] = {}
         raft = driver.raft
         # The configuration entry that adds a member follows all entries that were committed before the member joined.
-        self._was_caught_up = raft.membership.index > 0 and raft.member_id in raft.membership.members
+        self._was_caught_up_before_restart = raft.membership.index > 0 and raft.member_id in raft.membership.members
         # The index and chain checksum up to which the log is known to contain no restriction.
-        self._searched_up_to: tuple[int, int | None] = (0, None)
+        self._last_searched_log_position: tuple[int, int | None] = (0, None)
 
-    def check_current(self) -> bool:
+    def check_state_up_to_date(self) -> bool:
         """Return whether the member's replicated state is up to date.
 
         If it is, this also records that the member has had current access rules at least once. It may be called from
         any thread.
         """
-        if not self._is_current():
+        if not self._is_state_up_to_date():
             return False
         if self._required_rules_index is None:
             self._required_rules_index = 0
         return True
 
     @property
-    def are_known(self) -> bool:
+    def has_current_rules(self) -> bool:
         """Whether this member has had current access rules since startup, and knows of no unapplied change."""
-        if self.check_current():
+        if self.check_state_up_to_date():
             return True
         return (
             self._required_rules_index is not None and self._driver.executor.applied_index >= self._required_rules_index
         )
 
     @property
-    def relies_on_log(self) -> bool:
+    def must_derive_rules_from_log(self) -> bool:
         """Whether the member should search its own log to find out if its access rules are current.
 
         This is true after a restart, until the member is up to date or a leader has confirmed the rules. It is false if
         the log cannot be trusted, because the member had not caught up before the restart or has lost data.
         """
         return (
-            self._was_caught_up
+            self._was_caught_up_before_restart
             and self._required_rules_index is None
             and not isinstance(self._driver.raft.role, Recovering)
         )
@@ -118,14 +118,14 @@ class AccessRulesTracker:
     def has_applied_logged_rules(self) -> bool:
         """Whether `search_log` has shown that the log contains no unapplied entry that takes permissions away."""
         raft = self._driver.raft
-        if not self.relies_on_log or self._search_position < raft.log.last_index:
+        if not self.must_derive_rules_from_log or self._last_searched_index < raft.log.last_index:
             return False
         removed = tuple(decode_configuration(raft.membership.body).removed)
-        return removed == committed_removals(raft) or not self._driver.executor.access.rules_index
+        return removed == committed_removals(raft) or not self._driver.executor.access.permissions_changed_index
 
     @property
-    def _search_position(self) -> int:
-        index, chain = self._searched_up_to
+    def _last_searched_index(self) -> int:
+        index, chain = self._last_searched_log_position
         # Otherwise a leader has overwritten the searched entries.
         is_valid = chain is not None and self._driver.raft.log.chain_at(index) == chain
         return max(index if is_valid else 0, self._driver.executor.applied_index)
@@ -138,23 +138,25 @@ class AccessRulesTracker:
         driver = self._driver
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
-        while driver.is_running and self._search_position < driver.log.last_index and loop.time() < deadline:
+        while driver.is_running and self._last_searched_index < driver.log.last_index and loop.time() < deadline:
             try:
-                blocks = driver.log.read(self._search_position + 1, driver.log.last_index, SEARCH_CHUNK_BYTES)
+                blocks = driver.log.read(self._last_searched_index + 1, driver.log.last_index, SEARCH_CHUNK_BYTES)
             except (OSError, StorageError):  # the driver reports this when it applies these entries
                 return
             for block in blocks:
                 if self._contains_restriction(block):
                     return
-                self._searched_up_to = (block.last_index, block.chain)
+                self._last_searched_log_position = (block.last_index, block.chain)
             await asyncio.sleep(0)
 
     def _contains_restriction(self, block: Block) -> bool:
         decode = self._driver.executor.machines.codec.decode_state
         items = iterate_items(block.body) if block.kind == BlockKind.ITEMS else ()
-        return any(kind == ItemKind.ACCESS and decode(blob)[0] in _RESTRICTIONS for kind, *_, blob in items)
+        return any(
+            kind == ItemKind.ACCESS and decode(blob)[0] in _ACCESS_RESTRICTING_COMMANDS for kind, *_, blob in items
+        )
 
-    async def confirm(self, wait_seconds: float, answer_seconds: float) -> bool:
+    async def wait_for_current_rules(self, wait_seconds: float, answer_seconds: float) -> bool:
         """Wait until the member has applied every access rule change that was committed before this call.
 
         Args:
@@ -184,7 +186,7 @@ class AccessRulesTracker:
         seconds = wait_seconds
         self._last_request_id += 1
         request = self._last_request_id
-        query = HEADER_QUERY.pack(Tag.QUERY, request, 0, 0, 0, ConsistencyLevel.LINEARIZABLE, 1) + _NO_OPERATION
+        query = HEADER_QUERY.pack(Tag.QUERY, request, 0, 0, 0, ConsistencyLevel.LINEARIZABLE, 1) + _ENCODED_NO_OP_QUERY
         answer: asyncio.Future[int] = loop.create_future()
         self._pending_responses[request] = answer
         try:
@@ -195,7 +197,7 @@ class AccessRulesTracker:
                 left = began + seconds - loop.time()
                 if left <= 0:
                     raise NoLeaderError("no leader has confirmed the access rules")
-                await asyncio.wait([answer], timeout=min(left, RETRY_SECONDS if is_sent else POLL_SECONDS))
+                await asyncio.wait([answer], timeout=min(left, RULES_QUERY_RETRY_SECONDS if is_sent else POLL_SECONDS))
             return answer.result()
         finally:
             del self._pending_responses[request]

@@ -186,10 +186,10 @@ def build_status(
         durable_index=raft.durable_index if raft is not None else 0,
         first_index=raft.log.base_index + 1 if raft is not None else 1,
         snapshot_index=raft.snapshot.index if raft is not None and raft.snapshot is not None else 0,
-        snapshot_ms=driver.snapshots.taker.newest_ms if driver is not None else 0,
+        snapshot_ms=driver.snapshots.taker.newest_entry_wall_ms if driver is not None else 0,
         snapshot_problem=driver.snapshots.problem if driver is not None else None,
-        free_bytes=driver.snapshots.space.free_bytes if driver is not None else None,
-        space_problem=driver.snapshots.space.problem if driver is not None else None,
+        free_bytes=driver.snapshots.disk_space.free_bytes if driver is not None else None,
+        space_problem=driver.snapshots.disk_space.problem if driver is not None else None,
         memory_bytes=memory.used_bytes,
         memory_problem=memory.problem,
         checked_index=driver.requests.state_checks.checked_index if driver is not None else 0,
@@ -220,7 +220,7 @@ def why_no_leader(identity: Identity, driver: Driver | None, peers: Peers, failu
     if identity.is_joining:
         return (
             f"{identity.member.id} has not been let into the cluster yet: "
-            f"{identity.delay_reason or 'it has just asked'}"
+            f"{identity.membership_delay_reason or 'it has just asked'}"
         )
     if driver is None:
         return (
@@ -258,7 +258,7 @@ class ProblemType(Struct, frozen=True, kw_only=True):
         resolve_after_seconds: How long the condition must be absent before the problem is resolved.
         log_level: The level at which the start of the problem is logged. None means that the component that detected
             the problem has already logged it.
-        needs_leader: Whether a leader is needed to tell that the problem is resolved.
+        needs_leader_to_resolve: Whether a leader is needed to tell that the problem is resolved.
     """
 
     advice: str
@@ -266,7 +266,7 @@ class ProblemType(Struct, frozen=True, kw_only=True):
     report_after_seconds: float = 0.0
     resolve_after_seconds: float = RESOLVE_AFTER_SECONDS
     log_level: int | None = logging.WARNING
-    needs_leader: bool = False
+    needs_leader_to_resolve: bool = False
 
 
 KINDS = {
@@ -304,25 +304,25 @@ KINDS = {
         "suspended, or is cut off.",
         resolved_message="one member may be lost again",
         report_after_seconds=RESOLVE_AFTER_SECONDS,
-        needs_leader=True,
+        needs_leader_to_resolve=True,
     ),
     "not_replaced": ProblemType(
         advice="Start another member in its place; or remove one more, if there are to be fewer.",
         resolved_message="the number of members is odd again",
         report_after_seconds=600.0,  # the time that an operator needs to replace a member
-        needs_leader=True,
+        needs_leader_to_resolve=True,
     ),
     "left_behind": ProblemType(
         advice="Look at that member's disk and processor, and at the network to it.",
         resolved_message="no member is left behind any more",
         report_after_seconds=30.0,
-        needs_leader=True,
+        needs_leader_to_resolve=True,
     ),
     "far_apart": ProblemType(
         advice="Start all members again with that --election-timeout, one after another.",
         resolved_message="members are near enough again",
         report_after_seconds=30.0,
-        needs_leader=True,
+        needs_leader_to_resolve=True,
     ),
     "etcd_open": ProblemType(
         advice="Grant its users rights at the path etcd. If every client may use it, say so: copycat access open-etcd.",
@@ -345,7 +345,7 @@ KINDS = {
     "slow_disk": ProblemType(
         advice="See what else uses the disk, and whether it fails. Every write waits for it.",
         resolved_message="disk fast again",
-        needs_leader=True,  # nothing is flushed without a leader
+        needs_leader_to_resolve=True,  # nothing is flushed without a leader
     ),
     "slow_loop": ProblemType(
         advice="Give the process more of the processor, and move blocking work of the program to threads.",
@@ -354,12 +354,12 @@ KINDS = {
     "unsteady": ProblemType(
         advice="Look for a slow disk, a busy host or a poor network at the members that led.",
         resolved_message="leaders stay again",
-        needs_leader=True,
+        needs_leader_to_resolve=True,
     ),
     "sessions_lost": ProblemType(
         advice="Look at these clients and the network to them. What they held is free for others.",
         resolved_message="sessions stay again",
-        needs_leader=True,  # only a leader expires sessions
+        needs_leader_to_resolve=True,  # only a leader expires sessions
     ),
     "no_snapshot": ProblemType(
         advice="Fix the cause that the message names. Until then the log keeps growing.",
@@ -368,7 +368,7 @@ KINDS = {
     "over_quota": ProblemType(
         advice="Have that team remove something or call less often, or give it more: copycat quota.",
         resolved_message="all teams within their quotas again",
-        needs_leader=True,
+        needs_leader_to_resolve=True,
     ),
     "no_backup": ProblemType(
         advice="See why the last backup failed, and whether there is room where it goes.",
@@ -390,7 +390,7 @@ class _ProblemState(Struct):
     resolve_after_seconds: float = 0.0  # grows if the problem recurs
 
 
-NOT_OBSERVABLE = ""
+CHECK_RESULT_UNKNOWN = ""
 """The result of a health check that cannot be evaluated on this member, for example because it is a follower."""
 
 RUNBOOKS_PATH = "docs/how-to/runbooks.md"
@@ -434,8 +434,8 @@ class ProblemList:
             resolved_message: Overrides the message that is logged when the problem is resolved.
         """
         case = self._states[name]
-        if text == NOT_OBSERVABLE:
-            self._drop_unobservable(name)
+        if text == CHECK_RESULT_UNKNOWN:
+            self._drop_unobservable_problem(name)
             return
         if text is not None and case.text is None and name not in self._current:
             case.present_since = self._clock.monotonic()
@@ -457,9 +457,9 @@ class ProblemList:
                         )
                 elif now - case.present_since >= KINDS[name].report_after_seconds:
                     self._open_problem(name, case, case.text, now)
-            elif without_leader and KINDS[name].needs_leader:
+            elif without_leader and KINDS[name].needs_leader_to_resolve:
                 if "no_leader" in self._current:  # otherwise the leader may return at any moment
-                    self._drop_unobservable(name)
+                    self._drop_unobservable_problem(name)
             elif problem is not None:
                 if case.absent_since == inf:
                     case.absent_since = now
@@ -493,7 +493,7 @@ class ProblemList:
         )
         self.record_incident(name, text, kind.log_level)
 
-    def _drop_unobservable(self, name: str) -> None:
+    def _drop_unobservable_problem(self, name: str) -> None:
         """Remove a problem without logging it as resolved, because this member can no longer observe it.
 
         Either a more severe problem hides it, or another member is now responsible for checking it.
@@ -529,7 +529,7 @@ def _format_possibly_resolved(text: str) -> str:
 
 SAMPLE_INTERVAL_SECONDS = 10.0
 SAMPLES_MAX = 360
-LATENCY_BUCKET_BITS = range(10, 40)
+LATENCY_BUCKET_BOUNDS_LOG2_NS = range(10, 40)
 """The bounds of the latency buckets, as powers of two in nanoseconds: from a microsecond to several minutes."""
 
 Sample = tuple[int, float, float | None]
@@ -554,25 +554,25 @@ class WriteHistory:
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
         self._clock = clock
         self.entries_written = 0
-        self._last_executor_count = 0  # `executor.written` at the last update
+        self._applied_entries_at_last_update = 0  # `executor.written` at the last update
         self._was_caught_up = False
         self._last_sample_at: float | None = None
         self._entries_at_last_sample = 0
-        self._last_bucket_counts = [0] * len(LATENCY_BUCKET_BITS)
+        self._last_bucket_counts = [0] * len(LATENCY_BUCKET_BOUNDS_LOG2_NS)
 
     def update(self, driver: Driver) -> None:
         """Count the newly applied entries, and record a sample if the sampling interval has passed."""
         seen = driver.executor.applied_item_entries
         is_caught_up = driver.requests.why_not_ready() is None
         if is_caught_up and self._was_caught_up:
-            self.entries_written += seen - self._last_executor_count
-        self._last_executor_count = seen
+            self.entries_written += seen - self._applied_entries_at_last_update
+        self._applied_entries_at_last_update = seen
         self._was_caught_up = is_caught_up
         now = self._clock.monotonic()
         passed = 0.0 if self._last_sample_at is None else now - self._last_sample_at
         if self._last_sample_at is not None and passed < SAMPLE_INTERVAL_SECONDS:
             return
-        counts = driver.commit_times.durations.counts_up_to(LATENCY_BUCKET_BITS)
+        counts = driver.commit_times.durations.cumulative_counts(LATENCY_BUCKET_BOUNDS_LOG2_NS)
         if self._last_sample_at is not None:
             new = [after - before for after, before in zip(counts, self._last_bucket_counts, strict=True)]
             writes = (self.entries_written - self._entries_at_last_sample) / passed
@@ -584,18 +584,18 @@ def quantile_ms(counts: list[int], q: float) -> float | None:
     """Estimate the `q` quantile of a latency histogram in milliseconds, or return None if it is empty.
 
     Args:
-        counts: The cumulative number of samples up to each bound in `LATENCY_BUCKET_BITS`.
+        counts: The cumulative number of samples up to each bound in `LATENCY_BUCKET_BOUNDS_LOG2_NS`.
     """
     if not counts[-1]:
         return None
     wanted = q * counts[-1]
     before = 0
-    for bits, count in zip(LATENCY_BUCKET_BITS, counts, strict=True):
+    for bits, count in zip(LATENCY_BUCKET_BOUNDS_LOG2_NS, counts, strict=True):
         if count >= wanted:
-            low, high = (1 << bits - 1, 1 << bits) if bits > LATENCY_BUCKET_BITS.start else (0, 1 << bits)
+            low, high = (1 << bits - 1, 1 << bits) if bits > LATENCY_BUCKET_BOUNDS_LOG2_NS.start else (0, 1 << bits)
             return (low + (high - low) * (wanted - before) / (count - before)) / 1e6
         before = count
-    return (1 << LATENCY_BUCKET_BITS.stop - 1) / 1e6
+    return (1 << LATENCY_BUCKET_BOUNDS_LOG2_NS.stop - 1) / 1e6
 
 
 CLOCK_SKEW_MS_MAX: Final = 60_000

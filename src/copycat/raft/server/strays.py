@@ -27,20 +27,20 @@ from copycat.raft.server.identity import Identity
 
 _log = logging.getLogger(__name__)
 
-CALLER_RETENTION_MS: Final = 10_000
+SUSPECT_RETENTION_MS: Final = 10_000
 """How long a peer that is suspected of being left over from another cluster is remembered after its last handshake.
 
 A rejected peer that is still running redials within a second.
 """
 
-OUTAGE_MS_MAX: Final = 30_000
+REJECT_WITHOUT_QUORUM_MS_MAX: Final = 30_000
 """How long after losing contact with a quorum this member still rejects a peer that contradicts its configuration.
 
 After a longer outage, this member's configuration may be the outdated one, and the peer may be the leader that it
 needs.
 """
 
-DISPROOF_ELECTION_TIMEOUTS: Final = 2
+ELECTION_TIMEOUTS_TO_DISPROVE_CLAIM: Final = 2
 """The number of election timeouts after which a peer's claim of a membership change counts as disproved.
 
 The time counts from the peer's first handshake. If this member is then still up to date with a working quorum, and its
@@ -48,11 +48,11 @@ log lacks the change, the change was never committed.
 """
 
 
-class _Caller(Struct):
+class _SuspectedStray(Struct):
     """The times of a suspected stray's first and latest hello, and whether its rejection was logged."""
 
-    first_ms: int
-    last_ms: int
+    first_hello_ms: int
+    last_hello_ms: int
     is_logged: bool = False
 
 
@@ -65,10 +65,10 @@ class StrayMemberFilter:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._callers: dict[tuple[bytes, str], _Caller] = {}  # by cluster and member id
+        self._suspects: dict[tuple[bytes, str], _SuspectedStray] = {}  # by cluster and member id
         self._last_quorum_contact_ms: int | None = None
 
-    def screen(self, identity: Identity, hello: Hello) -> None:
+    def reject_if_stray(self, identity: Identity, hello: Hello) -> None:
         """Check whether a peer's hello comes from a stray server, before any of its claims is acted on.
 
         Raises:
@@ -79,15 +79,15 @@ class StrayMemberFilter:
         if not identity.is_formed:
             return
         if hello.cluster_id == identity.cluster_id:
-            self._screen_own_cluster(identity, hello)
+            self._check_own_cluster_peer(identity, hello)
         elif _is_from_former_cluster(identity, hello):
-            self._screen_former_cluster(identity, hello)
+            self._check_former_cluster_peer(identity, hello)
 
-    def _screen_former_cluster(self, identity: Identity, hello: Hello) -> None:
+    def _check_former_cluster_peer(self, identity: Identity, hello: Hello) -> None:
         name = identity.member.id
         former = hello.cluster_id.hex()[:8]
-        caller = self._record_caller(hello)
-        if len(identity.ids) > 1 and not self._has_quorum(hello):
+        caller = self._record_suspect(hello)
+        if len(identity.ids) > 1 and not self._has_sender_quorum_connected(hello):
             raise _stray_error(
                 caller,
                 f"{hello.member_id} belongs to cluster {former}, which had another {name}, and {name} belongs to "
@@ -100,7 +100,7 @@ class StrayMemberFilter:
             "a new id with an empty directory"
         )
 
-    def _screen_own_cluster(self, identity: Identity, hello: Hello) -> None:
+    def _check_own_cluster_peer(self, identity: Identity, hello: Hello) -> None:
         """Reject a peer whose handshake implies a membership change that never happened in this cluster.
 
         The change counts as false only if this member is up to date with a working quorum and has not seen the change.
@@ -122,13 +122,16 @@ class StrayMemberFilter:
             )
         else:
             return
-        caller = self._record_caller(hello)
+        caller = self._record_suspect(hello)
         confirmed_ms = self._update_quorum_contact(raft)
-        if confirmed_ms is None or self._has_quorum(hello):
+        if confirmed_ms is None or self._has_sender_quorum_connected(hello):
             return
         timeout_ms = raft.config.election_timeout_ms
         age_ms = self._now_ms() - confirmed_ms
-        if confirmed_ms - caller.first_ms > DISPROOF_ELECTION_TIMEOUTS * timeout_ms and age_ms <= OUTAGE_MS_MAX:
+        if (
+            confirmed_ms - caller.first_hello_ms > ELECTION_TIMEOUTS_TO_DISPROVE_CLAIM * timeout_ms
+            and age_ms <= REJECT_WITHOUT_QUORUM_MS_MAX
+        ):
             raise _stray_error(caller, why)
         if age_ms <= timeout_ms:
             # The change may have been committed a moment ago, so no warning is logged yet.
@@ -139,29 +142,35 @@ class StrayMemberFilter:
         role = raft.role
         if type(role) is Leader and raft.is_ready_leader:
             self._last_quorum_contact_ms = quorum_contact_ms(raft, role)
-        elif type(role) is Follower and role.fresh_until_ms and raft.log.last_index >= role.fresh_commit_index:
-            self._last_quorum_contact_ms = role.fresh_until_ms - raft.config.freshness_ms
+        elif (
+            type(role) is Follower
+            and role.serializable_reads_until_ms
+            and raft.log.last_index >= role.serializable_read_index
+        ):
+            self._last_quorum_contact_ms = role.serializable_reads_until_ms - raft.config.freshness_ms
         return self._last_quorum_contact_ms
 
-    def _record_caller(self, hello: Hello) -> _Caller:
+    def _record_suspect(self, hello: Hello) -> _SuspectedStray:
         """Record a hello from a suspected stray, and forget the suspects that have not connected recently."""
         now = self._now_ms()
-        self._callers = {key: each for key, each in self._callers.items() if now - each.last_ms <= CALLER_RETENTION_MS}
-        caller = self._callers.setdefault((hello.cluster_id, hello.member_id), _Caller(now, now))
-        caller.last_ms = now
+        self._suspects = {
+            key: each for key, each in self._suspects.items() if now - each.last_hello_ms <= SUSPECT_RETENTION_MS
+        }
+        caller = self._suspects.setdefault((hello.cluster_id, hello.member_id), _SuspectedStray(now, now))
+        caller.last_hello_ms = now
         return caller
 
-    def _has_quorum(self, hello: Hello) -> bool:
+    def _has_sender_quorum_connected(self, hello: Hello) -> bool:
         """Return whether a quorum of the voters that `hello` lists have recently connected to this member.
 
         At least two voters must have connected.
         """
         voters = set(hello.members) - set(hello.learners)
-        calling = sum((hello.cluster_id, name) in self._callers for name in voters)
+        calling = sum((hello.cluster_id, name) in self._suspects for name in voters)
         return calling > 1 and calling >= quorum_size(len(voters))
 
 
-def _stray_error(caller: _Caller, why: str) -> HandshakeError:
+def _stray_error(caller: _SuspectedStray, why: str) -> HandshakeError:
     """Create the error that rejects a stray server, and log a warning on its first rejection."""
     if not caller.is_logged:
         caller.is_logged = True

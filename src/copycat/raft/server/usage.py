@@ -34,7 +34,7 @@ is at its quota therefore takes only a few percent of the leader's time, however
 refused.
 """
 
-COOLDOWN_DIVISOR: Final = 16
+COUNT_VALIDITY_TO_COOLDOWN_RATIO: Final = 16
 """The time for which a quota measurement stays valid, divided by this number, is the minimum delay before the next.
 
 The delay applies even if a batch of commands is waiting for the next measurement.
@@ -46,7 +46,7 @@ RECOUNT_COOLDOWN_MS: Final = 10
 Such a provisional count is repeated until timers have removed those entries.
 """
 
-REPORT_VALIDITY_MS_MIN: Final = 1000
+REPORTED_COUNT_VALIDITY_MS_MIN: Final = 1000
 """A report of quota usage reuses an outdated measurement if its validity period has more than this time left."""
 
 
@@ -64,7 +64,7 @@ class Scanner(Protocol):
         """Schedule the driver to run in the next event-loop iteration."""
 
 
-class Fit(enum.Enum):
+class QuotaVerdict(enum.Enum):
     """The result of checking a batch against a quota limit. UNKNOWN means that a new usage count is needed."""
 
     FITS = enum.auto()
@@ -108,7 +108,8 @@ class UsageMeter:
 
     Attributes:
         counted: The result of the latest complete count, or None before the first count.
-        is_reserved: Whether all batches must wait, so that small batches cannot starve a large deferred one.
+        is_reserved_for_deferred_batch: Whether all batches must wait, so that small batches cannot starve a large
+            deferred one.
     """
 
     def __init__(
@@ -120,18 +121,18 @@ class UsageMeter:
         is_bytes: bool,
     ) -> None:
         self.counted: int | None = None
-        self.is_reserved = False
+        self.is_reserved_for_deferred_batch = False
         self._scan = scan
-        self._in_flight = in_flight
+        self._get_unapplied_batches = in_flight
         self._scanner = scanner
-        self._is_bytes = is_bytes
+        self._measures_bytes = is_bytes
         self._uncounted_amount = 0  # added by admitted batches that `counted` does not include
         self._last_admitted_ticket = 0  # the ticket of the latest admitted batch
         self._first_uncounted_ticket = 0  # `counted` includes all batches with a lower ticket
         self._is_provisional = False
         self._valid_until_ms = 0
         self._cooldown_until_ms = 0
-        self._requested_ticket: int | None = None  # the next count must include all batches with a lower ticket
+        self._count_request_ticket: int | None = None  # the next count must include all batches with a lower ticket
         self._running_count: _RunningCount | None = None
 
     def admit(self, ticket: int, amount: int) -> None:
@@ -139,21 +140,21 @@ class UsageMeter:
         self._last_admitted_ticket = ticket
         self._uncounted_amount += amount
         if self._running_count is not None:
-            self._running_count.added += amount
+            self._running_count.uncounted_amount += amount
 
-    def fit(self, amount: int, limit: int, ticket: int, now_ms: int) -> Fit:
+    def check_limit(self, amount: int, limit: int, ticket: int, now_ms: int) -> QuotaVerdict:
         """Check whether a batch that would add `amount` fits within `limit`.
 
         Args:
             ticket: The batch's position in the order of arrival.
         """
         if self.counted is None:
-            return Fit.UNKNOWN
+            return QuotaVerdict.UNKNOWN
         if self.counted + self._uncounted_amount + amount <= limit:
-            return Fit.UNKNOWN if self.is_reserved else Fit.FITS
+            return QuotaVerdict.UNKNOWN if self.is_reserved_for_deferred_batch else QuotaVerdict.FITS
         if self.counted + amount > limit and self._is_valid_for(ticket, now_ms):
-            return Fit.UNKNOWN if self._is_provisional else Fit.EXCEEDS
-        return Fit.UNKNOWN
+            return QuotaVerdict.UNKNOWN if self._is_provisional else QuotaVerdict.EXCEEDS
+        return QuotaVerdict.UNKNOWN
 
     def _is_valid_for(self, ticket: int, now_ms: int) -> bool:
         """Return whether the latest usage count is recent enough to decide on a batch or to answer a usage request.
@@ -176,7 +177,7 @@ class UsageMeter:
             ticket: The batch's position in the order of arrival.
         """
         if ticket < self._first_uncounted_ticket:
-            self.is_reserved = True
+            self.is_reserved_for_deferred_batch = True
 
     def needs_count_to_report(self, ticket: int, now_ms: int) -> bool:
         """Return whether the usage must be counted again before it is reported.
@@ -184,7 +185,9 @@ class UsageMeter:
         Args:
             ticket: The position of the report request in the order of arrival.
         """
-        return not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REPORT_VALIDITY_MS_MIN
+        return (
+            not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REPORTED_COUNT_VALIDITY_MS_MIN
+        )
 
     def is_outdated(self, now_ms: int) -> bool:
         """Return whether a batch was admitted after the latest count, and that count's validity has expired."""
@@ -197,9 +200,9 @@ class UsageMeter:
             ticket: A position in the order of admission. The count will include all batches that were admitted before
                 it.
         """
-        if self._requested_ticket is not None or self._running_count is not None:
+        if self._count_request_ticket is not None or self._running_count is not None:
             return
-        self._requested_ticket = ticket
+        self._count_request_ticket = ticket
         if now_ms < self._cooldown_until_ms:
             # The extra millisecond covers the rounding of `now_ms`.
             delay = (self._cooldown_until_ms - now_ms + 1) / 1000
@@ -214,37 +217,37 @@ class UsageMeter:
             ticket: The next number in the sequence that orders batches and counts. It marks when the count starts.
         """
         if self._running_count is None:
-            self._start_if_ready(ticket, now_ms)
+            self._start_count_if_ready(ticket, now_ms)
         count = self._running_count
         if count is None or count.result is None:
             return False
         pass_end = count.total + COUNT_BYTES_PER_PASS
         for amount in count.result.amounts:
             count.total += amount
-            if self._is_bytes and count.total >= pass_end:
+            if self._measures_bytes and count.total >= pass_end:
                 self._scanner.wake()
                 return False
         validity_ms = count.result.resources // RESOURCES_PER_VALIDITY_MS + (
-            count.total // BYTES_PER_VALIDITY_MS if self._is_bytes else 0
+            count.total // BYTES_PER_VALIDITY_MS if self._measures_bytes else 0
         )
         self.counted = count.total
-        self._uncounted_amount = count.added
+        self._uncounted_amount = count.uncounted_amount
         self._first_uncounted_ticket = count.first_uncounted_ticket
         self._is_provisional = count.result.is_provisional
         self._valid_until_ms = now_ms + validity_ms
         least_ms = RECOUNT_COOLDOWN_MS if self._is_provisional else 0
-        self._cooldown_until_ms = now_ms + max(least_ms, validity_ms // COOLDOWN_DIVISOR)
+        self._cooldown_until_ms = now_ms + max(least_ms, validity_ms // COUNT_VALIDITY_TO_COOLDOWN_RATIO)
         self._running_count = None
         return True
 
-    def _start_if_ready(self, ticket: int, now_ms: int) -> None:
-        if self._requested_ticket is None or now_ms < self._cooldown_until_ms or self._scanner.is_scanning:
+    def _start_count_if_ready(self, ticket: int, now_ms: int) -> None:
+        if self._count_request_ticket is None or now_ms < self._cooldown_until_ms or self._scanner.is_scanning:
             return
-        in_flight = self._in_flight()
+        in_flight = self._get_unapplied_batches()
         includes_before = in_flight[0][0] if in_flight else ticket
-        if includes_before < self._requested_ticket:
+        if includes_before < self._count_request_ticket:
             return
-        self._requested_ticket = None
+        self._count_request_ticket = None
         self._running_count = _RunningCount(includes_before, added=sum(amount for _, amount in in_flight))
         self._scanner.start_scan(self._running_count.run(self._scan()))
 
@@ -258,7 +261,7 @@ class _RunningCount:
 
     def __init__(self, first_uncounted_ticket: int, added: int) -> None:
         self.first_uncounted_ticket = first_uncounted_ticket
-        self.added = added
+        self.uncounted_amount = added
         self.result: ScanResult | None = None
         self.total = 0
 
@@ -273,20 +276,25 @@ class PathUsage:
         self._path = path
         self._executor = executor
         self._batches: deque[InFlightBatch] = deque()
-        self._empty_paths: set[str] = set()  # paths of resources without entries, each of which counts as one entry
+        self._empty_resource_paths: set[str] = (
+            set()
+        )  # paths of resources without entries, each of which counts as one entry
         self.entries = UsageMeter(
             self._scan_entries,
-            lambda: [(each.ticket, each.entries) for each in self._in_flight()],
+            lambda: [(each.ticket, each.entries) for each in self._unapplied_batches()],
             scanner,
             is_bytes=False,
         )
         self.size = UsageMeter(
-            self._scan_bytes, lambda: [(each.ticket, each.size) for each in self._in_flight()], scanner, is_bytes=True
+            self._scan_bytes,
+            lambda: [(each.ticket, each.size) for each in self._unapplied_batches()],
+            scanner,
+            is_bytes=True,
         )
 
     def admit(self, ticket: int, session: int, last_sequence: int, entries: int, size: int) -> None:
         """Record an admitted batch, which is expected to add at most `entries` entries and `size` bytes."""
-        self._in_flight().append(InFlightBatch(ticket, session, last_sequence, entries, size))
+        self._unapplied_batches().append(InFlightBatch(ticket, session, last_sequence, entries, size))
         self.entries.admit(ticket, entries)
         self.size.admit(ticket, size)
 
@@ -295,9 +303,9 @@ class PathUsage:
 
         An empty resource already counts as one entry, so its first entry adds nothing.
         """
-        return commands - len(self._empty_paths & paths)
+        return commands - len(self._empty_resource_paths & paths)
 
-    def _in_flight(self) -> deque[InFlightBatch]:
+    def _unapplied_batches(self) -> deque[InFlightBatch]:
         batches = self._batches
         while batches:
             session = self._executor.sessions.get(batches[0].session)
@@ -310,9 +318,9 @@ class PathUsage:
         # One step suffices, because each resource knows its number of entries.
         hosts = self._executor.machines.hosts_below(self._path)
         counts = {host.path: max(0, host.count_entries() - _count_expired_entries(host)) for host in hosts}
-        self._empty_paths = {path for path, count in counts.items() if not count}
+        self._empty_resource_paths = {path for path, count in counts.items() if not count}
         yield from ()
-        return ScanResult(iter([sum(counts.values()) + len(self._empty_paths)]), len(counts))
+        return ScanResult(iter([sum(counts.values()) + len(self._empty_resource_paths)]), len(counts))
 
     def _scan_bytes(self) -> Steps[ScanResult]:
         states = list[Iterator[bytes]]()
@@ -323,17 +331,17 @@ class PathUsage:
             with suppress(Exception):
                 states.append((yield from host.encode_parts()))
             yield None
-        return ScanResult(_part_sizes(states), len(states), is_provisional)
+        return ScanResult(_encoded_part_sizes(states), len(states), is_provisional)
 
 
 def _count_expired_entries(host: MachineHost) -> int:
     try:
-        return host.machine._count_ended_entries()
+        return host.machine._count_expired_entries()
     except Exception:  # a user's subclass may raise anything, and a count must not halt the leader
         return 0
 
 
-def _part_sizes(states: list[Iterator[bytes]]) -> Iterator[int]:
+def _encoded_part_sizes(states: list[Iterator[bytes]]) -> Iterator[int]:
     for parts in states:
         with suppress(Exception):
             yield from map(len, parts)

@@ -117,10 +117,10 @@ class SimulatedCluster:
         self.problems: list[str] = []
         self.network = SimulatedNetwork(loop, self.streams["network"], rule=rule, on_delivery=self._on_delivery)
         self.network.faults = self.faults
-        self._rule = self.network.rule
+        self._initial_link_rule = self.network.rule
         self.invariants = Invariants()
         self.invariants.on_session_expired = self._check_session_expiry
-        self._wiped: set[str] = set()  # members that were wiped and not restored since
+        self._wiped_members: set[str] = set()  # members that were wiped and not restored since
         # If all initial members are wiped, they start a new log that reuses indices, so it is checked separately.
         self._fresh_cluster_invariants = Invariants()
         latest = Release(machines) if machines is not None else Release.of(*resources)
@@ -134,14 +134,14 @@ class SimulatedCluster:
         self._late_members = frozenset(late)
         self.members = [Member(name, f"host-{name}", FIRST_PORT) for name in MEMBER_NAMES[:members]]
         self.membership = SimulatedMembership(self)
-        self._storage = storage if storage is not None else {}
-        self._quiet_ms = quiet_ms
-        self._step_seconds = step_seconds
+        self._storage_options = storage if storage is not None else {}
+        self._level_raise_delay_ms = quiet_ms
+        self._scan_step_seconds_max = step_seconds
         self.nodes = {member.id: self._create_node(member) for member in self.members}
         self.hosts: dict[str, Host] = {}  # by client name
         self._transports: dict[str, Transport] = {}  # by client name
         self.clients: dict[str, CopycatClient] = {}
-        self._options = dict(options or {})
+        self._server_options = dict(options or {})
         self._start_count = 0
         self._is_closing = False
 
@@ -153,9 +153,9 @@ class SimulatedCluster:
             disk_rng=self.streams[f"disk {member.id}"],
             on_disk=self._on_disk_job_done,
             on_fatal=self._on_fatal_error,
-            storage=self._storage,
-            quiet_ms=self._quiet_ms,
-            step_seconds=self._step_seconds,
+            storage=self._storage_options,
+            quiet_ms=self._level_raise_delay_ms,
+            step_seconds=self._scan_step_seconds_max,
             joins=joins,
             vote=vote,
         )
@@ -186,7 +186,7 @@ class SimulatedCluster:
         if not self.loop.has_failed:
             await self._close_clients_and_servers()
         self._is_closing = True  # ignore errors from here on
-        hosts = [host for node in self.nodes.values() for host, _ in node.past_runs]
+        hosts = [host for node in self.nodes.values() for host, _ in node.previous_hosts_and_servers]
         hosts += [node.host for node in self.nodes.values() if node.host is not None]
         hosts += [self.membership.host] if self.membership.host is not None else []
         for host in (*hosts, *dict.fromkeys(self.hosts.values())):
@@ -463,14 +463,14 @@ class SimulatedCluster:
                 node = self.nodes[name]
                 release = self.releases[name]
                 known = self.members if node.member in self.members else [*self.membership.members, node.member]
-                is_apart = self._wiped.issuperset(member.id for member in known)
+                is_apart = self._wiped_members.issuperset(member.id for member in known)
                 invariants = self._fresh_cluster_invariants if is_apart else self.invariants
                 node.start(
                     list(dict.fromkeys(known)),
                     release.machines,
                     self.configs.get(name, self.config),
                     rng,
-                    **{"observer": invariants.observer(node.disk), **self._options, **release.options},
+                    **{"observer": invariants.observer(node.disk), **self._server_options, **release.options},
                 )
 
     def join(self, name: str, *, vote: bool = True) -> None:
@@ -515,7 +515,7 @@ class SimulatedCluster:
         """Kill a member, and corrupt a file on its disk. See `Node.rot` for the arguments."""
         self.crash(name)
         if kind == "last":
-            self.invariants.forget_promises(name)
+            self.invariants.forget_acknowledged_state(name)
         self.note(f"rot: {kind}", name, self.nodes[name].rot(kind, place))
 
     def pause(self, *names: str) -> Callable[[], None]:
@@ -607,7 +607,7 @@ class SimulatedCluster:
         """Make each job of a member's disk take up to `seconds`, and return a function that restores the speed."""
         self.note("slow disk", name, seconds)
         node = self.nodes[name]
-        node.disk_seconds = (min(0.001, seconds), seconds)
+        node.disk_job_seconds_range = (min(0.001, seconds), seconds)
         return node.restore_disk_speed
 
     def fail_disk(self, name: str) -> Callable[[], None]:
@@ -639,7 +639,7 @@ class SimulatedCluster:
         self.crash(name)
         self.note("disk wiped", name)
         self.nodes[name].wipe()
-        self._wiped.add(name)
+        self._wiped_members.add(name)
         self._fresh_cluster_invariants = Invariants()
 
     def renew(self, name: str) -> None:
@@ -656,9 +656,9 @@ class SimulatedCluster:
         """Kill a member, and roll its data directory back to `files`, an earlier result of `nodes[name].copy()`."""
         self.crash(name)
         self.note("directory put back", name)
-        self.invariants.forget_promises(name)
+        self.invariants.forget_acknowledged_state(name)
         self.nodes[name].put_back(files)
-        self._wiped.discard(name)
+        self._wiped_members.discard(name)
 
     def are_connected(self, some: Iterable[str], others: Iterable[str]) -> bool:
         """Return whether all members in `others` are running, and have open links to and from every host in `some`."""
@@ -692,7 +692,7 @@ class SimulatedCluster:
         self.trace.record(self.loop.now, "heal")
         self.healings += 1
         self.network.heal()
-        self.network.set_rule(replace(self._rule, stall=0.0, cut=0.0))
+        self.network.set_rule(replace(self._initial_link_rule, stall=0.0, cut=0.0))
         for node in self.nodes.values():
             node.heal()
         for host in (*(node.host for node in self.nodes.values()), *self.hosts.values()):

@@ -72,7 +72,7 @@ class FaultyDisk:
         # Each change is an atomic (old path, new path, inode). A rename is a single change with both paths.
         self._unsynced_directory_changes: list[tuple[str | None, str | None, _Inode]] = []
         self._locks: set[str] = set()
-        self._epoch = 0
+        self._process_generation = 0
 
     def open(self, path: str, *, create: bool = False) -> "FaultyFile":
         self.step("open")
@@ -82,7 +82,7 @@ class FaultyDisk:
             self._inode_count += 1
             inode = self._inodes_by_path[path] = _Inode(self._inode_count)
             self._unsynced_directory_changes.append((None, path, inode))
-        return FaultyFile(self, self._inodes_by_path[path], self._epoch)
+        return FaultyFile(self, self._inodes_by_path[path], self._process_generation)
 
     def make_directory(self, path: str) -> None:
         self._directories.add(path)
@@ -146,7 +146,7 @@ class FaultyDisk:
         """
         # Use a new set, so that a late release by the old process cannot free a lock of the new process.
         self._locks = set()
-        self._epoch += 1
+        self._process_generation += 1
         self.stop_after = None
         self.fail_syncs = False
         self.free_bytes = None
@@ -236,7 +236,7 @@ class FaultyDisk:
         inode.dirty.clear()
 
     def require_epoch(self, epoch: int) -> None:
-        if epoch != self._epoch:
+        if epoch != self._process_generation:
             raise AssertionError("a file opened before the crash was used after it")
 
     def _raise_if_syncs_fail(self) -> None:
@@ -264,7 +264,7 @@ class FaultyFile:
     def __init__(self, disk: FaultyDisk, inode: _Inode, epoch: int) -> None:
         self._disk = disk
         self._inode = inode
-        self._epoch = epoch
+        self._process_generation = epoch
         self._closed = False
         self._sync_failed = False  # per handle, because a later process does not know that a sync failed
 
@@ -272,7 +272,7 @@ class FaultyFile:
         self._require_open()
         if self._sync_failed:
             raise AssertionError("a file was written again after its sync failed")
-        self._disk.write(self._inode, offset, data, self._epoch)
+        self._disk.write(self._inode, offset, data, self._process_generation)
 
     def read(self, offset: int, size: int) -> bytes:
         self._require_open()
@@ -283,7 +283,7 @@ class FaultyFile:
         if self._sync_failed:
             raise AssertionError("a file was synced again after its sync failed")
         try:
-            self._disk.sync(self._inode, self._epoch)
+            self._disk.sync(self._inode, self._process_generation)
         except OSError:
             self._sync_failed = True
             raise
@@ -300,7 +300,7 @@ class FaultyFile:
         self._closed = True
 
     def _require_open(self) -> None:
-        self._disk.require_epoch(self._epoch)
+        self._disk.require_epoch(self._process_generation)
         if self._closed:
             raise AssertionError("a closed file was used")
 
@@ -340,7 +340,7 @@ class SimulatedWorker:
         self._host = host
         self._loop: VirtualLoop = host.loop
         self._disk = disk
-        self._job_seconds = seconds
+        self._draw_job_seconds = seconds
         self._on_done = on_done
         self._jobs: deque[tuple[Job, DoneCallback]] = deque()
         self._is_closed = False
@@ -372,7 +372,7 @@ class SimulatedWorker:
             self._jobs.clear()
 
     def _schedule_next_job(self) -> None:
-        self._host.call(self._loop.call_later, self._job_seconds(), self._on_job_due)
+        self._host.call(self._loop.call_later, self._draw_job_seconds(), self._on_job_due)
 
     def _on_job_due(self) -> None:
         if self._jobs and not self._is_closed:
@@ -404,7 +404,7 @@ HEADER_DAMAGE_FRACTION = 0.05  # the fraction of bit flips that hit the segment 
 HEADER_SIGNIFICANT_BYTES = 64  # the length of the header prefix in which every bit matters
 
 
-def damage(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
+def corrupt_file(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
     """Corrupt one of a member's files, and return a description of the path and offset.
 
     See `Node.rot` for the arguments.
@@ -432,7 +432,7 @@ def damage(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
         path, offset = max(starts)
         disk.flip_bit(path, offset)
         return f"{path} at {offset}"
-    end, path = max(((provably_durable_end(disk.contents(path)), path) for path in logs), default=(0, ""))
+    end, path = max(((synced_end_offset(disk.contents(path)), path) for path in logs), default=(0, ""))
     sectors = (end - SEGMENT_HEADER_BYTES) // SECTOR_BYTES
     if sectors < 2:
         return NOTHING_TO_DAMAGE
@@ -450,7 +450,7 @@ def damage(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
     return f"{path} at {offset}"
 
 
-def provably_durable_end(data: bytes) -> int:
+def synced_end_offset(data: bytes) -> int:
     """Return the offset up to which a log segment's own contents prove that it was synced to disk.
 
     The segment's header and each record store the last log index that had been synced. The result is the end offset of

@@ -66,7 +66,7 @@ class PermanentFaults:
         elif hindrance is Hindrance.FULL:
             node.disk.free_bytes = FULL_DISK_FREE_BYTES
         elif hindrance is Hindrance.SLOW:
-            node.disk_seconds = SLOW_DISK_JOB_SECONDS
+            node.disk_job_seconds_range = SLOW_DISK_JOB_SECONDS
 
     def end(self) -> None:
         """Drop all permanent faults, so that the next `heal` of the cluster removes their effects."""

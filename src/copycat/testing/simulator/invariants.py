@@ -2,7 +2,7 @@
 
 Each running member has a `MemberObserver`, which passes every step to the checkers. `StepChecker` compares a member
 with its state one step earlier. `ClusterChecker`, `MembershipChecker` and `ReadChecker` compare all members, which only
-a test can do. `DurablePromises` records the state that a member must still have after a restart.
+a test can do. `AcknowledgedState` records the state that a member must still have after a restart.
 
 The checks that run on every step use `if ...: raise` instead of `check()`, whose calls took a fifth of the run time.
 
@@ -40,7 +40,7 @@ from copycat.raft.machine.executor import (
     LevelsRaised,
     LogExecutor,
     Outcome,
-    Registered,
+    SessionRegistered,
     SessionTerminated,
 )
 from copycat.raft.machine.snapshot import capture, restore, sections
@@ -62,7 +62,7 @@ LOG_NAME = "copycat"  # the name of the log in each member's data directory
 STATE_COMPARISON_INTERVAL_BLOCKS = 128
 """The number of blocks between the expensive comparisons of full states. Outcomes are compared for every block."""
 
-REPLAYED_BLOCKS = 32
+BLOCKS_REPLAYED_PER_SNAPSHOT = 32
 """The number of log blocks for which a restored copy of a snapshot runs alongside the member that took it.
 
 Both must produce the same outcomes for these blocks.
@@ -95,7 +95,7 @@ class Invariants:
         self.levels: Mapping[str, int] = {}  # the most recently raised feature levels
         self.on_levels_raised: Callable[[Mapping[str, int]], object] = lambda _levels: None  # called once per raise
         self._level_raise_indices: set[int] = set()  # last indices of blocks, never iterated
-        self._promises_by_member: dict[str, DurablePromises] = {}
+        self._acknowledged_state_by_member: dict[str, AcknowledgedState] = {}
         # By the last index of each block: the digest of its outcomes, and the first member that applied it.
         self._block_digests: dict[int, tuple[int, str]] = {}
         self.has_mixed_releases = False  # members may run different releases, whose objects are not comparable
@@ -112,16 +112,16 @@ class Invariants:
         """Create the observer that checks a member from its start until its next crash. `disk` is the member's disk."""
         return MemberObserver(self, disk)
 
-    def promises_of(self, member: str) -> "DurablePromises":
+    def acknowledged_state_of(self, member: str) -> "AcknowledgedState":
         """Return the term, vote and log index that a member has acknowledged to its peers, across restarts."""
-        return self._promises_by_member.setdefault(member, DurablePromises())
+        return self._acknowledged_state_by_member.setdefault(member, AcknowledgedState())
 
-    def forget_promises(self, member: str) -> None:
+    def forget_acknowledged_state(self, member: str) -> None:
         """Stop requiring a member to retain the term, vote and log entries that it has acknowledged.
 
         Call this when a fault rolls back or corrupts the member's data directory.
         """
-        self._promises_by_member.pop(member, None)
+        self._acknowledged_state_by_member.pop(member, None)
 
     def check_snapshot(self, member: str, snapshot: SnapshotId, disk: FaultyDisk) -> None:
         """Check invariant 28: members that take a snapshot at the same index write the same bytes."""
@@ -147,8 +147,10 @@ class Invariants:
                 self._level_raise_indices.add(index)
                 self.levels = outcome.levels
                 self.on_levels_raised(outcome.levels)
-        comparable_outcomes = [("registered", o.session.id) if isinstance(o, Registered) else o for o in outcomes]
-        sessions = [(s.id, s.sequence, s.ack, s.activity_index, s.event_index) for s in executor.sessions]
+        comparable_outcomes = [
+            ("registered", o.session.id) if isinstance(o, SessionRegistered) else o for o in outcomes
+        ]
+        sessions = [(s.id, s.sequence, s.ack, s.last_activity_index, s.event_index) for s in executor.sessions]
         digest = hash((repr((int(block.kind), block.time, comparable_outcomes, sessions)), block.body))
         is_first = index not in self._block_digests
         known, first = self._block_digests.setdefault(index, (digest, member))
@@ -206,7 +208,7 @@ class MemberObserver(Observer):
             raft.vote,
             raft.log_time,
         )
-        self._invariants.promises_of(raft.member_id).check(raft)
+        self._invariants.acknowledged_state_of(raft.member_id).check(raft)
         self._invariants.marks.on_member_started(raft, getattr(driver.log, "torn_path", None))
         if driver.executor.applied_index:
             # Invariant 27: the recovered state equals an earlier state at the same index.
@@ -233,7 +235,7 @@ class MemberObserver(Observer):
         invariants.marks.after_step(raft, *self._role_and_term_before_step, effects)
         for effect in effects:
             if isinstance(effect, InstallSnapshot) and isinstance(effect.state, LogExecutor):
-                if driver.snapshots.taker.is_taking:
+                if driver.snapshots.taker.is_snapshot_in_progress:
                     invariants.marks.reach("a member continued from its leader's snapshot while it took its own")
                 invariants.compare_state(raft.member_id, effect.state)  # invariant 27, as in `began`
         self._step_checker.check(raft, effects)
@@ -244,7 +246,7 @@ class MemberObserver(Observer):
         if base and (snapshot is None or snapshot.index < base):
             raise broken("27: no snapshot covers the compacted part of the log", raft.member_id, base, snapshot)
         invariants.reads.after_step(raft, effects)
-        invariants.promises_of(raft.member_id).record_effects(raft, effects)
+        invariants.acknowledged_state_of(raft.member_id).record_effects(raft, effects)
         invariants.steps += 1
 
     def applied(self, driver: Driver, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
@@ -257,9 +259,9 @@ class MemberObserver(Observer):
         self._invariants.reads.record_applied(raft, driver.executor.applied_index)
         self._invariants.check_applied_block(raft.member_id, driver.executor, block, outcomes)
         if self._blocks_to_replay:
-            self._replay(raft.member_id, block)
+            self._replay_on_restored_snapshot(raft.member_id, block)
 
-    def _replay(self, member: str, block: CommittedBlock) -> None:
+    def _replay_on_restored_snapshot(self, member: str, block: CommittedBlock) -> None:
         """Check invariant 6: a restored snapshot applies a block exactly like the member that took the snapshot."""
         restored = self._restored_executor
         if restored is None or restored.applied_index + 1 != block.first_index:
@@ -276,7 +278,7 @@ class MemberObserver(Observer):
         if self._invariants.replays_snapshots:
             self._restored_executor = driver.snapshots.receiver._make_executor()
             restore(self._restored_executor, decode_chunks(encode_chunks(capture(driver.executor))))
-            self._blocks_to_replay = REPLAYED_BLOCKS
+            self._blocks_to_replay = BLOCKS_REPLAYED_PER_SNAPSHOT
         if getattr(driver.executor, "has_overdue_timers", False):  # members of earlier releases fire all timers at once
             self._invariants.marks.reach("a snapshot was taken during a mass expiry")
 
@@ -393,7 +395,7 @@ class ClusterChecker:
     committed: dict[int, tuple[int, int]] = field(default_factory=dict)  # end of a block -> (term, chain)
     committed_indices: list[int] = field(default_factory=list)  # the keys of `committed`, in the order of discovery
     # The latest term with a leader, and how many of `committed_indices` were verified in that leader's log.
-    completeness_progress: tuple[int, int] = (0, 0)
+    completeness_checked_up_to: tuple[int, int] = (0, 0)
     # The commit index at which each member was last checked. The log below it can change only through a Truncate, which
     # StepChecker rejects.
     checked_commit_indices: dict[int, tuple[Raft, int]] = field(default_factory=dict)
@@ -404,9 +406,9 @@ class ClusterChecker:
             known = self.leaders.setdefault(raft.term, raft.member_id)
             if known != raft.member_id:
                 raise broken("1: two leaders in a term", raft.term, known, raft.member_id)
-            if raft.term >= self.completeness_progress[0]:
-                self._check_completeness(
-                    raft, self.completeness_progress[1] if raft.term == self.completeness_progress[0] else 0
+            if raft.term >= self.completeness_checked_up_to[0]:
+                self._check_leader_completeness(
+                    raft, self.completeness_checked_up_to[1] if raft.term == self.completeness_checked_up_to[0] else 0
                 )
         for effect in effects:
             if isinstance(effect, Send) and isinstance(effect.message, VoteResponse) and effect.message.granted:
@@ -417,27 +419,27 @@ class ClusterChecker:
             return
         self.checked_commit_indices[id(raft)] = (raft, raft.commit_index)
         # Compare known indices too: every member must have committed the same entry there.
-        end = raft.log.boundary_at_or_below(raft.commit_index)
+        end = raft.log.block_end_at_or_below(raft.commit_index)
         position = (raft.log.term_at(end) or 0, raft.log.chain_at(end) or 0)
         if end not in self.committed:
             self.committed_indices.append(end)
         known_position = self.committed.setdefault(end, position)
         check(known_position == position, "6: two members committed different entries", end)
 
-    def _check_completeness(self, raft: Raft, since: int) -> None:
+    def _check_leader_completeness(self, raft: Raft, verified_count: int) -> None:
         """Check that the leader's log contains all committed entries.
 
         Args:
             verified_count: The number of committed entries that were already found in this leader's log. They are
                 skipped, because a leader's log is append-only.
         """
-        for index in self.committed_indices[since:]:
+        for index in self.committed_indices[verified_count:]:
             if index < raft.log.base_index:
                 continue  # covered by a snapshot, whose last entry is compared instead
             term, chain = self.committed[index]
             check(raft.log.term_at(index) == term, "5: a leader lacks a committed entry", index)
             check(raft.log.chain_at(index) == chain, "4: a leader has a different entry at a committed index", index)
-        self.completeness_progress = (raft.term, len(self.committed_indices))
+        self.completeness_checked_up_to = (raft.term, len(self.committed_indices))
 
 
 @dataclass(slots=True)
@@ -450,7 +452,7 @@ class MembershipChecker:
 
     cluster: ClusterChecker
     configurations: dict[tuple[int, int], bytes] = field(default_factory=dict)  # by index and term of their entries
-    sorted_positions: list[tuple[int, int]] = field(default_factory=list)  # the keys of `configurations`
+    sorted_configuration_keys: list[tuple[int, int]] = field(default_factory=list)  # the keys of `configurations`
 
     def check(self, raft: Raft, effects: Iterable[Effect]) -> None:
         """Check the invariants on configuration changes (9) and on who may elect a leader (36)."""
@@ -474,7 +476,7 @@ class MembershipChecker:
         Only one change may be in flight, and only after the leader has committed an entry of its own term.
         """
         self.configurations[effect.first_index, effect.term] = effect.body
-        insort(self.sorted_positions, (effect.first_index, effect.term))
+        insort(self.sorted_configuration_keys, (effect.first_index, effect.term))
         # A different term means that the leader was deposed in the same step.
         if effect.kind == BlockKind.CONFIGURE and effect.term == raft.term:
             term = raft.log.term_at(raft.commit_index)
@@ -496,8 +498,10 @@ class MembershipChecker:
         index = membership.index
         if index > log.base_index and self.configurations.get((index, log.term_at(index) or 0)) != membership.body:
             raise broken("9: the current configuration is not in the log", raft.member_id)
-        if self.sorted_positions and self.sorted_positions[-1][0] > index:
-            for place, term in self.sorted_positions[bisect_right(self.sorted_positions, (index, NEVER)) :]:
+        if self.sorted_configuration_keys and self.sorted_configuration_keys[-1][0] > index:
+            for place, term in self.sorted_configuration_keys[
+                bisect_right(self.sorted_configuration_keys, (index, NEVER)) :
+            ]:
                 is_held = log.base_index < place <= log.last_index and log.term_at(place) == term
                 check(not is_held, "9: a newer configuration in the log is not in use", raft.member_id, index, place)
 
@@ -566,7 +570,7 @@ class ReadChecker:
 
 
 @dataclass(slots=True)
-class DurablePromises:
+class AcknowledgedState:
     """The term, vote and durable log index that a member has reported to its peers, and must not lose in a crash."""
 
     term: int = 0

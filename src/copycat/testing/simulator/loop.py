@@ -39,16 +39,11 @@ Ts = TypeVarTuple("Ts")
 CALLBACKS_PER_INSTANT_MAX = 200_000
 """The number of callbacks that may run at one virtual instant before the loop reports an infinite loop."""
 
-_HOST: "ContextVar[Host | None]" = ContextVar("copycat_simulated_host", default=None)
+_CURRENT_HOST: "ContextVar[Host | None]" = ContextVar("copycat_simulated_host", default=None)
 
 
 class VirtualLoopError(UsageError, RuntimeError):
     """A program on a VirtualLoop deadlocked, looped forever, or tried to use a real socket or thread."""
-
-
-def _unsupported_method(feature: str) -> Callable[..., NoReturn]:
-    """Return a method that raises VirtualLoopError, whatever its arguments, because it would need `feature`."""
-    return lambda *_, **__: _raise_unsupported(feature)
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
@@ -71,11 +66,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._loop_thread_id = threading.get_ident()
         # Set after a deadlock or an infinite loop, when it is pointless to wait for an orderly shutdown.
         self.has_failed = False
-        self.step_count: StepCounter | None = None  # if set, callbacks are run through it
+        self.step_count: ExecutedLineCounter | None = None  # if set, callbacks are run through it
 
     def time(self) -> float:
         """Return the time in seconds, according to the clock of the current host."""
-        host = _HOST.get()
+        host = _CURRENT_HOST.get()
         return self.now if host is None else host.clock.monotonic()
 
     def block(self, seconds: float) -> None:
@@ -92,7 +87,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Handle:
         self._check_closed()  # type: ignore[attr-defined]  # of BaseEventLoop
         handle = asyncio.Handle(callback, args, self, context)
-        self._ready_callbacks.append((handle, _HOST.get() if context is None else context.get(_HOST)))
+        self._ready_callbacks.append((handle, _CURRENT_HOST.get() if context is None else context.get(_CURRENT_HOST)))
         return handle
 
     def call_soon_threadsafe(
@@ -112,7 +107,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.TimerHandle:
         self._check_closed()  # type: ignore[attr-defined]  # of BaseEventLoop
         handle = asyncio.TimerHandle(when, callback, args, self, context)
-        host = _HOST.get() if context is None else context.get(_HOST)
+        host = _CURRENT_HOST.get() if context is None else context.get(_CURRENT_HOST)
         self._push_timer(when if host is None else host.clock.to_loop_time(when), handle, host)
         return handle
 
@@ -150,7 +145,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         **options: Any,  # Python 3.14 has `eager_start`
     ) -> "asyncio.Task[T]":
         task: asyncio.Task[T] = super().create_task(coro, name=name, context=context, **options)
-        host = _HOST.get() if context is None else context.get(_HOST)
+        host = _CURRENT_HOST.get() if context is None else context.get(_CURRENT_HOST)
         if host is not None:
             host.track_task(task)
         return task
@@ -185,7 +180,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             queue.append((timer, owner))
         self._callbacks_this_instant += len(queue)
         if self._callbacks_this_instant > CALLBACKS_PER_INSTANT_MAX:
-            self._fail(f"{CALLBACKS_PER_INSTANT_MAX} callbacks ran and no time passed: {queue[0][0]!r} is next")
+            self._abort_loop(f"{CALLBACKS_PER_INSTANT_MAX} callbacks ran and no time passed: {queue[0][0]!r} is next")
         for _ in range(len(queue)):
             handle, host = queue.popleft()
             # The common cases of `cancelled` and `admit_or_defer` are inlined, because this runs for every callback.
@@ -200,12 +195,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
         while timers and timers[0][2].cancelled():
             heapq.heappop(timers)
         if not timers:
-            self._fail(f"deadlock: {self._describe_waiting_tasks()}")
+            self._abort_loop(f"deadlock: {self._describe_waiting_tasks()}")
         if timers[0][0] > self.now:
             self.now = timers[0][0]
             self._callbacks_this_instant = 0
 
-    def _fail(self, reason: str) -> NoReturn:
+    def _abort_loop(self, reason: str) -> NoReturn:
         """Abort the loop with VirtualLoopError, and reset the callback counter so that cancelled tasks can clean up."""
         self.has_failed = True
         self._callbacks_this_instant = 0
@@ -226,19 +221,38 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     # -- unsupported operations --------------------------------------------------------------------------------------
 
-    run_in_executor = _unsupported_method("a thread")  # type: ignore[assignment]  # takes anything
-    getaddrinfo = _unsupported_method("a name server")
-    create_connection = _unsupported_method("a socket")
-    create_server = _unsupported_method("a socket")
-    create_datagram_endpoint = _unsupported_method("a socket")
-    add_reader = _unsupported_method("a file descriptor")  # type: ignore[assignment]  # takes anything
-    add_writer = _unsupported_method("a file descriptor")  # type: ignore[assignment]  # takes anything
-    sock_connect = _unsupported_method("a socket")
-    subprocess_exec = _unsupported_method("a process")
-    subprocess_shell = _unsupported_method("a process")
+    def run_in_executor(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
+        _raise_unsupported("a thread")
+
+    def getaddrinfo(self, *_: Any, **__: Any) -> NoReturn:
+        _raise_unsupported("a name server")
+
+    def create_connection(self, *_: Any, **__: Any) -> NoReturn:
+        _raise_unsupported("a socket")
+
+    def create_server(self, *_: Any, **__: Any) -> NoReturn:
+        _raise_unsupported("a socket")
+
+    def create_datagram_endpoint(self, *_: Any, **__: Any) -> NoReturn:
+        _raise_unsupported("a socket")
+
+    def add_reader(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
+        _raise_unsupported("a file descriptor")
+
+    def add_writer(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
+        _raise_unsupported("a file descriptor")
+
+    def sock_connect(self, *_: Any) -> NoReturn:
+        _raise_unsupported("a socket")
+
+    def subprocess_exec(self, *_: Any, **__: Any) -> NoReturn:
+        _raise_unsupported("a process")
+
+    def subprocess_shell(self, *_: Any, **__: Any) -> NoReturn:
+        _raise_unsupported("a process")
 
 
-class StepCounter:
+class ExecutedLineCounter:
     """Counts the lines of Python that each callback executes on selected hosts.
 
     Virtual time does not advance during a callback, so this is the only way to detect a callback that would block its
@@ -249,40 +263,40 @@ class StepCounter:
         excluded_files: Source files whose functions are not counted, including everything that those functions call.
 
     Attributes:
-        steps_max: The largest number of lines that a single callback has executed so far.
+        lines_per_callback_max: The largest number of lines that a single callback has executed so far.
     """
 
     def __init__(self, hosts: Container[str], excluded_files: Container[str] = ()) -> None:
-        self.steps_max = 0
+        self.lines_per_callback_max = 0
         self._hosts = hosts
         self._excluded_files = excluded_files
-        self._steps = 0
+        self._current_line_count = 0
         self._in_excluded_call = False
 
     def run(self, handle: asyncio.Handle, host: "Host | None") -> None:
         """Run a callback, and count its lines if `host` is one of the measured hosts."""
         before = sys.gettrace()
-        self._steps = 0
+        self._current_line_count = 0
         if host is not None and host.name in self._hosts:
-            sys.settrace(self._on_call)
+            sys.settrace(self._trace_call)
         try:
             handle._run()
         finally:
             sys.settrace(before)
-        self.steps_max = max(self.steps_max, self._steps)
+        self.lines_per_callback_max = max(self.lines_per_callback_max, self._current_line_count)
 
-    def _on_call(self, frame: FrameType, _event: str, _argument: object) -> "TraceFunction | None":
+    def _trace_call(self, frame: FrameType, _event: str, _argument: object) -> "TraceFunction | None":
         if self._in_excluded_call:
             return None
         self._in_excluded_call = frame.f_code.co_filename in self._excluded_files
-        return self._on_event
+        return self._trace_line
 
-    def _on_event(self, _frame: FrameType, event: str, _argument: object) -> "TraceFunction":
+    def _trace_line(self, _frame: FrameType, event: str, _argument: object) -> "TraceFunction":
         if not self._in_excluded_call:
-            self._steps += event == "line"
+            self._current_line_count += event == "line"
         elif event == "return":
             self._in_excluded_call = False
-        return self._on_event
+        return self._trace_line
 
 
 def _raise_unsupported(feature: str) -> NoReturn:
@@ -314,11 +328,11 @@ class Host:
         self.name = name
         self.clock = clock if clock is not None else SimulatedClock(lambda: loop.now)
         self.context = copy_context()
-        self.context.run(_HOST.set, self)
+        self.context.run(_CURRENT_HOST.set, self)
         self.blocked_until = 0.0  # the true time at which the current blocking call returns
         self._state = _HostState.RUNNING
         self._pause_count = 0  # calls of `pause` that have not been undone
-        self._stop_count = 0  # active pauses, suspensions and blocking calls
+        self._active_stop_count = 0  # active pauses, suspensions and blocking calls
         self._deferred_callbacks: list[asyncio.Handle] = []
         self._suspended_timers: list[tuple[float, asyncio.TimerHandle]] = []
         self._tasks: dict[asyncio.Task[object], None] = {}
@@ -329,7 +343,7 @@ class Host:
     @staticmethod
     def current() -> "Host | None":
         """Return the host on which the calling code runs, or None."""
-        return _HOST.get()
+        return _CURRENT_HOST.get()
 
     @property
     def is_running(self) -> bool:
@@ -381,13 +395,13 @@ class Host:
             self._continue_running()
 
     def _stop_running(self) -> None:
-        self._stop_count += 1
+        self._active_stop_count += 1
         if self._state is _HostState.RUNNING:
             self._state = _HostState.PAUSED
 
     def _continue_running(self) -> None:
-        self._stop_count -= 1
-        if self._stop_count == 0 and self._state is _HostState.PAUSED:
+        self._active_stop_count -= 1
+        if self._active_stop_count == 0 and self._state is _HostState.PAUSED:
             self._state = _HostState.RUNNING
             self._requeue_deferred_callbacks()
 
@@ -471,7 +485,7 @@ class SimulatedClock:
 
     def __init__(self, time: Callable[[], float], *, offset: float = 0.0, rate: float = 1.0) -> None:
         self.offset = offset
-        self._time = time
+        self._get_loop_time = time
         self._rate = rate
         # The true time of the last rate change, and the monotonic reading at that time.
         self._rate_set_at = self._monotonic_at_rate_change = time()
@@ -492,7 +506,7 @@ class SimulatedClock:
         """
         if rate <= 0:
             raise ValueError(f"a clock runs forward: its rate cannot be {rate}")
-        now = self._time()
+        now = self._get_loop_time()
         self._monotonic_at_rate_change += (now - self._rate_set_at) * self._rate
         self._rate_set_at = now
         self._rate = rate
@@ -518,7 +532,7 @@ class SimulatedClock:
 
         The loop's time cannot advance during a callback, so this clock runs ahead until the loop's time catches up.
         """
-        self._busy_until = max(self._time(), self._busy_until) + seconds
+        self._busy_until = max(self._get_loop_time(), self._busy_until) + seconds
 
     def restart(self) -> None:
         """Reset the per-process state of the clock after its process was killed."""
@@ -527,7 +541,7 @@ class SimulatedClock:
 
     def monotonic(self) -> float:
         """Return this host's monotonic time in seconds since the simulation started, excluding suspensions."""
-        time, busy_until = self._time(), self._busy_until  # avoids `max`, because this is a hot path
+        time, busy_until = self._get_loop_time(), self._busy_until  # avoids `max`, because this is a hot path
         return (
             self._monotonic_at_rate_change
             + ((busy_until if busy_until > time else time) - self._rate_set_at) * self._rate

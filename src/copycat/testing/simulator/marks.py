@@ -102,7 +102,7 @@ MARKS: Final = (
     "one member held a level back",
 )
 
-MANY_REMOVED_MEMBERS = 500
+MANY_REMOVED_MEMBERS_THRESHOLD = 500
 LARGE_IN_FLIGHT_BYTES = 1 << 19
 
 MARK_BY_EFFECT_TYPE: Final[dict[type[Effect], str]] = {
@@ -126,7 +126,7 @@ class Marks:
     def __init__(self) -> None:
         self.reached: Counter[str] = Counter()
         self.messages: Counter[str] = Counter()  # messages received between members, by type
-        self._sent_up_to: dict[tuple[int, str], int] = {}  # by term and member
+        self._last_replicated_index: dict[tuple[int, str], int] = {}  # by term and member
         self._last_server_by_client: dict[str, str] = {}
         self._committed_configuration: tuple[int, Configuration | None] = (0, None)  # with its log index
         self._expired_clients: set[str] = set()  # clients that lost a session and have no new session yet
@@ -195,9 +195,9 @@ class Marks:
         if progress is not None and progress.inflight_bytes > LARGE_IN_FLIGHT_BYTES:
             self.reach("half a megabyte was on its way to a member")
         place = (effect.term, effect.member)
-        if effect.last_index <= self._sent_up_to.get(place, 0) and effect.first_index <= effect.last_index:
+        if effect.last_index <= self._last_replicated_index.get(place, 0) and effect.first_index <= effect.last_index:
             self.reach("an append was sent again")
-        self._sent_up_to[place] = max(effect.last_index, self._sent_up_to.get(place, 0))
+        self._last_replicated_index[place] = max(effect.last_index, self._last_replicated_index.get(place, 0))
 
     def _mark_sent_message(self, effect: Send) -> None:
         message = effect.message
@@ -279,7 +279,7 @@ class Marks:
         if index <= known:
             return
         self._committed_configuration = (index, now)
-        if len(now.removed) >= MANY_REMOVED_MEMBERS:
+        if len(now.removed) >= MANY_REMOVED_MEMBERS_THRESHOLD:
             self.reach("hundreds of members had left")
         if before is None:
             return

@@ -25,7 +25,7 @@ from copycat.util.address import Address
 
 Ts = TypeVarTuple("Ts")
 
-HALF_OPEN_SECONDS = (1.0, 60.0)  # the range of delays before the other end notices a broken connection
+HALF_OPEN_DETECTION_SECONDS = (1.0, 60.0)  # the range of delays before the other end notices a broken connection
 
 RETRANSMIT_SECONDS = 0.2
 """The initial TCP retransmission timeout. It doubles after each attempt, up to two minutes.
@@ -72,10 +72,12 @@ class Link:
     source: str
     target: str
     rule: LinkRule | None = None  # None means the network's default rule
-    block_count: int = 0
-    refusal_count: int = 0  # the number of active faults that refuse connections
+    active_block_count: int = 0
+    active_refusal_count: int = 0  # the number of active faults that refuse connections
     busy_until: float = 0.0  # when a slow link finishes transmitting its backlog
-    held_deliveries: list[tuple[int, "Wire", Callable[..., object], tuple[object, ...]]] = field(default_factory=list)
+    held_deliveries: list[tuple[int, "ConnectionEnd", Callable[..., object], tuple[object, ...]]] = field(
+        default_factory=list
+    )
 
 
 def _pairs_across_groups(groups: Iterable[Iterable[str]], *, one_way: bool = False) -> list[tuple[str, str]]:
@@ -123,9 +125,9 @@ class SimulatedNetwork:
         self.rng = rng
         self._links: dict[tuple[str, str], Link] = {}
         self._hosts_by_address: dict[Address, Host] = {}  # the current or most recent listener at each address
-        self._wires: dict[Host, dict[Wire, None]] = {}
+        self._connection_ends_by_host: dict[Host, dict[ConnectionEnd, None]] = {}
         self._connection_count = 0
-        self._sent_count = 0
+        self._delivery_sequence = 0
         self._powered_off_hosts: dict[str, None] = {}  # these hosts do not respond, not even with a refusal
 
     def transport(
@@ -162,17 +164,17 @@ class SimulatedNetwork:
     def is_open(self, source: str, target: str) -> bool:
         """Return whether the link from `source` to `target` is neither blocked nor refusing connections."""
         link = self.link(source, target)
-        return not (link.block_count or link.refusal_count)
+        return not (link.active_block_count or link.active_refusal_count)
 
     def block(self, source: str, target: str) -> None:
         """Drop all traffic from `source` to `target` until `unblock` has been called once for each `block`."""
-        self.link(source, target).block_count += 1
+        self.link(source, target).active_block_count += 1
 
     def unblock(self, source: str, target: str) -> None:
         """Undo one `block`. When no block remains, each connection resends its undelivered data at its next retry."""
         link = self.link(source, target)
-        link.block_count = max(0, link.block_count - 1)
-        if not link.block_count:
+        link.active_block_count = max(0, link.active_block_count - 1)
+        if not link.active_block_count:
             held = sorted(link.held_deliveries, key=itemgetter(0))
             link.held_deliveries = []
             for number, wire, callback, arguments in held:
@@ -184,26 +186,26 @@ class SimulatedNetwork:
 
         This simulates a firewall that has lost its connection state. New connections work normally.
         """
-        for wires in self._wires.values():
+        for wires in self._connection_ends_by_host.values():
             for wire in wires:
                 if wire.is_initiator and (wire.host.name, wire.other.host.name) == (source, target):
                     wire.drops_traffic = wire.other.drops_traffic = True
 
     def _hold_for_retransmission(
-        self, link: Link, number: int, wire: "Wire", callback: Callable[[*Ts], object], arguments: tuple[*Ts]
+        self, link: Link, number: int, wire: "ConnectionEnd", callback: Callable[[*Ts], object], arguments: tuple[*Ts]
     ) -> None:
         """Queue a delivery on a blocked link until the link is unblocked."""
         link.held_deliveries.append((number, wire, callback, arguments))
         self._start_ack_timeout(wire)
 
-    def _start_ack_timeout(self, wire: "Wire") -> None:
+    def _start_ack_timeout(self, wire: "ConnectionEnd") -> None:
         if wire.unacknowledged_since is None:
             wire.unacknowledged_since = self.loop.now
             self.loop.call_at_true(
                 self.loop.now + ACK_TIMEOUT_SECONDS, self._on_ack_timeout, wire, wire.unacknowledged_since
             )
 
-    def _on_ack_timeout(self, wire: "Wire", lost_at: float) -> None:
+    def _on_ack_timeout(self, wire: "ConnectionEnd", lost_at: float) -> None:
         """Fail the connection at the sending end, unless some of its data has arrived since `lost_at`."""
         if wire.unacknowledged_since == lost_at:
             self.faults["connection given up"] += 1
@@ -235,15 +237,15 @@ class SimulatedNetwork:
         """
         cut = [self.link(*pair) for pair in _pairs_across_groups(groups)]
         for link in cut:
-            link.refusal_count += 1
-        for wires in list(self._wires.values()):
+            link.active_refusal_count += 1
+        for wires in list(self._connection_ends_by_host.values()):
             for wire in list(wires):
-                if self.link(wire.host.name, wire.other.host.name).refusal_count:
+                if self.link(wire.host.name, wire.other.host.name).active_refusal_count:
                     wire.fail_connection(ConnectionResetError("the network refused"))
 
         def heal_partition() -> None:
             for link in cut:
-                link.refusal_count = max(0, link.refusal_count - 1)
+                link.active_refusal_count = max(0, link.active_refusal_count - 1)
             cut.clear()
 
         return heal_partition
@@ -253,8 +255,8 @@ class SimulatedNetwork:
         self.set_rule(replace(self.rule, stall=0.0, cut=0.0, bytes_per_second=None, latency=LinkRule().latency))
         for link in list(self._links.values()):
             link.busy_until = 0.0
-            link.refusal_count = 0
-            while link.block_count:
+            link.active_refusal_count = 0
+            while link.active_block_count:
                 self.unblock(link.source, link.target)
 
     # -- hosts -------------------------------------------------------------------------------------------------------
@@ -275,7 +277,7 @@ class SimulatedNetwork:
         for address, place in self._hosts_by_address.items():
             if place is host and (server := self.registry.find(address)) is not None:
                 self.registry.unregister(server)
-        for wire in self._wires.pop(host, {}):
+        for wire in self._connection_ends_by_host.pop(host, {}):
             wire.is_host_dead = True
             if not power_lost:
                 self.transmit(wire, wire.other._on_end, ConnectionResetError("the process ended"))
@@ -299,14 +301,14 @@ class SimulatedNetwork:
         def on_request_arrived() -> None:
             host = self._hosts_by_address.get(address)
             server = self.registry.find(address)
-            if target in self._powered_off_hosts or self.link(source.name, target).block_count:
+            if target in self._powered_off_hosts or self.link(source.name, target).active_block_count:
                 return  # no answer
-            if self.link(source.name, target).refusal_count:
+            if self.link(source.name, target).active_refusal_count:
                 host = server = None
             self._call_after_latency(self.link(target, source.name), source, on_response_arrived, host, server)
 
         def on_response_arrived(host: Host | None, server: LocalServer | None) -> None:
-            if answer.done() or self.link(target, source.name).block_count:
+            if answer.done() or self.link(target, source.name).active_block_count:
                 return
             if host is None or server is None:
                 answer.set_exception(DialError(address, "connection refused", refused=True))
@@ -322,36 +324,41 @@ class SimulatedNetwork:
         delay = self.rng.uniform(*(link.rule or self.rule).latency)
         self.loop.call_at_true(self.loop.now + delay, callback, *arguments, on=host)
 
-    def connect(self, near: "Wire", far: "Wire") -> None:
+    def connect(self, near: "ConnectionEnd", far: "ConnectionEnd") -> None:
         """Join two connection endpoints into one connection. `near` is the end that initiated it."""
         self._connection_count += 1
         for wire in (near, far):
             wire.connection_id = self._connection_count
-            self._wires.setdefault(wire.host, {})[wire] = None
+            self._connection_ends_by_host.setdefault(wire.host, {})[wire] = None
         near.other, far.other, near.is_initiator = far, near, True
 
-    def remove_wire(self, wire: "Wire") -> None:
+    def remove_connection_end(self, wire: "ConnectionEnd") -> None:
         """Stop tracking a connection endpoint that has been closed."""
-        self._wires.get(wire.host, {}).pop(wire, None)
+        self._connection_ends_by_host.get(wire.host, {}).pop(wire, None)
 
-    def transmit(self, wire: "Wire", callback: Callable[..., object], *arguments: object) -> None:
+    def transmit(self, wire: "ConnectionEnd", callback: Callable[..., object], *arguments: object) -> None:
         """Run `callback` at the other end of `wire`, after the link's delay and after all earlier deliveries."""
-        self._sent_count += 1
+        self._delivery_sequence += 1
         link = self.link(wire.host.name, wire.other.host.name)
         if wire.drops_traffic:
             self._start_ack_timeout(wire)
-        elif link.block_count:
-            self._hold_for_retransmission(link, self._sent_count, wire, callback, arguments)
+        elif link.active_block_count:
+            self._hold_for_retransmission(link, self._delivery_sequence, wire, callback, arguments)
         else:
-            self._schedule_delivery(link, self._sent_count, wire, callback, arguments)
+            self._schedule_delivery(link, self._delivery_sequence, wire, callback, arguments)
 
-    def chunk_bytes(self, wire: "Wire") -> int | None:
+    def chunk_bytes(self, wire: "ConnectionEnd") -> int | None:
         """Return the number of bytes that the wire's link delivers at a time, or None if its bandwidth is unlimited."""
         rule = self.link(wire.host.name, wire.other.host.name).rule or self.rule
         return None if rule.bytes_per_second is None else max(1, int(rule.bytes_per_second * SLOW_LINK_CHUNK_SECONDS))
 
     def _schedule_delivery(
-        self, link: Link, number: int, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
+        self,
+        link: Link,
+        number: int,
+        wire: "ConnectionEnd",
+        callback: Callable[..., object],
+        arguments: tuple[object, ...],
     ) -> None:
         rule = link.rule or self.rule
         rng = self.rng
@@ -375,17 +382,22 @@ class SimulatedNetwork:
         when: float,
         link: Link,
         number: int,
-        wire: "Wire",
+        wire: "ConnectionEnd",
         callback: Callable[[*Ts], object],
         arguments: tuple[*Ts],
     ) -> None:
         self.loop.call_at_true(when, self._on_arrival, link, number, wire, callback, arguments)
 
     def _on_arrival(
-        self, link: Link, number: int, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
+        self,
+        link: Link,
+        number: int,
+        wire: "ConnectionEnd",
+        callback: Callable[..., object],
+        arguments: tuple[object, ...],
     ) -> None:
         """Pass a delivery to the target host, unless the link was blocked or the host died while it was in flight."""
-        if link.block_count:  # blocked after the data was sent
+        if link.active_block_count:  # blocked after the data was sent
             self._hold_for_retransmission(link, number, wire, callback, arguments)
             return
         wire.unacknowledged_since = None
@@ -398,7 +410,7 @@ class SimulatedNetwork:
             )
 
     def _deliver_to_process(
-        self, link: Link, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
+        self, link: Link, wire: "ConnectionEnd", callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
         """Run a delivery's callback on the receiving host, or reset the connection if that end is closed."""
         data = arguments[0] if arguments and isinstance(arguments[0], bytes) else None
@@ -409,12 +421,12 @@ class SimulatedNetwork:
             self.on_delivery(link.source, link.target, wire.connection_id, data)
         callback(*arguments)
 
-    def _send_reset(self, wire: "Wire") -> None:
+    def _send_reset(self, wire: "ConnectionEnd") -> None:
         """Send a TCP reset to `wire`, whose peer no longer knows the connection."""
         if not wire.is_disconnected:
             self.transmit(wire.other, wire._on_end, ConnectionResetError("the other end is gone"))
 
-    def _break_connection(self, link: Link, number: int, wire: "Wire", data: bytes) -> None:
+    def _break_connection(self, link: Link, number: int, wire: "ConnectionEnd", data: bytes) -> None:
         """Break the connection in a randomly chosen way while `data` is in flight."""
         rng = self.rng
         manner = rng.choice(("lost", "cut within a write", "late", "half open"))
@@ -428,7 +440,7 @@ class SimulatedNetwork:
             at += rng.uniform(0.05, 3.0)
             self._schedule_arrival(at, link, number, wire, other._on_data, (data,))
         elif manner == "half open":
-            at += rng.uniform(*HALF_OPEN_SECONDS)
+            at += rng.uniform(*HALF_OPEN_DETECTION_SECONDS)
         wire.last_arrival_at = at
         self._schedule_arrival(at, link, number, wire, other._on_end, (error,))
         wire.fail_connection(error)
@@ -454,11 +466,11 @@ class SimulatedTransport(LocalTransport):
         try:
             async with asyncio.timeout(timeout):
                 host, server = await network.dial(self._host, address)
-                near = Wire(network, self._host, connection, peer=str(address))
-                far = Wire(network, host, None, peer=f"{self._host.name}:{next(self.registry.dials)}")
+                near = ConnectionEnd(network, self._host, connection, peer=str(address))
+                far = ConnectionEnd(network, host, None, peer=f"{self._host.name}:{next(self.registry.dials)}")
                 network.connect(near, far)
                 far.principal = self.principal
-                network.transmit(near, server.on_dial, far)
+                network.transmit(near, server.accept_connection, far)
                 connection.connection_made(near)
                 await connection.wait_open()
             self.check_open()
@@ -476,10 +488,10 @@ class SimulatedTransport(LocalTransport):
         return server
 
 
-class Wire(Pipe):
+class ConnectionEnd(Pipe):
     """One end of a connection through a simulated network."""
 
-    other: "Wire"
+    other: "ConnectionEnd"
 
     def __init__(self, network: SimulatedNetwork, host: Host, protocol: asyncio.Protocol | None, *, peer: str) -> None:
         super().__init__(network.loop, protocol, peer=peer)
@@ -497,7 +509,7 @@ class Wire(Pipe):
     @property
     def is_disconnected(self) -> bool:
         """Whether this end of the connection is closed or its host has died."""
-        return self.is_host_dead or self._lost
+        return self.is_host_dead or self._is_connection_lost
 
     def next_retransmission_time(self) -> float:
         """Return the time at which TCP would next retransmit this end's lost data."""
@@ -538,4 +550,4 @@ class Wire(Pipe):
 
     def _lose(self, error: Exception | None) -> None:
         super()._lose(error)
-        self._network.remove_wire(self)
+        self._network.remove_connection_end(self)

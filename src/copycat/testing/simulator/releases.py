@@ -24,7 +24,7 @@ from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level, cap_levels
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.server.machines import MakeMachines
-from copycat.resource.loading import machines_of
+from copycat.resource.loading import state_machine_classes
 from copycat.resource.manager import ResourceManager
 from copycat.testing.simulator.node import status_of
 
@@ -75,7 +75,7 @@ class Releases:
     def __init__(self, cluster: "SimulatedCluster", latest: Release, others: Mapping[str, Release]) -> None:
         self.latest = latest
         self._release_by_member = dict(others)
-        self._has_changed = False
+        self._was_any_member_upgraded = False
         self._cluster = cluster
 
     def __getitem__(self, name: str) -> Release:
@@ -95,7 +95,7 @@ class Releases:
         if self.behind == [name] and self[name].machines is self.latest.machines:
             cluster.invariants.marks.reach("one member held a level back")
         cluster.note("member upgraded", name)
-        self._has_changed = True
+        self._was_any_member_upgraded = True
         self._release_by_member.pop(name, None)
         if to is not None:
             self._release_by_member[name] = to
@@ -114,7 +114,7 @@ class Releases:
 
     def check(self, levels: Mapping[str, int]) -> None:
         """Check that every member supports and allows the feature levels that were just raised."""
-        if self._has_changed:
+        if self._was_any_member_upgraded:
             self._cluster.invariants.marks.reach("a level rose after members were upgraded")
         for member in self._cluster.membership.members:
             wanted = self[member.id].max_levels
@@ -125,8 +125,10 @@ class Releases:
 
 
 def _earlier_release_machines(resources: Iterable[Any], level: int) -> MakeMachines:
-    allowed = machines_of([*(each for each in BUILTIN_RESOURCES if each in FIRST_RELEASE_RESOURCES), *resources])
-    first = {machine.type_name: machine.type_version for machine in machines_of(BUILTIN_RESOURCES)}
+    allowed = state_machine_classes(
+        [*(each for each in BUILTIN_RESOURCES if each in FIRST_RELEASE_RESOURCES), *resources]
+    )
+    first = {machine.type_name: machine.type_version for machine in state_machine_classes(BUILTIN_RESOURCES)}
 
     class EarlierResourceManager(ResourceManager):
         """A ResourceManager that is limited to the given feature level and the first versions of the built-in types."""

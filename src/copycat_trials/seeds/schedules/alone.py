@@ -21,7 +21,7 @@ STALE_READ_COUNT = 12
 PAUSE_SECONDS = 0.25
 
 
-class StaleCopycat(CopycatClient):
+class StaleReadClient(CopycatClient):
     """A client that reads the possibly stale state of a single member."""
 
     _session_class: type[RaftClient] = StaleClient
@@ -66,7 +66,7 @@ async def _read_stale_repeatedly(context: ScheduleContext, name: str, member: st
     transport = cluster.network.transport(cluster.hosts[name])
     for _ in range(STALE_READ_COUNT):
         try:
-            async with StaleCopycat([cluster.nodes[member].member], transport=transport, timeout=1.0) as alone:
+            async with StaleReadClient([cluster.nodes[member].member], transport=transport, timeout=1.0) as alone:
                 ledger: Ledger = await alone.get(ReadsWorkload.path, Ledger)
                 await record_stale_read(work, ledger, lambda alone=alone: alone.age)  # type: ignore[misc]  # binds it
         except CopycatError:  # the member has just started, or has only an early snapshot

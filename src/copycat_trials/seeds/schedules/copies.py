@@ -8,7 +8,7 @@ import asyncio
 from random import Random
 
 from copycat.raft.core.raft import Raft
-from copycat.raft.core.recovering import acknowledgements
+from copycat.raft.core.recovering import latest_peer_acknowledgements
 from copycat.testing.simulator.cluster import SimulationError
 from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
 from copycat_trials.seeds.settings import Settings
@@ -44,7 +44,7 @@ async def _roll_back_across_election(context: ScheduleContext) -> None:
     # Wait until the old leader can detect the loss. Otherwise only the partitioned member could, which is a documented
     # limitation; see docs/topics/durability.md.
     await cluster.until(
-        lambda: acknowledgements(_raft(context, old))[back].match_index > copied,
+        lambda: latest_peer_acknowledgements(_raft(context, old))[back].match_index > copied,
         ACKNOWLEDGEMENT_TIMEOUT_SECONDS,
         "more acknowledgements",
     )

@@ -17,7 +17,7 @@ NORMAL_LATENCY = (0.004, 0.006)  # one-way, in seconds, as between two data cent
 WRITER = "writer"
 VALUE_BYTES = (200_000, 900_000)
 
-STEP_DOWN_TIMEOUTS_MAX = 5
+ELECTION_TIMEOUTS_TO_STEP_DOWN_MAX = 5
 """The number of election timeouts within which a partitioned leader must step down.
 
 The leader waits for one timeout without a response. It also waits for as long as its in-flight data could take on a
@@ -56,13 +56,13 @@ async def play(context: ScheduleContext) -> None:
     heal()
     if cluster.leader() != leader:
         return  # the latency spike caused an election, which is allowed
-    sent = cluster.run_on(WRITER, _put(values, round(context.seconds(*VALUE_BYTES))))
+    sent = cluster.run_on(WRITER, _put_large_value(values, round(context.seconds(*VALUE_BYTES))))
     await asyncio.sleep(context.seconds(0.001, 0.02))
     cluster.partition([leader], others, refusing=context.with_probability(0.5))
     await _check_step_down(context, leader, sent)
 
 
-async def _put(values: DistributedMap[str, bytes], size: int) -> None:
+async def _put_large_value(values: DistributedMap[str, bytes], size: int) -> None:
     try:
         await values.put("large", bytes(size), timeout=WRITE_TIMEOUT_SECONDS)
     except CopycatError as error:
@@ -76,7 +76,7 @@ async def _check_step_down(context: ScheduleContext, leader: str, sent: "asyncio
     """Check that the partitioned leader steps down, and that its client's write completes (invariant 34)."""
     cluster = context.cluster
     server = context.cluster.nodes[leader].server
-    seconds = STEP_DOWN_TIMEOUTS_MAX * context.settings.election_timeout_ms / 1000
+    seconds = ELECTION_TIMEOUTS_TO_STEP_DOWN_MAX * context.settings.election_timeout_ms / 1000
     if server is not None and server.driver is not None:
         raft = server.driver.raft
         await cluster.until(lambda: not raft.is_leader, seconds, "a leader that is cut off to step down")

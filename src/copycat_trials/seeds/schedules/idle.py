@@ -18,18 +18,18 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
 from copycat.testing.simulator import invariants
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError
-from copycat.testing.simulator.loop import StepCounter
+from copycat.testing.simulator.loop import ExecutedLineCounter
 from copycat.util.tasks import TaskOwner
 from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
 from copycat_trials.seeds.settings import Settings
 
-USER = "user"
+CLIENT_NAME = "user"
 ENTRIES_PER_RESOURCE = 3
 TTL_SECONDS = (5.0, 50.0)
 CRASH_INTERVAL_SECONDS = (10.0, 25.0)
-DOWN_SECONDS = (0.1, 3.0)
+MEMBER_DOWNTIME_SECONDS = (0.1, 3.0)
 EXPIRY_LATENESS_SECONDS_MAX = 1.0  # a heartbeat, plus the time to commit an entry while other members start
-RESTART_LATENESS_SECONDS = (
+EXTRA_LATENESS_AFTER_RESTART_SECONDS = (
     0.5  # the extra allowance for a restarted leader, which is the interval at which log time is persisted
 )
 POLL_SECONDS = 0.1
@@ -46,7 +46,7 @@ def settings(rng: Random) -> Settings:
 async def play(context: ScheduleContext) -> None:
     """Write entries with timers, disconnect the client, and crash members until all timers have fired."""
     cluster = context.cluster
-    client = await cluster.client(USER, session_timeout=context.settings.session_timeout)
+    client = await cluster.client(CLIENT_NAME, session_timeout=context.settings.session_timeout)
     entries = await client.create("entries", DistributedMap[int, str])
     items = await client.create("items", DistributedQueue[int])
     ends: list[float] = []
@@ -56,8 +56,8 @@ async def play(context: ScheduleContext) -> None:
         ends += [cluster.loop.now + ttl, cluster.loop.now + waits]
         await entries.put(number, "", ttl=ttl)
         await items.put(number, delay=waits)
-    await cluster.run_on(USER, client.close())
-    cluster.crash(USER)
+    await cluster.run_on(CLIENT_NAME, client.close())
+    cluster.crash(CLIENT_NAME)
     crashes = TaskOwner("misfortunes")
     crashes.start(_crash_members_repeatedly(context))
     try:
@@ -75,7 +75,7 @@ async def _crash_members_repeatedly(context: ScheduleContext) -> None:
         names_of_all = context.other_members()
         for names in context.rng.choice(([[leader]], [[leader]], [[name] for name in names_of_all], [names_of_all])):
             cluster.crash(*names, power=context.with_probability(0.5))
-            await asyncio.sleep(context.seconds(*DOWN_SECONDS))
+            await asyncio.sleep(context.seconds(*MEMBER_DOWNTIME_SECONDS))
             cluster.start(*names)
             await cluster.elected()
 
@@ -93,7 +93,8 @@ async def _check_timers_fire_on_time(cluster: SimulatedCluster, ends: list[float
         else:
             if node.host is not leader:
                 if node.host not in known:
-                    late += RESTART_LATENESS_SECONDS  # a restarted member knows only the time of its latest entry
+                    # A restarted member knows only the time of its latest entry.
+                    late += EXTRA_LATENESS_AFTER_RESTART_SECONDS
                 leader = node.host
                 known = {each.host for each in cluster.nodes.values()}
             left = len(driver.executor.context.timers)
@@ -124,7 +125,7 @@ async def run_mass_expiry(context: ScheduleContext) -> None:
     `clear` on a large map.
     """
     cluster = context.cluster
-    owner, user = [await cluster.client(name, session_timeout=context.seconds(1, 2)) for name in ("owner", USER)]
+    owner, user = [await cluster.client(name, session_timeout=context.seconds(1, 2)) for name in ("owner", CLIENT_NAME)]
     owned = await owner.create("owned", DistributedMap[int, int])
     timed, cleared = [await user.create(path, DistributedMap[int, int]) for path in ("timed", "cleared")]
     await asyncio.gather(*(owned.put(key, 0, mode=PersistenceMode.EPHEMERAL) for key in range(MASS_EXPIRY_ENTRIES)))
@@ -133,7 +134,7 @@ async def run_mass_expiry(context: ScheduleContext) -> None:
     await asyncio.gather(*(timed.put(key, 0, ttl=ttl) for key in range(MASS_EXPIRY_ENTRIES)))
     await cluster.level()
     sizes: list[int] = []
-    count = cluster.loop.step_count = StepCounter({cluster.leader()}, excluded_files={invariants.__file__})
+    count = cluster.loop.step_count = ExecutedLineCounter({cluster.leader()}, excluded_files={invariants.__file__})
     try:
         cluster.crash("owner")
         await cleared.clear()
@@ -146,13 +147,14 @@ async def run_mass_expiry(context: ScheduleContext) -> None:
             await asyncio.sleep(POLL_SECONDS)
     finally:
         cluster.loop.step_count = None
-    await cluster.run_on(USER, user.close())
-    cluster.crash(USER)
+    await cluster.run_on(CLIENT_NAME, user.close())
+    cluster.crash(CLIENT_NAME)
     if any(sizes):
         raise SimulationError(f"24: entries that should have been removed remain: {sizes}")
-    if count.steps_max > LINES_PER_CALLBACK_MAX:
+    if count.lines_per_callback_max > LINES_PER_CALLBACK_MAX:
         raise SimulationError(
-            f"47: one callback of the leader ran {count.steps_max:,} lines; the limit is {LINES_PER_CALLBACK_MAX:,}"
+            f"47: one callback of the leader ran {count.lines_per_callback_max:,} lines; the limit is "
+            f"{LINES_PER_CALLBACK_MAX:,}"
         )
 
 

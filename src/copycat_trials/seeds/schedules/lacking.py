@@ -41,14 +41,14 @@ async def play(context: ScheduleContext) -> None:
     name = context.rng.choice(list(cluster.nodes))
     cluster.releases.upgrade(name, Release.of(IncompleteLedgerMachine, SlowMachine))
 
-    def halt_problems() -> list[str]:
+    def missing_command_errors() -> list[str]:
         return [each for each in cluster.problems if f"member {name}: " in each and MISSING_COMMAND_MESSAGE in each]
 
     try:
-        await cluster.until(lambda: bool(halt_problems()), HALT_TIMEOUT_SECONDS, "a member to halt")
+        await cluster.until(lambda: bool(missing_command_errors()), HALT_TIMEOUT_SECONDS, "a member to halt")
     except SimulationError as error:
         raise SimulationError(f"45: {name} lacks a command that others call, and keeps working: {error}") from error
-    for each in halt_problems():
+    for each in missing_command_errors():
         cluster.problems.remove(each)
     cluster.crash(name)
     cluster.releases.upgrade(name)

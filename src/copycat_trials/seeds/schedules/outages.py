@@ -17,7 +17,7 @@ from copycat.testing.simulator.network import LinkRule
 from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
 from copycat_trials.seeds.settings import Settings
 
-LEADERLESS_TIMEOUTS_MAX = 6
+ELECTION_TIMEOUTS_WITHOUT_LEADER_MAX = 6
 """The longest allowed time without a leader, in election timeouts.
 
 It allows one or two timeouts to detect the crash, and one failed election.
@@ -25,7 +25,7 @@ It allows one or two timeouts to detect the crash, and one failed election.
 ELECTION_WAIT_SECONDS = 60.0
 POLL_SECONDS = 0.005
 LOW_BANDWIDTH_LINK = LinkRule(latency=(0.001, 0.002), bytes_per_second=1_000_000.0)
-WRITERS = 8
+WRITER_TASK_COUNT = 8
 VALUE = "." * 2000
 
 
@@ -60,8 +60,8 @@ async def _crash_leader_during_catch_up(context: ScheduleContext) -> None:
     away = context.other_members(await cluster.elected())[0]
     client = await cluster.client("writer", session_timeout=60)
     values = await client.create("values", DistributedMap[int, str])
-    for number in range(WRITERS):
-        cluster.run_on("writer", _write(values, number))
+    for number in range(WRITER_TASK_COUNT):
+        cluster.run_on("writer", _write_forever(values, number))
     cluster.crash(away)
     for _ in range(context.rng.randint(2, 5)):
         old = cluster.leader()
@@ -75,7 +75,7 @@ async def _crash_leader_during_catch_up(context: ScheduleContext) -> None:
     cluster.crash("writer")
 
 
-async def _write(values: DistributedMap[int, str], key: int) -> None:
+async def _write_forever(values: DistributedMap[int, str], key: int) -> None:
     while True:
         try:
             await values.put(key, VALUE, timeout=60)
@@ -104,7 +104,7 @@ async def wait_for_new_leader(context: ScheduleContext, leads: Callable[[Raft], 
     """Wait until one of the named members satisfies `leads`, and record how long there was no leader.
 
     Raises:
-        SimulationError: If the outage lasts longer than LEADERLESS_TIMEOUTS_MAX election timeouts.
+        SimulationError: If the outage lasts longer than ELECTION_TIMEOUTS_WITHOUT_LEADER_MAX election timeouts.
     """
     cluster = context.cluster
     lost = cluster.loop.now
@@ -114,10 +114,13 @@ async def wait_for_new_leader(context: ScheduleContext, leads: Callable[[Raft], 
         return any(server is not None and server.driver is not None and leads(server.driver.raft) for server in servers)
 
     await cluster.until(is_replaced, ELECTION_WAIT_SECONDS, "another leader", every=POLL_SECONDS)
-    context.outages.append(cluster.loop.now - lost)
-    if context.outages[-1] > LEADERLESS_TIMEOUTS_MAX * context.settings.election_timeout_ms / 1000:
+    context.leaderless_durations.append(cluster.loop.now - lost)
+    if (
+        context.leaderless_durations[-1]
+        > ELECTION_TIMEOUTS_WITHOUT_LEADER_MAX * context.settings.election_timeout_ms / 1000
+    ):
         raise SimulationError(
-            f"34: there was no leader for {context.outages[-1]:.1f} s, although a majority was healthy"
+            f"34: there was no leader for {context.leaderless_durations[-1]:.1f} s, although a majority was healthy"
         )
 
 

@@ -36,9 +36,9 @@ class StalenessProbe:
 
     def __init__(self, cluster: SimulatedCluster, level: ConsistencyLevel, limit: float) -> None:
         self._cluster = cluster
-        self._level = level
-        self._limit = limit
-        self._acknowledged_at = [0.0]  # indexed by the written number
+        self._consistency = level
+        self._staleness_limit_seconds = limit
+        self._ack_time_by_value = [0.0]  # indexed by the written number
         self._max_staleness = 0.0
 
     async def start(self) -> None:
@@ -51,10 +51,10 @@ class StalenessProbe:
     async def _write(self, number: DistributedMap[str, int]) -> None:
         while True:
             try:
-                await number.put(KEY, len(self._acknowledged_at))
+                await number.put(KEY, len(self._ack_time_by_value))
             except CopycatError:
                 continue
-            self._acknowledged_at.append(self._cluster.loop.now)
+            self._ack_time_by_value.append(self._cluster.loop.now)
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _read_continuously(self, number: DistributedMap[str, int]) -> None:
@@ -66,11 +66,11 @@ class StalenessProbe:
     async def _read(self, number: DistributedMap[str, int]) -> None:
         called = self._cluster.loop.now
         try:
-            found = await number.get(KEY, consistency=self._level, timeout=READ_TIMEOUT_SECONDS) or 0
+            found = await number.get(KEY, consistency=self._consistency, timeout=READ_TIMEOUT_SECONDS) or 0
         except CopycatError:
             return
-        if found + 1 < len(self._acknowledged_at):
-            self._max_staleness = max(self._max_staleness, called - self._acknowledged_at[found + 1])
+        if found + 1 < len(self._ack_time_by_value):
+            self._max_staleness = max(self._max_staleness, called - self._ack_time_by_value[found + 1])
 
     def stop_and_check(self) -> None:
         """Kill both clients, and check the greatest staleness that was observed.
@@ -79,10 +79,10 @@ class StalenessProbe:
             SimulationError: If a read was staler than the limit.
         """
         self._cluster.crash(WRITER, READER)
-        if self._max_staleness > self._limit:
+        if self._max_staleness > self._staleness_limit_seconds:
             raise SimulationError(
-                f"13: {READER} read a value at {self._level.name} that was {self._max_staleness:.2f} s stale, but "
-                f"the limit is {self._limit:.2f} s"
+                f"13: {READER} read a value at {self._consistency.name} that was {self._max_staleness:.2f} s stale, "
+                f"but the limit is {self._staleness_limit_seconds:.2f} s"
             )
 
 
@@ -116,14 +116,14 @@ async def play(context: ScheduleContext) -> None:
 
 
 async def _start_probe(
-    context: ScheduleContext, near: str, level: ConsistencyLevel, limit: float = 0.0
+    context: ScheduleContext, read_member: str, level: ConsistencyLevel, limit: float = 0.0
 ) -> StalenessProbe:
     """Start measuring the staleness of reads from the member `read_member`.
 
     The reading client can reach only that member, and the writing client can reach only the other members.
     """
-    context.cluster.partition([READER], context.other_members(near), refusing=True)
-    context.cluster.partition([WRITER], [near], refusing=True)
+    context.cluster.partition([READER], context.other_members(read_member), refusing=True)
+    context.cluster.partition([WRITER], [read_member], refusing=True)
     number = StalenessProbe(context.cluster, level, limit)
     await number.start()
     await asyncio.sleep(context.seconds(0.5, 2))

@@ -19,7 +19,7 @@ class ScheduleContext:
     workload: WorkloadRunner
     settings: Settings
     rng: Random
-    outages: list[float]  # the duration of each period without a leader, in seconds
+    leaderless_durations: list[float]  # the duration of each period without a leader, in seconds
 
     def seconds(self, low: float, high: float) -> float:
         """Return a random number between `low` and `high`, usually a duration."""
