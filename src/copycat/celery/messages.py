@@ -56,7 +56,7 @@ def to_stored_message(message: Message, serializer: Serializer) -> Message:
 
 
 def _needs_no_conversion(value: Any) -> bool:
-    """Return True if a value certainly needs no conversion for storage. This is the fast path of `to_stored_message`."""
+    """Return True if a value certainly needs no conversion for storage. It is the fast path of `to_stored_message`."""
     cls = type(value)
     if cls is str:
         return bool(value.isascii())
