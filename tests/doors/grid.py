@@ -121,7 +121,9 @@ class Servers:
         async with AsyncExitStack() as ends:
             for name, file in files.items():
                 doors = port.endpoints if name == "a" else ()
-                server = make_server(name, self.members, transport=TcpTransport(tls=file), doors=doors)
+                server = make_server(
+                    name, self.members, transport=TcpTransport(tls=file), doors=doors, config=behind.PATIENT
+                )
                 ends.push_async_callback(server.close)
                 self.all[name] = server
             await asyncio.gather(*(each.open() for each in self.all.values()))

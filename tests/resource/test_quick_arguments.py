@@ -57,7 +57,7 @@ def outcome(function: Any, *arguments: Any) -> Any:
 @pytest.mark.parametrize("method", METHODS, ids=str)
 def test_fast_argument_decoder_matches_general_decoder(method: Any) -> None:
     serializer = Serializer()
-    read = method.make_argument_decoder(serializer)
+    read = method.reader(serializer)
     for row in ROWS:
         try:
             data = serializer.encode_value(row)
@@ -69,7 +69,7 @@ def test_fast_argument_decoder_matches_general_decoder(method: Any) -> None:
 
 
 def test_fast_decoder_falls_back_on_malformed_rows() -> None:
-    serializer, read = Serializer(), Taker.number.make_argument_decoder(Serializer())
+    serializer, read = Serializer(), Taker.number.reader(Serializer())
     for body in (b"\x91\x01", b"\x91\x01\x02", b"\x01"):
         for code in (1, 2, 3):
             data = msgspec.msgpack.encode(msgspec.msgpack.Ext(code, body))

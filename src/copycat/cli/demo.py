@@ -229,7 +229,7 @@ class Demo:
 
     def __init__(self, cluster: LocalCluster, view: View, *, seconds: float, sabotage: bool) -> None:
         self._cluster = cluster
-        self._start_capture = view
+        self._view = view
         self._full_speed_seconds = seconds
         self._should_corrupt_value = sabotage
         self._ack_tracker = AckTracker()
@@ -267,19 +267,19 @@ class Demo:
 
     async def _start_cluster(self) -> None:
         names = list(self._cluster.members)
-        self._start_capture.show_step(1, f"three servers on {LOOPBACK}, data in {self._cluster.directory}")
-        self._start_capture.set_status_line("starting")
+        self._view.show_step(1, f"three servers on {LOOPBACK}, data in {self._cluster.directory}")
+        self._view.set_status_line("starting")
         self._cluster.start()
         self._cluster_status = cluster = await self._cluster.wait_for_leader()
         leader = cluster["leader"]
         term = cluster["term"]
         roles = (f"{name} LEADER term {term}" if name == leader else f"{name} follower" for name in names)
-        self._start_capture.show_note("   ".join(roles))
+        self._view.show_note("   ".join(roles))
         self._writers = await open_writers(self._cluster.addresses, CLIENT_COUNT)
         self._jobs = await open_jobs([writer.client for writer in self._writers])
 
     async def _write_at_full_speed(self) -> None:
-        self._start_capture.show_step(2, f"{CLIENT_COUNT} clients: maps, a counter, a lock, an election, a topic")
+        self._view.show_step(2, f"{CLIENT_COUNT} clients: maps, a counter, a lock, an election, a topic")
         loop = asyncio.get_running_loop()
         start = loop.time()
         self._full_speed_start_and_duration = start, self._full_speed_seconds
@@ -294,30 +294,28 @@ class Demo:
         self._full_speed_start_and_duration = None
         self._write_rate.batch, self._write_rate.rest = THROTTLED_BATCH_SIZE, THROTTLED_DELAY_SECONDS
         self._report.writes_per_second = rate = acknowledged / passed
-        self._start_capture.show_note(
+        self._view.show_note(
             f"{progress_bar(1)} {format_number(acknowledged)} acknowledged   {format_number(rate)} writes/s"
         )
 
     async def _kill_leader(self) -> None:
         leader = (await self._cluster.wait_for_leader())["leader"]
         survivors = [name for name in self._cluster.members if name != leader]
-        self._start_capture.show_step(3, f"kill -9 {leader} (the leader)")
+        self._view.show_step(3, f"kill -9 {leader} (the leader)")
         loop = asyncio.get_running_loop()
         self._ack_tracker.longest_gap = 0.0
         self._cluster.kill([leader])
         cluster = await self._cluster.wait_for_leader(survivors)
         await self._wait_for_writes()
         self._report.fail_over_seconds = gap = self._ack_tracker.longest_gap
-        self._start_capture.show_note(
-            f"writes stopped for {gap:.2f} s; {cluster['leader']} leads term {cluster['term']}"
-        )
+        self._view.show_note(f"writes stopped for {gap:.2f} s; {cluster['leader']} leads term {cluster['term']}")
         started = loop.time()
         self._cluster.start([leader])
         await self._cluster.wait_until(
             lambda: self._status_if_caught_up(leader, cluster["leader"]), f"{leader} to catch up"
         )
         self._report.catch_up_seconds = passed = loop.time() - started
-        self._start_capture.show_note(f"{leader} is back, and caught up {passed:.2f} s after its start")
+        self._view.show_note(f"{leader} is back, and caught up {passed:.2f} s after its start")
 
     async def _status_if_caught_up(self, member: str, leader: str) -> StatusDocument | None:
         """Return the status of `member` if it has reached the leader's applied index, and None otherwise."""
@@ -328,12 +326,12 @@ class Demo:
 
     async def _kill_all(self) -> None:
         names = list(self._cluster.members)
-        self._start_capture.show_step(4, f"kill -9 {', '.join(names[:-1])} and {names[-1]}")
+        self._view.show_step(4, f"kill -9 {', '.join(names[:-1])} and {names[-1]}")
         self._cluster.kill()
         self._cluster.start()
         cluster = await self._cluster.wait_for_leader()
         await self._wait_for_writes()
-        self._start_capture.show_note(
+        self._view.show_note(
             f"all restarted; {cluster['leader']} leads term {cluster['term']}, and the writes continue"
         )
 
@@ -354,14 +352,14 @@ class Demo:
             raise DemoError(f"{len(unfinished)} of {len(writing)} tasks got no answer within {WAIT_TIMEOUT_S:g} s")
 
     async def _verify_stored_data(self) -> None:
-        self._start_capture.show_step(5, "reading everything back")
+        self._view.show_step(5, "reading everything back")
         if self._should_corrupt_value:
             await self._corrupt_one_value()
         keys = ResultRow()
         chains = ResultRow()
         async with CopycatClient(self._cluster.addresses) as reader:
             for writer in self._writers:
-                self._start_capture.set_status_line(
+                self._view.set_status_line(
                     f"{progress_bar(keys.acknowledged / self._ack_tracker.acknowledged)} {writer.name}"
                 )
                 unique, chained = await read_back(reader, writer)
@@ -387,7 +385,7 @@ class Demo:
                 seen.append((now, count))
                 passed = now - seen[0][0]
                 rate = (count - seen[0][1]) / passed if passed else 0.0
-                self._start_capture.set_status_line(
+                self._view.set_status_line(
                     f"{self._progress_prefix(now, count)}{format_number(count)} acknowledged   "
                     f"{self._describe_rate_and_leader(rate)}"
                 )

@@ -63,7 +63,7 @@ class DeferredObject:
     _class_names: Sequence[str]
 
     def __init__(self, build: Callable[[], Any], load: Callable[[], None], classes: Sequence[str]) -> None:
-        vars(self).update(_build=build, _load=load, _classes=classes)
+        vars(self).update(_build=build, _import_modules=load, _class_names=classes)
 
     @property  # type: ignore[misc]  # only `_materialize` assigns it
     def __class__(self) -> type:

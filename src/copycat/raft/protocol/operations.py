@@ -463,7 +463,7 @@ class Method:
     def __repr__(self) -> str:
         return self._qualified_name
 
-    def specialized_for(self, machine: type) -> Self:
+    def within(self, machine: type) -> Self:
         """Return a copy of this method whose annotations use the type arguments of the subclass `machine`.
 
         For example, in `class Users(Store[User])`, the type variable of `Store` becomes `User`.
@@ -515,7 +515,7 @@ class Method:
         return {**dict(zip(last, values, strict=False)), **(self.function.__kwdefaults__ or {})}
 
     @cached_property
-    def argument_count_min(self) -> int:
+    def count_min(self) -> int:
         """The minimum number of arguments in a call, which is the position of the last parameter without a default."""
         return max((place for place, name in enumerate(self.parameters, 1) if name not in self.defaults), default=0)
 
@@ -559,7 +559,7 @@ class Method:
                 "while the program runs"
             ) from error
 
-    def count_arguments(self, codec: ValueCodec, data: bytes) -> int:
+    def count(self, codec: ValueCodec, data: bytes) -> int:
         """Return the number of arguments in an encoded call, or 0 if `data` is not an encoded call."""
         try:
             arguments = codec.decode_value(data, Any)
@@ -567,7 +567,7 @@ class Method:
             return 0
         return len(arguments) if arguments.__class__ is tuple else 0
 
-    def make_argument_decoder(self, codec: ValueCodec) -> Callable[[bytes], CallArguments]:
+    def reader(self, codec: ValueCodec) -> Callable[[bytes], CallArguments]:
         """Return a function that decodes the arguments of a call with `codec`, with a fast path for simple scalars."""
         kinds: Any = self.kinds
         read = partial(self.read, codec)
@@ -585,7 +585,7 @@ class Method:
         arguments = codec.decode_value(data, Any)
         if arguments.__class__ is tuple and self._classes_match_annotations(arguments):
             return arguments
-        if arguments.__class__ is not tuple or not self.argument_count_min <= len(arguments) <= len(self.kinds):
+        if arguments.__class__ is not tuple or not self.count_min <= len(arguments) <= len(self.kinds):
             count = len(arguments) if arguments.__class__ is tuple else "no"
             raise DecodeError(f"{self} takes {', '.join(self.parameters) or 'nothing'}; there are {count} arguments")
         try:
@@ -634,7 +634,7 @@ class Method:
                 raise SerializationError(str(error)) from error
         return data
 
-    def make_invoker(self, machine: "StateMachine", function: UnboundHandler | None = None) -> Callable[..., Any]:
+    def caller(self, machine: "StateMachine", function: UnboundHandler | None = None) -> Callable[..., Any]:
         """Return a callable that invokes the method on `machine` with the decoded arguments, all passed by position.
 
         Args:
@@ -653,7 +653,7 @@ class Method:
 
     # -- validation ----------------------------------------------------------------------------------------------------
 
-    def definition_error(self, latest_version: int) -> str:
+    def mistake(self, latest_version: int) -> str:
         """Return a message that explains why the method's definition is invalid and how to fix it, or "" if valid."""
         if self.name in RESERVED_OPERATION_NAMES or self.name.startswith("_"):
             return "has a name that Copycat uses itself: give it another"
@@ -776,7 +776,7 @@ def check_methods(methods: Sequence[Method], latest_version: int) -> None:
         ConfigurationError: If a method is invalid, or two methods have the same id. The message explains the fix.
     """
     for method in methods:
-        if mistake := method.definition_error(latest_version):
+        if mistake := method.mistake(latest_version):
             raise ConfigurationError(f"{method} {mistake}")
     for one, other in combinations(methods, 2):
         if one.operation_id == other.operation_id and one.since < other.until and other.since < one.until:
