@@ -27,7 +27,7 @@ from copycat.raft.server.admission import Admission
 from copycat.raft.server.clients import ClientRequests
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
-from copycat.util.waiting import call_at_next_tick
+from copycat.util.waiting import next_tick_after
 
 BUILTIN_TYPE_PREFIX = "copycat."
 """The prefix of the names of Copycat's built-in state machine types."""
@@ -264,8 +264,9 @@ class LeaderTasks:
     def _schedule_wakeup(self, now: int) -> None:
         loop = asyncio.get_running_loop()
         self.close()
-        self._timer = call_at_next_tick(self._on_timer)
-        beat_ms = (self._timer.when() - loop.time()) * 1000
+        tick = next_tick_after(loop.time())
+        self._timer = loop.call_at(tick, self._on_timer)
+        beat_ms = (tick - loop.time()) * 1000
         idle_ms = self._allowed_sleep_ms(now)
         if idle_ms < beat_ms:
             self.close()
