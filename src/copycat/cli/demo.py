@@ -58,7 +58,10 @@ FULL_SPEED_KEYS_MAX = 400_000
 
 FULL_SPEED_BATCH_SIZE = 128
 THROTTLED_BATCH_SIZE, THROTTLED_DELAY_SECONDS = 8, 0.005
-"""Writers are throttled while servers are killed, because only the timing of acknowledgements matters then."""
+"""The number of puts per batch, and the pause between batches, while the demo kills servers.
+
+The writers can be slow then, because only the timing of acknowledgements matters.
+"""
 
 WRITE_AFTER_RECOVERY_SECONDS = 0.5
 REFRESH_SECONDS = 0.1

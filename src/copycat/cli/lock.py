@@ -156,7 +156,10 @@ forward it.
 """
 
 PROGRAM_ONLY_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2)
-"""The signals that are forwarded only to the program, because they would kill children that do not expect them."""
+"""The signals that `copycat lock` forwards only to the program that it runs, not to the program's process group.
+
+These signals would kill any subprocess of the program that has no handler for them.
+"""
 
 FORWARDED_SIGNALS: Final = (*PROCESS_GROUP_SIGNALS, *PROGRAM_ONLY_SIGNALS, signal.SIGCONT)
 

@@ -626,7 +626,7 @@ def renew_member_id(options: Namespace, storage: Storage) -> None:
 
 
 def resume_renewed_id(options: Namespace) -> None:
-    """Use the renewed id stored in the data directory, such as b.2, even if the server starts without --renew.
+    """Use the replacement id in the data directory, such as b.2 for b, even if the server starts without --renew.
 
     This neither locks nor writes the directory. It ignores errors, which the server reports when it starts.
     """
@@ -648,7 +648,7 @@ def resume_renewed_id(options: Namespace) -> None:
 
 
 def is_same_or_renewed_id(member_id: str, base_id: str) -> bool:
-    """Return whether `member_id` is `base_id` or a renewed form of it, such as b.2 for b."""
+    """Return whether `member_id` is `base_id`, or the id of a member that replaces it, such as b.2 for b."""
     return member_id == base_id or re.fullmatch(rf"{re.escape(base_id)}\.\d+", member_id) is not None
 
 
@@ -691,7 +691,7 @@ def choose_member_id(base_id: str, stored_id: str | None, statuses: StatusByMemb
 
 
 def next_renewed_member_id(base_id: str, taken: Iterable[str]) -> str:
-    """Return the next unused renewed id: b.2 after b, and b.3 after b.2."""
+    """Return the next unused id for a member that replaces `base_id`: b.2 after b, and b.3 after b.2."""
     numbers = [
         int(name.rpartition(".")[2]) for name in taken if name != base_id and is_same_or_renewed_id(name, base_id)
     ]

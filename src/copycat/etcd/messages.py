@@ -353,11 +353,11 @@ class GrpcStatusCode(IntEnum):
 
 
 class EtcdRefusal(Enum):
-    """A reason for refusing an etcd request without any effect.
+    """A reason for refusing an etcd request. A refused request has no effect.
 
     Attributes:
-        number: The result by which the state machine reports the refusal, or 0 if it is detected before the request is
-            sent.
+        number: The integer that the state machine returns to report this refusal. It is 0 for a refusal that is
+            detected before the request is sent to the cluster.
         code: The gRPC status code.
         text: etcd's own error text, which clients compare.
     """

@@ -233,7 +233,10 @@ def _strip_and_measure_records(response: RangeResponse) -> tuple[RangeResponse, 
 
 
 class ResponseBudget:
-    """Tracks the size of the records in one response. Beyond the size limit, it drops them and only sums sizes."""
+    """Tracks the total size of the records in one response, and drops records once the size limit is exceeded.
+
+    The sizes of the dropped records are still counted, so that the size of the complete response is known.
+    """
 
     __slots__ = ("_included_bytes_lower_bound", "_keys", "_omitted_bytes", "_size_calculator")
 
@@ -244,7 +247,7 @@ class ResponseBudget:
         self._omitted_bytes = 0
 
     def admit_records(self, records: tuple[KeyValue, ...]) -> tuple[KeyValue, ...]:
-        """Return `records` if they fit into the response. Otherwise add up their size, and return an empty tuple."""
+        """Return `records` if they fit into the response. Otherwise count their size as omitted, and return `()`."""
         if not self._omitted_bytes:
             size = self._included_bytes_lower_bound
             for each in records:
@@ -256,7 +259,7 @@ class ResponseBudget:
         return ()
 
     def admit_record(self, record: KeyValue) -> KeyValue | None:
-        """Return `record` if it fits into the response. Otherwise add up its size, and return None."""
+        """Return `record` if it fits into the response. Otherwise count its size as omitted bytes, and return None."""
         if self.admit_records((record,)):
             return record
         self._omitted_bytes -= 1  # the None that replaces the record takes one byte

@@ -548,10 +548,11 @@ class Serializer:
     def copy_attribute(self, value: object) -> Generator[None, None, Iterator[bytes]]:
         """Copy a state machine attribute for a snapshot, in steps, and return an iterator over its encoded chunks.
 
-        Once this generator has finished, changes to `value` no longer affect the result. To finish sooner, the
-        generator only copies scalars, and dataclasses and Structs with immutable fields, and leaves their encoding to
-        the iterator. It encodes all other items immediately. Joined together, the chunks equal the result of
-        `encode_attribute`.
+        Once this generator has finished, changes to `value` no longer affect the result. Joined together, the chunks
+        equal the result of `encode_attribute`.
+
+        To finish sooner, the generator postpones some encoding. Scalars, and dataclasses and Structs with immutable
+        fields, are only copied, and the returned iterator encodes them later. All other items are encoded immediately.
         """
         if not _needs_chunking(value):
             return iter([self._enums_by_value_encoding.encode(value)])

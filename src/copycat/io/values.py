@@ -258,9 +258,9 @@ class ValueEncoding:
     def _records_to_columns(self, members: Items, depth: int, use_fast_path: bool) -> dict[str, _Encodable] | None:
         """Convert a list of dataclasses or Structs of one class to columns: one list of values per field.
 
-        This form is used only to compare the states of cluster members. A field is omitted if it has its default value
-        in every object, because other members may run a version of the class without that field. For the same reason,
-        the result must depend only on the values, never on which code path is faster.
+        This form is used only to compare the states of cluster members, so equal values must give the same result on
+        every member. The result must therefore never depend on which code path is faster. A field is omitted if it has
+        its default value in every object, because other members may run a version of the class without that field.
 
         Returns:
             The lists by field name, or None if the items are not all of one unregistered dataclass or Struct class.

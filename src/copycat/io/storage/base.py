@@ -534,14 +534,14 @@ class BaseLog:
         """Assign a new record its location on disk. The base implementation does nothing."""
 
     def _plan_truncation(self, index: int) -> None:
-        """Plan the file changes for a truncation after `index`. The base implementation does nothing."""
+        """Queue the file changes for a truncation after `index`. The base implementation does nothing."""
 
     def _discard_storage_before(self, index: int) -> LogBase:
         """Discard as much of the log before `index` as possible, and return the position just before what remains."""
         raise NotImplementedError
 
     def _plan_reset(self) -> None:
-        """Plan the file changes for a reset of the log. The base implementation does nothing."""
+        """Queue the file changes for a reset of the log. The base implementation does nothing."""
 
     def _make_flush(self) -> Flush:
         return Flush(self.last_index)

@@ -380,9 +380,11 @@ def _inspect_segment(disk: Disk, segment: SegmentFileInfo, stop: int | None, pro
 def _allow_gap_before_corrupt_header(disk: Disk, report: SegmentReport, problems: dict[str, str]) -> None:
     """Mark a segment as undamaged if it merely ends early, and the next segment's header is corrupt.
 
-    A gap between two segments is normal if the second restarted the log after a snapshot. Only the second segment's
-    header records that, so with a corrupt header the gap does not prove a loss. The first segment stays marked as
-    damaged if it has data after its valid records, or shows that later entries were durable.
+    A gap between two segments is normal if the second segment restarted the log after a snapshot. Only the header of
+    the second segment records such a restart. If that header is corrupt, the gap therefore does not prove a loss.
+
+    The first segment stays marked as damaged if it has data after its valid records, or shows that later entries were
+    durable.
     """
     data = read_entire_file(disk, report.path)
     if (

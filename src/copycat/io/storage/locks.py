@@ -687,18 +687,19 @@ class OsDirectoryLock:
             file.close()
 
     def _is_same_file(self, file: FileLock, text: str) -> bool:
-        """Return whether the lock file at its path is still the open `file`, rather than a replacement.
+        """Return whether the open `file` is still the file at the lock file's path, and has not been replaced.
 
-        `text` was just read by path, and is compared with the contents of `file`. A mismatch may also mean that another
-        process wrote to the file between the two reads, so the path is then read again to rule that out.
+        The caller has just read `text` from that path. If `file` has different contents, either it was replaced, or
+        another process wrote to it between the two reads. The path is then read again to tell the two cases apart.
         """
         return text == file.read() or self._read_lock_file() not in (text, None)
 
     def _handle_lock_conflict(self, file: FileLock, text: str) -> None:
         """Resolve a conflict with another process that also holds the lock and has written `text` to the lock file.
 
-        Normally this process keeps the directory, and overwrites `text` with its own. Each lock holder writes a unique
-        text, so a series of different newcomers never displaces the process that came first.
+        Normally this process keeps the directory, and overwrites `text` with its own text. The other process then sees
+        the change and gives way. If the same text appears again, the other process has not given way, so this process
+        must. Each process writes a unique text, so several newcomers in a row are not mistaken for one that persists.
 
         Raises:
             DirectoryInUseError: If this process must give way, because it acquired the lock only recently, or because
@@ -754,9 +755,9 @@ def _first_line(text: str) -> str:
 def find_lock_holder(lock_file: str) -> str | None:
     """Return the description of the process that holds a lock file, or None if no holder is visible from this host.
 
-    The description is the file's first line. Whether the file is locked is read from `/proc/locks`. Only if that lists
-    no locks does this function probe by briefly taking the lock, because a probe can make a server of an earlier
-    release fail if it starts at the same moment.
+    The description is the file's first line. `/proc/locks` shows whether the file is locked. If `/proc/locks` lists no
+    locks at all, this function briefly takes the lock to test it. That test is a last resort, because it can make a
+    server of an earlier release fail if that server starts at the same moment.
 
     Raises:
         OSError: If the file exists but cannot be read.

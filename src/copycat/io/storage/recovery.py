@@ -2,23 +2,32 @@
 
 Segments are ordered by generation and first index. Each segment supersedes all older segments from its first index on,
 which leaves one sequence of active segments. Each segment was synced before the next was created, so only the last
-segment can have a torn write. An invalid record there counts as torn unless a header proves that it was durable. The
-proof is W, the highest `synced_index` in any header, including headers after the invalid record. Torn bytes are saved
-to another file, and the log continues without them in a new generation. If the invalid record was durable, it is lost,
-and the log is *faulty*: it ends before that record, reports the loss, and writes nothing until the leader resends the
-entries.
+segment can have a torn write.
 
-A fault survives restarts: segments that are created during the repair record it until `Log.clear_fault` is called.
+Every header has a `synced_index`, up to which the log was durable when the header was written. The highest such index,
+called W, decides what an invalid record in the last segment means. Headers after the invalid record count, too.
 
-A snapshot replaces the log up to the snapshot's last index. A log may therefore start after index 1, and corruption
-below that index is harmless if a later valid segment starts in time to continue the snapshot. The whole log is
-discarded, and continues from the snapshot alone, in three cases: there is no such segment, the log ends before the
-snapshot, or the log has another term at the snapshot's last index. This is not a fault if a crash alone explains it,
-because the snapshot came from a leader or covers entries that this disk had not synced. If there is corruption, it is a
-fault, because later entries may have been lost too.
+- A record after W is a torn write. Its bytes are saved to another file, and the log continues without them in a new
+  generation.
+- A record at or before W was durable and is lost. The log is then *faulty*: it ends before that record, reports the
+  loss, and writes nothing until the leader resends the entries.
 
-Two cases cannot be detected here: corruption in the very last batch looks like a torn write, and a missing last file
-goes unnoticed. The other members detect both.
+A fault survives restarts, because every new segment records the fault until `Log.clear_fault` is called.
+
+A snapshot replaces the log up to the snapshot's last index, so a log may start after index 1. Corruption below that
+index is harmless if a later valid segment starts early enough to continue the snapshot. In three cases, the whole log
+is discarded and restarts from the snapshot:
+
+- No valid segment starts early enough.
+- The log ends before the snapshot does.
+- The log has a different term at the snapshot's last index.
+
+A crash alone can cause these cases, if the snapshot came from a leader or covers entries that this disk had not synced.
+The log is then not faulty. If corruption was found as well, the log is faulty, because later entries may have been
+lost.
+
+Two kinds of loss cannot be detected here: corruption in the very last batch looks like a torn write, and a missing last
+file goes unnoticed. The other members detect both.
 
 Source: protocol §1.2, §1.3, §1.7; reliability §4 "Recovery table".
 """

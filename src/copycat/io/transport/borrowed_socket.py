@@ -39,8 +39,8 @@ class BorrowedSocket:
 
     Attributes:
         error: The error that has made the connection unusable, or None.
-        is_in_use: A function that returns whether a thread may still access the socket. The socket is not closed until
-            then.
+        is_in_use: A function that returns whether a thread may still access the socket. The socket stays open while
+            this function returns True.
 
     Raises:
         OSError: If the connection has no socket, the system has no epoll, or the process is out of file descriptors.

@@ -60,8 +60,8 @@ It is short compared with a session timeout, and long compared with an event-loo
 LOW_LATENCY_DELAY_TARGET_SECONDS = 0.025
 """The target queueing delay on a connection that carries small requests alongside a bulk transfer.
 
-Each small request waits about this long behind the data in flight, so it is lower than QUEUE_DELAY_TARGET_SECONDS. On a
-high-latency link, the target rises to a third of the link's base round-trip time.
+This target is lower than QUEUE_DELAY_TARGET_SECONDS, because each small request waits about this long behind the data
+in flight. On a high-latency link, the target rises to a third of the link's base round-trip time.
 """
 
 DRAIN_INTERVAL_ROUND_TRIPS, DRAIN_WINDOW_FRACTION = 10, 0.7

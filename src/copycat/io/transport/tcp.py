@@ -310,7 +310,7 @@ class TcpTransport(GroupedTransport, Buildable):
 
 
 NettyTransport = TcpTransport
-"""An alias of `TcpTransport`, under the name that the manual uses."""
+"""A second name for `TcpTransport`. It does not use Netty."""
 
 
 class TcpServer(GroupedServer):
