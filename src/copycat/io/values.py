@@ -454,8 +454,9 @@ class ValueEncoding:
     ) -> list[bytes]:
         """Preserve the unknown fields of a list's items, by matching each new item with a stored item.
 
-        An unchanged item is matched by value, even if it has moved. A changed item is matched by position, unless the
-        list has become shorter, because the item might then receive the fields of a different item.
+        An unchanged item is matched by value, even if it has moved. A changed item is matched by position. If the list
+        has become shorter, changed items are not matched at all, because they might receive the fields of a different
+        item.
         """
         if len(old_value) != len(old_parts) or are_all_scalars(old_value):
             return new_parts

@@ -591,7 +591,7 @@ class OsDirectoryLock:
 
     @property
     def is_confirmation_done(self) -> bool:
-        """Whether the wait for other processes to dispute the lock is over, so that `confirm` would not block."""
+        """Whether the period in which other processes may dispute this lock is over."""
         return self._confirmation_done.is_open
 
     def wait_until_undisputed(self) -> None:

@@ -77,7 +77,10 @@ WINDOW_BYTES_INITIAL = 64 << 10
 WINDOW_BYTES_MAX = 4 << 20
 
 PING_INTERVAL_BYTES_MIN, PING_INTERVAL_BYTES_MAX = 16 << 10, 64 << 10
-"""The bounds on the number of bytes between two flow-control pings, which is otherwise an eighth of the send window."""
+"""The minimum and maximum number of bytes between two flow-control pings.
+
+Within these bounds, a ping is sent after every eighth of the send window.
+"""
 
 WINDOW_IDLE_RESET_SECONDS = 1.0
 """The idle time after which the send window shrinks back to its initial size, as in TCP's slow start.

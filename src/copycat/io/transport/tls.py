@@ -320,8 +320,8 @@ def expires_soon(expires_at: int, now_ms: int) -> bool:
 def _reload_contexts(path: Path, before: TlsContexts | None) -> TlsContexts:
     """Load certificate files, and refuse them if they identify a different member or user than the previous files.
 
-    As at startup, the certificate of a member `c` also counts as valid for the id `c.2`, under which `c` may have
-    rejoined.
+    A removed member `c` may rejoin under the id `c.2`. The certificate of `c` is therefore also accepted for `c.2`, as
+    it is at startup.
     """
     found = load_tls_contexts(path)
     if before is None or before.principal is None or found.principal is None:
