@@ -64,10 +64,13 @@ class HeldTogether(AsyncScope, Generic[R]):
         await self._release_all(normalize_exit_error(error))
 
     def _proxy_for_body(self, is_caller: Callable[[], bool]) -> list[Grant]:
-        """Declare that the code holding these locks runs outside the entering task, and return the grants.
+        """Record that another thread runs the code that these locks protect, and return the held locks.
+
+        `copycat.blocking` needs this, because it acquires the locks in a background task on behalf of the user's
+        thread.
 
         Args:
-            is_caller: Returns whether the current call comes from that code, which may run in another thread.
+            is_caller: Returns whether it is being called from the protected code.
         """
         return [scope._proxy_for_body(is_caller) for scope in self._scopes]
 
@@ -181,7 +184,7 @@ def _acquire_and_record_request(
     acquire: Callable[[], LockRequestFuture],
     requests: list[tuple[LockRequester, LockRequestFuture]],
 ) -> LockRequestFuture:
-    """Send a scope's lock request with `acquire`, and append the request to `requests`."""
+    """Send a lock request by calling `acquire`, and append the lock's handle and the request to `requests`."""
     claim = acquire()
     requests.append((scope._requester, claim))
     return claim

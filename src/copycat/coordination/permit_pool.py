@@ -45,8 +45,9 @@ from copycat.resource.state import FlatRows, Row, Section
 TOKENS_PER_INDEX: Final = 1 << 16
 """The number of fencing tokens that are reserved for each log index.
 
-Tokens start at the log index times this number, and many requests may be granted at one index. The spacing keeps tokens
-increasing even if the resource is deleted and recreated just after such a burst of grants.
+The first grant at a log index gets the token `index * TOKENS_PER_INDEX`, and further grants at that index count up from
+there. Tokens therefore stay below those of the next index, and keep increasing even if the resource is deleted and
+recreated.
 """
 
 
@@ -75,11 +76,11 @@ class _GrantsBySession(dict[int, dict[RequestKey, PoolRequest]], Derived):
 class PoolMachine(WaitQueueMachine[PoolRequest]):
     """The base class of state machines that grant permits, keyed locks or queue items to several holders in order.
 
-    A subclass gives the type a name, and defines what the pool contains.
+    A subclass defines what is granted, and when a request can be satisfied.
 
     Attributes:
-        acquire_frees_memory: Whether acquiring leads to data being removed, as when a queue item is processed. Members
-            that are short of memory then still accept acquire commands.
+        acquire_frees_memory: Whether members that are short of memory still accept acquire commands. Set this if
+            acquiring leads to data being removed, as when a worker takes a queue item.
     """
 
     acquire_frees_memory: ClassVar[bool] = False
@@ -113,7 +114,11 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         return not self._wait_queue and self._can_satisfy_request(claim)
 
     def _take_from_pool(self, claim: PoolRequest) -> list[GrantField]:
-        """Allocate the permits, lock or item for a granted request, and return any extra values for its holder."""
+        """Allocate the permits, lock or item for a granted request.
+
+        Returns:
+            The values to send to the holder along with its fencing token, such as the contents of a queue item.
+        """
         raise NotImplementedError
 
     def _return_to_pool(self, claim: PoolRequest) -> None:
@@ -127,7 +132,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
 
     @found_sessions
     def close(self, session: Session) -> None:
-        """End the session's requests, and grant what they held to waiting requests at the same log index."""
+        """Remove an ended session's requests, and pass its permits, locks or items on to waiting requests at once."""
         self._remove_session_waiters(session)
         for claim in list(self._grants_by_session.get(session.id, {}).values()):
             self._end_grant(claim)
@@ -173,9 +178,12 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
         return True
 
     def _check_token(self, _commit: Commit, token: int) -> int | None:
-        """Return None if `token` is the fencing token of a current holder, or 0 to refuse the command that carries it.
+        """Check the fencing token of a command that may apply only while that token holds a grant.
 
         Any session may use the token, because a holder may pass it to another process.
+
+        Returns:
+            None to allow the command, if `token` belongs to a current holder. Otherwise 0, which refuses the command.
         """
         return None if token in self._grants_by_token else 0
 

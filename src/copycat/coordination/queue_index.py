@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 from copycat.resource import Derived, Executor
 
 STALE_HEAP_ENTRIES_ALLOWED: Final = 64
-"""The slack before a heap with stale entries is rebuilt: it may have twice its valid entries, plus this many."""
+"""A heap is rebuilt without its stale entries when its size exceeds twice the valid entries plus this number."""
 
 T = TypeVar("T", int, tuple[int, int])
 
@@ -27,10 +27,12 @@ class DeadItemIds(list[int], Derived):
 class ExpiringItems(Derived):
     """The ids of the ready items that have a time to live, grouped by the log time at which they expire.
 
-    An expired item stays in the queue until its timer fires, which may be much later if many items expire together.
-    Grouping lets a search for the next item skip all items with the same expiry time in one step. A search therefore
-    takes at most one step per elapsed millisecond of log time. This avoids a limit on the work per search, which would
-    make the result depend on earlier searches.
+    An expired item stays in the queue until its timer fires, which may be much later if many items expire together. A
+    search for the next item must skip such items.
+
+    With the grouping, a search skips all items with the same expiry time in one step, so it takes at most one step per
+    elapsed millisecond. The search thus needs no cap on its work. With a cap, its result would depend on how many items
+    earlier searches had skipped.
     """
 
     def __init__(self) -> None:

@@ -78,7 +78,7 @@ PAGE_BYTES_MAX: Final = 256 << 10
 """The total size of item values at which a page of a listing ends, unless it reaches PAGE_ITEMS_MAX items first."""
 
 STALE_HEAP_ENTRIES_ALLOWED: Final = 64
-"""The slack before removed ids are pruned from the ready heap: it may have two ids per item, plus this many."""
+"""The heap of ready item ids is pruned when its size exceeds twice the number of items plus this number."""
 
 EXPIRED_SKIPS_MAX: Final = 1000
 """The most expired items that one request for an item may skip, before version 5 of the state machine.
@@ -293,7 +293,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return True
 
     def _free_key_if_expired(self, key: bytes | None) -> None:
-        """Free a deduplication key if its item or its reservation has expired. Call this before putting an item."""
+        """Free a deduplication key if it is no longer in use. Call this before putting an item with that key.
+
+        The key is freed if its item has expired, or if the item is done and the time to keep the key has elapsed.
+        """
         if key is not None:
             self._item_metadata.free_key_if_reservation_ended(self._executor, key)
             holder = self._item_metadata.item_id_for_key(key)
@@ -330,7 +333,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._grant_waiting_requests()
 
     def _forget_id(self, key: bytes) -> None:
-        """Free the deduplication key of a completed item when its reservation ends. A timer calls this."""
+        """Free the deduplication key of a completed item, once the time to keep the key has elapsed.
+
+        A timer calls this.
+        """
         self._item_metadata.free_key(key)
 
     def _remove_expired(self, id_: int) -> None:
@@ -357,7 +363,11 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             self._make_ready(id_, expires_at)
 
     def _make_ready(self, id_: int, expires_at: int) -> None:
-        """Index an item as ready to be taken. `expires_at` is the log time of its expiry, or 0 for no expiry."""
+        """Add an item to the items that workers may take now.
+
+        Args:
+            expires_at: The log time at which the item expires, or 0 if it never does.
+        """
         if expires_at and self._executor.version >= 5:
             self._expiring_ids.add(id_, expires_at)
             return
@@ -473,9 +483,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return size
 
     def _start_lease(self, commit: Commit, token: int) -> bool:
-        """Start the lease timer of a held item, and return whether the session holds the item.
+        """Start the timer that limits how long a worker may hold an item. Return whether the session holds the item.
 
-        The worker sends this command when it receives the item, so the lease cannot expire before the worker has it.
+        The worker sends this command when it receives the item, so the time cannot run out while the item is still on
+        its way.
         """
         claim = self._grants_by_token.get(token)
         if claim is None or claim.session.id != commit.session.id:
@@ -568,10 +579,11 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return self._build_page(((claim.terms[2], claim.session.id) for claim in self._grants_by_token.values()), limit)
 
     def _build_page(self, found: Iterable[tuple[int, int]], limit: int) -> list[int | bytes]:
-        """Build a page of [id, value, attempts, age in ms, extra field] rows.
+        """Build a page of a listing of items, as flat rows of [id, value, attempts, age in ms, detail].
 
         Args:
-            found: The id of each item, and the extra field that ends its row.
+            found: The (id, detail) pair of each item. The detail is the remaining delay in ms of a waiting item, or the
+                session id of a held item.
         """
         page: list[int | bytes] = []
         size = 0
@@ -763,7 +775,10 @@ class ItemMetadataTable:
             self.schedule_expiry(executor, item_id)
 
     def item_id_for_key(self, key: bytes) -> int | None:
-        """Return the id of the item that owns `key`, 0 if a completed item still reserves it, or None if it is free."""
+        """Return the id of the item that has the deduplication key `key`, or None if the key is free.
+
+        The result is 0 if that item is done, but its key is still reserved.
+        """
         return 0 if key in self._reserved_keys else self._item_ids_by_key.get(key)
 
     def expires_at(self, item_id: int) -> int:
@@ -772,12 +787,18 @@ class ItemMetadataTable:
         return 0 if mark is None else mark.expires_at
 
     def is_expired(self, executor: Executor, item_id: int) -> bool:
-        """Return whether a waiting item has expired, but is not yet removed because many items expired together."""
+        """Return whether a waiting item has expired, but is not yet removed.
+
+        Removal lags behind when many items expire together.
+        """
         mark = self._by_item_id.get(item_id)
         return mark is not None and mark.timer != 0 and mark.expires_at <= executor.time
 
     def free_key_if_reservation_ended(self, executor: Executor, key: bytes) -> None:
-        """Free the key of a completed item if its reservation has ended, even if its timer has not fired yet."""
+        """Free a completed item's deduplication key if the time to keep it has elapsed.
+
+        This does not wait for the key's timer, which may fire late.
+        """
         timer = executor.timer(self._reserved_keys.get(key, 0))
         if timer is not None and timer.due <= executor.time:
             timer.cancel()
@@ -812,7 +833,10 @@ class ItemMetadataTable:
             self._by_item_id[item_id] = mark._replace(expires_at=0)
 
     def remove(self, executor: Executor, item_id: int, *, is_done: bool = False) -> None:
-        """Stop tracking a removed item. If the item is done, its deduplication key stays reserved for the set time."""
+        """Stop tracking a removed item.
+
+        If the item is done, its deduplication key stays reserved for the item's `keep_ms`.
+        """
         mark = self._by_item_id.pop(item_id, None)
         if mark is None:
             return

@@ -1,7 +1,7 @@
 """A publish-subscribe topic, in which all listeners receive each message once and in the same order.
 
-The state machine stores only the listeners. Messages are in the log, and in each session's event queue until its
-acknowledgement is in the log. The servers never decode them.
+The state machine stores only the listeners, and never decodes a message. It adds each message to the event queue of
+every listening session. The message stays there until the client's acknowledgement has been written to the log.
 
 Source: protocol §6, §7.1.
 """

@@ -57,10 +57,13 @@ RequestParameters = tuple[Any, ...]
 """The parameters of an acquire request, which depend on the resource: a lock's key, or a number of permits."""
 
 GrantField = int | bytes
-"""A field of a grant: its fencing token, or a detail of the granted queue item."""
+"""A value that is sent to the holder when its request is granted: the fencing token, or a field of a queue item."""
 
 AcquireResult = int | list[Any]
-"""The result of ACQUIRE: WAITING, REFUSED, a lock's fencing token, or `[token, *details]` for a grant from a pool."""
+"""The result of an ACQUIRE command: WAITING, REFUSED, or the grant.
+
+A lock or an election grants a fencing token. Resources with several holders grant `[token, *details]`.
+"""
 
 RequestListing = list[Any]
 """The result of LIST_REQUESTS: `[number of holders, number of waiters, rows of holders, rows of waiters]`."""
@@ -86,14 +89,14 @@ C = TypeVar("C", bound=AcquireRequest)
 
 
 class _WaitersBySession(dict[int, dict[RequestKey, None]], Derived):
-    """The keys of each session id's waiting requests, in queue order."""
+    """Maps a session id to the keys of that session's waiting requests, in queue order."""
 
 
 class _RequestTimes(dict[RequestKey, int], Derived):
     """The log time at which each request started to wait, or was granted.
 
-    Only the LIST_REQUESTS query reads these times. Older versions of the state machine omit them from snapshots, so
-    members that run such a version may disagree about them.
+    Only the LIST_REQUESTS query reads these times. Older versions of the state machine omit the times from snapshots,
+    so a member that was restored from such a snapshot lacks some times that other members have.
     """
 
 
@@ -125,7 +128,10 @@ class WaitQueueMachine(StateMachine, Generic[C]):
         return section("ages", iter_parts((*key, since) for key, since in self._executor.copy(known)))
 
     def _restore_request_times(self, parts: list[FlatRows]) -> None:
-        """Load the request times from a snapshot, replacing the provisional times of the restored requests."""
+        """Load from a snapshot the log time at which each request started to wait, or was granted.
+
+        Call this after restoring the requests, which sets their times to the current time.
+        """
         self._request_times = _RequestTimes((row[:3], row[3]) for part in parts for row in rows(part, 4))
 
     def _holders(self) -> Mapping[int, C]:
@@ -135,11 +141,13 @@ class WaitQueueMachine(StateMachine, Generic[C]):
     def _list_requests(self, _commit: Commit, limit: int) -> RequestListing:
         """Return the number of holders, the number of waiters, and up to `limit` rows for each group.
 
-        A row is [session id, instance, age in ms, token], and a waiter's token is 0.
+        A row is [session id, handle instance, age in ms, fencing token]. A waiter's token is 0.
 
-        Older versions of the state machine omit ages from snapshots, so a request that was loaded from such a snapshot
-        has the age UNKNOWN_AGE. After the upgrade to a version that stores ages, all members report UNKNOWN_AGE for
-        earlier requests.
+        The age is UNKNOWN_AGE in two cases:
+
+        - The request was loaded from a snapshot of an older state machine version, which did not store ages.
+        - The request predates the upgrade to a version that stores ages. The upgrade discards all ages, so that the
+          members agree.
         """
         now, since, limit = self._executor.time, self._request_times, min(limit, LISTED_REQUESTS_MAX)
 
@@ -283,10 +291,13 @@ class ExclusiveLockMachine(WaitQueueMachine[AcquireRequest]):
         return True
 
     def _check_token(self, commit: Commit, token: int) -> int | None:
-        """Return None if `token` is the holder's fencing token, so that the command that carries it may run.
+        """Check the fencing token of a command that may apply only while that token holds the lock.
 
-        Otherwise return the current holder's token, or 0, which refuses the command. Any session may use the token,
-        because a holder may pass it to another process.
+        Any session may use the token, because a holder may pass it to another process.
+
+        Returns:
+            None to allow the command, if `token` is the holder's token. Any other result refuses the command: it is the
+            current holder's token, or 0 if the lock is free.
         """
         current = self._holder_token(commit)
         return None if current and token == current else current

@@ -36,13 +36,16 @@ from copycat.raft.protocol.state_machine import GAP, Commit, Derived, Executor, 
 T = TypeVar("T")
 
 Row = tuple[Any, ...]
-"""The fields of one record, such as a key, a value and a version. The record's owner defines their order and types."""
+"""The fields of one record in a snapshot or a page of results, such as (key, value, version).
+
+Each state machine defines the order and the types of its fields.
+"""
 
 FlatRows = list[Any]
 """Rows of equal width, concatenated into one list, as in a snapshot part or a page of results. `rows` splits it."""
 
 Section = tuple[str, FlatRows]
-"""A snapshot part, tagged with the name of the section that it belongs to."""
+"""One chunk of a snapshot, as (section name, flat list of rows). A large section consists of many chunks."""
 
 PART_BYTES: Final = 16 << 10
 """The target size of a snapshot part.
@@ -133,7 +136,7 @@ def decode_number(value: bytes) -> int:
 
 
 LATEST_INDEX: Final = -1
-"""A special value of `after` that requests the latest log index instead of a page of changes."""
+"""A special log index. Given this index, a query for changes returns the latest log index instead of changes."""
 
 HISTORY_CHANGES_MAX: Final = 10_000
 HISTORY_BYTES_MAX: Final = 8 << 20
@@ -158,24 +161,28 @@ ChangePage = list[Any]
 """A page of changes as it is sent: `[last index covered, whether more changes follow, *fields of each Change]`."""
 
 ChangesResult = ChangePage | int | None
-"""The result of a query for changes: a page, the latest log index for LATEST_INDEX, or None if changes were lost."""
+"""The result of a query for changes.
+
+It is normally a page of changes. It is the latest log index if the query passed LATEST_INDEX, and None if the requested
+changes have been discarded.
+"""
 
 
 class ChangeHistory:
     """The recent changes of a state machine, retained on the servers so that watchers miss none.
 
-    Events only announce that there are new changes, and clients then query this history for them. A client that was
-    disconnected or is slow therefore catches up with the same queries as any other client. Unread changes never fill a
-    session's event queue, which could end the session.
+    Watchers are only notified that there are new changes, and then query this history. A slow or disconnected client
+    thus catches up with the same queries as any other client. And unread changes never fill a session's event queue,
+    which could end the session.
 
-    The history contains exactly the changes after the log index `start`. The changes at one index are retained or
-    discarded together.
+    The changes at one log index are retained or discarded together.
 
-    Args:
-        was_recently_watched: The initial value of `was_recently_watched`, which the owner sets when a watch starts, and
-            clears periodically.
+    Attributes:
+        start: The history contains exactly the changes after this log index.
+        was_recently_watched: A flag for the state machine, which sets it when a watch starts and clears it
+            periodically. The constructor's `is_requested` is its initial value.
         trims_automatically: Whether changes beyond HISTORY_CHANGES_MAX and HISTORY_BYTES_MAX are discarded
-            automatically. If not, the owner calls `discard_through`.
+            automatically. If not, the state machine calls `discard_through`. The constructor's `is_limited` sets this.
     """
 
     def __init__(self, start: int, is_requested: bool = True, *, is_limited: bool = True) -> None:
@@ -254,9 +261,10 @@ class ChangeHistory:
         return page
 
     def snapshot(self) -> Iterator[Section]:
-        """Return the history as snapshot parts.
+        """Return the history as two snapshot sections.
 
-        The part named "history" has the arguments for the constructor. Pass the parts named "changes" to `restore`.
+        The section "history" contains the arguments with which to construct the history again. The section "changes"
+        contains the changes, which `restore` loads.
         """
         return chain(
             section("history", [[self.start, self.was_recently_watched]]),
@@ -285,7 +293,10 @@ HandleId = tuple[int, int]  # session id, instance
 
 
 class _TopicsBySession(dict[int, dict[tuple[Hashable, int], None]], Derived):
-    """A reverse index of `Audience.by_topic`: each session id's (topic, instance) pairs, in arbitrary order."""
+    """Maps a session id to the (topic, handle instance) pairs for which that session has registered listeners.
+
+    This is the reverse of `Audience.by_topic`. The pairs are in arbitrary order.
+    """
 
 
 class Audience(StatePart):
@@ -344,7 +355,9 @@ class Audience(StatePart):
         return len(handles)
 
     def miss(self, executor: Executor) -> bool:
-        """Tell each listening handle that it has missed events, instead of sending it a very large number of them.
+        """Tell every listening handle that it has missed events.
+
+        Use this instead of publishing a very large number of events.
 
         Returns:
             Whether the notification was sent. Nothing is sent if any listening client is too old to support it.
