@@ -1,11 +1,12 @@
 """The faults of a simulated cluster, each with a function that draws its arguments and one that injects it.
 
-All faults are survivable. Faults that destroy a disk (`loses_disk`) and permanent faults (`for-good`) leave a quorum of
-healthy members. The table also includes joins, removals, promotions, demotions, leadership transfers and upgrades.
-These are not failures, but they can happen during one.
+A cluster can survive every fault here: even a destroyed disk or a permanent fault leaves a quorum of healthy members.
 
-Real processes, and processes that share a directory, reuse many of these faults and add a few of their own. See
-`chaos.faults` and `shared.run`.
+`FAULTS` also lists joins, removals, promotions, demotions, leadership transfers and upgrades. These are not failures,
+but they can coincide with a failure.
+
+Tests with real processes, and with processes that share a directory, reuse many of these faults and add a few of their
+own. See `chaos.faults` and `shared.run`.
 """
 
 from collections.abc import Awaitable, Callable
@@ -111,7 +112,10 @@ def _draw_bridged_partition(picker: FaultArgumentPicker[FaultTarget]) -> Argumen
 
 
 def _draw_leader_partition(picker: FaultArgumentPicker[FaultTarget]) -> dict[str, tuple[str, ...]] | None:
-    """Draw a partition that separates one member, usually the leader, and some or all clients from the other hosts."""
+    """Draw the two sides of a partition.
+
+    One side has a single member, usually the leader, and some or all clients. The other side has all remaining hosts.
+    """
     names = picker.cluster.there()
     clients = picker.cluster.living_clients()
     if len(names) < 3:
@@ -165,8 +169,8 @@ def _reconnect_old_leader(
 def _draw_leader_stall(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw random arguments for `_stall_leader`, or return None if a member is already paused.
 
-    The other members must be running, so that they can elect a new leader. If the leader's clients get to reach the
-    other members (`visit` is not 0), the pause is made long enough for their sessions to expire.
+    The other members must be running, so that they can elect a new leader. If `visit` is not 0, the leader gets a
+    longer pause, so that the sessions of its clients expire.
     """
     if any(node.host is not None and node.host.is_paused for node in picker.cluster.nodes.values()):
         return None
@@ -195,16 +199,17 @@ def _stall_leader(
 ) -> None:
     """Pause a leader until it is deposed, and then let clients reach it before it notices.
 
-    First the leader's disk is slowed, and its link to one member is cut. Then it is paused, and partitioned together
-    with some clients. When it resumes, a different set of clients is on its side.
+    1. The leader's disk is slowed, and its link to one member is cut.
+    2. The leader is paused, and partitioned together with some clients.
+    3. The leader stays paused while those clients reach the other members, where they may open new sessions.
+    4. The leader resumes, and only a new selection of clients can reach it.
 
     Args:
-        turned: The hosts on the leader's side after it resumes.
+        turned: The hosts on the leader's side in step 4.
         disk: The maximum duration of each disk job, in seconds. 0 leaves the disk at normal speed.
-        asleep: How long the leader is paused and partitioned, in seconds.
-        visit: How many more seconds the leader stays paused while its clients can reach the other members, where they
-            may open sessions that it does not know.
-        awake: How long the leader stays partitioned after it resumes, in seconds.
+        asleep: The duration of step 2, in seconds.
+        visit: The duration of step 3, in seconds.
+        awake: The duration of step 4, in seconds.
     """
     leader = side[0]
     everywhere = (*side, *other)
@@ -301,7 +306,7 @@ def _wipe(cluster: SimulatedCluster, member: str) -> None:
 
 
 def _draw_delayed_snapshot(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
-    """Draw a follower to partition, for long enough that the other members can take two snapshots."""
+    """Draw a follower to partition, and a duration in which the other members can take two snapshots."""
     leader = picker.cluster.leader()
     names = [name for name in picker.cluster.there() if name != leader]
     if len(names) < 2:
@@ -376,13 +381,13 @@ def _lose_acknowledged_data(
     """Make members lose data that they have acknowledged, and then restart them normally.
 
     Args:
-        kind: "copy" rolls each data directory back to its current contents, "last" corrupts the last record of each
-            log, and "new" erases the directories.
+        kind: How the data is lost. "copy" backs up each data directory now, and restores that backup after `age`
+            seconds. "last" corrupts the last record of each log. "new" erases the directories.
         age: The delay before the data is lost, in seconds.
         down: The minimum delay before the restart, in seconds. The restart also waits until the other members are
             reachable, so that they can detect the loss.
-        strike: The delay from the restart until the leader crashes, in seconds. A member that has been partitioned
-            since the fault began returns at that moment. 0 disables this step.
+        strike: If not 0, the leader crashes this many seconds after the restart. In that case, one other follower is
+            partitioned from now until the crash.
     """
     leader = cluster.leader()
     nodes = cluster.nodes
@@ -534,8 +539,8 @@ def _transfer_leadership(cluster: SimulatedCluster, member: str, cut: float) -> 
     """Request a leadership transfer to `member`.
 
     Args:
-        cut: How long the old leader is partitioned from the other members once one of them campaigns, in seconds.
-            Clients can still reach it.
+        cut: If not 0, the old leader is partitioned from the other members for this many seconds, as soon as the
+            election starts. Clients can still reach the old leader.
     """
     leader = cluster.leader()
     until = cluster.now + TRANSFER_WAIT_SECONDS
@@ -553,7 +558,11 @@ def _transfer_leadership(cluster: SimulatedCluster, member: str, cut: float) -> 
 
 
 def _draw_unsafe_change(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
-    """Draw members to take down, and a removal or demotion that would leave the live voters without a quorum."""
+    """Draw arguments for a membership change that the cluster must refuse.
+
+    The arguments name the members to crash first, and a live voter whose removal or demotion would then lose the
+    quorum.
+    """
     membership = picker.cluster.membership
     rng = picker.rng
     voters = [member.id for member in membership.voters]
@@ -630,10 +639,12 @@ def _transfer_to_unresponsive_member(cluster: SimulatedCluster, member: str, kin
 
 
 def _draw_upgrade(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
-    """Draw a member to upgrade.
+    """Draw a member to upgrade, from the first of these groups that is not empty.
 
-    Voters on an earlier release are preferred. Next come other members on an earlier release, then members that were
-    upgraded with `level_max=1`, and then any member.
+    1. Voters on an earlier release.
+    2. Other members on an earlier release.
+    3. Members that were upgraded with `level_max=1`.
+    4. All members.
     """
     releases = picker.cluster.releases
     hindered = picker.cluster.hindrances.members
@@ -662,7 +673,10 @@ def _upgrade(cluster: SimulatedCluster, member: str, kind: str) -> None:
 
 
 def _erase_directory_during_bootstrap(cluster: SimulatedCluster, member: str) -> EndFaultCallback | None:
-    """Erase a member's data directory during bootstrap, when that is harmless. Do nothing once the cluster exists."""
+    """Erase a member's data directory if the cluster has not completed its bootstrap. Otherwise do nothing.
+
+    Before the bootstrap is complete, the loss of a directory is harmless.
+    """
     if cluster.membership.is_bootstrapped:
         return None
     cluster.renew(member)
@@ -670,7 +684,10 @@ def _erase_directory_during_bootstrap(cluster: SimulatedCluster, member: str) ->
 
 
 def _draw_minority(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
-    """Draw a minority of the voters, either one or as many as possible, whose loss leaves a healthy quorum."""
+    """Draw voters that can fail permanently and still leave a healthy quorum, or return None.
+
+    The result is either a single voter or the largest possible minority.
+    """
     voters = [member.id for member in picker.cluster.membership.voters]
     most = (len(voters) - 1) // 2
     if not most:

@@ -36,7 +36,10 @@ Node = int | tuple[Hashable]
 
 @dataclass(slots=True)
 class _Message:
-    """The progress of the `publish` operation of one message. The `_at` fields are positions in the history."""
+    """The progress of the `publish` operation of one message.
+
+    `invoked_at` and `acknowledged_at` are positions in the history's list of events.
+    """
 
     invoked_at: int
     acknowledged_at: int | None = None
@@ -175,10 +178,14 @@ class _TopicChecker:
     def _build_happens_before_graph(self) -> dict[Node, set[Node]]:
         """Return the happens-before graph, as a mapping from each node to its direct predecessors.
 
-        The nodes are messages and positions in the history. Each position precedes the next position. A message comes
-        after the invocation of its `publish`. A message comes before its acknowledgement, before each of its
-        deliveries, and before the next message that the same listener received. The messages have a valid total order
-        unless the graph has a cycle.
+        A node is either a message or the position of an event in the history. The edges are:
+
+        - Each position precedes the next position.
+        - The invocation of a `publish` precedes its message.
+        - A message precedes its acknowledgement and each of its deliveries.
+        - A message precedes the next message that the same listener received.
+
+        A cycle means that no single order of the messages explains the history.
         """
         graph: dict[Node, set[Node]] = {}
         for value, message in self._messages.items():
@@ -216,9 +223,10 @@ RETRY_SECONDS = 0.2
 
 
 class ListenerRecorder:
-    """Records a listener in a history: `listen`, then a `receive` for each value, and finally `close`.
+    """Records the life of one subscription in a history.
 
-    Values that arrive before `listen` has completed are buffered, and recorded after it.
+    The recorded operations are `listen`, then one `receive` for each value, and finally `close`. Values that arrive
+    before `listen` has completed are buffered until it completes.
     """
 
     def __init__(self, recorder: Recorder, path: str) -> None:
@@ -227,7 +235,9 @@ class ListenerRecorder:
         self._is_open = self._is_closed = False
 
     async def open(self, listen: Callable[[], Awaitable[R]], *, result: "Callable[[R], JsonValue] | None" = None) -> R:
-        """Call and record `listen`, retrying on CopycatError until it succeeds, and return its result.
+        """Subscribe by awaiting `listen()`, retrying on CopycatError, and return the result.
+
+        Each attempt is recorded in the history as a "listen" operation.
 
         Args:
             result: A function that converts the result before it is recorded, as for `Caller.record`.
@@ -241,7 +251,10 @@ class ListenerRecorder:
     async def try_open(
         self, listen: Callable[[], Awaitable[R]], *, result: "Callable[[R], JsonValue] | None" = None
     ) -> R:
-        """Call and record `listen` once, and return its result. Its exceptions propagate."""
+        """Subscribe by awaiting `listen()` once, and return the result or raise its exception.
+
+        The attempt is recorded in the history as a "listen" operation.
+        """
         answer = await self._caller.record("listen", listen, result=result)
         self._is_open = True
         waiting, self._values_received_before_open = self._values_received_before_open, []
@@ -261,7 +274,7 @@ class ListenerRecorder:
             self._values_received_before_open.append(value)
 
     def close(self) -> None:
-        """Record that the listener need not receive any further values."""
+        """Record the end of the subscription, so that the checker expects no further deliveries."""
         if self._is_open and not self._is_closed:
             self._caller.invoke("close")
         self._is_closed = True

@@ -146,9 +146,9 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """A chronological sequence of events, with the metadata from the file's header in `facts`.
+    """A chronological sequence of events, returned by `read` or by a Recorder.
 
-    Get a history from `read` or from a Recorder.
+    `facts` contains the metadata from the header line of the history file.
     """
 
     events: tuple[Event, ...]

@@ -6,15 +6,20 @@ completion.
     verdict = check(read("run.jsonl"), MapModel())
     assert verdict, verdict.explanation
 
-A depth-first search orders the operations one at a time. The next operation must have been invoked before the earliest
-completion among the remaining operations. The search tries each candidate that the model allows, and backtracks at a
-dead end. It memoizes the set of ordered operations, as a bitmask, together with the resulting state, because reaching
-the same pair in another order would fail again.
+A depth-first search orders the operations one at a time. An operation may come next only if it was invoked before any
+remaining operation completed. The search tries each such operation that the model allows, and backtracks at a dead end.
+It remembers each visited pair of (set of ordered operations, model state), and never explores a pair twice.
 
-Independent parts, such as the keys of a map, are checked separately, which is equivalent and much faster. Operations
-with an unknown outcome are expensive, because they remain candidates until the end. They are dropped if they only read.
-Otherwise they are tried last, only the first of several equal ones is tried, and they are skipped if the same state was
-reached with a subset of them.
+Independent parts of a resource, such as the keys of a map, are checked separately. That gives the same verdict, and is
+much faster.
+
+An operation with an unknown outcome is expensive, because it may take effect at any later point. Four rules limit the
+cost of these operations:
+
+- Reads are dropped.
+- The others are tried after all completed candidates.
+- Of several identical operations, only the first is tried.
+- A branch is skipped if the same state was already reached with a subset of these operations.
 
 The problem is hard in general, so the number of search steps is limited. If the limit is reached, the verdict is
 UNKNOWN, which does not count as a pass.
@@ -128,15 +133,17 @@ class Conclusion(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure(Generic[S]):
-    """A counterexample: the point at which one part of a history cannot be linearized any further.
+    """A counterexample that shows why the operations on one resource or key are not linearizable.
+
+    It consists of the best valid ordering that the search found, and the operations that cannot follow that ordering.
 
     Attributes:
-        part: The resource, and the key or WHOLE.
-        order: The valid order that gets furthest. No valid order contains both `stuck[0]` and all operations that
-            completed before it.
+        part: A (resource path, key) pair. The key is WHOLE if all keys were checked together.
+        order: The valid sequence of operations that covers the history up to the latest point in time.
         state: The model's state after `order`.
-        stuck: The candidates that cannot come next, in order of completion.
-        total: The number of operations in this part.
+        stuck: The operations that would have to follow `order` but cannot, sorted by completion. No valid sequence
+            contains both `stuck[0]` and all operations that completed before it.
+        total: The number of operations on this resource or key.
         reasons: For each operation in `stuck`, the reason why it cannot come next.
         described: The model's description of `state`.
     """
@@ -244,12 +251,13 @@ def _partition_operations(operations: list[Operation], model: Model[S]) -> dict[
 
 
 class _Search(Generic[S]):
-    """A depth-first search for a linearization of `operations`, which must be sorted by invocation.
+    """A depth-first search for a valid sequential order of `operations`, which must be sorted by invocation.
 
-    Completed operations are numbered, and those not yet ordered form a doubly linked list. Three local variables of
-    `run` record which operations have been ordered. All completed operations with a number below `low` are ordered. Bit
-    `n` of `mask` is set if operation `low + n` is ordered. `extra` is a separate bitmask for the operations with an
-    unknown outcome.
+    Each operation is identified by a number. Completed operations are numbered from 0 in order of invocation, and
+    operations with an unknown outcome get the numbers after those.
+
+    The completed operations that are not yet ordered form a doubly linked list, so that backtracking can cheaply put an
+    operation back.
     """
 
     def __init__(self, operations: list[Operation], model: Model[S], steps_max: int) -> None:
@@ -269,7 +277,14 @@ class _Search(Generic[S]):
         self._best_dead_end: tuple[S, PartialOrderChain, list[int]]
 
     def run(self) -> Conclusion:
-        """Run the search, and count its steps in `steps`."""
+        """Run the search, and count its steps in `steps`.
+
+        Three local variables record which operations have been ordered:
+
+        - `ordered_prefix_length`: All completed operations with a lower number are ordered.
+        - `ordered_mask`: Bit `n` is set if completed operation `ordered_prefix_length + n` is ordered.
+        - `unknown_mask`: Bit `n` is set if the `n`-th operation with an unknown outcome is ordered.
+        """
         step = self._model.step
         known = self._completed_operations
         unknown = self._indeterminate_operations
@@ -322,9 +337,10 @@ class _Search(Generic[S]):
         return Conclusion.LINEARIZABLE
 
     def _next_candidates(self, extra: int) -> list[int]:
-        """Return the numbers of the operations that may be ordered next, with those of unknown outcome last.
+        """Return the numbers of the operations that may come next in the order.
 
-        An operation is a candidate only if no other unordered operation completed before it was invoked.
+        An operation may come next only if it was invoked before any remaining operation completed. Operations with an
+        unknown outcome are listed last.
         """
         known = self._completed_operations
         moves = []
@@ -354,9 +370,10 @@ class _Search(Generic[S]):
         self._next_links[self._previous_links[move]] = self._previous_links[self._next_links[move]] = move
 
     def _record_dead_end(self, state: S, extra: int, line: PartialOrderChain, length: int) -> None:
-        """Record the current partial order, which cannot be extended, if it is the best so far.
+        """Save the current dead end for the failure report, if the search has not come this far before.
 
-        The best order is the one that reaches furthest into the history. Among equals, the longest order wins.
+        Progress is measured by the earliest completion among the remaining operations: later is better. Ties go to the
+        dead end with more ordered operations.
         """
         moves = self._next_candidates(extra)
         end = min(self._completion_positions[move] for move in moves if move < len(self._completed_operations))
@@ -390,10 +407,10 @@ class _Search(Generic[S]):
 
 
 def _find_previous_identical(operations: list[Operation]) -> list[int | None]:
-    """Return, for each operation, the index of the nearest earlier operation with the same name, key and argument.
+    """Return, for each operation, the index of its nearest earlier duplicate, or None if it has none.
 
-    The index is None if there is no such operation. All `operations` have an unknown outcome, so the search can always
-    use the earlier operation in place of the later one.
+    Duplicates have the same name, key and argument. All `operations` have an unknown outcome, so duplicates are
+    interchangeable, and the search needs to try only the earliest unused one.
     """
     last: dict[Hashable, int] = {}
     twins = []

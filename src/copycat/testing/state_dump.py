@@ -216,7 +216,8 @@ def _instance_attributes(value: Any) -> list[tuple[str, Any]] | None:
 def _class_defaults(cls: type) -> dict[str, int | float | str | bytes | None]:
     """Return the scalar class attributes of a state machine class, or an empty dict for any other class.
 
-    These attributes are part of an instance's state, but are missing from its `__dict__` until they are assigned.
+    A class attribute such as `count = 0` is the default for part of an instance's state. A dump must include it,
+    although it appears in the instance's `__dict__` only after an assignment.
     """
     if not issubclass(cls, StateMachine):
         return {}

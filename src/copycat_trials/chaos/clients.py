@@ -40,7 +40,7 @@ STOP_COMMAND = "rest"
 STOPPED_REPLY = "resting"
 
 PROCESS_NUMBER_STEP = 1000  # between the history process numbers of one client process
-LOCK_CHECK_INTERVAL_SECONDS = 0.05  # short, because eras are short
+LOCK_CHECK_INTERVAL_SECONDS = 0.05  # short, because clients soon switch to a new lock
 POLL_SECONDS = 0.05
 
 READERS_PER_SERVER = 3  # clients that only send SERIALIZABLE reads to one server
@@ -48,9 +48,9 @@ READ_INTERVAL_SECONDS = 2.0  # the mean interval between one reader's requests
 READER_SESSION_TIMEOUT_SECONDS = 30.0
 """The session timeout of the clients that read from a single server.
 
-These clients exist to catch a stale response from a server that resumes after a pause. But a client abandons its
-connection if a request or keep-alive is unanswered for a second. A long session timeout needs few keep-alives, which
-makes it more likely that the connection outlasts the pause.
+These clients try to catch a server that sends a stale response right after a pause, so their connections must survive
+the pause. A client drops its connection if a request or keep-alive is unanswered for a second. A long timeout makes
+keep-alives rare, so a keep-alive is less likely to fall within the pause.
 """
 
 R = TypeVar("R")

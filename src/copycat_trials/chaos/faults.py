@@ -204,7 +204,10 @@ class ProcessFaultTarget:
     # -- links -------------------------------------------------------------------------------------------------------
 
     def link_directions(self, some: Iterable[str], others: Iterable[str]) -> Iterator[LinkDirection]:
-        """Yield each (link, direction) that carries data from `some` to `others`, whichever side connected."""
+        """Yield a (proxy, direction) pair for each path by which data flows from hosts in `some` to hosts in `others`.
+
+        This includes the return direction of connections that the hosts in `others` opened.
+        """
         some = list(some)
         others = list(others)
         yield from ((link, Direction.FORWARD) for link in self._servers.links_between(some, others))

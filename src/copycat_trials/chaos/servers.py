@@ -165,12 +165,12 @@ class ChaosServers(LocalCluster):
             self._processes[name].send_signal(number)
 
     def expect_disk_exit(self, name: str, *, is_over: bool = False) -> None:
-        """Record the start or end of a disk fault, so that the server's exit is not reported as unexpected.
+        """Record the start or end of a disk fault, which permits the server to exit.
 
-        An exit is still accepted after the fault has ended, because a paused or slow server may react late.
+        The permission outlasts the fault, because a paused or slow server may notice the disk error late.
 
         Args:
-            is_over: Whether the fault has ended rather than started.
+            is_over: True at the end of the fault, and False at its start.
         """
         self.disk_fault_counts[name] += -1 if is_over else 1
         if name in self._processes:

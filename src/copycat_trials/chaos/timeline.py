@@ -54,7 +54,7 @@ class OperationSpan:
     """The time span of one client operation, in nanoseconds.
 
     Attributes:
-        client_slot: The slot of the client.
+        client_slot: The index of the client, from 0. A restarted client keeps its index.
         resource_type: The resource type, which determines the row.
     """
 
@@ -88,7 +88,7 @@ def build_timeline(history: History, slots: Mapping[int, int]) -> Timeline:
     """Extract the timeline's data from a history.
 
     Args:
-        slots: The slot of each client process, by its start number.
+        slots: Maps each client process's `start_number` to the index of the client that the process ran.
     """
     times = [event.time for event in history.events if event.process != NEMESIS] or [0, 1]
     begins = times[0]

@@ -80,7 +80,10 @@ KNOBS: Final = {
 }
 
 KNOB_LOWERING_PROBABILITIES: Final = (0.0, 0.4, 0.8, 1.0)
-"""The candidates for the probability that a simulation lowers any given limit. Each seed picks one candidate."""
+"""The possible values for the probability with which a simulation lowers each of the limits in KNOBS.
+
+Each simulation picks one value, and uses it for all limits.
+"""
 
 BIAS_TO_MINIMUM_EXPONENT: Final = 4
 """The exponent that biases a randomly lowered limit towards its minimum.

@@ -219,8 +219,8 @@ async def _bootstrap_with_faults(
 def _schedule_rolling_upgrade(cluster: SimulatedCluster, nemesis: Nemesis, settings: Settings, seconds: float) -> None:
     """Schedule a rolling upgrade at random times, and one promotion or demotion of a member.
 
-    The number of upgrades may be one less or one more than the number of members. With one less, a member stays on the
-    earlier release. With one more, a member that was upgraded with `level_max=1` may have that limit removed.
+    A cluster of n members gets n - 1, n or n + 1 upgrades. With n - 1, one member stays on the earlier release. With n
+    + 1, the extra upgrade can lift the `level_max=1` limit that an earlier upgrade set.
     """
     rng = cluster.streams["upgrade"]
     length = settings.fault_length
@@ -366,10 +366,10 @@ async def check_recovery(cluster: SimulatedCluster, workload: WorkloadRunner, se
 
 
 async def _finish_upgrade(cluster: SimulatedCluster, settings: Settings) -> None:
-    """Upgrade the remaining members, and check when feature levels rise.
+    """Upgrade the remaining members, and check that the feature levels rise only afterwards.
 
-    No level may rise before the upgrade is complete, however long the cluster is stable. Afterwards the levels must
-    rise, unless a member is missing (invariant 34).
+    The function first waits, to give the cluster a chance to raise a level too early. After the last upgrade, the
+    levels must rise, unless a member is permanently down (invariant 34).
     """
     if cluster.releases.behind:
         await asyncio.sleep(2 * settings.upgrade + 1)
@@ -398,7 +398,7 @@ async def finish_and_check(cluster: SimulatedCluster, workload: WorkloadRunner, 
 
 
 async def _read_final_state(cluster: SimulatedCluster, workload: WorkloadRunner) -> None:
-    """Send the final messages, and read the final state of all resources through a new client."""
+    """Send each workload's end-of-run message, and read the final state of all resources through a new client."""
     client = await cluster.client(FINAL_READER_CLIENT_NAME)
     try:
         await cluster.run_on(FINAL_READER_CLIENT_NAME, workload.send_final_messages(client))
@@ -415,14 +415,14 @@ SHORT_PAUSE_SECONDS = 0.2
 WRITE_TIMEOUT_SECONDS = 12.0
 """The timeout of a write in the final liveness checks.
 
-It allows for several elections, or for a few megabytes on a slow link, but is far shorter than the client lives.
+It is long enough for several elections, or for a few megabytes on a slow link.
 """
 
 LEADER_TO_FOLLOWER_LOG_RATIO_MAX = 3
 LEADER_LOG_SLACK_BYTES = 64 << 10
-"""The number of bytes by which a leader's log may exceed its normal limit, for followers that are catching up.
+"""The constant term in the limit on the size of a leader's log, which allows for followers that are catching up.
 
-The normal limit is LEADER_TO_FOLLOWER_LOG_RATIO_MAX times the log size of a healthy follower.
+The limit is LEADER_TO_FOLLOWER_LOG_RATIO_MAX times the log size of a healthy follower, plus this many bytes.
 """
 
 

@@ -12,18 +12,18 @@ from copycat_trials.workload.workload import STANDARD_WORKLOADS, WORKLOADS
 
 DUAL_LEADER_FAULTS = ("refusing-partition", "old-leader")
 DUAL_LEADER_FRACTION = 0.2
-"""The fraction of seeds that use only the faults that make two members believe they are the leader.
+"""The fraction of seeds that are dedicated to split brain, in which two members both believe that they lead.
 
-In a mix with other faults, that situation rarely arises.
+These seeds use only DUAL_LEADER_FAULTS, because a mix with other faults rarely produces that situation.
 """
 
 LEADER_STALL_FAULTS = ("standstill",)
 DATA_LOSS_FAULTS = ("forget", "forget", "forget", "join", "remove", "reinforce")
 LEADER_STALL_FRACTION, DATA_LOSS_FRACTION = 0.08, 0.12
-"""The fraction of seeds whose only faults are leader stalls, and the fraction that concentrate on data loss.
+"""The fractions of seeds that are dedicated to paused leaders and to data loss, respectively.
 
-Both need dedicated seeds. A stall is a useful test only if clients hold locks. Data loss can be detected only by
-members that are reachable and have not restarted, which other faults would prevent.
+A paused leader is a useful test only if clients hold locks, so those seeds run lock workloads. Data loss can be
+detected only by members that are reachable and have not restarted, so those seeds omit other crashes and partitions.
 """
 
 MEMBERSHIP_CHANGE_FAULTS = (
@@ -47,7 +47,10 @@ DELAYED_BOOTSTRAP_FRACTION, SLOW_COMMANDS_FRACTION, FORMER_MEMBERS_FRACTION, PER
     0.2,
     0.2,
 )
-"""The fractions of the seeds with a fast network that have each of these conditions."""
+"""The probabilities of a late bootstrap, slow commands, many removed members, and per-member settings.
+
+They apply only to seeds with a fast network.
+"""
 
 SPECIAL_PURPOSE_FAULTS = ("renew", "upgrade", "forget")
 GENERAL_FAULTS = tuple(name for name in FAULTS if name not in SPECIAL_PURPOSE_FAULTS and not name.endswith("-for-good"))
@@ -64,11 +67,14 @@ FINAL_FAULT_SEQUENCES = (
     ("cut-for-good",),
     ("cut-for-good", "unwise-change"),
 )
-"""The fault sequences that may end a run. Each starts with a permanent fault, which is active during the checks."""
+"""The sequences of faults from which a run may pick its last faults.
+
+Each sequence starts with a permanent fault, which stays active while the cluster's liveness is checked.
+"""
 FINAL_FAULT_FRACTION = 0.8
 
 SLOW_NETWORK_FRACTION = 0.16
-"""The probability that a seed has high latency. With the same probability, it has low bandwidth and bulk writes.
+"""The probability of each of the two kinds of slow network: high latency, and low bandwidth with bulk writes.
 
 Seeds that use DUAL_LEADER_FAULTS never get a slow network.
 """
@@ -106,10 +112,10 @@ SETTINGS_PREDICATES_BY_CONDITION: dict[str, Callable[["Settings"], bool]] = {
     "answers that take longer than a heartbeat": lambda settings: 2000 * settings.latency[0] > settings.heartbeat_ms,
     "narrow links that carry much": lambda settings: settings.bandwidth > 0 and "bulk" in settings.work,
 }
-"""Special conditions under which some seeds run, by description. Each predicate tests a seed's settings for one."""
+"""Maps the description of a special test condition to a function that returns whether given Settings have it."""
 
 RARELY_POSSIBLE_FAULTS = ("rot", "wipe", "join", "remove", "change-vote")
-"""The faults that the cluster's state seldom allows. To compensate, they are enabled in twice as many seeds."""
+"""The faults whose preconditions are seldom met. To compensate, twice as many seeds enable them."""
 
 WORKLOADS_PER_SEED = 4
 """The number of standard workloads in a seed. Running all of them would take twice as long and find fewer bugs."""
@@ -217,7 +223,7 @@ class Settings:
         return drawn._with_random_conditions(rng)
 
     def _with_dual_leaders(self, rng: Random) -> "Settings":
-        """Return a copy that maximizes the chance of two members acting as leader, and of detecting it."""
+        """Return a copy of the settings that is tuned to provoke and detect two simultaneous leaders."""
         election = rng.choice((1000, 2000))
         return replace(
             self,
@@ -271,7 +277,7 @@ class Settings:
         )
 
     def with_data_loss(self, rng: Random) -> "Settings":
-        """Return a copy in which members lose acknowledged data while other members join and leave."""
+        """Return a copy of the settings in which members lose acknowledged data while other members join and leave."""
         return replace(
             self,
             members=rng.choice((1, 3, 3, 5)),
@@ -286,10 +292,11 @@ class Settings:
         )
 
     def _with_slow_network(self, *, is_far: bool) -> "Settings":
-        """Return a copy with high latency if `is_far`, and otherwise with low bandwidth and bulk writes.
+        """Return a copy of the settings with a slow network, which must not disrupt the cluster.
 
-        A round trip then takes longer than a heartbeat, or a burst of writes takes longer than an election timeout.
-        Neither may disrupt the cluster.
+        Args:
+            is_far: If true, the latency is so high that a round trip takes longer than a heartbeat interval. If false,
+                the bandwidth is so low that a burst of writes takes longer than an election timeout.
         """
         election = max(self.election_timeout_ms, 1000)
         times = replace(
@@ -309,7 +316,7 @@ class Settings:
         )
 
     def _with_random_conditions(self, rng: Random) -> "Settings":
-        """Return a copy with random extra conditions, such as former members, mixed settings or a slow network."""
+        """Return a copy of the settings with random complications, such as a slow network or per-member timeouts."""
         chances = [rng.random() for _ in range(5)]
         if self.faults != DUAL_LEADER_FAULTS and chances[3] < 2 * SLOW_NETWORK_FRACTION:
             return replace(
@@ -331,14 +338,15 @@ class Settings:
         return rng.choice(FINAL_FAULT_SEQUENCES) if rng.random() < FINAL_FAULT_FRACTION and self.members > 2 else ()
 
     def with_optional_workloads(self, seed: int) -> "Settings":
-        """Return a copy with the optional workloads that `seed` selects."""
+        """Return a copy of the settings that adds a random selection of OPTIONAL_WORKLOADS, determined by `seed`."""
         more = [work for work in OPTIONAL_WORKLOADS if Random(f"{seed}/{work}").random() < OPTIONAL_WORKLOAD_FRACTION]
         return replace(self, work=(*self.work, *more))
 
     def with_random_knobs_and_intervals(self, rng: Random) -> "Settings":
-        """Return a copy with randomly lowered size limits and random intervals for snapshots, state checks and backups.
+        """Return a copy of the settings with randomly lowered size limits and random intervals for background jobs.
 
-        These background jobs then take several steps each, and overlap with one another.
+        The jobs are snapshots, state checks and backups. With low limits, each job takes several steps, so the jobs
+        overlap.
         """
         # A listing is atomic only within one page, and the group checker expects `members` to be atomic.
         knobs = tuple(
@@ -357,8 +365,8 @@ class Settings:
     def with_upgrade(self, rng: Random) -> "Settings":
         """Return a copy of the settings that, with some probability, includes a rolling upgrade.
 
-        Seeds with data loss never upgrade. An upgrade restarts the leader, and a restarted leader cannot detect the
-        loss.
+        Seeds that inject data loss never upgrade. An upgrade restarts the leader, which then forgets what each follower
+        had acknowledged, and so cannot detect the loss.
         """
         is_upgraded = rng.random() < UPGRADE_FRACTION and self.faults != DATA_LOSS_FAULTS
         return replace(self, upgrade=rng.choice(LEVEL_RAISE_DELAY_SECONDS) if is_upgraded else 0.0)
@@ -379,7 +387,10 @@ class Settings:
 
     @property
     def late_members(self) -> tuple[str, ...]:
-        """The members that start later than the others, which delays bootstrap. This is the last member, or nobody."""
+        """The names of the members that start late, which delays the bootstrap.
+
+        If `forming` is set, this is the last member. Otherwise the tuple is empty.
+        """
         return (MEMBER_NAMES[self.members - 1],) if self.forming else ()
 
     @property

@@ -247,7 +247,10 @@ def _variants_without_one_host(action: Action) -> Iterator[Action]:
 
 
 def resize_cluster(script: Script, **hosts: Any) -> Script:
-    """Return a copy of `script` with a new number of `members` or `clients`, without the faults on removed hosts."""
+    """Return a copy of `script` with a new number of `members` or `clients`.
+
+    Faults on hosts that no longer exist are dropped.
+    """
     settings = replace(script.settings, **hosts)
     remaining_hosts = {name for names in initial_host_names(settings) for name in names}
     remaining_hosts |= {

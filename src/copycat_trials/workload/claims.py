@@ -78,7 +78,7 @@ class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRe
         self.hold_recorder = HoldRecorder(context.recorder, self.path)
 
     def choose_request(self, rng: Random) -> AcquireRequestT:
-        """Choose the argument of the next acquisition, or return None if the resource takes no argument."""
+        """Choose the argument for the next acquire call, such as a number of permits, or None for no argument."""
         return self.exclusive_request
 
     def permits_and_limit(self, ask: AcquireRequestT) -> tuple[int, int]:

@@ -51,7 +51,7 @@ RETAINED_REVISIONS = 5_000  # more than any watcher falls behind
 ALL_KEYS_REQUEST = RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END)
 
 Change = tuple[str, str | None, str | None]
-"""A key, and the `repr` of its record before and after a change. None means that there was no record."""
+"""A change to an etcd key, as (key, `repr` of the old record, `repr` of the new record). None means no record."""
 
 
 class EtcdWorkload(ResourceWorkload):
@@ -158,7 +158,7 @@ class EtcdWorkload(ResourceWorkload):
         return self.environment.now + LEASE_SECONDS * SESSION_TIMEOUT_FRACTION_MIN
 
     async def _watch_changes(self, name: str, store: EtcdStore) -> None:
-        """Watch the store and record every change, until FINAL_KEY is written at the end of the run.
+        """Watch the store and record every change, until END_OF_RUN_KEY is written.
 
         After an error, the watch resumes from the last revision that it saw.
         """

@@ -31,8 +31,8 @@ NON_EXPIRING_ITEMS_PER_ROUND = 2
 TAKES_PER_ROUND = 2 * NON_EXPIRING_ITEMS_PER_ROUND
 """The number of items that a client tries to take in each round.
 
-It exceeds the number of non-expiring items that the client puts, so that none are left over. A leftover item would stay
-at the head of the queue, and the next take would return it without having to skip any expired items.
+It is larger than NON_EXPIRING_ITEMS_PER_ROUND, so that each round empties the queue. Otherwise the next round would
+find a live item at the head of the queue, and would not test the skipping of expired items.
 """
 
 SETTLE_SECONDS = 2.0  # lets log time pass the last expiry

@@ -19,7 +19,7 @@ from copycat_trials.workload.work import CheckResult, ResourceWorkload, Workload
 
 LOCK_PATH = "guards/lock"
 HOLD_SECONDS, WRITE_AFTER_RELEASE_SECONDS = 0.6, 0.6
-"""The longest time for which a client holds the lock, and for which it keeps writing after the release."""
+"""The maximum time that a client holds the lock, and the maximum time that it keeps writing afterwards."""
 BURST_SIZES = (1, 2, 5)
 
 

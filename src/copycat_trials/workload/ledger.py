@@ -152,7 +152,7 @@ class LedgerListener:
             self._workload.listener_recorders[self._name].close()
 
     def check_events_preceded_response(self, count: int, what: str) -> None:
-        """Report a violation if a response arrived before the events that must precede it.
+        """Report a violation if a response shows a ledger entry whose event this listener has not received yet.
 
         Args:
             count: The number of ledger entries that the response shows to exist.

@@ -1,10 +1,12 @@
 """A queue workload: each item must be completed once, be held by one worker at a time, and never be lost.
 
-`check_mutual_exclusion` compares the periods in which clients were sure to hold an item. `QueueModel` searches for an
-order of the recorded calls in which each item is queued, taken, and then requeued or completed. At the end, every
-uncompleted item must still be in the queue.
+There are three checks:
 
-Some items are completed by transactions, which also count them and put follow-up items.
+- `check_mutual_exclusion` verifies that no two clients held an item at the same time.
+- `QueueModel` verifies that the recorded calls are linearizable.
+- At the end, every uncompleted item must still be in the queue.
+
+Some items are completed in a transaction, which also increments the item's completion count and puts follow-up items.
 """
 
 import asyncio
@@ -151,8 +153,8 @@ class QueueWorkload(ResourceWorkload):
     async def read_final_state(self, client: Copycat) -> None:
         """Record how often each item was completed by a transaction, and record all items that remain.
 
-        The remaining items are found by draining the queue and listing its dead-lettered items. That must find every
-        uncompleted item, because clients that have closed or died must not hold any.
+        The remaining items are found by draining the queue and listing its dead-lettered items. No item can be hidden
+        by a client that holds it, because all other clients have closed or died by now.
         """
         if not self.is_resource_created:
             return

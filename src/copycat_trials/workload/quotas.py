@@ -32,7 +32,8 @@ REMOVAL_REFUSED_NOTE = "removal refused"
 ATTEMPTS_MAX = 3
 """The number of consecutive refusals after which a write that fits the quota is reported as a violation.
 
-One refusal proves nothing. After a lost connection, calls are resent as one batch, and may be refused together.
+A single refusal is legitimate: after a lost connection, the client resends its calls as one batch, and the whole batch
+may be refused.
 """
 
 PUT_PROBABILITY = 0.7
@@ -116,8 +117,8 @@ USED_BYTES_MAX = BASELINE_ENTRY_BYTES + OVERWRITTEN_MAP_COUNT * VALUE_BYTES + 50
 USAGE_QUERY_PROBABILITY = 0.15
 """The probability that a client queries the quota usage after a burst of writes.
 
-Each query makes the leader recount the usage. The probability is low, so that the leader's running estimate has time to
-reach the quota between queries.
+The workload tests what happens when the leader's estimate of the usage reaches the quota. A query replaces that
+estimate with an exact count, so queries must be rare.
 """
 
 OVERWRITE_REFUSED_NOTE = "overwrite refused"

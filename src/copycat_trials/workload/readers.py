@@ -1,8 +1,8 @@
 """A workload that grants and revokes the rights to read a topic and to take backups.
 
-Each client publishes numbered messages in sequence, and also listens to them as an unprivileged user, called its guest.
-A guest must receive every acknowledged message, or be notified of a gap. No guest may take a backup without the right
-to do so.
+Each client publishes numbered messages in sequence. It also opens a second session as an unprivileged "guest" user,
+which listens to those messages. The guest must receive every acknowledged message, or be notified of a gap. The guest
+must not be able to take a backup while it lacks the backup right.
 """
 
 from collections.abc import Iterable, Iterator
@@ -38,10 +38,13 @@ if TYPE_CHECKING:
 MESSAGE_NOTE = "seen"
 ADMIN_COMMAND_NOTE = "act"
 BACKUP_REQUEST_NOTE = "asked for a backup"
-PUBLISHED, RECEIVED, GAP_REPORTED = "published", "heard", "missed"  # the types of message notes
+PUBLISHED, RECEIVED, GAP_REPORTED = "published", "heard", "missed"  # what happened to a message
 
 REVOKE_PROBABILITY, KEEP_SESSION_PROBABILITY, BACKUP_PROBABILITY = 0.5, 0.5, 0.2
-"""The probabilities that a guest briefly loses its read right, keeps its session meanwhile, and requests a backup."""
+"""The probabilities of three events that affect the unprivileged listener in a step of the workload.
+
+In order: its read right is briefly revoked, its session survives that revocation, and it requests a backup.
+"""
 
 BACKUP_TIMEOUT_SECONDS = 2.0
 
@@ -103,7 +106,7 @@ class ReadersWorkload(ResourceWorkload):
             self.record_note(MESSAGE_NOTE, [PUBLISHED, guest, number])
 
         async def publish_while_revoked() -> None:
-            """Publish a message while the guest's read right is revoked, with or without ending its session."""
+            """Revoke the unprivileged listener's read right, publish a message, and grant the right again."""
             is_kept = rng.random() < KEEP_SESSION_PROBABILITY
             if is_kept:
                 await access.set_mode(Mode.OFF)
@@ -125,7 +128,10 @@ class ReadersWorkload(ResourceWorkload):
         await self.repeat(rng, run_step, share=1 / 2)
 
     async def _listen(self, guest: str, client: Copycat, path: str) -> None:
-        """Subscribe the guest to the topic, retrying until that succeeds, and record its messages and gaps."""
+        """Subscribe the unprivileged user `guest` to the topic, and record its messages and gaps.
+
+        A failed subscription is retried.
+        """
         while not self.context.is_stopped:
             try:
                 news: DistributedTopic[int] = await client.get(path, DistributedTopic[int])
@@ -174,7 +180,7 @@ def _unreported_gap_violations(message_notes: Iterable[tuple[str, str, int]]) ->
     """Yield a violation for each listener that missed or reordered messages without being notified of a gap.
 
     Args:
-        message_notes: A (kind, user name, message number) tuple for each publication, receipt and gap, in order.
+        message_events: A (kind, user name, message number) tuple for each publication, receipt and gap, in order.
     """
     published: dict[str, set[int]] = {}
     spans: dict[str, list[list[int]]] = {}  # by guest: the messages received between two gaps
@@ -193,7 +199,7 @@ def _unreported_gap_violations(message_notes: Iterable[tuple[str, str, int]]) ->
 
 
 def _unauthorized_backup_violations(acts: "Iterable[tuple[int, str, str, WireArguments]]") -> Iterator[str]:
-    """Yield a violation for each backup that a guest took without the backup right.
+    """Yield a violation for each backup that an unprivileged user took without the backup right.
 
     Args:
         acts: The admin commands in the log, each as (index, user, command, arguments).

@@ -1,13 +1,15 @@
 """A workload that checks reads at every consistency level against the log.
 
-All clients append to a ledger, and read its length together with the log index. A read may be stale, but must be
-correct: the ledger had exactly that length at that index. For each client, the index never decreases, whichever server
-responds, and a read reflects the client's own earlier writes and the events that it has received. A stale read from a
-single member may be older, but must report its age.
+All clients append to a ledger (a replicated list), and read its length together with the log index. The rules are:
 
-A linearizable read also reflects everything that any client had observed before the read started, including through
-other reads. So does a lease read, because clock drift in these tests stays within the lease's bound. A serializable
-read reflects everything that any client had observed `staleness_seconds` earlier.
+- Every read is correct: the ledger had exactly that length at that index.
+- A client's reads never go back to a lower index, whichever server responds. They reflect the client's own earlier
+  writes and the events that it has received.
+- A linearizable read reflects everything that any client had observed before the read started, including through other
+  reads.
+- A lease read does the same, because the clock drift in these tests stays within the lease's bound.
+- A serializable read reflects everything that any client had observed `staleness_seconds` earlier.
+- A stale read from a single member may be older, but must report its age.
 """
 
 import asyncio
@@ -52,7 +54,7 @@ If a history lacks this key, the allowed staleness is computed from the default 
 
 
 def staleness_seconds(config: RaftConfig) -> float:
-    """Return how stale the result of a SERIALIZABLE read may be, measured at the read's invocation.
+    """Return the maximum age of the state that a SERIALIZABLE read may return, as of the start of the read.
 
     A leader that has lost its quorum steps down after one election timeout. Its followers may serve reads for two more
     heartbeat intervals after that.
@@ -159,7 +161,10 @@ class ReadResult:
 
 
 class ReadAnalysis:
-    """Checks the ledger reads in a history against the states that clients had already observed before each read."""
+    """Finds the stale and incorrect ledger reads in a history.
+
+    Each read is compared with the ledger states that clients had already observed before it.
+    """
 
     def __init__(self, history: History) -> None:
         self.reads: list[ReadResult] = []

@@ -1,8 +1,8 @@
 """A workload that changes users' rights while they write, and checks that no unauthorized write is applied.
 
-Each client is an administrator. It also connects as an unprivileged user, called its guest, which appends to a ledger.
-The admin log shows the log indices at which a guest gained and lost the write right, and the ledger shows the log index
-of each entry.
+Each client is an administrator. It also opens a second session as an unprivileged "guest" user, which appends to a
+ledger. The checker reads from the admin log at which indices the guest gained and lost the write right. It then
+compares those indices with the log index of each ledger entry.
 """
 
 import asyncio
@@ -36,13 +36,13 @@ ADMIN_COMMAND_NOTE = "act"
 ENTRY_NOTE = "entry"
 REFUSED_NOTE = "refused"
 LIVENESS_CHECK_PATH = "answered"
-"""The path to which every client, including guests, writes in the simulation's final liveness check."""
+"""The path to which every client writes in the final liveness check. Unprivileged users need rights to it too."""
 
 RACING_APPENDS_MAX, RACING_APPEND_INTERVAL_SECONDS = 40, 0.002
-"""The maximum number and the spacing of the appends that race with a grant or revocation."""
+"""The maximum number of appends to send while a grant or revocation is in flight, and the interval between them."""
 
 RIGHT_CHANGE_PROBABILITY = 0.3
-"""The probability that a client grants or revokes its guest's write right during a burst of appends."""
+"""The probability that an unprivileged user's write right is granted or revoked during a burst of its appends."""
 
 
 class RightsWorkload(ResourceWorkload):

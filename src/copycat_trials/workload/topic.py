@@ -92,7 +92,10 @@ class TopicWorkload(ResourceWorkload):
         self._publish_final_message = publish_last
 
     def is_settled(self) -> bool:
-        """Return whether every live client has received a final message. If not, periodically publish another."""
+        """Return whether every live client has received the end-of-run message.
+
+        If a client has not, the message is published again at intervals.
+        """
         if all(
             name in self._clients_with_final_message or self.environment.is_dead(name)
             for name in self.listener_recorders

@@ -1,7 +1,7 @@
-"""A workload that mixes up the handles of two clusters, which the client must refuse before sending anything.
+"""A workload that passes handles from one cluster to a client of another cluster.
 
-The same resource ids denote different resources in the other cluster, so a misdirected command would modify an
-unrelated resource.
+The client must refuse such a call before sending anything. A resource id means something different in each cluster, so
+the command would otherwise modify an unrelated resource.
 """
 
 import asyncio

@@ -1,9 +1,13 @@
 """A workload in which every client watches one map, and also keeps a local mirror of it.
 
-The checker merges the changes that all watchers saw into one reference sequence. Each watcher must have seen that
-sequence without gaps, from the point at which it started. Each change's old value must equal the previous change's new
-value. Each mirror must equal the map at the mirror's version. If there was a period without any live watcher, values
-are compared only after that period.
+The checker merges the changes that all watchers saw into one reference sequence, and verifies that:
+
+- Each watcher saw that sequence without gaps, from the point at which it started.
+- The old value in each change equals the new value in the key's previous change.
+- Each mirror equals the map at the mirror's version.
+
+If all watchers were down for a while, the sequence is incomplete. The last two checks then cover only the time after
+that outage.
 """
 
 import asyncio
@@ -130,7 +134,10 @@ class WatchWorkload(ResourceWorkload):
         self._is_final_key_written = True
 
     def is_settled(self) -> bool:
-        """Return whether every live client that has seen any change has also seen the final change."""
+        """Return whether every live watcher has seen the write that marks the end of the run.
+
+        A watcher that has never seen any change is ignored.
+        """
         return not self._is_final_key_written or all(
             _is_final_key_change(latest) or self.environment.is_dead(name)
             for name, latest in self._latest_changes_by_client.items()

@@ -45,8 +45,8 @@ class RandomSource(Protocol):
 class ClientEnvironment(Protocol):
     """The interface through which a workload opens clients, starts tasks and reads the time.
 
-    It is implemented by a simulated cluster, by a simulated host whose processes share a directory, and by a real
-    client process.
+    There are three implementations: a simulated cluster, a simulated host with a shared directory, and a real client
+    process.
     """
 
     @property
@@ -101,10 +101,10 @@ class WorkloadContext:
     """The state that all workloads of a process share: the environment, the recorder and the pacing.
 
     Args:
-        mean_call_interval: The mean interval between two calls of each workload, in seconds.
+        pace: The mean interval between two calls of each workload, in seconds.
         lock_check_interval_max: The maximum interval between two uses of a held lock, in seconds.
-        era: The length of an era, in seconds. In each era, clients switch to new keys and resources, which keeps their
-            histories short enough to check. 0 means a single era.
+        era: The interval at which clients switch to new keys and resources, in seconds. Switching keeps each history
+            short enough to check. 0 means never.
     """
 
     def __init__(
@@ -126,19 +126,18 @@ class WorkloadContext:
 
     @property
     def era(self) -> int:
-        """The number of the current era, counted from 0.
+        """How many times the clients have switched to new keys and resources so far.
 
-        A long run is divided into periods called eras. Clients switch to new keys and resources in each era, which
-        keeps each history short enough to check.
+        They switch at regular intervals, which keeps each history short enough to check.
         """
         return int(self.environment.now / self._resource_rotation_seconds) if self._resource_rotation_seconds else 0
 
 
 NOTES_PATH_SUFFIX: Final = "/notes"
-"""The suffix that is added to a resource's path to record notes about the resource in the history.
+"""The suffix of the path under which a history stores extra data for checkers, such as a map's final size.
 
-A note is any fact that a checker needs and that is not an operation. The separate path hides notes from the
-linearizability checker.
+`record_observation` appends the suffix to the resource's own path. The linearizability checker therefore does not
+mistake that data for operations on the resource.
 """
 
 VIOLATION_NOTE: Final = "breach"  # a violation that a client detected itself
@@ -168,7 +167,10 @@ class ResourceWorkload:
         raise NotImplementedError
 
     async def send_final_messages(self, client: Copycat) -> None:
-        """Send the final message that listeners wait for. This is called after all clients have stopped."""
+        """Send a message that tells the listeners that the run is over.
+
+        This is called after all clients have stopped.
+        """
 
     async def read_final_state(self, client: Copycat) -> None:
         """Read and record the resource's final state through a new client."""
@@ -185,10 +187,12 @@ class ResourceWorkload:
     # -- helpers for subclasses ----------------------------------------------------------------------------------------
 
     def record_note(self, f: str, value: Any, *, key: Hashable = None) -> None:
-        """Record a fact that is not an operation in the history, for a checker to read with `find_notes`.
+        """Add a value to the history for a checker to read later with `find_observations`.
+
+        Use this for data that is not the result of an operation, such as the final size of a map.
 
         Args:
-            f: The name of the note.
+            f: The event name under which the value is recorded.
         """
         self._note_recorder.invoke(f, key=key)
         self._note_recorder.ok(value)
@@ -206,14 +210,15 @@ class ResourceWorkload:
     def rotated_paths_so_far(self, path: str) -> list[str]:
         """Return all paths that a resource has had so far: `path`, `path-1`, `path-2`, and so on.
 
-        A long run switches to a new resource at regular intervals, called eras, to keep each history short.
+        A long run switches to a new resource at regular intervals, to keep each history short.
         """
         return [f"{path}-{era}" if era else path for era in range(self.context.era + 1)]
 
     def current_resource_getter(self, client: Copycat, path: str, kind: type[H]) -> Callable[[], Awaitable[Any]]:
         """Return an async function that returns the resource that clients should currently use.
 
-        A long run switches to a new resource at regular intervals, called eras. The function creates each new resource.
+        A long run switches to a new resource at regular intervals. The returned function creates each new resource on
+        first use.
         """
         current = ""
         found: H | None = None
@@ -266,11 +271,11 @@ class ResourceWorkload:
         """Call `act` repeatedly, with random pauses, until the run is stopped. CopycatError is ignored.
 
         Args:
-            act: Called with the number of concurrent calls that it should make.
-            bursts: The values from which that number is drawn. A larger burst is followed by a longer pause, so the
-                mean call rate stays the same.
-            share: A multiplier for the call rate, which is otherwise one call every `context.pace` seconds. A workload
-                with several loops uses it to divide the rate among them.
+            act: An async function that takes a burst size, and makes that many concurrent calls.
+            bursts: The burst sizes to choose from. A larger burst is followed by a longer pause, so the mean call rate
+                stays the same.
+            share: A multiplier for the call rate, which is otherwise one call every `context.mean_call_interval`
+                seconds. A workload with several loops uses it to divide the rate among them.
         """
         while not self.context.is_stopped:
             calls = rng.choice(bursts)
@@ -385,7 +390,7 @@ def check_linearizable(history: History, path: str, model: Model[S], invariant: 
 
 
 def find_notes(history: History, path: str, f: str) -> Iterator[Event]:
-    """Return the events that `record_note` recorded under the name `f` for the resource at `path`."""
+    """Return the history events named `f` that `record_observation` recorded for the resource at `path`."""
     place = f"{path}{NOTES_PATH_SUFFIX}"
     return (
         each
@@ -400,7 +405,7 @@ def reported_violations(history: History, path: str) -> Iterator[str]:
 
 
 def is_client_operation(event: Event) -> bool:
-    """Return whether `event` belongs to a client operation, as opposed to a fault or a note from `record_note`."""
+    """Return whether `event` belongs to a client operation, and not to a fault or to `record_observation`."""
     return event.process != NEMESIS and not event.resource.endswith(NOTES_PATH_SUFFIX)
 
 
@@ -425,9 +430,12 @@ class FencedGrant(Protocol):
 class HoldRecorder:
     """Records in the history which clients hold a lock, a permit or a queue item.
 
-    A client records a "grant" when it learns that it has acquired the resource. It records a "use" whenever it has
-    verified that it still holds the resource. The response to an acquisition may arrive late, so a grant alone does not
-    show when the resource was held. Between two uses, however, the client certainly held the resource.
+    A client records two kinds of event:
+
+    - "grant", when it learns that it has acquired the resource. That news may arrive late, so the client may already
+      have lost the resource.
+    - "use", whenever it has verified that it still holds the resource. Between two uses, the client certainly held the
+      resource.
 
     The `thing` argument of the methods identifies the held part of the resource, such as one item of a queue.
     """

@@ -1,9 +1,11 @@
 """A workload of queue workers that serve two queues, sometimes fail, and are stopped and restarted.
 
-Each item is put with an id, and put again if the outcome is unknown. A worker completes an item in a transaction that
-also counts it. At the end, every item must have been counted exactly once or still be queued, whichever workers were
-lost. Errors that are not the item's fault must not dead-letter it. Some workers complete several items in one
-transaction, and all clients listen for dead-lettered items.
+Each item is put with a deduplication id, and put again if the outcome is unknown. A worker completes an item in a
+transaction that also increments the item's counter. Some workers complete several items in one transaction. All clients
+listen for dead-lettered items.
+
+At the end, every item must have a count of exactly one, or still be queued. An error that is unrelated to an item, such
+as a lost connection, must not dead-letter that item.
 """
 
 import asyncio
@@ -156,8 +158,8 @@ class WorkersWorkload(ResourceWorkload):
     async def read_final_state(self, client: Copycat) -> None:
         """Record how often each item was processed, and record all items that remain.
 
-        The remaining items are found by draining the queues and listing their dead-lettered items. That must find every
-        unprocessed item, because clients that have closed or died must not hold any.
+        The remaining items are found by draining the queues and listing their dead-lettered items. No item can be
+        hidden by a client that holds it, because all other clients have closed or died by now.
         """
         if not self.is_resource_created:
             return

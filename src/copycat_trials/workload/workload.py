@@ -77,7 +77,7 @@ WORKLOADS: dict[str, type[ResourceWorkload]] = {
     "byte-quotas": ByteQuotasWorkload,
     "expiry": ExpiryWorkload,
 }
-"""The standard workloads, plus those that run only on request because they load or modify the cluster."""
+"""The standard workloads, plus optional workloads that put a heavy load on the cluster or change its settings."""
 
 BURST_WORKLOAD = "rush"
 ALL_WORKLOADS: dict[str, type[ResourceWorkload]] = {**WORKLOADS, BURST_WORKLOAD: BurstWorkload}
@@ -88,7 +88,10 @@ MACHINES = (LedgerMachine, SlowMachine)
 
 
 class LedgerMachineV2(LedgerMachine, name="copycat.testing.ledger", version=2, upgrades=1):
-    """Version 2 of the ledger, which also records the index of its upgrade and the entries appended since."""
+    """Version 2 of the ledger's state machine, for tests of rolling upgrades.
+
+    It also stores the log index at which it was upgraded, and the entries that were appended after that index.
+    """
 
     since: int  # the log index of the upgrade
     later: list[str]
@@ -156,7 +159,7 @@ class WorkloadRunner:
         self.environment.rush.set()
 
     async def send_final_messages(self, client: Copycat) -> None:
-        """Send each workload's final message, which its listeners wait for.
+        """Send the messages that tell each workload's listeners that the run is over.
 
         Raises:
             CopycatError: If a message cannot be sent.

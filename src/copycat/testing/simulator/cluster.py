@@ -238,7 +238,10 @@ class SimulatedCluster:
             self.problems.append(f"at {self.loop.now:.3f} s, member {node.name}: {type(error).__name__}: {error}")
 
     def _check_session_expiry(self, session: int) -> None:
-        """Check invariant 18: a session expires no earlier than one timeout after its last confirmed keep-alive."""
+        """Check that a session which the cluster has just expired did not expire early (invariant 18).
+
+        A full session timeout must have passed since the client's last confirmed keep-alive.
+        """
         for name, client in self.clients.items():
             engine = engine_of(client)
             host = self.hosts[name]
@@ -317,7 +320,10 @@ class SimulatedCluster:
         return self.hosts[name].start(work, name=f"{name}-work")
 
     def stranded(self) -> list[str]:
-        """Return the live clients that cannot reach the cluster, because they know only permanently stopped members."""
+        """Return the names of the live clients that can never reconnect.
+
+        Every address that such a client knows belongs to a member that has stopped permanently.
+        """
         there = {str(node.member.address) for node in self.nodes.values() if node.may_start}
         engines = {name: engine_of(each) for name, each in self.clients.items()}
         return [
@@ -327,7 +333,10 @@ class SimulatedCluster:
         ]
 
     def forsaken(self) -> list[str]:
-        """Return the removed members that are still running, and have no peer left to notify them of their removal."""
+        """Return the names of the members that were removed but still run, and can never learn of their removal.
+
+        Every peer that such a member knows has stopped permanently.
+        """
         return [
             name
             for name, node in self.nodes.items()
@@ -368,10 +377,10 @@ class SimulatedCluster:
         return await self.until(agreed_leader, seconds, "all members to agree on a leader")
 
     async def level(self, seconds: float = LEADER_SECONDS) -> int:
-        """Wait until all running members have applied the current log, and compare their states.
+        """Wait until all running members have applied the current log, and check that their states are equal.
 
-        Live sessions keep appending keep-alives, so distant members may never be at the same index at the same time.
-        Their states are therefore compared at an index that each of them has passed.
+        Keep-alives keep extending the log, so the members may never be at the same index at the same moment. Each
+        member's state is therefore recorded at every poll, until all members have been recorded at a common index.
 
         Returns:
             The log index at which the states were compared.
@@ -522,7 +531,8 @@ class SimulatedCluster:
         """Pause the named hosts until `resume`, like SIGSTOP. Their clocks keep running.
 
         Returns:
-            A function that resumes exactly these processes, even if newer processes have taken their names.
+            A function that resumes the paused processes. If a member was restarted meanwhile, the function does not
+            affect its new process.
         """
         hosts = [self._host(name) for name in names]
         for host in hosts:
@@ -679,7 +689,10 @@ class SimulatedCluster:
         self.nodes[name].clock.set_uptime(up)
 
     def hinder(self, hindrance: Hindrance, *names: str) -> None:
-        """Give the named members a permanent fault, which survives `heal` until `hindrances.end` is called."""
+        """Give the named members a permanent fault, such as a full disk.
+
+        `heal` does not repair the fault until `hindrances.end` has been called.
+        """
         self.note(f"{hindrance} for good", *names)
         self.hindrances.begin(hindrance, *names)
 
@@ -720,9 +733,10 @@ def _summarize_status(node: Node) -> str:
 
 
 def check_reported_session_expiry(cluster: SimulatedCluster, name: str) -> None:
-    """Start checking that the named client reports its session as expired only if the cluster has ended the session.
+    """Install a listener that detects a client that wrongly reports its session as expired (invariant 18).
 
-    This is invariant 18. A violation is added to `cluster.problems`.
+    If the named client reports an expiry while the session is still open in the cluster, a message is added to
+    `cluster.problems`.
     """
     client, sessions = cluster.clients[name], list[int]()
 

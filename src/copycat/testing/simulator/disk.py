@@ -1,8 +1,8 @@
 """In-memory disks with realistic failures: `FaultyDisk`, file corruption, and a simulated disk worker.
 
-Files are corrupted only where a member can detect it. Corruption at the end of a log looks like a write torn by a power
-failure, because nothing records whether the last record was ever durable. `damage` therefore picks an offset below an
-index that the segment's header or a later record declares durable.
+Files are corrupted only where a member can detect the damage. A corrupt record at the end of a log is undetectable,
+because it looks like a write that a power failure interrupted. `corrupt_file` therefore picks a record that is provably
+synced: the segment's header or a later record says so.
 
 Source: reliability §4 "Recovery table".
 """
@@ -34,7 +34,7 @@ class PowerFailure(BaseException):
 class _Inode:
     """The contents of one file, both in the page cache and on the durable medium.
 
-    `dirty` contains the numbers of the pages in which the two may differ.
+    `dirty_pages` contains the numbers of the pages in which the two copies may differ.
     """
 
     def __init__(self, number: int) -> None:
@@ -451,10 +451,10 @@ def corrupt_file(disk: FaultyDisk, directory: str, kind: str, place: float) -> s
 
 
 def synced_end_offset(data: bytes) -> int:
-    """Return the offset up to which a log segment's own contents prove that it was synced to disk.
+    """Return the length of the prefix of a log segment that is provably synced to disk.
 
-    The segment's header and each record store the last log index that had been synced. The result is the end offset of
-    the last record that such an index covers, or 0 if the segment is already corrupt.
+    The segment's header and each record store the last log index that was synced when they were written. The prefix
+    ends with the last record at or below the highest such index. The length is 0 if the segment is already corrupt.
     """
     try:
         header = decode_segment_header(data, "")

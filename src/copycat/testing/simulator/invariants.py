@@ -63,9 +63,10 @@ STATE_COMPARISON_INTERVAL_BLOCKS = 128
 """The number of blocks between the expensive comparisons of full states. Outcomes are compared for every block."""
 
 BLOCKS_REPLAYED_PER_SNAPSHOT = 32
-"""The number of log blocks for which a restored copy of a snapshot runs alongside the member that took it.
+"""The number of log blocks that are used to test a new snapshot.
 
-Both must produce the same outcomes for these blocks.
+The snapshot is restored into a second replica. That replica then applies this many blocks, and must produce the same
+outcomes as the member that took the snapshot.
 """
 
 
@@ -273,7 +274,10 @@ class MemberObserver(Observer):
         self._invariants.check_applied_block(f"a snapshot of {member}", restored, block, outcomes)
 
     def captured(self, driver: Driver) -> None:
-        """Record the member's state when it takes a snapshot, to compare it with members that restore the snapshot."""
+        """Record the member's state when it takes a snapshot.
+
+        A member that later restores the snapshot must have the same state.
+        """
         self._invariants.compare_state(driver.raft.member_id, driver.executor)
         if self._invariants.replays_snapshots:
             self._restored_executor = driver.snapshots.receiver._make_executor()
@@ -446,8 +450,8 @@ class ClusterChecker:
 class MembershipChecker:
     """Checks membership changes by recording every configuration that was ever appended to a log.
 
-    This checker must be given every Raft step since the cluster was created. It relies on the votes that the
-    ClusterChecker in `cluster` records, so that checker must be given each step first.
+    Call `check` for every Raft step since the cluster was created. For each step, call `cluster_checker.check` first,
+    because this class reads the votes that it records.
     """
 
     cluster: ClusterChecker
@@ -509,9 +513,9 @@ class MembershipChecker:
 class ReadChecker:
     """Checks that reads are linearizable, by tracking the highest committed and applied indices of the cluster.
 
-    A linearizable read must reflect every entry that was committed on any member when the read arrived. The checker
-    therefore requires the server's read index to be at least the cluster's highest commit index at that time. This
-    detects a read on a deposed leader even if no client has written anything since the new election.
+    When a read arrives, the checker records the highest commit index of any member. The read index that the server then
+    chooses must be at least that high. Comparing indices instead of values detects a read on a deposed leader, even if
+    no client has written anything since the election.
     """
 
     def __init__(self) -> None:

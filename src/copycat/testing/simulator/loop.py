@@ -114,11 +114,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_at_true(
         self, when: float, callback: Callable[[Unpack[Ts]], object], *args: *Ts, on: "Host | None" = None
     ) -> asyncio.TimerHandle:
-        """Schedule a callback for the time `when` on the loop's own clock, which no host's clock faults affect.
+        """Schedule a callback for the time `when` on the loop's own clock, ignoring the drift of any host's clock.
 
         Args:
-            on: The host that runs the callback, as soon as that host is running. With None, the callback belongs to no
-                host.
+            on: The host on which the callback runs. If that host is paused, the callback waits. With None, the callback
+                belongs to no host.
         """
         if on is None:
             handle = asyncio.TimerHandle(when, callback, args, self, Context())
@@ -516,7 +516,7 @@ class SimulatedClock:
         self.offset += seconds
 
     def set_uptime(self, seconds: float) -> None:
-        """Set the monotonic clock as on a machine that has been up for `seconds`. The wall time does not change."""
+        """Set the monotonic clock as if the machine had booted `seconds` ago. The wall time does not change."""
         self.offset += self.monotonic() + self._suspended_seconds - seconds
         self._monotonic_at_rate_change += seconds - self.monotonic()
         self._suspended_seconds = 0.0

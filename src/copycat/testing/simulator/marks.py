@@ -112,7 +112,7 @@ MARK_BY_EFFECT_TYPE: Final[dict[type[Effect], str]] = {
     ReadRefused: "a read was refused by who no longer leads",
     ProposalRefused: "a proposal was refused by who no longer leads",
 }
-"""The coverage mark (a rare situation that tests must reach) to count for each of these Raft effect types."""
+"""Maps a type of Raft effect to the name of the test-coverage counter that such an effect increments."""
 
 MARK_BY_SESSION_END: Final = {
     SessionEndReason.EXPIRED: "a session expired",
@@ -121,7 +121,10 @@ MARK_BY_SESSION_END: Final = {
 
 
 class Marks:
-    """Counts how often one simulation reached each of the rare situations in MARKS, called coverage marks."""
+    """Test-coverage counters for one simulation, which show how often each rare situation occurred.
+
+    MARKS lists the situations, such as a truncated log or an expired session.
+    """
 
     def __init__(self) -> None:
         self.reached: Counter[str] = Counter()
@@ -135,11 +138,11 @@ class Marks:
         self.is_member_down: Callable[[str], bool] = lambda _member: False
 
     def reach(self, mark: str) -> None:
-        """Count one occurrence of a rare situation. `mark` is its description, and must be in MARKS."""
+        """Increment the test-coverage counter named `mark`, which must be in MARKS."""
         self.reached[mark] += 1
 
     def before_step(self, raft: Raft, events: Iterable[Event]) -> None:
-        """Count the received messages, and any rare situations, in the events that a member is about to process."""
+        """Update the test-coverage and message counters from the events that a member is about to process."""
         for event in events:
             if isinstance(event, Received):
                 self.messages[type(event.message).__name__] += 1
@@ -150,7 +153,7 @@ class Marks:
                 self.reach("a hole was refilled")
 
     def after_step(self, raft: Raft, previous_role: object, term: int, effects: Sequence[Effect]) -> None:
-        """Count the rare situations that the effects of a member's Raft step reveal.
+        """Update the test-coverage counters from the effects of one Raft step, such as a log truncation.
 
         Args:
             previous_role: The member's role before the step.
@@ -182,7 +185,7 @@ class Marks:
                     return
 
     def _mark_abandoned_transfer(self, raft: Raft) -> None:
-        """Count an abandoned leadership transfer, if the member has given one up and is still the leader."""
+        """Count a failed leadership transfer: the member is still the leader, but no longer has a transferee."""
         transferee = raft.role.transferee if isinstance(raft.role, Leader) else None
         before = self._transferee_by_leader.get(raft.member_id)
         if before is not None and transferee is None and raft.is_leader:
@@ -224,7 +227,7 @@ class Marks:
                 self.reach("an election was won early, on evidence")
 
     def on_member_started(self, raft: Raft, torn_path: str | None) -> None:
-        """Count the rare situations in a starting member's recovered state, such as a torn log or a snapshot."""
+        """Update the test-coverage counters when a member starts, for example with a torn log or from a snapshot."""
         self._first_member_config = self._first_member_config if self._first_member_config is not None else raft.config
         if raft.config != self._first_member_config:
             self.reach("members had settings unlike one another's")
@@ -236,7 +239,7 @@ class Marks:
             self.reach("a member began with a snapshot")
 
     def on_client_data(self, client: str, server: str) -> None:
-        """Record that a client's data reached `server`, and count the occurrence if the client has switched servers."""
+        """Record that `server` received data from `client`, and count a server switch if the server is a new one."""
         before = self._last_server_by_client.get(client)
         if before != server:
             self._last_server_by_client[client] = server
@@ -244,7 +247,7 @@ class Marks:
                 self.reach("a client changed servers")
 
     def on_client_state(self, client: str, state: ClientState, *, shares: bool) -> None:
-        """Count the rare situations that a change of a client's session state reveals, such as a lost session.
+        """Update the test-coverage counters when a client is suspended, loses its session, or opens a new session.
 
         Args:
             shares: Whether the client shares its connection with another client.
@@ -261,7 +264,7 @@ class Marks:
             self._expired_clients.discard(client)
 
     def on_block_applied(self, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
-        """Count the rare situations in the outcomes of an applied log block, such as an expired session."""
+        """Update the test-coverage counters from the outcomes of an applied log block, such as an expired session."""
         kinds = {type(outcome) for outcome in outcomes}
         if LevelsRaised in kinds and kinds & {Results, KeepAlivesApplied}:
             self.reach("a level rose amid what clients sent")

@@ -1,11 +1,11 @@
 """A simulated network with slow, broken, partitioned and one-way links, controlled by rules and a seed.
 
-Connections behave like TCP: bytes arrive in order, or the connection ends. Within a connection, nothing is lost or
-reordered. But a connection can break in the middle of a frame, bytes in flight may arrive late or never, and often only
-one end notices. Messages that this end resends on a new connection can then arrive twice or out of order. A partitioned
-link silently drops all traffic until it is healed.
+Connections behave like TCP: bytes arrive in order, or the connection ends. A connection can break in the middle of a
+frame, and often only one end notices. The bytes in flight then arrive late or never. If the sender resends its messages
+on a new connection, they can therefore arrive twice or out of order.
 
-All messages are encoded, framed and decoded by the same code that is used with real sockets.
+A partitioned link silently drops all traffic until it is healed. All messages are encoded, framed and decoded by the
+same code that is used with real sockets.
 """
 
 import asyncio
@@ -171,7 +171,10 @@ class SimulatedNetwork:
         self.link(source, target).active_block_count += 1
 
     def unblock(self, source: str, target: str) -> None:
-        """Undo one `block`. When no block remains, each connection resends its undelivered data at its next retry."""
+        """Undo one call of `block`.
+
+        Once the link is fully unblocked, each connection delivers its pending data at its next TCP retransmission.
+        """
         link = self.link(source, target)
         link.active_block_count = max(0, link.active_block_count - 1)
         if not link.active_block_count:
@@ -283,7 +286,10 @@ class SimulatedNetwork:
                 self.transmit(wire, wire.other._on_end, ConnectionResetError("the process ended"))
 
     def on_host_up(self, host: Host) -> None:
-        """Record that a host is powered on again. A peer that writes to a connection from before then gets a reset."""
+        """Record that a host is powered on again.
+
+        From now on, a peer that writes to one of the host's old connections receives a TCP reset.
+        """
         self._powered_off_hosts.pop(host.name, None)
 
     # -- traffic -----------------------------------------------------------------------------------------------------
@@ -337,7 +343,10 @@ class SimulatedNetwork:
         self._connection_ends_by_host.get(wire.host, {}).pop(wire, None)
 
     def transmit(self, wire: "ConnectionEnd", callback: Callable[..., object], *arguments: object) -> None:
-        """Run `callback` at the other end of `wire`, after the link's delay and after all earlier deliveries."""
+        """Schedule `callback` to run at the far end of the connection `wire`.
+
+        The callback runs after the link's delay, and after everything that was sent earlier on the connection.
+        """
         self._delivery_sequence += 1
         link = self.link(wire.host.name, wire.other.host.name)
         if wire.drops_traffic:
@@ -348,7 +357,7 @@ class SimulatedNetwork:
             self._schedule_delivery(link, self._delivery_sequence, wire, callback, arguments)
 
     def chunk_bytes(self, wire: "ConnectionEnd") -> int | None:
-        """Return the number of bytes that the wire's link delivers at a time, or None if its bandwidth is unlimited."""
+        """Return the chunk size in which the connection `wire` delivers data, or None for unlimited bandwidth."""
         rule = self.link(wire.host.name, wire.other.host.name).rule or self.rule
         return None if rule.bytes_per_second is None else max(1, int(rule.bytes_per_second * SLOW_LINK_CHUNK_SECONDS))
 
@@ -422,7 +431,7 @@ class SimulatedNetwork:
         callback(*arguments)
 
     def _send_reset(self, wire: "ConnectionEnd") -> None:
-        """Send a TCP reset to `wire`, whose peer no longer knows the connection."""
+        """Send a TCP reset to the connection end `wire`, because the other end is closed."""
         if not wire.is_disconnected:
             self.transmit(wire.other, wire._on_end, ConnectionResetError("the other end is gone"))
 

@@ -62,7 +62,7 @@ class Release:
 
     @property
     def max_levels(self) -> dict[str, int]:
-        """The highest feature levels that this release allows the cluster to reach, by name."""
+        """The highest value that this release allows for each feature level, keyed by the level's name."""
         return cap_levels(self.machines(ReplicaContext(), Serializer()).levels, self.options.get("level_max") or 0)
 
 
@@ -84,7 +84,10 @@ class Releases:
 
     @property
     def behind(self) -> list[str]:
-        """The names of the members that can still be started and are not set to the latest release."""
+        """The names of the members that still need an upgrade to the latest release.
+
+        Members that have stopped permanently are omitted.
+        """
         return [
             name for name, node in self._cluster.nodes.items() if name in self._release_by_member and node.may_start
         ]

@@ -1,7 +1,8 @@
-"""A fault scenario that isolates the leader with one writing client, and reads single members on both sides.
+"""A fault scenario that tests stale reads during a partition, which isolates the leader with one writing client.
 
-That client's writes enter the leader's log but are never committed, so no read may show them. The leader must also
-report how long it has been isolated, even after a restart.
+Readers query individual members on both sides of the partition. The isolated client's writes enter the leader's log but
+are never committed, so no read may show them. The leader must also report how long it has been isolated, even after a
+restart.
 """
 
 import asyncio
@@ -29,7 +30,7 @@ class StaleReadClient(CopycatClient):
 
     @property
     def age(self) -> float | None:
-        """How many seconds of writes the latest response may be missing, or None if that is unknown."""
+        """The maximum staleness of the latest response, in seconds, or None if it is unknown."""
         age_ms = self._session.last_response.age_ms
         return None if age_ms is None else age_ms / 1000
 

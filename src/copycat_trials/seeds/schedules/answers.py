@@ -1,6 +1,6 @@
-"""A schedule in which a client's commands arrive, but the responses are lost until its session has expired.
+"""A fault scenario in which a client's commands arrive, but the responses are lost until its session has expired.
 
-The client cannot know the outcome of these commands. It must neither report them as not applied, nor resend them.
+The client cannot know the outcome of these commands. It must not report them as failed, and must not resend them.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
-"""A fault scenario that restores a member's data directory from an old copy, around a failure of the leader.
+"""A fault scenario that restores a member's data directory from an old backup, while the leader also fails.
 
-The member may thus lose log entries, a vote, or its knowledge of a later term. After its restart, it reaches a leader
-that detects the loss, but that leader may itself be deposed and unaware of later terms.
+The restored member may have forgotten log entries, a vote, or the current term. The leader normally detects such a
+loss. In this scenario, however, the member may reach a deposed leader, which does not know the current term either.
 """
 
 import asyncio
@@ -31,8 +31,10 @@ async def play(context: ScheduleContext) -> None:
 async def _roll_back_across_election(context: ScheduleContext) -> None:
     """Restore a member's data directory to a state from before an election in which the member voted.
 
-    The leader is partitioned and usually paused, and the other two members elect a new leader. One of these two is then
-    rolled back. The other is usually partitioned when the old leader returns.
+    1. The leader is partitioned, and usually paused.
+    2. The two followers elect a new leader.
+    3. One of those two members is restored from a backup that predates the election.
+    4. The old leader returns. Usually the third member is then partitioned.
     """
     cluster = context.cluster
     old = await cluster.elected()
@@ -74,8 +76,9 @@ def _raft(context: ScheduleContext, name: str) -> Raft:
 async def _roll_back_then_crash_leader(context: ScheduleContext) -> None:
     """Roll back the only follower that has the latest committed entries, and then crash the leader.
 
-    The other follower is partitioned until the crash. The rolled-back member learns of its loss from the leader, so the
-    two remaining members must not elect a leader.
+    The other follower is partitioned until the crash, so neither follower has those entries afterwards. Before it
+    crashes, the leader tells the rolled-back follower that it has lost data. The followers must therefore not elect a
+    new leader.
     """
     cluster = context.cluster
     leader = await cluster.elected()

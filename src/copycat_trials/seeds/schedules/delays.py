@@ -1,4 +1,4 @@
-"""A schedule with a brief latency spike on all links, after which the leader is partitioned during a large write.
+"""A fault scenario with a brief latency spike on all links, followed by a partition of the leader during a large write.
 
 The partitioned leader must step down soon, regardless of the data in flight, so that its clients find the new leader.
 """
@@ -20,8 +20,8 @@ VALUE_BYTES = (200_000, 900_000)
 ELECTION_TIMEOUTS_TO_STEP_DOWN_MAX = 5
 """The number of election timeouts within which a partitioned leader must step down.
 
-The leader waits for one timeout without a response. It also waits for as long as its in-flight data could take on a
-slow link, because it assumes that a link is slow until it has measured the link's speed.
+One timeout passes before the leader misses a response. The rest allows for the leader's data in flight: until the
+leader has measured a link's speed, it assumes that the data is still crossing a slow link.
 """
 WRITE_TIMEOUT_SECONDS = 5.0
 """The time within which a client that can reach all members must get its response, including a new election."""

@@ -1,11 +1,10 @@
-"""Schedules that check timers in an idle cluster, and the cost of mass expiry.
+"""Two fault scenarios that test timers: an idle cluster, and the expiry of many entries at once.
 
-In the first schedule, the clients disconnect, nothing is written for a minute, and leaders crash. Time-to-live entries
-and all other timers must still fire on time. They may be late by the time without a leader plus about one heartbeat,
-and by another half second if a restarted member becomes the leader.
+In the idle scenario, the clients disconnect, nothing is written for a minute, and leaders crash. Time-to-live entries
+and all other timers must still fire on time. The allowed delay is the time without a leader, plus about one heartbeat.
+Another half second is allowed if a restarted member becomes the leader.
 
-In the second schedule, many entries expire at once, and the work in each of the leader's event-loop iterations is
-counted.
+The mass-expiry scenario checks that the leader does a bounded amount of work in each event-loop iteration.
 
 Source: docs/decisions/0004-logical-log-time.md.
 """

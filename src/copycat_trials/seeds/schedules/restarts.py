@@ -1,8 +1,12 @@
 """A fault scenario that restarts members with shorter timeouts, with a lower uptime, or as the only voter.
 
-Such a restart can invalidate assumptions about time: the lease that the member granted to the leader, and the leader's
-knowledge of the member's clock. The scenario checks the reads that rely on time instead of contacting a quorum: lease
-reads, and reads that a follower serves.
+Lease reads and follower reads rely on clocks instead of contacting a quorum. Such a restart could break them in two
+ways:
+
+- The member could vote while the lease that it granted to the leader is still valid.
+- The leader's record of the member's clock could become wrong.
+
+The scenario checks that these reads do not become too stale.
 """
 
 import asyncio
@@ -28,10 +32,11 @@ KEY = "number"
 class StalenessProbe:
     """Measures the staleness of reads, with one client that increments a number and another that reads it.
 
+    A read's staleness is the time from the acknowledgement of the first write that it missed to the start of the read.
+
     Args:
         level: The consistency level of the reads.
-        limit: The allowed staleness, in seconds: how long after a write's acknowledgement a read may start and still
-            miss it.
+        limit: The allowed staleness, in seconds.
     """
 
     def __init__(self, cluster: SimulatedCluster, level: ConsistencyLevel, limit: float) -> None:
@@ -90,9 +95,10 @@ SECONDS_PER_DAY = 86_400.0
 
 
 def settings(rng: Random) -> Settings:
-    """Draw the settings, which also determine the scenario that runs.
+    """Draw the settings, from which `play` chooses a scenario.
 
-    Default timeouts are used to test clock changes. Otherwise the lease is 50 % longer than a new election takes.
+    The scenario that changes clocks uses the default timeouts. The other scenarios use a lease that lasts 50 % longer
+    than an election.
     """
     if rng.random() < 0.4:
         return settings_for_timeout(work=("map",))

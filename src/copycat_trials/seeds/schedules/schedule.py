@@ -42,7 +42,7 @@ class ScheduleContext:
 
 
 def settings_for_timeout(election_timeout_ms: int = 500, **others: Any) -> Settings:
-    """Create Settings whose heartbeat and lease are derived from the election timeout, as a server's defaults are.
+    """Create Settings from an election timeout, deriving the heartbeat and the lease as a server does by default.
 
     Args:
         **others: Other fields of Settings.
