@@ -95,8 +95,8 @@ class Usage:
     Attributes:
         user: The user whom the quota applies to, "" for all callers without a certificate, or None for a path's quota.
         path: The path that the quota applies to, or None for a user's quota.
-        limits: The four limits, with 0 for no limit.
-        used: The current usage of each limit, with 0 where there is no limit.
+        limits: The limits on entries, bytes, sessions and commands per second. 0 means no limit.
+        used: The current values of the same four quantities. A quantity that has no limit is reported as 0.
         refusals: How many calls the quota has refused under the current leader.
     """
 

@@ -63,7 +63,7 @@ def make_server(
 def _check_backups(health: HealthChecks, driver: Driver) -> str | None:
     """Return a description of a failing or overdue backup, or None.
 
-    Every member runs this health check. If only the leader did, its warning would disappear when it loses the
-    leadership, as if a backup had succeeded.
+    Every member runs this health check, not only the leader. Otherwise, a leader change would clear the old leader's
+    warning, as if a backup had succeeded.
     """
     return describe_backup_problem(driver.executor.machines, health.now_ms())

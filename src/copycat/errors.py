@@ -267,7 +267,7 @@ class PermissionDeniedError(UsageError):
 
 
 PERMISSION_DENIED = PermissionDeniedError.__name__
-"""The error name in an operation's result that stands for `PermissionDeniedError`."""
+"""The error name that servers put in a failed operation's result to make the client raise `PermissionDeniedError`."""
 
 
 class AlreadyHeldError(UsageError, LockTimeoutError):
@@ -310,15 +310,16 @@ class NotYetSupportedError(ApplicationError):
 
 
 UNKNOWN_OPERATION_ERROR_NAME = "UnknownOperation"
-"""The `kind` of a failure that means that the state machine has no such operation."""
+"""The error name that servers put in the result of an operation that the state machine does not have."""
 
 
 def application_error(kind: str, message: str, outcome: Outcome | None = None) -> ApplicationError:
-    """Return the error to raise in the client for an exception named `kind` that the servers reported.
+    """Return the error that the client raises for an exception that the servers reported.
 
     Args:
+        kind: The class name of the reported exception.
         outcome: Whether the operation took effect. None uses the error class's default. APPLIED means that the state
-            machine raised the exception, so the result is a plain `ApplicationError` regardless of `kind`.
+            machine itself raised the exception. The result is then a plain `ApplicationError`, regardless of `kind`.
     """
     if kind != UNKNOWN_OPERATION_ERROR_NAME or outcome is Outcome.APPLIED:
         return ApplicationError(message, kind=kind, outcome=outcome)
@@ -362,7 +363,7 @@ NOT_ALLOWED_MESSAGE_PREFIX = "not allowed: "
 
 
 def refusal(text: str) -> HandshakeError:
-    """Return the error for the text with which a server refused a handshake."""
+    """Return the exception to raise when a server refuses a handshake, given the server's message."""
     return AuthenticationError(text) if text.startswith(NOT_ALLOWED_MESSAGE_PREFIX) else HandshakeError(text)
 
 
@@ -371,7 +372,7 @@ class StorageError(CopycatError):
 
 
 class CorruptionError(StorageError):
-    """Stored data fails its checksum. Nothing was truncated."""
+    """Stored data fails its checksum. Copycat does not truncate the damaged data in an attempt to repair it."""
 
 
 class DirectoryInUseError(StorageError):
@@ -432,5 +433,8 @@ def check(condition: object, message: str, *details: object) -> None:
 
 
 def broken(message: str, *details: object) -> InvariantError:
-    """Return the error that `check` would raise. This is for hot paths, where even calling `check` is too slow."""
+    """Return the `InvariantError` that a failed `check` would raise.
+
+    Hot paths test the condition themselves and raise this error, to avoid the cost of calling `check`.
+    """
     return InvariantError(" ".join([message, *map(repr, details)]))

@@ -28,9 +28,9 @@ except ImportError:
 HIT_COUNTERS_PATH: Final = "limits/hits"
 MOVING_WINDOWS_PATH: Final = "limits/windows"
 EXPIRY_KEY_SUFFIX: Final = " ends"
-"""The suffix that turns the key of a fixed window's counter into the key that stores the window's expiry time."""
+"""Appended to a rate-limit key to form a second key, which stores the time at which the fixed window ends."""
 KEY_BYTES_MAX_BEFORE_SUFFIX: Final = 4095 - len(EXPIRY_KEY_SUFFIX)
-"""The maximum length of a key to which EXPIRY_KEY_SUFFIX can still be appended."""
+"""The maximum length of a rate-limit key, in bytes. It leaves room for `EXPIRY_KEY_SUFFIX` within a map key."""
 
 Hit = tuple[float, int]
 """The Unix time of a request, and the number of hits that it counts as."""

@@ -46,7 +46,7 @@ _log = logging.getLogger(__name__)
 COALESCE_BYTES_MAX = 16 * 1024
 """The maximum number of bytes that are combined into one write during an event-loop iteration.
 
-With more buffered bytes, the connection is flushed early, which shows whether the socket can accept more.
+When more bytes are buffered, they are written to the socket immediately. A full socket is thus noticed early.
 """
 
 SESSIONS_PER_KEEP_ALIVE_MAX = 1000
@@ -537,7 +537,8 @@ class IterationEndScheduler:
     def hold(self) -> None:
         """Postpone the scheduled callbacks while responses are being dispatched to several clients.
 
-        The callbacks send new calls. Postponing them lets the follow-up calls of all those clients share one write.
+        Each client may react to its response with new calls, which the callbacks send. Running the callbacks after all
+        clients have reacted lets those calls share one write.
         """
         self._are_callbacks_postponed = True
 
@@ -571,10 +572,12 @@ PING_TIMEOUT_SECONDS = 2.0
 class Heartbeat:
     """Detects that an idle connection is dead, by pinging the server. It runs until `stop` is called.
 
-    A client that waits for a lock sends only keep-alives, which are rare if its session timeout is long. So whenever
-    the server has been silent for a while, one ping is sent on behalf of all clients of the connection. With the usual
-    session timeout, keep-alives are so frequent that no ping is needed. The server must be recent enough to respond to
-    pings.
+    A client that waits for a lock sends only keep-alives. With a long session timeout, keep-alives are too rare to
+    reveal a dead connection quickly. So whenever the server has been silent for a while, this class sends one ping on
+    behalf of all clients of the connection. With the default session timeout, keep-alives are so frequent that no ping
+    is sent.
+
+    Use this class only with a server whose release responds to pings.
 
     Args:
         reclaim_socket: Takes the socket back from threads that are using it without the event loop.

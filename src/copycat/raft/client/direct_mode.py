@@ -79,7 +79,10 @@ class PreparedCall:
         return self.seconds.with_remaining(left) if isinstance(self.seconds, FailFast) else left
 
     def done(self) -> bool:
-        """Return False, so that code written for futures always stores the result. It is stored only once."""
+        """Return False always.
+
+        `resolve_futures` skips futures that are done. It never needs to skip this call, which gets only one result.
+        """
         return False
 
     def set_result(self, value: Any) -> None:
@@ -100,7 +103,10 @@ class PreparedCall:
             self.error = None  # break the reference cycle through the traceback
 
     def __await__(self) -> Generator["PreparedCall", None, Any]:
-        """Yield this call to the thread that drives the coroutine, so that the thread executes it."""
+        """Suspend the awaiting coroutine, and yield this call to the thread that runs the coroutine.
+
+        That thread executes the call, and then resumes the coroutine.
+        """
         yield self
         return self.result()
 
@@ -110,11 +116,12 @@ class DirectMode:
 
     Args:
         seconds: How long the session is guaranteed to stay alive. After that time, `try_call` declines all calls. The
-            event loop normally ends the period much earlier, so this limit matters only if the process was paused. It
-            is measured on the wall clock too, because the monotonic clock misses a pause of the whole machine.
+            event loop normally ends the period much earlier, so this limit matters only if the process was paused. The
+            limit is checked on both the monotonic clock and the wall clock, because the monotonic clock stops while the
+            whole machine is paused.
 
     Attributes:
-        was_connection_aborted: Whether `end` had to abort the connection.
+        was_connection_aborted: Whether `end` aborted the connection, because a thread had not finished a read or write.
     """
 
     __slots__ = (
@@ -247,14 +254,15 @@ class DirectMode:
     # -- on the loop ---------------------------------------------------------------------------------------------------
 
     def end(self, timeout: float) -> tuple[DirectSessionState, PreparedCall | None]:
-        """End direct mode, and return the connection to the event loop.
+        """End direct use of the socket by other threads, and return the connection to the event loop.
 
         Args:
             timeout: Seconds to wait for a thread that is writing or reading.
 
         Returns:
-            The counters with which the session continues, and the unanswered call, if any. That call may have been
-            sent, so it must get the next sequence or request number.
+            The session's updated counters, and the call that a thread started but got no response to, or None. The
+            thread may already have sent that call under the next sequence or request number, so the event loop must
+            reuse that number.
         """
         has_lock = self._lock.acquire(timeout=0 if self._is_thread_waiting_for_loop else timeout)
         try:

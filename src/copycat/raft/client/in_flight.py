@@ -72,7 +72,7 @@ HELLO = encode_hello(Hello(role="client", parts=True))
 # -- reports -----------------------------------------------------------------------------------------------------------
 
 CallToken = Any
-"""An opaque value that the caller passes with an operation and gets back with its result. In practice, a future."""
+"""Identifies a call. The session returns the token together with the call's result. In practice, it is a future."""
 
 
 class ResultsReady(Struct):
@@ -123,8 +123,8 @@ class CommandsRefused(Struct):
 
     Attributes:
         detail: The reason for the refusal.
-        operations: The encoded commands, so that the receiver can submit them again. Empty if the refusal is final, and
-            waiting longer for disk space would not have helped.
+        operations: The encoded commands, so that the receiver of the report can submit them again. The list is empty if
+            the refusal is final, rather than caused by a lack of disk space that may pass.
     """
 
     tokens: list[CallToken]
@@ -144,9 +144,10 @@ class SessionEndReport(Struct, kw_only=True):
     """Reports that the session has ended. Pending queries are not affected, and continue in the next session.
 
     Attributes:
-        sent: The commands whose outcome will never be known.
-        unsent: The commands that were never sent, or were definitely not applied.
-        refused: The commands whose refusal by a server, for `reason`, ended the session.
+        commands_in_doubt: The commands that were sent, and whose outcome will never be known.
+        unapplied_commands: The commands that were never sent, or were definitely not applied.
+        refused_commands: If a server's refusal of a batch ended the session, the commands of that batch.
+        reason: The server's reason for that refusal.
     """
 
     why: str
@@ -166,7 +167,10 @@ SessionReport = (
     | QueriesRefused
     | SessionEndReport
 )
-"""A report from the session to the engine. Each report covers a whole frame or batch of operations."""
+"""A notification that `ClientSession` returns to its I/O driver, such as results, events or a refusal.
+
+One report covers a whole frame or batch, not a single operation.
+"""
 
 # -- batches -----------------------------------------------------------------------------------------------------------
 
@@ -200,7 +204,13 @@ def join_operations(operations: list[bytes]) -> bytes:
 
 
 def next_batch_operations_max(count_max: int, count: int, results_bytes: int) -> int:
-    """Return the operation limit for the next batch, given that the last `count` results took `results_bytes` bytes."""
+    """Return how many operations the next batch may have, so that its results are unlikely to be too large.
+
+    Args:
+        count_max: The current limit. The new limit is at most twice as high.
+        count: The number of results in the last response.
+        results_bytes: The size of that response.
+    """
     return max(1, min(2 * count_max, BATCH_OPERATIONS_MAX, BATCH_RESULTS_BYTES_TARGET * count // max(1, results_bytes)))
 
 
@@ -219,20 +229,20 @@ _split_operations = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Batch(Struct, eq=False):
-    """A batch of encoded commands that is in flight, with the sequence numbers `first` to `last`.
+    """A batch of encoded commands with consecutive sequence numbers, which has been sent and awaits its results.
 
-    A batch that may have been lost is resent, byte for byte. As long as any copy may still arrive, its commands may
-    take effect. If it was sent only once, and a server refused that copy, its commands can safely be withdrawn.
+    If the frame may have been lost, it is resent unchanged. The commands may take effect for as long as any of those
+    frames may still reach a server. So they can safely be withdrawn only if the frame was sent once, and was refused.
 
     Attributes:
         sent_at: When the batch was first sent.
         send_count: How many times the batch was sent.
-        is_refused: Whether the only copy was refused, so that the batch will not be executed unless it is resent.
+        is_refused: Whether the batch was sent once and refused, so that it will not be executed unless it is resent.
         no_op_reason: Why the commands were replaced by no-ops. Empty if they were not replaced.
         original_operations: The operations that the no-ops replaced.
         fails_without_retry: Whether the batch's only command exceeded a limit, so that it fails instead of being
             retried.
-        event_index: Events up to this log index must be delivered before the results.
+        preceding_event_index: Events up to this log index must be delivered before the results.
         partial_results: The results received so far, keyed by the first sequence number of each part.
     """
 
@@ -432,7 +442,7 @@ def _decode_failure_to_error(what: str, error: Exception, is_command: bool) -> E
 EVENT_TIMEOUT_SECONDS = 0.1
 """How long to wait for a missing event before asking the server to resend it. About one heartbeat interval.
 
-An event counts as missing when a response has arrived that comes after the event in the log.
+Each response states the log index of the last event that precedes it. That is how the client notices a missing event.
 """
 
 EVENT_PART_TIMEOUT_SECONDS = 1.0
@@ -454,8 +464,8 @@ class EventInbox:
     parts, and each part states how many events precede it. The client drops duplicates. If it finds a gap, it drops the
     frame and requests all events after the last delivered batch.
 
-    Each response states the index of the last event that precedes it. The client holds back the response until it has
-    delivered that event, and requests the events again if that takes longer than a heartbeat.
+    Each response states the index of the last event that precedes it. The client holds back the response until that
+    event has been delivered. If the event does not arrive within a heartbeat interval, the client requests it again.
 
     Attributes:
         index: The log index of the last batch that was delivered completely.
@@ -558,22 +568,23 @@ LARGE_RESULT_THRESHOLD_BYTES = 4 << 10
 # The assumed size of each result after a server has refused a group because its results are too large.
 ASSUMED_LARGE_RESULT_BYTES = 256 << 10
 QUERY_RESPONSES_BYTES_TARGET = 4 << 20
-"""The approximate limit on the expected total size of the responses to all queries in flight.
+"""The client stops sending queries while the responses that it is waiting for are expected to total this size.
 
-It applies only while recent results have been large. A server drops a response that does not fit in the connection's
-buffer, and the client then resends the query. Without the limit, servers would execute the same queries repeatedly.
+The limit applies only while recent results have been large. A server drops a response that does not fit in the
+connection's buffer, and the client then resends the query. Without the limit, servers would execute the same queries
+repeatedly.
 """
 
 
 class QueryGroup(Struct, eq=False):
     """Consecutive queries with the same consistency level, which are sent and answered together.
 
-    Until it is sent, a group may be too large for one frame.
+    A group that grows too large for one frame is split when it is sent.
 
     Attributes:
-        sequence: The sequence number of the last command that was submitted before the group's last query. Earlier
-            queries in the group may therefore observe more commands than they have to.
-        joined_operations: The payload of the request. Empty until the group is sent.
+        preceding_command_sequence: The queries must observe the session's commands up to this sequence number. It is
+            set by the last query that joined the group.
+        request_payload: The encoded queries, joined for sending. Empty until the group is sent.
         request: The request number under which the group was last sent, or 0 before it is sent.
         was_overtaken_by_events: Whether the group was resent only because newer events arrived before its response.
         response: The log index, the event index and the results, once they have arrived.
@@ -590,19 +601,16 @@ class QueryGroup(Struct, eq=False):
 
 
 class PendingQueries:
-    """Tracks a client's queries until their results are released to the caller.
+    """Tracks a client's queries from submission until their results are returned, and keeps its reads monotonic.
 
-    Queries are sent in groups. Responses may arrive in any order, and two rules keep the client's reads monotonic:
+    Queries are sent in groups, and responses may arrive in any order. Results are returned in call order.
 
-    - A response is released only after the responses of all earlier queries.
-    - A response is stale if its log index is below the highest index that the client has seen in a result or event. A
-      stale response is dropped, and the query is resent.
+    A response is stale if the client has already seen a higher log index, in another result or in an event. A stale
+    response is dropped, and its queries are resent as LINEARIZABLE, so that the leader answers them. Asking a follower
+    again might never succeed, because it may always lag behind the client's command results.
 
-    The query is resent as LINEARIZABLE, so that the leader answers it. A follower could lag behind the client's own
-    command results forever, whereas the leader's responses arrive in index order.
-
-    Events cause at most one resend, because a steady stream of events could make every response stale. The second
-    attempt observes all events that were delivered before it was sent.
+    If only an event made the response stale, the queries are resent just once. Otherwise, a steady stream of events
+    could make every response stale. The second response reflects all events that were delivered before the resend.
 
     Args:
         bytes_max: The maximum size of the operations in one frame.
@@ -724,14 +732,14 @@ class PendingQueries:
     def release_results(
         self, floor: int, events: EventInbox, now: float, held_from: float = inf
     ) -> tuple[list[ResultsReady], int]:
-        """Return the query results that can now be passed to the caller, and the updated value of `floor`.
+        """Return the query results that are ready for the caller, and the highest log index seen in any result so far.
 
         A result is held back until all events that precede it in the log have been delivered.
 
         Args:
-            floor: The highest log index that the client has seen in a result, not counting events.
-            held_from: The sequence number of the first command that may still be renumbered. Queries that were
-                submitted after that command are held back.
+            floor: The highest log index that the client has seen in an earlier result. Events do not count.
+            held_from: The sequence number of the first refused command that may be resent under a new number. The
+                results of queries that were submitted after that command are held back.
         """
         released = []
         while self.groups and self.groups[0].response is not None and self.groups[0].sequence < held_from:
@@ -793,7 +801,10 @@ class PendingQueries:
         self.retry_at = inf
 
     def reset_sequences(self) -> None:
-        """Stop queries from waiting for the commands and events of a session that has ended, and resend them."""
+        """Prepare the pending queries for a new session, and queue the unanswered queries for resending.
+
+        The queries no longer wait for the commands and events of the old session.
+        """
         for group in self.groups:
             group.sequence = 0
             if group.response is not None:
@@ -802,10 +813,11 @@ class PendingQueries:
         self.resend_unanswered()
 
     def shift_sequences(self, first: float, shift: int) -> None:
-        """Update the queries after the commands from sequence number `first` on were renumbered by adding `shift`.
+        """Update the queries after `shift` was added to the sequence numbers of all commands from `first` on.
 
-        Each query names the last command that it must observe. If that command was renumbered, the query gets the new
-        number, and any response to it is discarded. All unanswered queries are then resent.
+        Each query carries the sequence number of the last command that it must observe. If that command was renumbered,
+        the query gets the new number, and any response that the query already has is discarded. All unanswered queries
+        are then resent.
         """
         for group in self.groups:
             if group.sequence >= first:
@@ -816,8 +828,8 @@ class PendingQueries:
     def remove_sequences(self, sequences: list[int]) -> None:
         """Update the queries after some commands were withdrawn, and later commands were renumbered to close the gaps.
 
-        Each query names the last command that it must observe. A query in flight is resent if that number changes,
-        because its server may be waiting for a withdrawn command.
+        Each query carries the sequence number of the last command that it must observe. If that number changes while
+        the query is in flight, the query is resent. Its server might otherwise wait forever for a withdrawn command.
 
         Args:
             sequences: The sequence numbers of the withdrawn commands, in ascending order.
@@ -869,12 +881,13 @@ _BATCH, _RESULTS, _QUERY, _ANSWER = map(int, (Tag.BATCH, Tag.RESULTS, Tag.QUERY,
 class DirectSessionState(Struct):
     """The session counters that a thread needs to make calls directly on the socket, bypassing the event loop.
 
-    It supports one call at a time, and only calls that get an ordinary response.
+    This class handles one call at a time, and only ordinary responses. Refusals and events are left to `ClientSession`.
 
     Attributes:
-        sequence: The sequence number of the last answered command.
+        id: The session id.
+        last_command_sequence: The sequence number of the last answered command.
         request: The request number of the last answered query.
-        floor: The highest log index that the client has seen.
+        highest_seen_index: The highest log index that the client has seen in a result or an event.
         event_index: The log index of the last delivered event.
     """
 
@@ -895,8 +908,8 @@ class DirectSessionState(Struct):
     def accept_response(self, frame: bytes, consistency: int | None) -> BatchResults | None:
         """If `frame` is the response to the current call, advance the counters and return the result in a list.
 
-        Return None, and change nothing, for any other frame or if the result cannot be released immediately.
-        `ClientSession` must then handle the frame.
+        Return None, and change nothing, if it is another frame, a stale response, or a response that must wait for an
+        undelivered event. `ClientSession` must then handle the frame.
         """
         try:
             if consistency is None:

@@ -1,12 +1,11 @@
 """Tracks when a session needs a keep-alive, and until when it is guaranteed to be alive.
 
-A command renews its session just as a keep-alive does, so only idle sessions need keep-alives. Both count from the time
-at which the client *sent* them. The leader received them later, so the session cannot expire until one session timeout
-after that time. Only keep-alives acknowledge events, so commands do not postpone a keep-alive while events are
-unacknowledged.
+A command renews its session just as a keep-alive does, so only idle sessions need keep-alives. There is one exception:
+commands do not acknowledge events, so a keep-alive is still sent while any event is unacknowledged.
 
-A partitioned client is not notified that its session has expired. It therefore tracks the deadline itself, with a
-margin for clock drift.
+A partitioned client is not notified that its session has expired, so the client tracks the deadline itself. It counts
+the session timeout from when it *sent* the last confirmed command or keep-alive. That is safe, because the leader
+counts from the later time at which the frame arrived. The client also leaves a margin for clock drift.
 """
 
 from math import inf
@@ -29,7 +28,7 @@ class KeepAlive:
         confirmed_at: The send time of the newest frame that is known to have reached the cluster.
         oldest_unacked_event_at: When the oldest unacknowledged event arrived, or infinity if there is none.
         next_send_at: When the next keep-alive is due.
-        lost_at: When the session must be considered lost, unless another frame is confirmed first.
+        session_lost_at: When the session must be considered lost, unless another frame is confirmed first.
     """
 
     __slots__ = (

@@ -1,11 +1,17 @@
-"""Decides when calls with a `FailFast` timeout fail.
+"""Decides when to fail the calls that must not wait through an outage, which are those with a `FailFast` timeout.
 
-Such a call fails when an outage has lasted for its outage timeout. An outage is a period in which the cluster is
-unreachable, does not respond to pending requests, or refuses the command that all other calls are queued behind. All
-calls of a client measure from the start of the same outage, so a web request that makes many calls waits only once.
+Each such call states how many seconds of outage it tolerates. An outage is a period in which the cluster:
 
-A server that is merely busy does not count as unresponsive, as long as it sends the results of other calls, transfers
-the bytes of a large frame, or responds to the keep-alive that is sent halfway through the outage timeout.
+- is unreachable, or
+- does not respond to pending requests, or
+- refuses the oldest command, so that all other calls are stuck behind that command.
+
+The seconds are counted from the start of the outage, not from the start of each call. A web request that makes many
+calls therefore waits only once.
+
+A busy server is not an outage as long as it shows signs of life. These are results of other calls, progress in the
+transfer of a large frame, or a response to a keep-alive. The client sends that keep-alive when half of the tolerated
+time has passed.
 """
 
 from asyncio import Future
@@ -68,7 +74,7 @@ class OutageDetector:
     def next_check_at(self, outage_timeout: float, started_at: float, now: float) -> float:
         """Return when to check again whether an outage has lasted too long for a call.
 
-        A result that is not after `now` means that the call must fail now.
+        If the returned time is `now` or earlier, the outage has already lasted too long, and the call must fail.
 
         Args:
             outage_timeout: How many seconds of outage the call tolerates.

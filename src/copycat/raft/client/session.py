@@ -2,20 +2,24 @@
 
 Commands get consecutive sequence numbers when they are put into a batch. The session retains the encoded batch until
 its results arrive, and resends it whenever it may have been lost. The servers execute each sequence number once, so
-resending is always harmless. One rule therefore covers all failures: after every leader notice, the session sends a
-keep-alive, which binds it to the connection, and then resends all unanswered requests, oldest first.
+resending is always harmless.
 
-A command that is not in a batch yet has no sequence number and was never sent, so it can safely be withdrawn. A leader
-that is out of space refuses commands until it has space again. A refused batch counts as unsent again once no copy of
-it can take effect: immediately if it was sent only once, and otherwise after no-ops have been executed under its
-sequence numbers.
+One procedure therefore recovers from every failure. Whenever a server announces a leader, the session sends a
+keep-alive, which ties the session to the connection. It then resends all unanswered requests, oldest first.
 
-A session that may have expired is "suspect": it holds back commands until a keep-alive confirms that it is alive. If it
-has ended, the commands that were submitted since it became suspect move to the next session. That is safe because they
-were never sent.
+A command that is not in a batch yet has no sequence number and was never sent, so it can safely be withdrawn.
+
+A leader that is out of space refuses batches. The session puts the refused commands back in the unsent queue:
+
+- If the batch was sent only once, it does so immediately.
+- If the batch was sent several times, another copy might still be executed. The session first sends no-ops under the
+  same sequence numbers, and requeues the commands when the no-ops have been executed.
+
+When the session may have expired, it holds back new commands until a keep-alive confirms that it is alive. If the
+session has in fact ended, those commands were never sent, so they can safely move to the next session.
 
 To drive the session, call `add_command` and `add_query` for new calls, `receive` for each incoming frame, and `suspend`
-when the connection is lost. After any of these, send the frames that `take_frames` returns, and call it again at
+when the connection is lost. After any of these, send the frames that `take_frames` returns. Call `take_frames` again at
 `next_send_at`. Times are in seconds, on any monotonic clock.
 
 Source: protocol §3.7, §5, §5.6.
@@ -243,8 +247,8 @@ class ClientSession:
         """Send a keep-alive now, and hold back commands until its response confirms that the session is alive.
 
         Args:
-            moves_commands: Whether commands that are submitted from now on move to the next session if this session has
-                ended.
+            moves_commands: What happens to commands that are submitted from now on, if the session turns out to have
+                ended. With True, they are sent in the next session. With False, they fail.
         """
         self.may_have_expired = True
         self._possibly_expired_since = now
@@ -266,7 +270,10 @@ class ClientSession:
     # -- sending -------------------------------------------------------------------------------------------------------
 
     def take_frames(self, now: float) -> list[bytes]:
-        """Return the frames to send now, in order, on the connection that delivered the last frame."""
+        """Return the frames to send now, in order.
+
+        Send them on the connection from which the session received its last frame.
+        """
         if not self.has_leader:
             return []
         if now >= self._retry_at or (self.refusal_reason and self._next_command_stops_waiting_for_space):
@@ -288,9 +295,9 @@ class ClientSession:
 
     @property
     def _next_command_stops_waiting_for_space(self) -> bool:
-        """Whether the next unsent command would give up, rather than wait for disk space, if it were refused now.
+        """Whether the oldest unsent command is unwilling to wait any longer for the leader to free disk space.
 
-        If so, the command is sent without the retry delay, so that the calls behind it are unblocked sooner.
+        Such a command is sent without the usual retry delay. If it is refused again, the calls behind it can proceed.
         """
         return (
             bool(self._unsent_tokens)
@@ -299,11 +306,12 @@ class ClientSession:
         )
 
     def take_keep_alive(self, now: float) -> list[bytes]:
-        """Return the frames of a keep-alive if one is due. They are sent even if the connection's send buffer is full.
+        """Return the frames of a keep-alive if one is due. Send them even if the connection's send buffer is full.
 
-        While the leader is refusing commands, the session's registration is resent too. This upgrades a session that
-        was registered before the cluster was upgraded. For an upgraded session, the leader reports immediately which
-        commands it has no capacity for, so those commands do not hold up the client's other calls.
+        While the leader is refusing commands, the frames also repeat the session's registration. The session may date
+        from before a cluster upgrade, and registering again enables the newer protocol features for it. With those
+        features, the leader reports immediately which commands it has no capacity for, so they do not hold up other
+        calls.
         """
         is_ack_needed = (
             self.has_leader and self.events.needs_acknowledgement and not self.keep_alive.is_awaiting_response
@@ -593,9 +601,10 @@ class ClientSession:
         return released
 
     def _requeue_replaced_batches(self) -> None:
-        """Queue commands again that were refused and replaced by no-ops, once no batch is in flight.
+        """Put refused commands back in the unsent queue, after no-ops were executed under their sequence numbers.
 
-        Only then is it certain that no later command was executed, so that call order is preserved.
+        This does nothing while any batch is in flight. Such a batch might still execute a later command, and resending
+        the earlier commands would then violate call order.
         """
         if self._batches_replaced_by_no_ops and not self._in_flight:
             skipped, self._batches_replaced_by_no_ops = self._batches_replaced_by_no_ops, []
@@ -635,12 +644,12 @@ class ClientSession:
     def _requeue_refused(self, first: int, why: str, now: float, *, may_wait: bool) -> None:
         """Return the commands of a refused batch to the unsent queue, as soon as that is safe.
 
-        A batch that was sent only once can be treated as never sent. Because sequence numbers must have no gaps, it is
-        requeued only when all later batches have been refused too.
+        If the batch was sent only once, it can be treated as never sent. Sequence numbers must have no gaps, though, so
+        the batch is requeued only when all later batches have been refused too.
 
-        If the batch was sent several times, another copy may still be executed. The session then sends no-ops, which a
-        leader always accepts, under the sequence numbers of all batches in flight. Either the original or the no-op is
-        executed, whichever comes first.
+        If the batch was sent several times, another copy may still be executed. The session then resends every batch in
+        flight with no-ops in place of its commands. A leader always accepts no-ops. For each sequence number, the
+        servers execute whichever arrives first, the command or the no-op, and the result shows which it was.
         """
         self.refusal_reason = why
         refused = self._find_batch(first)
@@ -671,9 +680,12 @@ class ClientSession:
     def _on_capacity_refusal(self, first: int, why: str, now: float, *, may_wait: bool) -> list[SessionReport]:
         """Handle a batch that the leader refused for lack of disk space or memory.
 
-        If `may_wait` is true and the first command is willing to wait for disk space, the batch is retried after a
-        delay. Otherwise, later commands should run, because they may free some space. So a batch of one command fails,
-        and a larger batch is resent immediately, one command at a time.
+        The batch is retried after a delay if `may_wait` is true and its first command is willing to wait for disk
+        space.
+
+        Otherwise, the refused command must make way for later commands, which may free some space. If the batch has one
+        command, that command fails. A larger batch is resent immediately, one command at a time, to find out which of
+        its commands the leader refuses.
         """
         was_alone = (
             len(self._in_flight) == 1 and self.last_sent_sequence == first and not self._batches_replaced_by_no_ops
@@ -845,7 +857,10 @@ class ClientSession:
         self._unsent_tokens = [each for each, is_kept in zip(self._unsent_tokens, kept, strict=True) if is_kept]
 
     def drop_queries(self, is_done: Callable[[CallToken], bool], now: float) -> list[ResultsReady]:
-        """Drop the queries whose tokens satisfy `is_done`, and return the later results that this unblocks."""
+        """Drop the queries that have timed out or were cancelled, as reported by `is_done`.
+
+        Return the results of any later queries that were waiting only for the dropped queries.
+        """
         self.queries.drop_completed_groups(is_done)
         return self._release_queries(now)
 
