@@ -1,8 +1,10 @@
 """A msgspec Struct that the functions of `dataclasses` also accept.
 
-Python generates and compiles up to eight methods per dataclass at every program start. msgspec defines a Struct in a
-twentieth of that time. Results that applications store or pass on remain real dataclasses, because some web frameworks
-rebuild them from a dict without calling the constructor, which a Struct does not allow.
+Dataclasses slow down program start, because Python compiles up to eight methods for each of them. msgspec defines a
+Struct in a twentieth of that time.
+
+Use a real dataclass for results that applications store or pass on. Some web frameworks rebuild such objects from a
+dict without calling the constructor, which a Struct does not allow.
 """
 
 from collections.abc import Mapping

@@ -6,8 +6,8 @@ from typing import Self
 class FailFast(float):
     """A timeout that lets a call wait for a busy cluster, but fails the call early during an outage.
 
-    The client gives this timeout special treatment in commands and queries (see `copycat.raft.client.outage`). To all
-    other code it is a plain number: the part of `outage_seconds` that remained when the call started.
+    The client gives this timeout special treatment in commands and queries (see `copycat.raft.client.outage`). Other
+    code sees an ordinary float, whose value is `outage_seconds` minus any time that the call has already waited.
 
     Attributes:
         outage_seconds: The seconds after the start of an outage at which the call fails.

@@ -1,20 +1,19 @@
 """File descriptor hygiene: fork safety, file ownership, and the limit on open files.
 
-A forked child inherits every open descriptor, and with it any directory lock, port or connection that is tied to the
-open file. These would stay in use for the child's lifetime, even after the parent has closed them. Close-on-exec covers
-children that call `exec`. In any other child, a fork hook immediately redirects the descriptors registered here to
-/dev/null. Forks wait while such a descriptor is being opened. The registry is global, because a fork copies the whole
-process.
+**Forks.** A forked child inherits every open descriptor, and with it directory locks, ports and connections. They would
+stay in use for the child's lifetime, even after the parent has closed them. Close-on-exec covers only children that
+call `exec`. `install_fork_hooks` therefore installs these protections for the whole process:
 
-A module that another thread is importing would stay half-loaded and locked forever in the child, so forks also wait for
-Copycat's own imports. None of this happens until `install_fork_hooks` is called.
+- In the child, the descriptors registered here are immediately redirected to /dev/null.
+- A fork waits while such a descriptor is being opened.
+- A fork waits for Copycat's imports in other threads, whose modules would stay half-loaded and locked in the child.
 
 The hooks see only forks made through Python. `ThreadPrivateFile` hides locks from children that C code forks. Where
 that is not possible, `find_inheriting_processes` identifies such children.
 
-A file that root creates in a user's directory must belong to that user, or the user's own programs could not open it.
-Likewise, a file created in a group's directory must belong to that group. Other users can put links into such a
-directory at any time, which could trick this process into overwriting or giving away another file. Ownership is
+**Ownership.** A file that root creates in a user's directory must belong to that user, or the user's own programs could
+not open it. Likewise, a file created in a group's directory must belong to that group. Other users can put links into
+such a directory at any time, which could trick this process into overwriting or giving away another file. Ownership is
 therefore changed through descriptors, never through names.
 
 Source: fork(2), openat(2), fchown(2), proc(5).
@@ -229,17 +228,19 @@ def _copycat_imports_in_progress() -> set[str]:
 class ThreadPrivateFile:
     """Holds a file open in one thread's private descriptor table, so that no forked child can inherit it.
 
-    This upholds a guarantee of "Share a directory": when the serving process exits, another process takes over, even if
-    a child forked by uWSGI or a C library lives on. Such a child would otherwise inherit every open file, and with it
-    the lock.
+    Processes that share a directory rely on this (see "Share a directory" in the manual). When the serving process
+    exits, its lock must be released so that another process can take over. A child forked by uWSGI or a C library would
+    otherwise inherit the lock file and keep it locked.
 
     A helper thread gets its own descriptor table, which contains only this file. A fork copies the table of the calling
     thread, and the helper thread never forks. When the process exits, the thread and its table disappear with it.
 
-    The helper thread must not run Python code, because a garbage collection there could close a descriptor number that
-    belongs to the other table. It therefore runs a C-level loop over prepared calls, and the collector is paused until
-    the thread blocks. Each call that closes files first requests a private table, and does nothing if the system
-    refuses. The thread also blocks all signals, because the event loop's wakeup descriptor is in the other table.
+    The helper thread needs three precautions:
+
+    - It runs no Python code, only a C-level loop over prepared calls, and the garbage collector is paused until the
+      thread blocks. A collection in that thread could close a descriptor number that belongs to the main table.
+    - Each call that closes files first requests a private table, and does nothing if the system refuses.
+    - It blocks all signals, because the event loop's wakeup descriptor is in the main table.
 
     Source: close_range(2), unshare(2), fork(2).
 
@@ -320,7 +321,9 @@ class Owner(NamedTuple):
     grants_group_access: bool = False
 
     def apply_to(self, file: int) -> None:
-        """Change the ownership of an open file or directory, and grant the group access if `is_group` is true.
+        """Change the ownership of an open file or directory.
+
+        If `grants_group_access` is true, the group also gets read and write access.
 
         Raises:
             OSError: If the ownership or mode cannot be changed.
@@ -498,11 +501,12 @@ def descriptors_for_connections() -> float:
 def is_short_of_descriptors(descriptor: int, connections: int) -> bool:
     """Return whether a newly accepted connection would use one of the descriptors that are reserved for files.
 
-    The system assigns the lowest free number, so at least `descriptor` files are open. Checking that number limits all
-    ports of a process together, without a shared counter.
+    The system assigns the lowest free number, so the descriptor's number shows how many files the process has open.
+    This limits all ports of a process together, without a shared counter.
 
-    The limit is raised by a margin, an eighth of the reserve, to allow for the files that are always open. A port with
-    fewer connections than that margin is never refused, so that one busy port cannot lock out the others.
+    A margin of an eighth of the reserve applies in two ways. Connections may exceed the limit by the margin, to allow
+    for the files that are always open. And a port with fewer connections than the margin always accepts another, so
+    that one busy port cannot lock out the others.
 
     Args:
         descriptor: The descriptor of the new connection.

@@ -3,8 +3,8 @@
 Applications, framework settings, commands and servers all use this parser. If they interpreted one string as two
 different locations, two processes could acquire the same lock.
 
-Some strings are ambiguous, because earlier releases treated `~`, white space and, in some entry points, `%` as part of
-the name. In that case, the directory that exists is used. If both exist, an error names both.
+Earlier releases took `~`, white space and sometimes `%` literally, so a string with these characters can name either of
+two directories. If only one of the two exists, it is used. If both exist, an error names both.
 """
 
 import logging
@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 SCHEME: Final = "copycat://"
 DIRECTORY_URL_PREFIX: Final = SCHEME + "/"
-"""The prefix of a URL that names a local directory, which has three slashes."""
+"""The prefix `copycat:///`, which starts a URL that names a local directory rather than servers."""
 SERVER_ROLE_PREFERENCES: Final = ("leader", "followers")
 
 _ADDRESS_LIST_PATTERN: Final = re.compile(r"[^/\\\s]+:\d+(,[^/\\\s]+:\d+)*")
@@ -52,7 +52,7 @@ class Servers(NamedTuple):
     """A parsed server URL, such as `copycat://h1:5001,h2:5001/orders?leader&tls=orders.pem`.
 
     Attributes:
-        preferred_role: The preferred role of the server, which is one of PREFERENCES or "".
+        preferred_role: Which servers the client prefers: "leader", "followers", or "" for no preference.
         only_listed_servers: Whether the client must use only the listed servers.
     """
 

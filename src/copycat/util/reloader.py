@@ -1,7 +1,8 @@
-"""Recognise the parent process of a development server that reloads its program.
+"""Detects whether this process is the auto-reloader of a development web server.
 
-Flask's and Django's servers run the program in a parent, which only restarts a child after each edit. Threads that the
-program has started in the parent keep running the code from before the first edit.
+The development servers of Flask and Django start the program twice. The parent process only watches the source files,
+and restarts the child process after each edit. Threads that the program has started in the parent are never restarted,
+so they keep running outdated code.
 """
 
 import os
@@ -10,7 +11,7 @@ import sys
 from typing import Final
 
 CHILD_VARIABLE_BY_RELOADER: Final = {"werkzeug._reloader": "WERKZEUG_RUN_MAIN", "django.utils.autoreload": "RUN_MAIN"}
-"""The module of each reloader, and the environment variable that it sets for its child."""
+"""The environment variable that each auto-reloader sets in its child process, by the reloader's module name."""
 
 
 def may_have_reloader() -> bool:

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 else:
 
     def deprecated(instead):
-        """A no-op at run time, so that programs print no warning and do not need `typing_extensions`."""
+        """Do nothing at run time. Only type checkers see the real `deprecated` decorator.
+
+        Programs thus print no warning, and do not need `typing_extensions`.
+        """
         return lambda old: old
 
 
@@ -154,10 +157,10 @@ def _argument_hint(
 
 
 def _init_with_hint(make: Callable[Concatenate[S, P], None], call: str) -> Callable[..., None]:
-    """Wrap a resource class's `__init__` so that a call from user code raises a TypeError that suggests `call`.
+    """Wrap a resource class's `__init__` so that creating the class directly raises a TypeError with a usage hint.
 
-    A call from user code is recognized by its arguments: there are none, one is a string, or the first has a `create`
-    method. Copycat itself never passes such arguments.
+    The hint suggests the code in `call`. A call is taken to come from user code if it has no arguments, has a string
+    argument, or has a first argument with a `create` method. Copycat itself never passes such arguments.
     """
 
     @wraps(make)

@@ -138,10 +138,11 @@ def on_vote_response(raft: Raft, role: Candidate, member: str, response: VoteRes
 
 
 def retry_early_if_lost(raft: Raft, role: Candidate) -> None:
-    """Schedule an early pre-vote if so many voters have refused or are dead that a quorum is impossible.
+    """Schedule an early pre-vote if this election can no longer be won.
 
-    After a split vote, no member leads this term, so there is no reason to wait for the full timeout. If another
-    candidate has won after all, its first message arrives within one heartbeat interval.
+    The election is lost when the voters that have neither refused nor died are fewer than a quorum. After a split vote,
+    no member leads this term, so there is no reason to wait for the full timeout. If another candidate has won after
+    all, the winner's first message arrives within one heartbeat interval.
     """
     if not role.is_election_lost and len(raft.voters) - len(role.refusing_voters | raft.dead_members) < quorum_size(
         len(raft.voters)
@@ -191,9 +192,9 @@ def on_install(raft: Raft, role: Candidate, member: str, request: Install) -> No
 
 
 def on_unreachable(raft: Raft, role: Candidate, member: str) -> None:
-    """Discard the vote of a member whose connection broke, so that it must be granted again after reconnecting.
+    """Discard the vote of a member whose connection broke. The member must vote again after it reconnects.
 
-    The member may restart from a rolled-back data directory that does not contain the vote.
+    The member may restart from an older copy of its data directory, and so forget that it voted.
     """
     role.granted.discard(member)
 

@@ -53,8 +53,8 @@ class Persist(Struct):
     """Write the term, the vote and the lease duration durably, then report `Persisted`.
 
     Attributes:
-        lease_ms: How long this member has promised a leader to refuse votes, so that it can keep the promise after a
-            restart. It is 0 unless that duration exceeds the member's own `RaftConfig.lease_ms`.
+        lease_ms: How long this member has promised a leader to refuse votes. The duration is stored so that the member
+            can keep the promise after a restart. It is 0 if the member's own `RaftConfig.lease_ms` is long enough.
     """
 
     term: int

@@ -101,9 +101,10 @@ class Applied(Struct):
 
 
 class CommitAwaited(Struct):
-    """A request to send the commit index to the followers immediately.
+    """A request that the leader send its commit index to the followers immediately.
 
-    Clients of other members are waiting for the outcome of a committed entry, such as the events that it publishes.
+    Clients that are connected to followers are waiting for a committed entry to be applied there, for example to
+    receive the events that the entry publishes.
     """
 
 

@@ -1,12 +1,14 @@
 """Handling of members whose disks are full: they keep following the leader, but store no new entries.
 
 Such a member still acknowledges its existing entries and responds to heartbeats, so it counts towards leases and reads.
-It silently drops entries that it cannot store. If it rejected them, the leader would resend them immediately. Instead,
-the leader fills its in-flight window and then sends only heartbeats. Once there is space again, the member rejects the
-next append that would leave a gap, as usual, and the leader resumes from there.
+It drops new entries without rejecting the append, because a rejection would make the leader resend them immediately.
+The leader therefore sends entries until it reaches its limit on unacknowledged bytes, and then sends only heartbeats.
 
-The member reports the full disk in the `hint_index` of a successful `AppendResponse`. Leaders of releases that do not
-understand this hint replicate in the same way.
+Once the member has space again, it rejects the next append that would leave a gap in its log. The leader then resends
+the missing entries, as after any rejection.
+
+The member reports the full disk in the `hint_index` of a successful `AppendResponse`. Leaders of earlier releases
+ignore this hint, and replicate in the same way.
 
 Source: protocol §1.9; reliability §4 "Full disk".
 """
@@ -61,7 +63,11 @@ def record_disk_state(raft: Raft, member: str, response: AppendResponse) -> None
 
 
 def find_followers_with_full_disk(raft: Raft, role: Leader) -> tuple[list[str], bool]:
-    """Return the followers that cannot store entries, and whether they keep the leader from reaching a quorum."""
+    """Find the followers that cannot store entries because their disks are full.
+
+    Returns:
+        The ids of those followers, and whether the leader lacks a quorum because of them.
+    """
     names = [
         name
         for name, progress in role.members.items()

@@ -104,8 +104,8 @@ def invalid_change_reason(old: Membership, new: Membership) -> str | None:
 def missing_quorum_reason(old: Membership, new: Membership, responsive: Container[str]) -> str | None:
     """Return an error message if the `responsive` members are not a quorum of the `new` configuration.
 
-    A configuration takes effect immediately, even for committing its own entry. Without a quorum of its voters it would
-    halt the cluster, and could not be reverted.
+    A new configuration takes effect as soon as it is appended, so a quorum of the new voters must commit it. Without
+    that quorum, the cluster could commit nothing, not even a change back to the old configuration.
 
     Returns:
         The message, or None if a quorum is responsive or the set of voters does not change.

@@ -69,10 +69,13 @@ class FlowControl(Struct):
     _bandwidth_confirmed_ms: int = 0  # when a measurement last confirmed the bandwidth estimate
     _last_bytes_per_ms: float = 0.0  # the latest measurement, even if the link was not saturated
     _pending_confirmations: deque[tuple[int, int, int, int]] = field(default_factory=deque)
-    """One tuple for each append in flight that asked the follower to confirm its arrival immediately.
+    """The appends in flight whose arrival the follower was asked to confirm immediately.
 
-    The tuple holds the append's heartbeat round, the bytes sent since the previous such append, and the values of
-    `_delivered_bytes` and `_delivered_at_ms` when the append was sent.
+    Each tuple holds:
+
+    - the append's heartbeat round number;
+    - the number of bytes sent since the previous request for a confirmation;
+    - `_delivered_bytes` and `_delivered_at_ms` as they were when the append was sent.
     """
 
     def needs_confirmation(self, size: int) -> bool:
@@ -83,7 +86,11 @@ class FlowControl(Struct):
         return 2 * (self._bytes_since_confirm_request + size) >= self.window_bytes
 
     def record_append(self, size: int, round: int, now: int, *, confirm: bool) -> None:
-        """Record that an append with `size` bytes of blocks was sent. It must be the only append of its round."""
+        """Record that an append with `size` bytes of blocks was sent to the follower.
+
+        `round` is the heartbeat round number that the append carries and that the follower's response repeats. Each
+        append to one follower must have a different number.
+        """
         if now - self._bandwidth_confirmed_ms > BANDWIDTH_EXPIRY_MS and (
             self.bytes_per_ms > INITIAL_BYTES_PER_MS or not self.in_transit_bytes
         ):
@@ -108,10 +115,12 @@ class FlowControl(Struct):
         self._bytes_since_confirm_request += size
 
     def record_response(self, round: int, delay_ms: int, now: int, transit_ms: int) -> None:
-        """Record the response to `round`, which shows that its append and all earlier data have arrived.
+        """Record the follower's response to the append with the heartbeat round number `round`.
+
+        The response shows that this append, and everything sent before it, has arrived.
 
         Args:
-            delay_ms: The time from sending the round to receiving the response.
+            delay_ms: The time from sending the append to receiving the response.
             transit_ms: How long the data in flight may delay the next message.
         """
         self.acknowledged_round = round
@@ -199,8 +208,7 @@ class Progress(Struct, kw_only=True):
     def in_transit_bytes(self) -> int:
         """The number of bytes sent to the follower that may not have arrived yet.
 
-        Blocks that the follower has stored have certainly arrived, so a follower with a fast disk need not be asked to
-        confirm their arrival.
+        A block has arrived if the follower has either confirmed its arrival or acknowledged storing it.
         """
         return (
             self.flow.in_transit_bytes

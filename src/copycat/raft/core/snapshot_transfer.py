@@ -1,17 +1,19 @@
 """Snapshot transfer (InstallSnapshot) to a follower that needs entries which the leader has compacted.
 
-The leader detects this from a rejected append whose hint is below the start of its log. It then sends its newest
-snapshot file in chunks. Heartbeats continue, so the transfer causes no election. Once the follower has received and
-verified the snapshot, stored it durably and loaded it into a new state machine, the snapshot replaces the follower's
-log and state in one step. A new leader starts over, because each member takes its own snapshots.
+A transfer starts when a follower rejects an append and asks for entries before the start of the leader's log. The
+leader sends its newest snapshot file in chunks. Heartbeats continue, so the transfer causes no election. The follower
+verifies the snapshot, stores it durably and loads it into a new state machine. The snapshot then replaces the
+follower's log and state in one step. A new leader starts over, because each member takes its own snapshots.
 
-Chunks are pipelined as far as the link allows (`SendWindow`), and the follower handles them in order. A response
-carries the serial number of the latest chunk that it covers. Earlier chunks that have not arrived are lost, and are
-resent once. If no response arrives within a heartbeat interval, the leader sends an empty chunk to ask how much has
-arrived. Chunks are large, so the leader never resends a chunk without a response.
+Chunks are numbered, and pipelined as far as the link allows (`SendWindow`). The follower handles them in order. Each
+response states the number of the latest chunk handled, and how many bytes the follower has. If bytes up to that chunk
+are missing, the leader resends them once.
 
-If a follower makes no progress, for example because its disk is full, the leader retries with exponential backoff, each
-time with its newest snapshot. It stops retaining log entries for that follower.
+Chunks are large, so the leader never resends one merely because no response has arrived. After a heartbeat interval of
+silence, it sends an empty chunk to ask how much has arrived.
+
+A follower may make no progress, for example because its disk is full. The leader then retries with exponential backoff,
+each time with its newest snapshot, and stops retaining log entries for that follower.
 
 Source: Raft dissertation §5.3; protocol §8.5.
 """
@@ -148,11 +150,11 @@ class OutgoingSnapshot(Struct, kw_only=True):
         self.inflight.append(InflightChunk(self.serial, self.next_offset, size, now_ms))
 
     def record_response(self, serial: int, offset: int, now_ms: int, bytes_max: int) -> None:
-        """Record that the follower has `offset` bytes after handling all chunks up to `serial`.
+        """Record that the follower has `offset` bytes after handling all chunks up to number `serial`.
 
-        If any of those chunks was lost, the transfer rewinds to `offset`, and all later chunks in flight are resent as
-        well. Responses to the abandoned chunks are ignored from then on, so that no chunk is resent twice. The caller
-        resends immediately, unless earlier attempts have failed too.
+        If the follower has fewer bytes than those chunks held, a chunk was lost. The transfer then rewinds to `offset`
+        and abandons all chunks in flight. Later responses to the abandoned chunks are ignored, so that one loss causes
+        only one resend. This method sends nothing: the caller resends the data.
         """
         is_lost = False
         while self.inflight and self.inflight[0].serial <= serial:
@@ -206,11 +208,12 @@ class IncomingSnapshot(Struct, kw_only=True):
 
 
 def on_snapshot_taken(raft: Raft, role: Leader | None, event: SnapshotTaken) -> None:
-    """Record a new local snapshot, and compact the log.
+    """Record that this member has taken a snapshot, and compact the log.
 
-    A leader keeps the entries that a follower will need after the snapshot that it is currently receiving. From now on,
-    lagging followers are sent the new snapshot, unless this member has meanwhile received an even newer one from a
-    leader.
+    If this member is sending an older snapshot to a follower, it keeps the entries that follow that older snapshot. The
+    follower will need them next.
+
+    Later transfers use the new snapshot, unless this member has meanwhile received an even newer one from a leader.
 
     Args:
         role: The leader's state, or None if this member is not the leader.
@@ -405,7 +408,8 @@ def _send_response(raft: Raft, member: str, index: int, serial: int, offset: int
 def on_chunk_stored(raft: Raft, role: Follower, event: ChunkStored) -> None:
     """Acknowledge a stored snapshot chunk, and start storing the next queued chunk.
 
-    The response also covers queued chunks that are empty or out of order, which are dropped.
+    Empty or out-of-order chunks at the front of the queue are dropped. The acknowledgement carries their highest serial
+    number, so the leader learns that they were handled.
     """
     incoming = role.incoming_snapshot
     if incoming is None or incoming.snapshot != event.snapshot or not incoming.is_storing:
@@ -434,8 +438,8 @@ def on_snapshot_receive_failed(raft: Raft, role: Follower, event: SnapshotReceiv
 def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) -> None:
     """Install a fully received snapshot, or only commit up to its index if the log already contains its last entry.
 
-    The snapshot is used even if the leader has changed during the transfer. Waiting for the new leader's snapshot might
-    not work: that snapshot may be older, and a member refuses a snapshot that is older than one it has already stored.
+    The snapshot is used even if the leader has changed during the transfer. The new leader's snapshot may be older than
+    this one, and this member would then refuse it, because this one is already stored.
     """
     incoming = role.incoming_snapshot
     snapshot = event.snapshot

@@ -62,10 +62,12 @@ def can_vote_for(raft: Raft, request: PreVoteRequest | VoteRequest) -> bool:
 def accepts_election(raft: Raft, candidate_id: str) -> bool:
     """Return whether this member accepts an election now, given what it knows about the current leader.
 
-    This keeps a disruptive candidate from deposing a live leader (Raft dissertation §4.2.3). No election is accepted
-    while the leader's lease may be valid. From then until the election timeout, a follower accepts an election only if
-    the follower knows that the leader is dead. A leader accepts an election once it has had no contact with a quorum
-    for `lease_ms`.
+    These rules keep a disruptive candidate from deposing a live leader (Raft dissertation §4.2.3):
+
+    - No member accepts an election while the leader's lease may be valid.
+    - A follower accepts an election if it has no leader, or if its leader is dead, is the candidate, or has been silent
+      for an election timeout.
+    - A leader accepts an election once it has had no contact with a quorum for `lease_ms`.
     """
     if raft.in_vote_lockout:
         return False

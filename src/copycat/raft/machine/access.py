@@ -109,8 +109,8 @@ class UserRights(Struct, eq=False):
     def rights_at(self, path: str) -> int:
         """Return the rights that apply at `path`, including those granted at its ancestors.
 
-        METRICS is never included. Any right at a path makes the resource there visible, and METRICS must not reveal
-        which resources exist.
+        The METRICS right is never included. A user can see every resource at which this method returns any right, and a
+        user who may only read metrics must not learn which resources exist.
         """
         grants = self.grants
         found = grants.get("", 0) | grants.get(path, 0)
@@ -162,10 +162,12 @@ class UserRights(Struct, eq=False):
         )
 
     def authorize_all(self, keys: Iterable[OperationKey]) -> bool:
-        """Return whether the user may run operations with all of the given keys, and cache the allowed keys.
+        """Return whether the user may run all operations of a batch, and cache each successful check.
 
-        The result is also False if an addressed state machine does not exist yet. The caller then checks each operation
-        just before running the operation.
+        Each element of `keys` describes an operation as (state machine id, handle number, operation id).
+
+        The result is also False if one of the state machines does not exist yet. After a False result, the caller
+        checks each operation separately, just before running it.
         """
         for kind in keys:
             target = self.targets.get(kind[0])
@@ -385,8 +387,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
     def permissions_changed_index(self) -> int:
         """The log index of the last change to the permission mode, grants or revocations, or 0 if there was none.
 
-        If that change is no longer in the bounded history of admin commands, this is the index of the oldest command in
-        the history, which is an upper bound.
+        The index is looked up in the history of admin commands, which has a limited length. If the history is full and
+        holds no such change, the index of its oldest command is returned as an upper bound.
         """
         oldest = (
             self.admin_history[0][0] if len(self.admin_history) >= ADMIN_HISTORY_MAX else 0
@@ -428,8 +430,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
     def assign_rights(self, session: ServerSession) -> None:
         """Set a session's user and rights from the session's owner.
 
-        A session without an owner is unrestricted unless the permission mode is ON. WATCH mode therefore records no
-        refusals for such a session.
+        A session without an owner has no rights if the permission mode is ON. In the other modes, its operations are
+        not checked at all, so not even WATCH mode records them as refusals.
         """
         owner = self.owners.get(session.id, UNKNOWN_CALLER)
         session.user = owner.name
@@ -593,8 +595,9 @@ class AccessMachine(StateMachine, name="copycat.access"):
     def _end_session(self, session_id: int) -> None:
         """Evict a session: leaders stop responding to its client, so that the session expires.
 
-        The client thus notices the loss before the session's locks are released. Naming a session that has already
-        ended is not an error, because an administrator who got no response will retry.
+        The session is not ended at once, so that the client notices the loss before the session's locks are released.
+        It is not an error if the session has already ended, because an administrator who got no response will retry the
+        command.
         """
         if type(session_id) is not int:
             raise ConfigurationError(f"a session has a number, not {session_id!r:.50}")
@@ -642,11 +645,14 @@ class AccessMachine(StateMachine, name="copycat.access"):
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> SnapshotParts:
-        """Return a header part followed by parts that list the owners of sessions.
+        """Return the state as snapshot parts: a header, followed by parts that list the owners of sessions.
 
-        The header holds the mode, grants, revoked certificates and admin command history. The quotas, the etcd flag and
-        the earlier revocations follow, but trailing empty values are omitted. Each session has four fields: its id, its
-        owner, the certificate's serial number, and whether it is evicted.
+        The header holds the permission mode, the grants, the revoked certificates and the history of admin commands.
+        Three optional fields follow: the quotas, `etcd_stays_closed` and `earlier_revoked_users_by_serial`. Empty
+        optional fields at the end are omitted.
+
+        Each session has four fields: its id, its owner, the serial number of the owner's certificate, and whether the
+        session is evicted.
         """
         owners = self.owners.copy()
         left = self.evicted_sessions.copy()

@@ -1,8 +1,8 @@
 """Limits the memory that a batch's results occupy while the batch is executing.
 
-When a batch is complete, the executor replaces the results that are too large with failures, judging only by their
-sizes. A result that is certain to be too large can therefore be dropped early, and a placeholder that records its size
-is kept instead. Clients receive the same results either way.
+Once a batch is complete, the executor replaces each result that is too large with a failure. To decide that, it needs
+only the size of each result. So a result that is already certain to be too large is freed during the batch, and an
+`OversizedValue` that records its size takes its place. This does not change what clients receive.
 
 Source: protocol §5.2.
 """

@@ -117,7 +117,7 @@ class ServerSession:
         return self.level >= Level.TIMERS_IN_PARTS
 
     def mark_target_used(self, target: int) -> None:
-        """Record that this session may have state in the state machine `target`."""
+        """Record that the state machine with the id `target` may hold state that belongs to this session."""
         if isinstance(self.used_targets, frozenset):  # created lazily, because most sessions are idle
             self.used_targets = set()
         self.used_targets.add(target)
@@ -134,8 +134,8 @@ class ServerSession:
     def event_index(self) -> int:
         """The log index of the latest event published to this session, or 0 if there was none.
 
-        Dropped events count as well. The client waits for events up to this index, and so also waits for the GAP event
-        that reports the dropped events.
+        Events that were dropped for a slow client are included. A client that waits for the events up to this index
+        thus also waits for the GAP event, which tells it about the dropped events.
         """
         return 0 if self.events is None else self.events.last_dropped_index or self.events.index
 
@@ -240,15 +240,18 @@ EVENTS_BYTES_MAX = 32 << 20
 BATCH_BYTES_MAX = 15 << 20
 """The maximum size of the events in one frame.
 
-The limit applies to all events of one log index together, or to each event if the client accepts them in several
-frames. A session that exceeds the limit ends on every server, unless the event can be dropped. All members must
-therefore use the same value.
+An older client must receive all events of one log index in one frame, so the limit applies to their total size. For a
+client that accepts them in several frames, the limit applies to each event.
+
+If an event that cannot be dropped exceeds the limit, the session ends on every member. All members must therefore use
+the same value.
 """
 
 GUARANTEED_BATCH_COUNT = 8
 """The number of event batches that always fit in a session's queue, however large the batches are.
 
-The guarantee applies only to clients that accept a batch in several frames. All members must use the same value.
+A batch is all events of one log index. The guarantee applies only to clients that accept a batch in several frames. All
+members must use the same value.
 """
 
 NO_LIMIT = 1 << 60
@@ -347,10 +350,10 @@ class EventQueue:
         return not self.supports_split_batches or len(self._batches[-1].events[-1]) > BATCH_BYTES_MAX
 
     def accepts_droppable(self, event: bytes) -> bool:
-        """Return whether the queue has room for an event that may be dropped for a slow client.
+        """Return whether the queue has room for an event that may be dropped if the client is slow.
 
-        Once an event has been dropped, the result stays False until a GAP event, which reports the loss, has been
-        queued.
+        After one event has been dropped, all droppable events are refused until the client's notice of the loss (a GAP
+        event) has been queued.
         """
         return (
             not self.pending_gap_events
@@ -370,7 +373,7 @@ class EventQueue:
         self.queue_gaps_if_space(index)  # queues the GAP immediately if the event was merely too large
 
     def queue_gaps_if_space(self, index: int) -> None:
-        """Queue the pending GAP events at `index` if at least half of the queue is free."""
+        """Queue the pending notices of dropped events (GAP events) at `index`, if half of the queue is free."""
         if self.pending_gap_events and 2 * self.count <= EVENTS_COUNT_MAX and 2 * self.size <= EVENTS_BYTES_MAX:
             self._queue_gaps(index)
 

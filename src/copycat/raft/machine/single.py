@@ -23,7 +23,7 @@ from copycat.raft.protocol.state_machine import Commit, StateMachine, upgradable
 SINGLE_MACHINE_TARGET = 0
 
 _IMMUTABLE_RESULT_TYPES = frozenset({str, bytes, OperationFailure, OversizedValue})
-"""The result types, other than SCALARS, that no later operation in a batch can mutate."""
+"""The result types that no later operation in a batch can mutate, apart from those in SCALAR_RESULT_TYPES."""
 
 
 class SingleMachine:
@@ -81,9 +81,12 @@ class SingleMachine:
         return result if encoded.__class__ is OperationFailure else encoded
 
     def _add_to_budget_if_immutable(self, result: Any) -> Any:
-        """Add the size of an immutable result to the batch's total now, and return the result or its placeholder.
+        """Add the size of an immutable result to the total size of the batch's results.
 
-        A mutable result is returned unchanged, and is measured at the end of the batch.
+        A mutable result is not counted yet, because it is measured at the end of the batch.
+
+        Returns:
+            The result, or an `OversizedValue` that replaces it if it is too large to be sent.
         """
         return self._context.result_budget.add(result) if result.__class__ in _IMMUTABLE_RESULT_TYPES else result
 
@@ -154,7 +157,7 @@ class SingleMachine:
 
     @property
     def levels(self) -> dict[str, int]:
-        """The highest feature levels that this replica supports, by name."""
+        """The highest feature levels that this replica supports, for Copycat and for the state machine's type."""
         return {levels.CORE_LEVEL_NAME: levels.NEWEST_LEVEL, **upgradable_versions([type(self._host.machine)])}
 
     @property

@@ -63,9 +63,10 @@ class SnapshotRecordKind(enum.IntEnum):
 
 
 class Section(enum.IntEnum):
-    """The ids of the sections of the state that do not belong to a resource. Ids are never reused.
+    """The ids of the parts of the replicated state that do not belong to a resource. Ids are never reused.
 
-    The section id of a resource's state machine is its target.
+    The state is divided into sections so that members can compare it piece by piece. Each resource is one further
+    section, which has the id of the resource's state machine.
     """
 
     CLOCK = -1
@@ -111,8 +112,8 @@ def capture(executor: LogExecutor) -> Iterator[SnapshotRecord]:
 def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[SnapshotRecord]]:
     """Capture the state like `capture`, but incrementally. No entry may be applied until the generator finishes.
 
-    The records include RECORD_PENDING markers, and a state machine's parts may be `FragmentedPart` objects.
-    `encode_chunks` handles both.
+    Unlike with `capture`, the returned iterator yields RECORD_PENDING while the next record is not ready, and a record
+    may hold a `FragmentedPart` instead of bytes. `encode_chunks` handles both.
     """
     found = yield from _capture_sections(executor, lambda host: _capture_machine(host, host.capture()))
     return chain.from_iterable(chain(records, [RECORD_PENDING]) for _, records in found)
@@ -141,9 +142,9 @@ def is_snapshot_exact(executor: LogExecutor) -> bool:
 
 
 def comparison_omits_defaults(executor: LogExecutor) -> bool:
-    """Return whether members omit fields that have their default value when they compare their states.
+    """Return whether state comparisons between members ignore object fields that have their default value.
 
-    Members do so once the log records that all of them support it.
+    This is the case once the log records that all members support it.
     """
     return COMMAND_RECORDING_MARKER in executor.machines.recorded_capabilities
 
@@ -196,10 +197,10 @@ def _iterate_sections(
     lazy_capture: "LazyCapture",
     running_snapshots: list[RunningSnapshot],
 ) -> Iterator[SectionRecords]:
-    """Yield the sections in `first`, and then one section for each state machine in `targets`.
+    """Yield the sections in `first`, and then one section for each state machine id in `targets`.
 
-    Until the generator is closed, `lazy_capture` is in `running_snapshots`, and so captures each state machine before
-    the state machine changes.
+    While the generator is open, `lazy_capture` is registered in `running_snapshots`. This lets it capture each state
+    machine before a command changes that state machine.
     """
     running_snapshots.append(lazy_capture)
     try:
@@ -241,7 +242,11 @@ class LazyCapture:
         self._captured_records[host.target] = records
 
     def drop_small_targets(self) -> Iterator[SnapshotRecord]:
-        """Remove the small state machines from `large_targets`, yielding RECORD_PENDING after each slice of work."""
+        """Find the state machines that are small enough to capture in one step, and stop treating them as large.
+
+        Yields:
+            RECORD_PENDING at regular intervals, so that the caller can do other work.
+        """
         for number, target in enumerate(list(self.large_targets), 1):
             if (host := self._uncaptured_hosts.get(target)) is None or not host.has_large_state:
                 self.large_targets.discard(target)
@@ -383,8 +388,8 @@ def _part_records(parts: Iterator[EncodedPart], where: str) -> Iterator[Snapshot
 def _capture_error(error: Exception, where: str) -> SnapshotError:
     """Wrap `error` in a SnapshotError that names the resource whose state could not be captured.
 
-    Capturing changes no state, so even a process-specific error need not halt the member. If it did, one backup or
-    state comparison could halt all members.
+    Even a MemoryError, which halts the member when a command raises it, is wrapped. That is safe because capturing
+    changes no state. Otherwise a single backup or state comparison could halt all members.
     """
     return SnapshotError(f"{where} cannot be put into a snapshot: {str(error) or repr(error)}")
 

@@ -18,11 +18,11 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _HeapKey = tuple[int, int, int]
-"""A timer's key in the replica-wide heap: (due time, sequence number, target)."""
+"""A timer's key in the replica-wide heap: (due time, sequence number, state machine id)."""
 
 
 class Timer:
-    """A scheduled call to `method` of the state machine `target`. It repeats unless `interval_ms` is 0."""
+    """A scheduled call to `method` of the state machine with the id `target`. It repeats unless `interval_ms` is 0."""
 
     __slots__ = ("arguments", "due", "group", "interval_ms", "method", "sequence", "target")
 
@@ -185,7 +185,7 @@ class Timers:
         return None
 
     def targets_with_due_timers(self, time: int) -> set[int]:
-        """Return the targets of the state machines that may have a timer due at `time`."""
+        """Return the ids of the state machines that may have a timer due at the log time `time`."""
         return {target for due, _, target in self._schedule_heap if due <= time} if self.may_be_due(time) else set()
 
     def count_overdue(self, target: int, method: str, time: int) -> int:
@@ -222,7 +222,8 @@ class Timers:
     def pop_due_for_block(self, time: int) -> Iterator[Timer]:
         """Remove and yield the due timers that one log block may fire, up to TIMERS_PER_BLOCK_MAX.
 
-        Each state machine first gets up to FAIR_SHARE_TIMERS. The remainder goes to the earliest timers.
+        The first pass takes at most FAIR_SHARE_TIMERS from each state machine. If the limit is not reached by then, a
+        second pass takes the earliest remaining timers.
         """
         left = TIMERS_PER_BLOCK_MAX
         for in_turn in (FAIR_SHARE_TIMERS, TIMERS_PER_BLOCK_MAX):
@@ -239,7 +240,10 @@ class Timers:
                     self._update_heap_key(schedule)
 
     def _earliest_schedule(self) -> _Schedule | None:
-        """Return the schedule whose timer is due next, with that timer at the top of its heap, or None."""
+        """Return the timers of the state machine that has the earliest pending timer, or None if there are no timers.
+
+        The earliest timer is at the top of the returned object's heap.
+        """
         entries = self._schedule_heap
         while entries:
             entry = entries[0]
@@ -266,7 +270,7 @@ class Timers:
         return timer
 
     def _update_heap_key(self, schedule: _Schedule) -> None:
-        """Update the schedule's key in the replica-wide heap, because its first timer has changed."""
+        """Reposition a state machine in the replica-wide heap, because its earliest timer has changed."""
         schedule.heap_key = schedule.next_timer.heap_key
         if len(self._schedule_heap) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(self._schedules):
             self._schedule_heap = [each.heap_key for each in self._schedules.values() if each.heap_key is not None]
@@ -398,9 +402,10 @@ def copy_at_once(entries: dict[K, V]) -> Iterator[tuple[K, V]]:
 
 
 class IncrementalCopier:
-    """Copies large dicts incrementally for a snapshot, and frees each copy as it is read.
+    """Copies large dicts for a snapshot, one slice at a time, so that copying does not stall the member.
 
-    The dicts must not change until the iterator from `run_steps` is exhausted.
+    The dicts must not change until the iterator from `run_steps` is exhausted. Each copy can be iterated only once,
+    because each slice is freed after it has been read.
     """
 
     def __init__(self) -> None:

@@ -106,9 +106,10 @@ NAME_BYTES_MAX: Final = 64
 
 
 def client_level(registration: bytes, size: int) -> int:
-    """Return the feature level that a client announces after the first `size` bytes of its registration.
+    """Return the feature level that a client announces in its session registration.
 
-    Clients of earlier releases announce nothing, which means level 1.
+    The level follows the fixed part of the registration, which has `size` bytes. Clients of earlier releases announce
+    nothing, which means level 1.
     """
     if len(registration) < size + CLIENT_LEVEL.size:
         return Level.FIRST
@@ -130,8 +131,8 @@ All replicas must use the same value, so it is not configurable.
 RESULTS_BYTES_MAX = 15 << 20
 """The maximum size of the results in one frame.
 
-The limit applies to all results of a batch together, or to each result if the batch is split across frames. All
-replicas must use the same value.
+If a batch's results are sent in one frame, the limit applies to their total size. If they are split across frames, it
+applies to each result. All replicas must use the same value.
 """
 
 RESULTS_PART_BYTES = 64 << 10
@@ -145,10 +146,11 @@ follower may relay the results, and its connection is dropped once 64 MiB are qu
 """
 
 RESULT_BYTES_MAX: Final = SPLIT_RESULTS_BYTES_MAX // 2
-"""An upper bound on the size of any single result, above which the result need not be encoded at all.
+"""The size above which a single result can never be kept, and so need not be encoded at all.
 
-The bound is slightly above RESULTS_BYTES_MAX because of one case. If a batch's results exceed SPLIT_RESULTS_BYTES_MAX
-in total, each result may keep an equal share of that limit. With two commands, the share is one half.
+It is half of SPLIT_RESULTS_BYTES_MAX. A batch whose results exceed that total gives each result an equal share of it,
+and the largest possible share is one half, in a batch of two commands. That share is slightly more than the usual
+limit, RESULTS_BYTES_MAX.
 """
 
 TYPE_HEADER = Struct("<HH")  # version, length of the name; then the name
@@ -181,26 +183,33 @@ def unpack_types(blob: bytes) -> list[tuple[str, int]]:
 
 
 Capability = tuple[str, int]
-"""A state machine type or command that all members support, as a (name, number) pair recorded in the log.
+"""A state machine type or command that a member supports, as a (name, number) pair.
 
-If a member's class lacked a command, the member would skip calls to it when replaying the log, and silently lose their
-effects. But it cannot halt at every unknown command either, because a client can send ids that no class ever had.
-Members therefore announce the commands of their classes along with the types, and the leader records those that all
-members have. A member halts if it meets a call to a recorded command that it lacks.
+Members announce their capabilities, and the leader records in the log those that all members have. There are three
+forms:
 
-A command is encoded like a type. Its name has the form `acme.bank 1: deposit()` for version 1, and its operation id
-takes the place of the type's version. Members of releases up to 0.3 announce no commands. While there is such a member,
-only types are recorded.
+- A type is its name and version.
+- A command is a name such as `acme.bank 1: deposit()`, for version 1 of the type, and its operation id.
+- An accepted number of arguments is a name such as `acme.bank 1: deposit with 2 arguments()`, and the operation id.
 
-A class may gain a method, or a method may gain a parameter with a default. A member that does not have it yet could not
-execute the call, and would diverge from the others. Members therefore also announce how many arguments each method
-accepts, as in `acme.bank 1: deposit with 2 arguments()`. Every member refuses a call that some member cannot execute.
+Recording commands protects against a class that has lost a method. A member with such a class would skip the calls when
+replaying the log, and silently lose their effects. It cannot halt at every unknown command, because a client can send
+ids that no class ever had. So it halts only at a call to a recorded command that it lacks.
+
+Recording also protects against a class that has gained a method, or a parameter with a default. A member with the older
+class could not execute such a call, and would diverge. Every member therefore refuses a call that some member cannot
+execute.
+
+Members of releases up to 0.3 announce no commands. While there is such a member, only types are recorded.
 
 Source: protocol §4.3.
 """
 
 COMMAND_RECORDING_MARKER: Final = ("copycat 1: record()", 1)
-"""A dummy capability by which a member announces that its release can record supported commands in the log."""
+"""A dummy capability that a member announces to show that its release supports command capabilities.
+
+The leader writes the lists of supported commands to the log only if all members announce this marker.
+"""
 
 _ARGUMENT_COUNT_PATTERN: Final = re.compile(r"(.*) \d+: .* with (\d+) arguments\(\)", re.DOTALL)
 
@@ -246,7 +255,13 @@ def is_command_capability(recorded: Capability) -> bool:
 
 
 def recorded_command_name(recorded: Iterable[Capability], type_name: str, version: int, operation_id: int) -> str:
-    """Return the name under which a command is recorded in the log, or "" if not every member had the command."""
+    """Look up the name of the command with `operation_id` among the `recorded` capabilities.
+
+    `recorded` lists the types and commands that all members support, according to the log.
+
+    Returns:
+        The name, or "" if the command is not listed for this type and version.
+    """
     begin = f"{type_name} {version}: "
     names = (name for name, number in recorded if number == operation_id and name.startswith(begin))
     return min((name[len(begin) : -len("()")] for name in names if name.endswith("()")), key=len, default="")
@@ -255,11 +270,19 @@ def recorded_command_name(recorded: Iterable[Capability], type_name: str, versio
 def capabilities_to_record(
     announced: Sequence[Iterable[Capability]], recorded: Iterable[Capability]
 ) -> list[Capability]:
-    """Return the sorted types and commands to record in the log, given those that each member has `announced`.
+    """Return the sorted list of supported types and commands that the leader should write to the log.
 
-    A type is recorded while all members support the type. A command is first recorded when all members support the
-    command, and stays recorded as long as any member does. A member whose class has lost a recorded command then halts
-    when the log next calls that command, instead of diverging.
+    The list contains:
+
+    - each type and command that all members support now;
+    - each command of the previous list that at least one member still supports.
+
+    The second rule protects a member whose class has lost a command. The command stays listed, so that member halts at
+    the next call to the command instead of diverging.
+
+    Args:
+        announced: The capabilities of each member.
+        recorded: The previous list.
     """
     anywhere = set[Capability]().union(*announced)
     common = anywhere.intersection(*announced)
@@ -269,13 +292,12 @@ def capabilities_to_record(
 
 
 class MemberStart(NamedTuple):
-    """One run of a member's process, identified by a start counter from its data directory and a random `mark`.
+    """One run of a member's process, identified by a start counter (`number`) and a random value (`mark`).
 
-    Members exchange these records in the handshake, in order to detect a data directory that was rolled back.
-
-    A member that starts from an old copy of its directory reuses a counter value that its peers have already seen,
-    perhaps with a different mark. The member then switches to a value above the latest one that its peers know, and
-    keeps its mark.
+    The counter is stored in the data directory. Members exchange these records in the handshake, in order to detect a
+    data directory that was replaced with an older copy. A member that starts from such a copy reuses a counter value
+    that its peers have already seen, perhaps with a different random value. The member then raises its counter above
+    the highest value that its peers know, and keeps its random value.
 
     Source: protocol §2.8, §10.7.
     """
@@ -284,7 +306,10 @@ class MemberStart(NamedTuple):
     mark: bytes
 
     def supersedes(self, other: "MemberStart") -> bool:
-        """Return whether this run of a member's process proves that `other` is not the member's latest run."""
+        """Return whether this run of a member's process makes the run `other` obsolete.
+
+        It does if its start counter is higher, or if the counters are equal but the random values differ.
+        """
         return self.number >= other.number and self != other
 
     def conflicts_with(self, history: Iterable["MemberStart"]) -> bool:

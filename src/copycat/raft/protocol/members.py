@@ -232,17 +232,18 @@ def negotiate_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
 
 
 FORMER_ADDRESSES_MAX = 8
-"""The maximum number of former addresses remembered for a member that has moved.
+"""The maximum number of former addresses that are remembered for a member whose address has changed.
 
-An outdated command line may still name a former address, but is unlikely to be more than this many moves behind.
+A member's command line may be outdated and name a former address. It is unlikely to name an address older than these.
 """
 
 REMOVED_IDS_MAX = 1000
-"""The maximum number of ids of removed members that a configuration retains.
+"""The maximum number of ids of removed members that a configuration retains, to prevent their reuse.
 
-The ids take at most 64 KiB of the 1 MiB that a log entry may have. Dropping an older id is safe: after this many
-further removals, that member's acknowledgements no longer count. If the member returns, it is still refused, because
-its configuration is too old.
+The ids take at most 64 KiB of the 1 MiB that a log entry may have.
+
+Forgetting the oldest id is safe. After this many further removals, no member counts the acknowledgements of that
+removed member. If the removed member returns, it is still refused, because its configuration is too old.
 """
 
 

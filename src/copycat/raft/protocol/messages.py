@@ -173,7 +173,7 @@ class Install(Struct):
 class InstallResponse(Struct):
     """A follower's report that it has received `offset` bytes of the snapshot at `index`.
 
-    `offset` reaches the size of the snapshot only once the follower is ready for the entries after it.
+    The follower reports the full size only once it has installed the snapshot and can accept the entries that follow.
     """
 
     term: int

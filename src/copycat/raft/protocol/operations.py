@@ -133,9 +133,10 @@ RESULT_TOO_LARGE = "ResultTooLargeError"
 RESULTS_TOO_LARGE = "ResultsTooLargeError"
 """The `OperationFailure.kind` that replaces all results in a frame that was too large.
 
-Some of the replaced results may have been refusals, so it is unknown which commands were applied. Clients of earlier
-releases recognize refusals by name and conclude that nothing was applied, so this name must differ from that of any
-refusal.
+It is unknown which of the commands were applied, because some of the replaced results may have been refusals.
+
+This name must differ from the name of every refusal. Clients of earlier releases would otherwise conclude from the name
+that no command was applied.
 """
 
 
@@ -342,9 +343,10 @@ class ValueCodec(Protocol):
         """
 
     def encode_by_type(self, value: Any, kind: TypeHint, /) -> bytes | None:
-        """Encode a value that contains Enums which are not registered with the serializer, using the annotation `kind`.
+        """Encode a value with the help of its type annotation, `kind`.
 
-        `encode_value` refuses such a value.
+        This is the fallback for values that contain Enums which are not registered with the serializer. `encode_value`
+        refuses such values.
 
         Returns:
             The encoded value, or None if the annotation does not name those Enums.
@@ -371,13 +373,16 @@ class ValueCodec(Protocol):
         """
 
     def encode_comparable(self, value: Any) -> bytes:
-        """Encode a value like `encode_state`, but omit the fields of objects that have their default value.
+        """Encode a value for comparing the states of members. The result is never decoded.
 
-        The result is for comparing states, and is never decoded.
+        The encoding is that of `encode_state`, except that a field of an object is omitted if it has its default value.
         """
 
     def encode_lasting(self, value: Any, kind: TypeHint, /) -> bytes:
-        """Encode a value for storage, to be decoded as type `kind`, omitting fields that have their default value."""
+        """Encode a value that will be stored and later decoded as type `kind`.
+
+        A field of an object is omitted if it has its default value.
+        """
 
     def decode_state(self, data: bytes, kind: TypeHint = Any, /) -> Any:
         """Decode the output of `encode_state` as type `kind`.
@@ -516,7 +521,7 @@ class Method:
 
     @cached_property
     def argument_count_min(self) -> int:
-        """The minimum number of arguments in a call, which is the position of the last parameter without a default."""
+        """The minimum number of arguments in a call, which counts up to the last parameter without a default."""
         return max((place for place, name in enumerate(self.parameters, 1) if name not in self.defaults), default=0)
 
     @cached_property
@@ -576,8 +581,8 @@ class Method:
     def read(self, codec: ValueCodec, data: bytes) -> Any:
         """Decode the arguments of a call into the types that the method's annotations specify.
 
-        A call has fewer arguments than the method has parameters if parameters with defaults were added after it was
-        logged.
+        An old call in the log may have too few arguments, because the method has since gained parameters with defaults.
+        Such a call is valid.
 
         Raises:
             DecodeError: If the number or the types of the arguments do not match.
@@ -612,7 +617,9 @@ class Method:
             return data
 
     def encode(self, codec: ValueCodec, encode: Encoder, arguments: CallArguments) -> bytes:
-        """Encode the arguments of a call with `encode`, falling back to encoding them by their annotations.
+        """Encode the arguments of a call with the function `encode`.
+
+        If that fails, the arguments are encoded with the help of the method's type annotations.
 
         Raises:
             SerializationError: If the members could not decode the arguments.
@@ -819,9 +826,9 @@ class TypedOperations:
         return self._encode(arguments)
 
     def decoder(self, operation: Operation[R]) -> ResultConverter[R]:
-        """Return the function that decodes the result of `operation`, which must already have been encoded.
+        """Return the function that decodes the result of `operation`. Call `encode` for the operation first.
 
-        The result has the type `R` of the operation's `Command[R]` or `Query[R]` base class.
+        The decoded result has the type `R` of the operation's `Command[R]` or `Query[R]` base class.
         """
         return self._decoders[type(operation)]
 

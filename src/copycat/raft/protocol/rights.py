@@ -48,9 +48,9 @@ ETCD_PATH: Final = "etcd"
 """The path that holds the keys of etcd clients. The etcd port admits every caller until a right is granted here."""
 
 NO_RIGHT: Final = Right(0)
-"""The empty set of rights.
+"""The empty set of rights, for operations that any user may run.
 
-An operation requires no right if it only releases or ends something that the caller's session owns.
+It is used for operations that only release or end something that the caller's session owns, such as a lock.
 """
 
 

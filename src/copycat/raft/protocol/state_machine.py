@@ -35,7 +35,9 @@ true if the events were withheld because the user has lost the right to read the
 
 
 class Session(Protocol):
-    """A client's session as a state machine sees it. Every commit of a session has the same object.
+    """A client's session as a state machine sees it.
+
+    `Commit.session` is the same object for all operations of one session.
 
     Attributes:
         id: The log index of the session's registration. Ids therefore increase, and are never reused.
@@ -93,12 +95,15 @@ Many = Callable[[Commit, list[WireOperation], BatchResults], None]
 """A callback `many(commit, operations, results)` that executes a batch of operations with the same id and handle.
 
 Each element of `operations` is `[resource, handle, id, *arguments]`. `commit` belongs to the first operation. Commands
-have consecutive indices, and queries all have the same index. The callback appends each result to `results`, in order.
-A result must be None, a bool, int, float, str or bytes.
+have consecutive indices, and queries all have the same index.
 
-The callback may return or raise before any operation. The operations without a result must not have been started, and
-are then executed individually. The state and the results must be the same as with individual calls. The callback must
-not publish events or schedule timers.
+The callback must follow these rules:
+
+- It appends each result to `results`, in order. A result must be None, a bool, int, float, str or bytes.
+- It may stop early, by returning or raising, but only between two operations. The remaining operations are then
+  executed individually.
+- It produces the same state and results as individual calls would.
+- It does not publish events or schedule timers.
 """
 
 
@@ -228,10 +233,14 @@ class Executor(Protocol):
         """Register a query handler, like `register_command`. Neither `callback` nor `many` may change the state."""
 
     def register_check(self, operation_id: int, check: OperationHandler, *, needs: Right = Right.READ) -> None:
-        """Register `check(commit, *arguments)` as a precondition for commands to other resources in a transaction.
+        """Register `check(commit, *arguments)` as a precondition that a transaction can include.
 
-        The check must change nothing. If it returns None, the commands are executed. Any other value is the reason why
-        none of them is executed, and is sent like a result. An exception also refuses the commands.
+        A transaction runs commands on several resources atomically. With a check, it can depend on the state of this
+        resource without changing it.
+
+        The check must change nothing. If it returns None, the transaction's commands are executed. If it returns any
+        other value, no command is executed, and the value is sent to the client as the reason. An exception also
+        refuses the transaction.
 
         Raises:
             ConfigurationError: If the id is taken.
@@ -259,9 +268,9 @@ class Executor(Protocol):
     def overdue(self, callback: Callable[..., None]) -> int:
         """Return the number of timers for `callback` that are due but will only fire with later log entries.
 
-        The number is nonzero only if very many timers are due at once. A state machine whose callers must not see this
-        delay can treat a timer as fired when its `Scheduled.due` is not after `time`, for example by hiding an entry
-        that the timer will remove.
+        The number is nonzero only if very many timers are due at once. A state machine can hide this delay from its
+        callers by treating a timer as fired once `Scheduled.due <= time`. For example, it can hide an entry that the
+        timer will remove.
         """
 
     def cancel_all(self, callback: Callable[..., None]) -> None:
@@ -336,9 +345,11 @@ def own_sessions(hook: Hook) -> Hook:
 def found_sessions(hook: Hook) -> Hook:
     """Mark an `expire` or `close` hook as needed only for sessions that have used the resource, even after a restore.
 
-    This extends `own_sessions`. The state machine's `restore` must call `Executor.session` for every session about
-    which the snapshot holds state. Ending a session then stays cheap even after a snapshot is restored, however many
-    resources there are. Apply this decorator to every session hook of the state machine.
+    This extends `own_sessions` to state machines that were restored from a snapshot. Copycat then needs to be told
+    which sessions have used the resource, so `restore` must call `Executor.session` for every session that the state
+    refers to. Ending a session thus stays cheap, however many resources there are.
+
+    Apply this decorator to every session hook of the state machine.
     """
     hook.__dict__["is_for_found_sessions"] = True
     return own_sessions(hook)
@@ -384,8 +395,8 @@ class StatePart:
     def leave(self, session: "Session") -> None:
         """Handle the end of a session.
 
-        Copycat may skip this hook for a session that has sent no command to the resource. If the hook is decorated with
-        `found_sessions`, Copycat may do so even after a snapshot is restored.
+        Copycat may skip this hook for a session that has sent no command to the resource. Decorate the hook with
+        `found_sessions` to let Copycat also skip it after the state was restored from a snapshot.
         """
 
     def restored_from_backup(self, executor: "Executor") -> None:

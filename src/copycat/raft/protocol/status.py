@@ -89,8 +89,8 @@ NOT_HASHED = b""
 SectionHashes = list[tuple[int, bytes]]
 """The (section id, digest) pairs of a member's state, in snapshot order.
 
-The state is hashed in sections so that a divergence can be located. Each state machine is one section, whose id is its
-target. Other sections have negative ids (`raft.machine.snapshot.Section`).
+The state is hashed in sections so that a divergence can be located. Each state machine is one section, which has the
+state machine's id. The other sections have negative ids (`raft.machine.snapshot.Section`).
 """
 
 AttributeHash = tuple[int, str, bytes]

@@ -287,10 +287,10 @@ FAILURE_HEADER_BY_OUTCOME = {
     Outcome.NOT_APPLIED: b"\xdc\0\2",
     Outcome.APPLIED: b"\xdd\0\0\0\2",
 }
-"""The MessagePack array header of an encoded failure, for each outcome of the operation.
+"""The MessagePack array header that starts an encoded failure, by the outcome of the failed operation.
 
-The three headers are equivalent encodings of a two-element array, so clients of earlier releases can decode all of
-them.
+A failure is a two-element array, and MessagePack has three valid headers for such an array. The choice of header
+conveys the outcome. Clients of earlier releases decode all three alike, and so ignore the outcome.
 """
 
 
@@ -434,7 +434,10 @@ def decode_events(frame: bytes) -> list[WireEventBatch]:
 
 
 def encode_events_part(session: int, previous: int, index: int, before: int, events: list[bytes], last: bool) -> bytes:
-    """Encode an EVENTS_PART frame with some of the events at `index`, of which `before` were sent earlier."""
+    """Encode an EVENTS_PART frame, which holds some of the events that were published at the log index `index`.
+
+    `before` is the number of events of that index that earlier frames have carried.
+    """
     return HEADER_EVENTS_PART.pack(Tag.EVENTS_PART, session, previous, index, before, last) + _join_events(events)
 
 
