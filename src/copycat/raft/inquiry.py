@@ -229,20 +229,22 @@ FEATURE_LEVEL_BY_ADMIN_COMMAND: Final = {
     AdminCommand.QUOTAS: Level.QUOTAS,
     AdminCommand.OPEN_ETCD: Level.ETCD_STAYS_CLOSED,
 }
-"""The feature level that each newer admin command requires, which the client checks before it sends the command.
+"""The feature level that the cluster must have reached before a client may send each of these admin commands.
 
-A server on the first release with access control does not know these commands, and would close the connection.
+The client checks the level itself, because an older server does not know these commands and would close the connection.
 """
 
 
 async def _require_feature_level(
     transport: Transport, addresses: Sequence[Address], level: Level, what: str, timeout: float | None
 ) -> None:
-    """Wait until a server reports that feature level `level` is active, or until no server responds.
+    """Check that the cluster has reached feature level `level`, waiting for servers that are still catching up.
+
+    If no server responds at all, the check passes.
 
     Raises:
         NotYetSupportedError: When an up-to-date server reports a lower level.
-        NoLeaderError: When, until the timeout, only servers respond that are not up to date.
+        NoLeaderError: When the timeout expires, and none of the responding servers is up to date.
     """
     loop = asyncio.get_running_loop()
     seconds = (
@@ -265,12 +267,12 @@ async def _servers_below_level(
 ) -> dict[Address, str | None]:
     """Poll the servers for up to `seconds`, and return those that stay below feature level `level`.
 
-    The level applies to the whole cluster and never falls, so one server that reports it proves that the others merely
-    lag. The result is then empty.
+    The result is empty as soon as any server reports `level`. A feature level applies to the whole cluster and never
+    falls, so the other servers are then merely lagging.
 
     Returns:
-        The address of each server below the level, mapped to the reason why that server is not ready to serve clients,
-        or to None if it is ready.
+        A dict with the address of each such server. The value is the reason why the server is not ready to serve
+        clients, or None if it is ready.
     """
     short: dict[Address, str | None] = {}
 
@@ -451,10 +453,10 @@ async def fetch_cluster_status(
 
 
 def _reports_contact_with(answer: StatusView, name: str) -> bool:
-    """Return whether the member with the status `answer` is in contact with the member `name`.
+    """Return whether the status `answer` shows that its sender can reach the member `name`.
 
-    Only contact between the leader and a follower counts. Followers exchange no regular messages, so they may take a
-    long time to notice that one of them is suspended.
+    The result is true only if one of the two members is the leader. Two followers exchange no regular messages, so a
+    follower may take a long time to notice that another follower is suspended.
     """
     leader = answer.get("leader")
     hears = leader is not None and leader in (answer["id"], name)
@@ -462,9 +464,9 @@ def _reports_contact_with(answer: StatusView, name: str) -> bool:
 
 
 def _mask_other_clusters(answers: StatusByMember, cluster: str) -> StatusByMember:
-    """Return `answers` with the members of other clusters marked as unreachable.
+    """Return the statuses in `answers`, but report servers that do not belong to `cluster` as unreachable.
 
-    Their ids could be confused with the ids of this cluster's members.
+    Otherwise such a server could be mistaken for the member of `cluster` that has the same id.
     """
     return {
         address: answer

@@ -1,19 +1,22 @@
 """Recovers as much data as possible from the directories of a broken cluster, and reports what is lost.
 
-Every acknowledged entry is stored on a quorum. Among the valid logs of a quorum, the log that would win an election
-therefore has all of them: the log with the highest last term, and then the highest last index. With fewer logs, or with
-corrupt ones, losses cannot be ruled out, and the operator must decide whether the remaining data is good enough.
+Every acknowledged entry is stored on a quorum. If the valid logs of a quorum survive, the most up-to-date of them
+therefore has every acknowledged entry. As in an election, that is the log with the highest last term, and then the
+highest last index. With fewer valid logs, losses cannot be ruled out, and the operator must decide whether the
+remaining data is good enough.
 
-The servers' own rules decide which directories count towards that quorum. They are applied to the stored data as if the
-members had exchanged handshakes. The configuration is taken from the most up-to-date log. A directory counts if its
-member is a voter in that configuration with the same incarnation, if its log is not corrupt, and if no other directory
-shows that it was rolled back.
+The configuration is taken from the most up-to-date log. A directory counts towards the quorum under the same rules that
+servers apply in their handshakes:
 
-A member whose state has diverged still has the same log as the others. Its log therefore counts, but its state is used
-only if there is no other.
+- Its member is a voter in that configuration, with the same incarnation (the random id of the directory).
+- Its log is not corrupt.
+- No other directory shows that it was rolled back to an older copy.
 
-The result is a backup, from which a new cluster is restored. The old cluster cannot continue, because its members may
-have cast votes, acknowledged entries and served data that the repair loses.
+A member whose state machine has diverged still has a correct log, so its log counts. Its state is used only if no other
+state is available.
+
+The result of a repair is a backup, from which a new cluster is restored. The old cluster cannot continue, because the
+repair may lose votes, entries and data that its members have already made visible.
 
 Source: Raft dissertation §3.6.1.
 """
@@ -235,7 +238,9 @@ def _find_log_end(disk: Disk, found: Inspection) -> LogBase:
 
 
 def _divergence_warnings(best: RepairCandidate, furthest: RepairCandidate) -> list[str]:
-    """Return a warning if the `best` directory has a diverged state, or `furthest` was passed over for having one.
+    """Return a warning if a diverged state (one that differs from the other members' states) affects the repair.
+
+    There are two such cases: `best` has a diverged state, or `furthest` was not chosen because it has one.
 
     Args:
         best: The directory that was chosen for the repair.
@@ -285,7 +290,10 @@ def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
 
 
 def _lists_candidate_incarnation(configuration: Configuration, candidate: RepairCandidate) -> bool:
-    """Return whether `configuration` lists the candidate's incarnation, and not just the same member id."""
+    """Return whether `configuration` lists this very data directory, identified by its random id (incarnation).
+
+    A matching member id is not enough.
+    """
     metadata = candidate.inspection.metadata
     return metadata is not None and configuration.incarnations.get(metadata.member_id) == metadata.incarnation
 
@@ -346,8 +354,8 @@ def _simulate_hellos(inspections: Sequence[Inspection], candidates: Sequence[Rep
 def _why_stale_sole_voter_copy(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
     """Return why the candidate directory is an outdated copy, or None if there is no evidence of that.
 
-    This detects a copy that was made while its member was the only voter, before the sender of one of the `hellos`
-    (handshake messages) joined.
+    This detects one case: the directory was copied while its member was the only voter, and another member joined
+    afterwards. The handshake messages in `hellos` reveal such a member.
     """
     if candidate.inspection.metadata is None:
         return None
@@ -361,9 +369,10 @@ def _why_stale_sole_voter_copy(candidate: RepairCandidate, hellos: Sequence[Hell
 
 
 def _has_forked_as_sole_voter(disk: Disk, candidate: RepairCandidate, furthest: RepairCandidate) -> bool:
-    """Return whether the candidate is a sole voter whose last entry is missing from the log of `furthest`.
+    """Return whether the candidate has committed entries on its own that the most up-to-date log lacks.
 
-    A sole voter commits every entry that it writes, so the two histories have forked.
+    That is the case if the candidate is the only voter in its configuration, and its last entry is missing from the log
+    of `furthest`. A sole voter commits every entry that it writes.
     """
     if candidate is furthest or [each.id for each in candidate.configuration.voter_members] != [candidate.member]:
         return False

@@ -132,9 +132,10 @@ def _digest(data: bytes) -> str:
 
 
 def _try_decode(codec: ValueCodec, value: Any) -> Any:
-    """Decode an encoded argument or result of a method, or return it unchanged if it is not encoded.
+    """Decode a serialized argument or result for display, or return it unchanged if it is not serialized.
 
-    The values of operations that are registered by number are not encoded.
+    Only calls of state machine methods have serialized values. Operations that are registered under a numeric id do
+    not.
     """
     if not isinstance(value, bytes):
         return value

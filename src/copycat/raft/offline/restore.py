@@ -1,15 +1,15 @@
-"""Restores a backup as the initial state of a new cluster, which shares only that state with the old cluster.
+"""Restores a backup as the initial state of a new cluster.
 
-The new cluster gets its own cluster id, and its own incarnations (the random ids of data directories). Log indices also
-serve as fencing tokens, versions and session ids, so the new cluster leaves a gap: it continues above every index that
-the old cluster can have used. See `IndexGap`.
-
-Copycat's first release restored members without that gap. In a mixed cluster, such members could elect a leader in an
-early term, and commit entries that the other members would later overwrite. This cannot happen, because the two
-releases place the restored state at different indices, and their members then refuse to form a cluster.
+The new cluster gets its own cluster id, and each data directory gets a new random id (incarnation). Log indices also
+serve as fencing tokens, versions and session ids, so they must never be reused. The new cluster therefore skips every
+index that the old cluster can have used. See `IndexGap`.
 
 Restoring the same backup with the same classes gives a byte-identical state on every member. The members compare the
 digest of that state before they form a cluster.
+
+Copycat's first release skipped no indices. Members restored by that release must not form a cluster with members
+restored by a later one: they could elect a leader in an early term, and commit entries that would later be overwritten.
+The digest prevents this, because it covers the index of the state, which differs between the releases.
 
 Source: protocol §8.8.
 """
@@ -57,20 +57,25 @@ DAYS_SINCE_EPOCH_MAX: Final = 100 * 366  # a clock that is further ahead is wron
 class IndexGap:
     """The log indices that a restored cluster skips, so that it never reuses an index of the original cluster.
 
-    Fencing tokens, versions and session ids are log indices. The original cluster may have continued after the backup,
-    and the same backup may already have been restored into another cluster that this one does not know. The only thing
-    that all of them share is the time. No cluster writes a million entries a second, and none existed before 2026. A
-    restored member therefore starts at one million indices per second since the start of 2026. That is above every
-    index issued so far, and below the indices of members that are restored later.
+    Log indices serve as fencing tokens, versions and session ids, so they must be unique. But a restore cannot know the
+    highest index in use: the original cluster may have continued after the backup, and the backup may have been
+    restored before.
 
-    The restored state is placed at the index that corresponds to the write time of the backup's last entry, which is
-    the same on every member. The rest of the gap is filled with no-op entries in each member's log, in a format that
-    every release can read. Members are restored at different times, so their logs have different lengths, and the log
-    of the first leader wins. These logs still satisfy Raft's Log Matching Property: two logs with an entry of the same
-    index and term are identical up to that entry. To achieve this, the elapsed time is split into the units of
-    `INDEX_GAP_UNITS_MS`. Blocks of the largest unit come first, all in one term, and are common to all logs. Then there
-    is one block for each smaller unit, whose term encodes how many of those units it contains. Elections use the terms
-    above these.
+    The first index is therefore derived from the clock: one million for each second since the start of 2026. No cluster
+    is older or writes that fast, so this index is above every index issued so far. A later restore starts higher still.
+
+    The restored state is placed at the index for the time of the backup's last entry, which is the same on every
+    member. No-op entries, which every release can read, fill the log from there to the index for the current time.
+    Members are restored at different times, so their logs differ in length. The log of the first leader wins.
+
+    The terms of the no-op entries are chosen to preserve Raft's Log Matching Property:
+
+    - The elapsed time is split into the units of `INDEX_GAP_UNITS_MS`, like hours, minutes and seconds.
+    - Each whole multiple of the largest unit becomes a block. These blocks come first, have the same term, and are
+      identical in every log that has them.
+    - Each smaller unit adds one block. Its term encodes the number of units, so blocks of different lengths have
+      different terms.
+    - Elections use higher terms than all of these.
 
     Attributes:
         records: The encoded log records that fill the gap.
@@ -203,7 +208,11 @@ def require_empty_directory(storage: Storage, restored: RestoredState) -> None:
 
 
 def _remove_restored_files(storage: Storage) -> None:
-    """Delete the files of an earlier restore. The metadata goes last, because it identifies the other files."""
+    """Delete the files of an earlier restore.
+
+    The metadata is deleted last. If the deletion is interrupted, the metadata still shows that the remaining files are
+    from a restore.
+    """
     disk = storage.disk
     directory = storage.directory
     names = [name for name in disk.list(directory) if name not in NON_DATA_FILES]
@@ -291,11 +300,10 @@ def make_index_gap(base: LogBase, now_ms: int) -> IndexGap:
 
 
 def _split_gap_into_blocks(passed_ms: int) -> Iterator[tuple[int, int]]:
-    """Split the index gap for `passed_ms` of elapsed time into log blocks, as `IndexGap` describes.
+    """Split `passed_ms` of elapsed time into the no-op log blocks that skip its indices. See `IndexGap`.
 
     Yields:
-        For each block, the milliseconds that it stands for, and the number to add to the backup's term to get the
-        block's term.
+        A (milliseconds, term offset) pair for each block. The block's term is the backup's term plus the offset.
     """
     blocks, rest = divmod(passed_ms, INDEX_GAP_UNITS_MS[0])
     yield from [(INDEX_GAP_UNITS_MS[0], 0)] * blocks

@@ -1,12 +1,11 @@
 """Admin commands, such as granting permissions or revoking certificates, as handled by the leader.
 
 Each admin command is appended to the log before it takes effect, so that the log records who issued it. Every member
-makes the same permission decision when it applies the command. A leader that steps down forgets the waiting clients,
-which then retry.
+makes the same permission decision when it applies the command. If the leader steps down, it sends no response, and the
+clients retry.
 
-The leader refuses obvious mistakes before they reach the log, because every member executes a logged command, including
-members on earlier releases. For this check, the leader uses its knowledge of the existing resources, and of which users
-have presented which certificates.
+The leader refuses obvious mistakes, such as a wildcard in a path or a certificate revoked under the wrong user. It must
+do so before the command reaches the log, because members on earlier releases would execute the command unchecked.
 
 Source: protocol §5.10.
 """
@@ -124,7 +123,7 @@ ADMIN_COMMAND_BYTES_MAX = 4096
 CLIENT_ADMIN_COMMANDS = frozenset(AdminCommand) - {AdminCommand.MEMBERS, AdminCommand.BACKUP}
 """The admin commands that a client may send directly.
 
-The leader itself appends MEMBERS and BACKUP to the log, when it handles a membership change or a backup request.
+MEMBERS and BACKUP are excluded. Only the leader creates those two, to log a membership change or a backup request.
 """
 
 
@@ -207,10 +206,11 @@ class Administration:
             self._pending_revocations.append(certificate)
 
     def _check_revocation_conflict(self, certificate: Caller, *, is_admin: bool) -> AccessOutcome | None:
-        """Refuse to revoke a certificate if its serial number is, or may soon be, revoked for another user.
+        """Refuse to revoke a certificate if another user's certificate with the same serial number is revoked.
 
-        Below the feature level `REVOCATIONS_KEPT`, the state stores one user per serial number, so the second
-        revocation would overwrite the first.
+        Revocations that are not applied yet count too. The check is needed only below the feature level
+        `REVOCATIONS_KEPT`. There the state stores one user per serial number, so the second revocation would overwrite
+        the first.
 
         Args:
             certificate: The certificate to revoke.

@@ -1,14 +1,15 @@
 """Connections to the other members, and the return path for responses to each client.
 
-Each member dials every other member, and sends on the connection that it dialled, which is called a *link*. It receives
-on the connections that the others dialled. Two members thus never compete for one connection, and the member that needs
-a broken link redials at once. If that redial is *refused*, the peer is presumed dead, which justifies an early election
-(protocol §3.3).
+Each pair of members has two connections, one dialled by each side. A member sends on its outgoing connection, called a
+*link*, and receives on the incoming one. The two members thus never have to agree on who reconnects.
 
-A link may stay open but deliver nothing; it is then redialled (see `LinkMonitor`). While there is no link to a member,
-Raft messages use the inbound connection from that member, so that an election does not have to wait for a second dial.
-A caller that is not in this member's configuration always gets its responses on its own connection. It may be a leader
-that joined while this member was down, and it must bring this member up to date before this member can dial it.
+- If a link breaks, its owner redials at once. A refused redial means that the peer is probably dead, and triggers an
+  early election (protocol §3.3).
+- If a link stays open but delivers nothing, it is redialled too. See `LinkMonitor`.
+- While a link is down, Raft messages are sent on the incoming connection, so that an election does not have to wait for
+  the dial.
+- A peer that is not in the local configuration is never dialled, and is answered on the incoming connection. Such a
+  peer may be a leader that joined while this member was down.
 
 A response reaches a client either over the client's own connection, or through the follower that the client is
 connected to.
@@ -71,9 +72,9 @@ class Peers:
         on_handshake: Called with each new link. It may raise `HandshakeError` to reject the peer.
         post: Receives the events for the Raft core: a link is up, a link is down, or a large frame is still arriving.
         dial_timeout: Seconds to wait for a response, both when dialling and on an established link.
-        heartbeat: The maximum number of seconds between dials of a peer that is down and may not know this member's
-            address. Such a peer may restart from an old copy of its directory. Frequent dials ensure that the handshake
-            reveals the rollback before the peer votes (protocol §2.8).
+        heartbeat: The maximum number of seconds between dials of a stopped peer that may not know this member's
+            address. The peer could restart from an old copy of its data directory, and would then be unable to dial
+            this member. It must learn of that rollback from a handshake before it votes (protocol §2.8).
     """
 
     def __init__(
@@ -153,8 +154,8 @@ class Peers:
     def on_inbound_connection(self, member: str, connection: Connection) -> None:
         """Record a new inbound connection from `member`, which shows that the member is reachable.
 
-        The member may have reconnected because it receives nothing from this one. If so, the outgoing link is
-        redialled.
+        A peer also reconnects when it has stopped receiving this server's frames. If that is the likely cause, this
+        server redials its outgoing connection to the peer.
         """
         self._inbound_connections[member] = connection
         connection.on_close.append(lambda _connection, _error: self._on_inbound_closed(member, connection))
@@ -301,9 +302,10 @@ class Peers:
                     failed_dials = 0  # the member has just announced its address
 
     def _record_dial_failure(self, member: Member, dialled: Member, reason: str) -> None:
-        """Record why a dial of `member` failed.
+        """Record why a dial of `member` failed, for the status report.
 
-        A failure at a fallback address does not overwrite an earlier reason, because it would mislead the operator.
+        If `dialled` is only a fallback address, an earlier reason is retained. The operator needs to see the error for
+        the member's preferred address.
         """
         if dialled == member or member.id not in self.dial_failures:
             self.dial_failures[member.id] = reason
@@ -363,22 +365,24 @@ class LinkAction(enum.Enum):
 
 
 class LinkMonitor(Struct, kw_only=True):
-    """Detects an outgoing connection that is still open but no longer delivers frames to the peer.
+    """Detects an outgoing connection (link) that is still open but no longer delivers frames to the peer.
 
-    TCP reports such a failure far too late. After a period of packet loss, a connection stays silent for about as long
-    again, because TCP retransmits with exponential backoff. Links are therefore checked a few times a second. A member
-    that was sent a frame and stays silent for one check is probed. If it then stays silent for about a second, it is
-    redialled. A member that is receiving a large frame cannot respond yet, so it sends a probe itself to show that it
-    is alive.
+    TCP recovers from packet loss too slowly: because of exponential backoff, a ten-second outage can silence a
+    connection for another ten seconds. Redialling is faster, so each link is checked a few times a second:
 
-    Silence is measured in checks, not in time. A stalled event loop thus counts only one check, and reads its sockets
-    before the next one. There is no work per frame, and no clock is read.
+    - If the peer was sent a frame and has sent nothing by the next check, it is sent a probe.
+    - If it then stays silent for about a second, it is redialled.
+    - A member that is busy receiving a large frame cannot respond yet. It sends a probe of its own, to show that it is
+      alive.
+
+    Silence is measured in checks, not in time. A stall of the local event loop thus counts as only one check, and is
+    not blamed on the peer. There is no work per frame, and no clock is read.
 
     Source: protocol §3.9.
 
     Attributes:
-        silent_checks_max: The number of silent checks after which the member is redialled. The limit doubles after each
-            redial, because the closed link may have been carrying a frame that needs longer.
+        silent_checks_max: The number of silent checks after which the peer is redialled. The effective limit doubles
+            after each redial, in case the link was merely slow to carry a large frame.
     """
 
     silent_checks_max: int
@@ -532,9 +536,11 @@ class MemberConnections:
     def reject_duplicate_process(self, hello: Hello, latest: MemberStart | None, now_ms: int) -> None:
         """Reject a handshake from a second process that claims the id of a member that is already connected.
 
+        An old connection with that id is closed, to test whether its process is alive and reconnects. The new process
+        is rejected until that test is over, unless `latest` identifies it.
+
         Args:
-            latest: The record of the member's most recent process start that this server knows. If the caller is that
-                process, it does not have to wait and see whether the other process reconnects.
+            latest: The record of the member's most recent process start, as far as this server knows.
 
         Raises:
             HandshakeError: When another process with this member id is alive, or may still reconnect.
@@ -566,9 +572,12 @@ class MemberConnections:
             connection.close()
 
     def disconnect_superseded(self, starts: dict[str, MemberStart]) -> None:
-        """Close each connection that comes from an earlier run of a member than the run that `starts` records.
+        """Close the connections of member processes that have been replaced by a newer process with the same id.
 
-        If the earlier process is still alive, it reconnects, and the handshake tells it that it has been replaced.
+        If a replaced process is still alive, it reconnects, and learns in the handshake that it has been replaced.
+
+        Args:
+            starts: The record of each member's latest process start.
         """
         for connection, (hello, _) in list(self._hello_by_connection.items()):
             if hello.member_id in starts and _is_other_process(hello, starts[hello.member_id]):
@@ -576,7 +585,7 @@ class MemberConnections:
 
 
 def _is_other_process(hello: Hello, start: MemberStart) -> bool:
-    """Return whether `hello` comes from a different run of the member than the run that `start` identifies."""
+    """Return whether the sender of `hello` is a different process than the one that the record `start` identifies."""
     announced = hello.lives.get(hello.member_id)
     return announced is not None and announced.mark != start.mark
 
@@ -614,10 +623,10 @@ class Origin(Protocol):
 
 
 UNREAD_BYTES_MAX = 16 << 20
-"""The limit on the response bytes that wait to be sent on a client connection.
+"""The limit on the response bytes that are queued for one connection, which several clients may share.
 
-Above it, clients with more than their share are told to retry later. If a single client's queue exceeds it, that
-client's responses are dropped.
+Above the limit, a client that has queued more than an equal share gets "retry later" in place of further responses. If
+one client alone reaches the limit, its further responses are dropped.
 """
 
 
@@ -625,10 +634,12 @@ client's responses are dropped.
 class ClientConnection:
     """A direct connection to this server, which one or more clients share.
 
-    When the socket cannot take all responses, each client gets its own queue, and small responses go first. If too many
-    bytes are queued, a client that exceeds its share gets a short refusal in place of each response, which makes it
-    retry later. The queues are thus bounded, and nothing is lost. If even the refusals pile up, a LEADER notice makes
-    all clients resend their requests once the queues have drained.
+    While the socket cannot take all responses, each client has its own send queue, and small responses go first. The
+    queues are bounded in two stages:
+
+    1. A client that has queued more than its share gets a short refusal in place of each response, and retries later.
+    2. If even the refusals pile up, responses are dropped. Once the queues have drained, a LEADER notice makes all
+       clients resend their unanswered requests.
 
     Attributes:
         route_id: The number that identifies this connection in frames forwarded to the leader. It is never reused
@@ -705,11 +716,11 @@ class ClientConnection:
         self.connection.flush()
 
     def record_query_sender(self, frame: bytes) -> None:
-        """Learn from a QUERY frame which of the clients that share this connection owns the query's session.
+        """Record which of the clients on this connection owns the session that a QUERY frame names.
 
-        Each client has its own send queue. Query responses are assigned to a queue by the client number in the high
-        bits of their request id, and other frames by their session id. The recorded owner makes both go to the same
-        queue.
+        All frames for one client must go through the same send queue. A query response identifies its client by a
+        number in the request id, but other frames carry only a session id. A QUERY frame has both, and so links the
+        session to the client.
         """
         if len(frame) > _REQUEST_AND_SESSION_IDS_STRUCT.size:  # a shorter frame is rejected during decoding
             request, session_id = _REQUEST_AND_SESSION_IDS_STRUCT.unpack_from(frame, 1)
@@ -729,11 +740,11 @@ class ClientConnection:
         self.queue.remove_sender(self._queue_key_for_session(session_id))
 
     def _queue_key_for_frame(self, frame: bytes) -> int | None:
-        """Return the key of the per-client send queue for `frame`, or None if the frame bypasses those queues.
+        """Return the key of the per-client send queue for `frame`, or None to send the frame without queueing.
 
-        A frame bypasses them if it is for several clients, or for a client that has no session yet. All other frames
-        for a client share one queue to stay in order, because the client ignores responses that are older than data it
-        has already seen.
+        The result is None if the frame is for several clients, or for a client that has no session yet. All other
+        frames for a client use one queue, so that they stay in order. A client would ignore a response that newer data
+        has overtaken.
         """
         if frame[0] in _TAGS_WITH_SESSION_ID:
             return self._queue_key_for_session(_UINT64.unpack_from(frame, 1)[0])
@@ -761,7 +772,11 @@ def _encode_retry_later(frame: bytes) -> bytes | None:
 
 
 UNKNOWN_CLIENT = -1
-"""The placeholder for the client number of a session that has not sent a query yet."""
+"""The placeholder for a client number that is not known yet.
+
+Clients that share a connection are numbered. The server learns which client owns a session from the session's first
+query.
+"""
 
 _UINT64 = struct_Struct("<Q")
 _REQUEST_AND_SESSION_IDS_STRUCT = struct_Struct("<QQ")

@@ -1,14 +1,15 @@
 """Delivers session events to clients, and batches the keep-alives that acknowledge them.
 
-Every server has the event queue of every session in its replicated state. The server with a session's newest connection
-delivers its events. That server learns of its role from the leader's response to a registration or a keep-alive, which
-passes through it. It sends the queued events after the last index that it has sent. A client that has missed events
-reports the index from which it needs them. Only this module tracks which events a connection was sent, and only
-acknowledgements in the log remove events from the queue.
+Each session has an event queue in the replicated state, so every server has all events. They are delivered by the
+server that the client most recently connected to. That server starts delivering when it passes on the leader's response
+to a registration or a keep-alive.
 
-The buffers between a server and a client hold megabytes, and delay everything behind them. A slow client would thus not
-learn in time that its session is still alive. A client that is allowed to miss events is therefore sent only a limited
-amount before it must acknowledge some.
+The server remembers in memory which events it has sent on a connection. A client that has missed events asks for them
+by index. Events leave the queue only when the client's acknowledgement is applied from the log.
+
+Clients that are allowed to miss events are subject to flow control: they get only a limited amount before they must
+acknowledge some. Otherwise megabytes of events could fill the network buffers, and a slow client would receive its
+keep-alive responses too late.
 
 Source: protocol §5.2, §6; docs/decisions/0007-the-block-is-the-unit.md.
 """
@@ -31,7 +32,10 @@ from copycat.raft.server.connections import UNKNOWN_CLIENT, ClientConnection
 from copycat.raft.server.reads import HasExecutor
 
 FRAME_BYTES_MAX = 64 << 10
-"""The approximate maximum size of the events in one frame, so that a response is not delayed behind them."""
+"""The approximate maximum size of the events in one frame.
+
+Frames are small so that responses on the same connection do not wait long behind them.
+"""
 
 FLOW_CONTROL_WINDOW_EVENTS = 8192
 FLOW_CONTROL_WINDOW_BYTES = 1 << 20

@@ -1,17 +1,20 @@
 """The identities of this member, its peers and their cluster, and the protocol that forms a cluster. Sans-IO.
 
-A new data directory gets a random id, its *incarnation*. A member without a cluster neither votes nor campaigns,
-because a first start and a wiped disk look alike. The cluster forms once all listed members are present, all have new
-directories, and all agree on the member list. Each of them computes the same cluster id. A member that arrives later
-adopts the cluster if the cluster knows its incarnation, and halts if the cluster knows a different one.
+A new data directory gets a random id, its *incarnation*. A member with a new directory neither votes nor campaigns,
+because it cannot tell a first start from a wiped disk. It waits until the cluster forms:
 
-Before the cluster has formed, a member may be restarted with another directory. The others may not notice that the
-first process is gone, because a host that loses power closes no connections. One handshake with every member is
-therefore not enough. Each member announces which members it is connected to, whenever that changes, together with the
-id of the cluster that it would form. That id is a hash of all incarnations, so only a member that was alive when the
-last of them appeared can compute it. A member forms the cluster when every other member has announced the same id. An
-announcement counts only while its connection is open. A member that cannot reach all others may rely on a member that
-can, so it is enough for one member to reach every other.
+1. The listed members connect to each other. All must have new directories and the same member list.
+2. Each member announces the incarnations of the members that it is connected to, whenever they change.
+3. A member that knows all incarnations hashes them, and announces the hash as the proposed cluster id.
+4. A member forms the cluster when all other members have announced the same id, on connections that are still open.
+
+A single round of handshakes would not be enough. A member may lose power and restart with another directory while its
+old connections still appear open. Agreement on the hash proves that every process was still alive when the last
+incarnation appeared.
+
+It is enough for one member to reach every other, because the rest can learn the incarnations from that member. A member
+that connects after the formation adopts the cluster if the cluster lists its incarnation, and halts if the cluster
+lists a different one.
 
 Source: protocol §2.
 """
@@ -45,13 +48,14 @@ from copycat.raft.protocol.members import (
 class MemberAddresses:
     """Chooses the address at which to dial each member.
 
-    There are three sources, in order of preference: the address that the peer announced in its handshake, if that
-    differs from the log's; the address configured in this member's startup arguments; and the address recorded in the
-    log.
+    The sources are, in order of preference:
 
-    A configured address beats the log because it may be the only one that works from this member. It is skipped if the
-    log shows that the peer has left that address. If a peer does not respond at its announced address, it may have
-    moved back, so the other addresses are tried too.
+    1. The address that the peer announced in its handshake, if it differs from the address in the log.
+    2. The address in this member's startup arguments, which may be the only one that works from this host. It is
+       skipped if the log lists it as a former address of the peer.
+    3. The address in the log.
+
+    If a peer does not respond at its announced address, it may have moved back, so the other addresses are tried too.
 
     Source: protocol §2.4.
 
@@ -100,12 +104,15 @@ class MemberAddresses:
         ]
 
     def candidate_addresses(self, dialled: Member) -> list[Member]:
-        """Return the addresses to try for a member: first that of `dialled`, then the configured and recorded ones."""
+        """Return the addresses to try for the member `dialled`, in order and without duplicates.
+
+        The address in `dialled` comes first, then the address in the startup arguments, then the address in the log.
+        """
         known = [each[dialled.id] for each in (self._configured, self.recorded) if dialled.id in each]
         return list(dict.fromkeys([dialled, *known]))
 
     def has_address_changed(self, member: Member) -> bool:
-        """Return whether `member` has a different address than the log records, or has had one before."""
+        """Return whether the address of `member` has ever changed, including a change that is not in the log yet."""
         return member != self.recorded.get(member.id) or bool(self._former_addresses.get(member.id))
 
     def _preferred_address(self, recorded: Member) -> Member:
@@ -121,8 +128,9 @@ class MemberAddresses:
 class Identity(Struct, kw_only=True):
     """This member's identity, and its knowledge of the other members and of their cluster.
 
-    A *start* identifies one run of a member's process by a counter and a random mark. Members compare starts to detect
-    rolled-back data directories.
+    Each time that a member's process starts, it stores a *start record*: a counter and a random id. Members exchange
+    these records in their handshakes. If a peer knows a record that the member itself lacks, the member's data
+    directory was rolled back to an older copy.
 
     Attributes:
         member: This member.
@@ -137,23 +145,23 @@ class Identity(Struct, kw_only=True):
         membership_delay_reason: Why this member's latest membership request is still pending, as a human-readable
             message.
         awaits_promotion: Whether this member has joined as a learner, and becomes a voter once it has caught up.
-        formation_hellos: The latest hello on each open connection, until the cluster has formed.
+        formation_hellos: The latest handshake message on each open connection, until the cluster has formed.
         restored_digest: The digest of the backup state that this member was restored from, or b"" if there is none. All
             members of a new cluster must have the same digest.
         types: The state machine types that this member supports, and their commands.
         announced_types: The types that each other member has announced.
         levels: The highest feature levels that this member supports, by name.
         level_max: The highest feature level that this member allows. 0 means no limit.
-        levels_stable_since_ms: For the only member of a cluster, the `Clock.boottime_ms` time since which every run has
-            supported the same levels. Otherwise, the time at which this process started.
+        levels_stable_since_ms: When this process started, in `Clock.boottime_ms` time. In a single-member cluster, it
+            is instead the time at which `levels` last changed, which may be in an earlier run.
         announced_levels: The highest feature levels that each other member supports and allows.
         accepts_leader_durable_index: Whether each member can decode the leader's durable index in an append.
-        starts: The latest known start of each member, including this one.
-        earlier_starts: The starts before those in `starts`, oldest first. Under this member's id, they are the history
-            of its directory since all other members last knew its current start. Under another id, they are the starts
-            that this member knew before, and that the other member has not yet compared with its history.
-        peers_knowing_current_start: The members that know this member's current start, and know no start that conflicts
-            with its history.
+        starts: The latest known start record of each member, including this one.
+        earlier_starts: The older start records of each member, oldest first. This member's own records are retained
+            until all peers know of its current run. A peer's records are retained until that peer has compared them
+            with its own.
+        peers_knowing_current_start: The peers that know this member's current start record, and have no evidence that
+            this member was rolled back.
         addresses: The sources of the addresses in `members`.
         raft: The Raft core, once the cluster has formed.
         active_levels: The feature levels that are active in the log, by name.
@@ -320,7 +328,7 @@ class Identity(Struct, kw_only=True):
         return False
 
     def restarted_members(self, hello: Hello) -> list[str]:
-        """Return the ids of the members that, according to `hello`, have restarted without this member knowing.
+        """Return the ids of the members whose restart this member learns of from a peer's handshake message `hello`.
 
         This member and the sender of `hello` are excluded.
         """
@@ -376,9 +384,10 @@ class Identity(Struct, kw_only=True):
             self.earlier_starts.pop(own, None)
 
     def find_conflicting_start_record(self, hello: Hello) -> MemberStart | None:
-        """Return the record of a run of this member that a peer remembers, but this directory does not, or else None.
+        """Return a start of this member's process that a peer remembers but the local data directory does not.
 
-        Such a record in the peer's `hello` shows that this data directory was rolled back or copied.
+        Such a record in the peer's handshake message `hello` shows that the directory was rolled back or copied. The
+        result is None if there is no such record.
         """
         own = self.member.id
         known = [*hello.earlier_starts.get(own, ()), *([hello.lives[own]] if own in hello.lives else [])]
@@ -388,8 +397,8 @@ class Identity(Struct, kw_only=True):
     def record_address(self, hello: Hello) -> bool:
         """Record the address that a peer announces in `hello`, and return whether the address is new.
 
-        The address is ignored if the peer runs on a different data directory than the one known for its member id, or
-        is not the latest known run of that member.
+        The address is ignored unless the sender is the member's latest known process, and runs on the member's known
+        data directory.
         """
         name = hello.member_id
         is_known = self.incarnations.get(name) == hello.incarnation and self.starts.get(name) == hello.lives.get(name)
@@ -403,7 +412,10 @@ class Identity(Struct, kw_only=True):
         return configuration.with_addresses({**self.addresses.announced, self.member.id: self.member})
 
     def advance_start_counter(self, hello: Hello) -> None:
-        """Raise this member's start counter above the one that `hello` reports, after a rollback was detected."""
+        """Raise the count of this member's process starts above the count that a peer reports in `hello`.
+
+        Call this after detecting that the local data directory was rolled back, which also rolled back the count.
+        """
         name = self.member.id
         latest = max(self._start_counter_of(name), hello.lives[name].number if name in hello.lives else 0)
         self.starts[name] = MemberStart(latest + 1, self.starts[name].mark)
@@ -419,12 +431,12 @@ class Identity(Struct, kw_only=True):
         return max(map(self._start_counter_of, self.ids))
 
     def common_types(self, recorded: Iterable[Capability] = ()) -> list[Capability] | None:
-        """Return the state machine types that every member supports, in the form that the log records.
+        """Return the state machine types that every member supports, or None if a member has not announced its types.
 
-        See `capabilities_to_record`. The result is None until every member has announced its types.
+        The result is in the format of the log entry that lists them. See `capabilities_to_record`.
 
         Args:
-            recorded: The types that the log currently records.
+            recorded: The types that the log currently lists.
         """
         others = [member_id for member_id in self.ids if member_id != self.member.id]
         if any(member_id not in self.announced_types for member_id in others):
@@ -445,10 +457,10 @@ class Identity(Struct, kw_only=True):
         return {name: min(each.get(name, Level.FIRST) for each in known) for name in self.levels}
 
     def why_cannot_join(self, change: ChangeRequest) -> str:
-        """Return why a joining member does not support the active feature levels, or "" if it does.
+        """Return why a joining member is too old for the cluster's active feature levels, or "" if it is not.
 
-        A join request does not list the member's state machine types, so the check covers all types that this member
-        runs.
+        Each state machine type has its own feature level. The request does not say which types the joining member runs,
+        so it is assumed to run the same types as this member.
         """
         in_force = {
             name: level for name, level in self.active_levels.items() if name == CORE_LEVEL_NAME or name in self.levels
@@ -517,12 +529,15 @@ class Identity(Struct, kw_only=True):
     def check_not_stale_directory_copy(self, hello: Hello) -> None:
         """Check that this data directory is not a stale copy from before the sender of `hello` joined the cluster.
 
-        A member that runs on such a copy may have acted as leader under its old configuration.
+        A member that runs on such a copy could act as the leader under its old configuration. The directory is stale if
+        the sender is a voter that this member has never heard of, and this member is one of the following:
 
-        The evidence is a voter that this member has never heard of. A member becomes a voter only after its addition is
-        committed, so two kinds of member must know every voter: a sole voter, and a leader whose term is at least the
-        sender's. In a single-member cluster, an unknown learner counts as evidence too, because that member stores no
-        history of its process starts that could reveal the copy.
+        - The only voter in its configuration.
+        - A leader whose term is at least the sender's.
+
+        Either of those must know every voter, because a member becomes a voter only after its addition is committed. In
+        a single-member cluster, an unknown learner counts as evidence too. Such a cluster stores no history of process
+        starts, which would otherwise reveal the copy.
 
         Raises:
             ForeignDirectoryError: When the directory is such a copy.
@@ -601,15 +616,16 @@ def announced_incarnations(hellos: Iterable[Hello]) -> Incarnations:
 
 
 def choose_incarnations(ids: Sequence[str], known: Incarnations, hellos: Iterable[Hello]) -> Incarnations:
-    """Return the incarnations with which this member would form the cluster, or {} if they are not clear yet.
+    """Return the incarnation (data directory id) of every member of the cluster that is about to form.
 
-    If `known` covers every member, it is the result. Otherwise the result comes from the peers that are connected to
-    every member, provided that they agree with each other and with `known`.
+    If this member is connected to all members, the result is `known`. Otherwise it is copied from a peer that is
+    connected to all members. The result is {} if there is no such peer, or if such peers contradict each other or
+    `known`.
 
     Args:
         ids: The ids of all listed members.
         known: The incarnations of this member and of the members connected to it.
-        hellos: The latest hellos of the connected members.
+        hellos: The latest handshake messages of the connected members.
     """
     if len(known) == len(ids):
         return known

@@ -4,12 +4,16 @@ A caller identifies itself in its hello, the first message of the handshake. It 
 messages, or a client, which sends requests. A malformed frame closes its own connection and affects nothing else.
 `Authorizer` decides which callers may connect, also on the member's ports for other protocols.
 
-Raft assumes that a member is one process with one directory, whose contents never go back in time. But an operator may
-restore a directory from a copy, or start a copy on another host. Members therefore count their starts. A peer detects a
-rolled-back directory if it knows of a later start than the directory does, or if the directory lacks something that the
-member has acknowledged since its last start. The member learns this before it can send a vote, because votes travel
-only over connections on which the peer has sent its hello. The member then advances its start counter past all known
-starts, and does not vote until a leader has caught it up.
+The handshake also detects a data directory that was rolled back. Raft assumes that a member never loses data, but an
+operator may restore a directory from an old copy, or run a copy on another host. Each directory therefore counts how
+often a process has started on it. A member knows that it was rolled back if a peer's hello shows either of these:
+
+- The peer remembers a later process start of this member than the directory does.
+- The peer has received an acknowledgement from this member for data that the directory lacks.
+
+The member then raises its start counter above all known values, and does not vote until a leader has caught it up. It
+learns of the rollback before it can send that peer a vote, because the hello precedes all Raft messages on a
+connection.
 
 Source: protocol §2.5, §2.8; reliability §4 "Network".
 """
@@ -66,7 +70,7 @@ RULES_RESPONSE_TIMEOUT_SECONDS = 0.5
 RULES_APPLY_TIMEOUT_SECONDS = 0.2
 """How long a status or metrics request waits for this member to apply the latest changes of the access rules.
 
-Before that, the request waits for the leader to report the index of those changes. Both waits together stay below 1 s,
+This wait follows a query to the leader, which may take `RULES_RESPONSE_TIMEOUT_SECONDS`. The sum must stay below 1 s,
 the timeout of external health checks.
 """
 
@@ -130,7 +134,7 @@ class Authorizer:
     async def wait_for_current_rules(self, wait_seconds: float, answer_seconds: float) -> bool:
         """Wait until this member has applied all committed access rule changes, and return whether it has.
 
-        See `AccessRulesTracker.confirm` for the arguments and errors.
+        See `AccessRulesTracker.wait_for_current_rules` for the arguments and errors.
         """
         driver = self._server.driver
         if driver is None:
@@ -138,9 +142,10 @@ class Authorizer:
         return await driver.requests.access_rules.wait_for_current_rules(wait_seconds, answer_seconds)
 
     async def refresh_rules(self) -> None:
-        """Try briefly to establish that this member's access rules are current.
+        """Bring this member's access rules up to date, or confirm that they are, giving up after a short time.
 
-        This queries the leader. If there is no leader, it searches the local log for unapplied rule changes.
+        This asks the leader for the latest rule change, and waits until that change is applied. If there is no leader,
+        it searches the local log for unapplied rule changes.
         """
         driver = self._server.driver
         if driver is None or not self.should_refresh_rules:
@@ -191,13 +196,16 @@ class Authorizer:
         return driver is not None and driver.executor.access.is_used
 
     def runs_etcd_calls_as_member(self, principal: Principal | None) -> bool:
-        """Return whether an etcd client's calls run with this member's permissions instead of the caller's.
+        """Return whether an etcd client's calls run with this member's permissions instead of the client's own.
 
-        Calls that run as the caller are authorized like any other command, at their position in the log. For
-        compatibility, users of the etcd port from before access control keep their access until an administrator
-        configures permissions for it.
+        The result is true in two cases:
 
-        This may be called from any thread.
+        - The server uses neither certificates nor access control.
+        - Access control is on, but no administrator has required permissions for the etcd port yet, and the client
+          lacks them. Existing etcd clients thus keep working when access control is introduced.
+
+        Otherwise the calls are authorized like any other command, at their position in the log. This may be called from
+        any thread.
         """
         driver = self._server.driver
         if driver is None or not driver.executor.access.is_used:
@@ -356,8 +364,8 @@ class IncomingFrames:
     def register_member_connection(self, hello: Hello, connection: Connection) -> None:
         """Attribute all further frames on `connection` to the peer that sent the handshake message `hello`.
 
-        The new peer may lack the current address of a third member, and so be unable to dial it. In that case this
-        server broadcasts its own hello, which prompts the third member to dial the new peer.
+        If the peer has an outdated address for some third member, the peer cannot dial that member. This server then
+        broadcasts its own hello, which prompts the third member to dial the peer instead.
         """
         connection.on_close.append(self._on_member_disconnected)
         if any(lacks_peer_address(hello, each) for each in self._member_connections.open_connections.values()):
@@ -579,8 +587,8 @@ REQUEST_FRAME_HANDLERS: dict[int, Callable[[ClientRequests, str, bytes], None]] 
 def _status_needs_recent_access_rules(caller: Caller) -> bool:
     """Return whether the caller may see the full status only if this member's access rules are up to date.
 
-    Operators are exempt, because they must be able to see why a member is behind. They connect as `admin`, as a member,
-    or without a certificate if the cluster uses none.
+    The result is false for operators, who must be able to see why a member is behind. An operator is the user `admin`,
+    another member, or a caller without a certificate in a cluster that uses none.
     """
     return bool(caller.name) and not is_superuser(caller.name)
 
@@ -591,11 +599,9 @@ def principal_of(connection: Connection) -> Principal | None:
 
 
 def lacks_peer_address(hello: Hello, other: Hello) -> bool:
-    """Return whether one peer lacks the current address of another peer, judging by their handshake messages.
+    """Return whether the sender of `hello` lacks the current address of the sender of `other`.
 
-    Args:
-        hello: The handshake of the peer that may lack the address. The result is false if this peer has no cluster yet.
-        other: The handshake of the peer whose address is needed.
+    Both arguments are handshake messages. The result is false if the sender of `hello` belongs to no cluster yet.
     """
     address = other.places.get(other.member_id)
     return bool(hello.cluster_id and hello.places and address) and hello.places.get(other.member_id) != address

@@ -1,11 +1,11 @@
 """The leader's periodic tasks, such as expiring idle sessions and logging the time for pending timers.
 
-The leader also logs changed member addresses, and the state machine types, commands and feature levels that all members
-support. A resource type can be created only after the log records that every member supports it, so no member ever
+The leader also appends log entries for changed member addresses, and for the state machine types, commands and feature
+levels that all members support. A resource can be created only after its type is in the log, so no member ever
 encounters an unknown type.
 
 These tasks run on each heartbeat, when the leader is awake anyway. The leader of a single-member cluster sends no
-heartbeats. It sleeps until a task is due, but no longer than until the next beat of the process-wide periodic timer.
+heartbeats. It sleeps until a task is due, or at most until the process's shared periodic timer next fires.
 
 Source: protocol §2.4, §3.4, §4.2, §4.3, §7.2, §7.3.
 """
@@ -35,10 +35,11 @@ BUILTIN_TYPE_PREFIX = "copycat."
 QUIET_MS = 600_000
 TICK_INTERVAL_MS_MIN = 500
 TICK_INTERVAL_DIVISOR = 100
-"""The time until the next timer is due, divided by this number, is the interval between the leader's TICK entries.
+"""Sets how often the leader appends a TICK entry, which records the current time, while a timer is pending.
 
-A TICK entry records the current time in the log. The interval is at least `TICK_INTERVAL_MS_MIN`. If the whole cluster
-stops, the timer fires late by at most one interval plus the downtime.
+The interval is the time until the timer is due, divided by this number, but at least `TICK_INTERVAL_MS_MIN`. For
+example, a timer that is due in 100 minutes causes a TICK after one minute. If the whole cluster stops, the timer fires
+late by at most one interval plus the downtime.
 """
 
 
@@ -59,9 +60,9 @@ def propose_machine_types(admission: Admission, machines: Machines, identity: Id
 
     Nothing is proposed if the list is unchanged, or if some member has not announced its types yet.
 
-    New built-in types are withheld until Copycat's newest feature level is active. Otherwise, members on the previous
-    release would halt on resources of those types, and could not be restarted. Every release that adds a type also adds
-    a feature level.
+    A built-in type that is new in this release is left out until the release's feature level is active. Until then, a
+    member may be downgraded to the previous release, which would halt on a resource of that type. This works because
+    every release that adds a type also adds a feature level.
     """
     allowed = machines.recorded_capabilities
     common = identity.common_types(allowed)
@@ -92,14 +93,14 @@ def next_tick_time(timers: Timers, log_time: int) -> float:
 class FeatureLevelRaiser:
     """Raises the cluster's feature levels once every member supports a higher level and the members have been stable.
 
-    A feature level is never lowered, and raising it locks out older releases. To allow a rolling upgrade to be
-    reverted, the leader waits until all members have been reachable for ten minutes, without restarting or announcing
-    different levels. A new cluster, in which no member has restarted yet, has no older release to return to, so its
-    levels are raised at once.
+    A raised level locks out older releases permanently. The leader therefore leaves time to revert a rolling upgrade.
+    It waits until all members have been reachable for ten minutes, without restarting or announcing different levels.
+    There are two exceptions:
 
-    A single-member cluster may never run for ten minutes, for example in a script, or when many processes serve the
-    directory in succession. Its waiting period therefore starts with the first run that supported the same levels, and
-    includes later runs.
+    - A new cluster, in which no member has restarted yet, has no older release to return to. Its levels are raised at
+      once.
+    - The process of a single-member cluster may be short-lived, such as a script. The ten minutes therefore count from
+      the first run that supported the new levels, across restarts.
 
     Source: protocol §7.3.
 
@@ -150,10 +151,10 @@ class FeatureLevelRaiser:
 
 
 WAKE_HEARTBEATS_BEFORE_SESSION_EXPIRY = 4
-"""How many heartbeat intervals before a session's expiry the idle leader of a single-member cluster wakes up.
+"""How early a sleeping leader wakes up before a session expires, in heartbeat intervals.
 
-From then on, the leader runs its tasks on every heartbeat. This margin lets it notice a stall of its own process, and
-read the session's waiting keep-alives before it expires the session.
+Only the leader of a single-member cluster sleeps. The margin gives it time to read the session's waiting keep-alives,
+and to notice if its own process has stalled, before it expires the session.
 """
 
 

@@ -115,9 +115,9 @@ class OwnMembership:
     async def require_same_cluster(self) -> None:
         """Check that a member started with `join` does not already belong to a different cluster.
 
-        This queries the servers that the startup arguments list, but only if none of them has ever been a member of
-        this member's cluster. Otherwise the arguments may simply be outdated: the listed members may have left, and
-        another cluster may now use their addresses.
+        This asks the servers in the startup arguments for their cluster id. The check is skipped if any of them is a
+        current or removed member of this member's cluster. The arguments may then simply be outdated, and another
+        cluster may now use those addresses.
 
         Raises:
             ForeignDirectoryError: When a listed server belongs to a different cluster than this data directory.
@@ -165,9 +165,9 @@ class OwnMembership:
     async def request_promotion(self) -> None:
         """Ask the leader to promote this learner to a voter, and retry until it is promoted.
 
-        Even a permanent refusal is retried. It means that the leader's log contains this member's removal, but that
-        entry may be uncommitted and may still be overwritten. If the removal is committed, this member learns of it in
-        a handshake.
+        Even a refusal that the leader calls final is retried. The leader sends it when its log contains the removal of
+        this member, but that entry may still be overwritten. If the removal is committed, this member learns of it in a
+        handshake.
         """
         pauses = Backoff(1.0)
         while self._identity.awaits_promotion:
@@ -273,7 +273,8 @@ class OwnMembership:
     def handle_rollback(self, hello: Hello, why: str) -> None:
         """Stop voting until a leader has caught this member up, because its data directory was rolled back.
 
-        This also advances the member's start counter, and announces the new value to the other members.
+        The rollback has also lowered the stored count of this member's process starts. This raises the count again, and
+        announces it to the other members.
         """
         identity = self._identity
         driver = self._driver
@@ -336,10 +337,13 @@ def committed_removals(raft: Raft) -> tuple[str, ...]:
 def check_is_member(raft: Raft, hello: Hello) -> None:
     """Reject the sender of the handshake message `hello` if it is certainly not a member.
 
-    That is the case if this server's committed and latest configurations both lack the sender, and the sender's
-    configuration is no newer than the committed one. This detects a removed member even after its id has dropped off
-    the list of removals. A member that has just joined and has no log yet may be rejected too, but only until its
-    addition reaches this server's log.
+    The sender is rejected if both of these hold:
+
+    - It is in neither the committed nor the latest configuration of this server.
+    - Its own configuration is no newer than this server's committed one.
+
+    This detects a removed member even after its id has dropped off the list of recent removals. A member that has just
+    joined and has no log yet may be rejected too, but only until its addition reaches this server's log.
 
     Raises:
         HandshakeError: When the sender is not a member.
@@ -482,9 +486,9 @@ class MembershipChanges:
 class CatchUpRounds(Struct):
     """Measures whether a learner keeps up with a growing log well enough to be promoted to a voter.
 
-    The learner does not have to reach the end of the log. A round starts when the learner requests promotion, and lasts
-    half an election timeout. By its end, the learner must have durably stored every entry that existed at its start.
-    Commits that depend on the new voter would take about as long.
+    A round starts when the learner requests promotion, and lasts half an election timeout. The learner passes if, by
+    the end of the round, it has durably stored every entry that existed when the round started. It does not have to
+    reach the current end of the log. A learner that passes would delay a commit by about one round at most.
 
     Source: Raft dissertation §4.2.1.
     """

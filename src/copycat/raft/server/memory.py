@@ -4,16 +4,14 @@ Every member holds the whole state in memory. If the state outgrew the memory, t
 members at the same entry, and again after every restart. The leader therefore refuses commands before that point.
 Commands that remove data, session expiry, timers and keep-alives all continue.
 
-The limit applies to the private pages of the process, because file-backed pages can be evicted.
+The limit applies to the private pages of the process, because file-backed pages can be evicted. Removing data may not
+lower the number of pages, because Python's allocator retains freed memory for reuse. Asking the allocator how much is
+free would block the process for more than a second.
 
-Removing data may not lower that measurement, because Python's allocator reuses freed memory but releases only
-completely unused pages. Querying the allocator for its free space would block the process for more than a second. The
-monitor therefore counts Python objects instead, and accepts commands again once their number is an eighth below its
-peak.
-
-Objects differ in size, so their number is only an estimate. It is not trusted above a second, hard limit, slightly
-higher than the configured one. At the hard limit, the C library is asked to release the free memory that it retains
-from large values.
+The monitor therefore uses the number of Python objects to detect that data was removed. It accepts commands again once
+that number is an eighth below its peak. This is only an estimate, because objects differ in size. At a hard limit,
+slightly above the configured one, commands are refused regardless of the estimate, and the C library is asked to
+release its free pages.
 
 Source: protocol §5.3.
 """
@@ -32,8 +30,8 @@ MEBIBYTE = 1 << 20
 DEFAULT_LIMIT_FRACTION = 0.8
 """The default memory limit of a dedicated server process, as a fraction of the available memory.
 
-Usage may exceed the limit by an eighth, which makes 90 %. The last 10 % is for data in flight: 64 MiB of commands,
-another 64 MiB for each slow connection, and the growth between two measurements.
+The hard limit is an eighth higher, at 90 % of the available memory. The remaining 10 % is for data in flight: 64 MiB of
+commands, another 64 MiB for each slow connection, and the growth between two measurements.
 """
 
 # At 1/8 below the limit, commands are accepted again. At 1/8 above it, only releasing pages helps.

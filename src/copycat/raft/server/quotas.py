@@ -1,21 +1,21 @@
-"""Enforces team quotas on the leader, which refuses excess commands before they enter the log.
+"""Enforces quotas on the leader, which refuses excess commands before they enter the log.
 
-A team is a user or a path to which a quota applies. The quotas are part of the replicated state, so every leader knows
-them. Each leader measures the usage for itself, and no replicated result depends on that measurement.
+A quota applies to a *team*, which is either a user or a path with all resources below it. The quotas are part of the
+replicated state, so every leader knows them. Each leader measures the usage for itself, and no replicated result
+depends on that measurement.
 
-**The entries and bytes under a path** are counted when they may have reached the limit. A batch that cannot be decided
-without a new count is deferred until that count is complete: see `usage.py`.
+**The entries and bytes under a path** are counted when they may have reached the limit. A batch of commands that might
+exceed the limit waits until that count is complete: see `usage.py`.
 
-**Commands per second** are limited by a token bucket that holds at most one second's worth of tokens. While it has any
-tokens, a batch may overdraw it by the same amount, because a few large batches cost the leader less than many small
-ones.
+**Commands per second** are limited by a token bucket that holds one second's worth of tokens. A batch may overdraw a
+non-empty bucket by up to another second's worth, because a few large batches cost the leader less than many small ones.
 
 Commands that only remove or release something are always admitted. They still consume tokens, down to the overdraft
 limit.
 
-A batch is admitted or refused as a whole. After a refusal, the client resends the commands one by one, and so finds out
-how many fit. A program that retries in a loop would take much of the leader's time in this way. After a burst of
-refusals, further refusals are therefore delayed briefly, which slows the client down.
+A batch is admitted or refused as a whole. After a refusal, the client resends the commands one by one, to find out how
+many fit. A program that retried like this in a loop would take much of the leader's time. After a burst of refusals,
+the leader therefore delays further refusals briefly, which slows the client down.
 
 Source: protocol §5.13.
 """
@@ -37,7 +37,10 @@ REFUSAL_REPORT_DURATION_MS: Final = 10_000
 """How long a quota refusal is reported as a health problem."""
 
 IMMEDIATE_REFUSALS_BURST, IMMEDIATE_REFUSALS_PER_SECOND = 100, 2
-"""The burst size and the rate up to which quota refusals are sent without a delay, for each quota."""
+"""The rate limit on the refusals that each quota sends immediately: a burst size, and a number per second.
+
+Further refusals are delayed, to slow down a client that retries in a loop.
+"""
 
 REFUSAL_DELAY_MS: Final = 250
 """How long the leader delays a refusal when one quota causes refusals at a high rate.
@@ -66,8 +69,9 @@ class TokenBucket:
         capacity: The maximum number of tokens, and also the maximum overdraft.
 
     Attributes:
-        may_exceed_capacity: Whether the bucket may fill beyond its capacity. This is set while commands that arrived at
-            an allowed rate are deferred, because they will be charged all at once.
+        may_exceed_capacity: Whether the bucket may fill beyond its capacity. This is set while the leader holds
+            commands back. They are later charged all at once, and must not be refused if they arrived at an allowed
+            rate.
     """
 
     def __init__(self, rate_per_second: int, capacity: int, now_ms: int) -> None:
@@ -149,9 +153,10 @@ class TeamQuota:
 
     @property
     def meters(self) -> list[UsageMeter]:
-        """The usage meters (entries, bytes) that must be kept up to date for this quota.
+        """The meters that measure this quota's usage: one for the number of entries, and one for the bytes.
 
-        A quota on a path always includes the meter for entries, because their number is reported even without a limit.
+        The byte meter is included only if the quota limits bytes. The entry meter is included for every quota on a
+        path, because the number of entries is reported even if it is not limited.
         """
         entries = [self.usage.entries] if self.name.startswith(f"{PATH_QUOTA}/") else []
         return [*entries, self.usage.size] if self.quota.size_bytes else entries
@@ -322,10 +327,10 @@ class Quotas:
 
     @contextmanager
     def retrying_deferred_batches(self) -> Iterator[None]:
-        """Return a context manager inside which the caller retries all deferred batches.
+        """Return a context manager inside which the caller retries all batches that waited for a usage measurement.
 
-        A quota's token bucket may fill beyond its capacity while batches are deferred. On exit, this exception ends for
-        each quota that no longer has a deferred batch.
+        While batches wait, the token bucket of their quota may fill beyond its capacity. On exit, the normal capacity
+        is restored for each quota that has no waiting batch left.
         """
         before = self._buckets_with_deferred_batches
         self._buckets_with_deferred_batches = set()
@@ -376,10 +381,10 @@ class Quotas:
         return team
 
     def _create_path_usage(self, path: str) -> PathUsage:
-        """Create the usage meters for a new quota on `path`.
+        """Create the object that tracks the number of entries and bytes under `path`, for a new quota.
 
-        The first measurement waits until all batches that are already admitted have been applied, because any of them
-        may affect `path`.
+        Its first measurement waits until all commands that the leader has already accepted are applied, because any of
+        them may write to `path`.
         """
         usage = PathUsage(path, self._executor, self._scanner)
         for session_id, last_sequence in self.last_admitted_sequence.items():
@@ -389,8 +394,9 @@ class Quotas:
     def request_background_usage_recounts(self) -> None:
         """Request measurements of quota usage that no client is waiting for. Call this a few times a second.
 
-        This measures new quotas for the first time, and recounts the entries under paths that were written to. Between
-        counts, the leader assumes one new entry per command, but a transaction or a user-defined command may add many.
+        This measures new quotas for the first time, and recounts the entries under paths that were written to.
+        Recounting is needed because the leader's running estimate assumes one new entry per command. A transaction or a
+        user-defined command may add many more.
         """
         now = self._now_ms()
         for team in self._current_teams().values():
@@ -426,14 +432,15 @@ class Quotas:
         return bool(outdated)
 
     def usage(self, sessions: Mapping[str, int]) -> list[QuotaUsageRow]:
-        """Return the latest usage of each quota, and request new counts for the next call.
+        """Return the latest measured usage of each quota, and start new measurements for those that are outdated.
 
         Args:
             sessions: The number of sessions of each user.
 
         Returns:
-            One row per quota: the team, its four limits, their usage, and the number of refusals in this leadership. A
-            path is omitted until its first count is complete.
+            One row per quota: the name of its user or path, its limits, its usage, and the number of refusals in this
+            leadership. The limits and the usage each list entries, bytes, sessions and commands per second. A path is
+            omitted until its first measurement is complete.
         """
         self._recount_outdated_usage(next(self._order_ticket_counter))
         now = self._now_ms()
@@ -454,7 +461,7 @@ class Quotas:
 
 
 def _enclosing_team_names(path: str) -> Iterable[str]:
-    """Yield the team names of the root, of each ancestor of `path`, and of `path` itself."""
+    """Yield the keys of all quotas that could apply to `path`: for the root, for each ancestor, and for `path`."""
     yield quota_key(PATH_QUOTA, "")
     end = path.find("/")
     while end >= 0:

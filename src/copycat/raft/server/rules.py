@@ -1,16 +1,16 @@
 """Tracks whether a member has the current access rules: the mode, the grants, and the revoked certificates.
 
-The rules are replicated state. A member that is joining, is catching up, has just restarted or is out of disk space has
-stale rules or none, and cannot detect that from its own state. Before such a member makes an access decision, it asks
-the leader for the log index of the latest rule change. The member has the current rules once it has applied that index,
-however much other data it still lacks. In a cluster without permissions the index is 0, so a lagging member keeps
-serving.
+The rules are part of the replicated state, so they may be stale on a member that lags, for example after joining,
+restarting or running out of disk space. Before such a member makes an access decision, it asks the leader for the log
+index of the latest rule change. Once the member has applied that index, its rules are current, even if it still lacks
+later entries. In a cluster without permissions the index is 0, so a lagging member keeps serving.
 
-The request is a linearizable query on a route that no client uses. A leader on an earlier release answers it like any
-other query, with its applied index, which is never too low.
+The request is an ordinary linearizable query with a reserved route id. A leader on an earlier release does not
+recognize that id, and responds with its applied index. That is safe, because it is never below the index of the latest
+rule change.
 
-A restarted member without a leader searches its log instead. If the log contains no unapplied restriction, the member's
-rules are as good as those of a member that was partitioned at the point where its log ends.
+A restarted member that has no leader searches its own log instead. If no unapplied entry restricts access, the member
+uses its rules. They are then no staler than they would be if the member had been partitioned and not restarted.
 
 Source: protocol §5.10.
 """
@@ -34,9 +34,9 @@ from copycat.raft.server.identity import Identity
 from copycat.raft.server.membership import committed_removals
 
 RULES_QUERY_ROUTE: Final = 0
-"""The route number that marks a forwarded query as the member's own query for the access rules.
+"""The reserved route id with which a follower asks the leader for the latest change of the access rules.
 
-A route number normally identifies the client connection that a forwarded frame came from. Those numbers are higher.
+In other forwarded frames, the route id identifies the client connection that the frame came from, and is above 0.
 """
 
 RULES_QUERY_RETRY_SECONDS: Final = 0.2
@@ -94,7 +94,10 @@ class AccessRulesTracker:
 
     @property
     def has_current_rules(self) -> bool:
-        """Whether this member has had current access rules since startup, and knows of no unapplied change."""
+        """Whether this member has applied the latest change of the access rules that it knows of.
+
+        This is false after startup, until the member has caught up once or the leader has reported the latest change.
+        """
         if self.check_state_up_to_date():
             return True
         return (
@@ -105,8 +108,8 @@ class AccessRulesTracker:
     def must_derive_rules_from_log(self) -> bool:
         """Whether the member should search its own log to find out if its access rules are current.
 
-        This is true after a restart, until the member is up to date or a leader has confirmed the rules. It is false if
-        the log cannot be trusted, because the member had not caught up before the restart or has lost data.
+        This is true after a restart, until the member has caught up or a leader has confirmed the rules. It is always
+        false if the log may lack rule changes: if the member has lost data, or had not caught up before the restart.
         """
         return (
             self._was_caught_up_before_restart
@@ -116,7 +119,10 @@ class AccessRulesTracker:
 
     @property
     def has_applied_logged_rules(self) -> bool:
-        """Whether `search_log` has shown that the log contains no unapplied entry that takes permissions away."""
+        """Whether every entry in the local log that takes permissions away is known to be applied.
+
+        This is known only after `search_log` has reached the end of the log.
+        """
         raft = self._driver.raft
         if not self.must_derive_rules_from_log or self._last_searched_index < raft.log.last_index:
             return False

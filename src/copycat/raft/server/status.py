@@ -395,7 +395,7 @@ CHECK_RESULT_UNKNOWN = ""
 
 RUNBOOKS_PATH = "docs/how-to/runbooks.md"
 CHECK_AGAIN_ADVICE = "Look again in a moment."
-"""The advice that is shown for a problem that appears to be resolved."""
+"""The advice that is shown for a problem whose symptoms have stopped, but which is not declared resolved yet."""
 
 RESOLVE_AFTER_SECONDS_MAX = 300.0
 RECURRENCE_WINDOW_SECONDS = 600.0
@@ -535,8 +535,8 @@ LATENCY_BUCKET_BOUNDS_LOG2_NS = range(10, 40)
 Sample = tuple[int, float, float | None]
 """One sample of the write history: (time in ms since 1970, entries per second, p99 commit latency in ms).
 
-The rate covers the time since the previous sample. The latency runs until a block is committed and applied. Only the
-leader measures it, so it is None on other members.
+The rate covers the time since the previous sample. The latency is the time from appending a log block to applying it.
+It is None on followers, because only the leader measures it.
 """
 
 
@@ -601,7 +601,7 @@ def quantile_ms(counts: list[int], q: float) -> float | None:
 CLOCK_SKEW_MS_MAX: Final = 60_000
 """The clock difference above which a member's clock is reported as wrong.
 
-It is more than the delay of a slow connection, and less than the error of a wrong time zone.
+The value is large enough that network delay cannot trigger a report, and small enough that a wrong time zone does.
 """
 
 

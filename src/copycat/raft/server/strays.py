@@ -1,12 +1,17 @@
-"""Protects a member from stray servers, whose handshakes contradict its view of the cluster. Sans-IO.
+"""Protects a member from stray servers: leftovers of a former cluster, or of a copy of this one. Sans-IO.
 
-A peer's hello can imply that this member must halt: that it belonged to a former cluster with another directory, that
-it was removed, or that its directory is a copy from before the peer joined. That may be true. But the peer may also be
-a *stray*: a forgotten host, or a member of a copied cluster that has continued on its own. A stray makes the same claim
-to every member, so all of them would halt.
+A peer's hello (its handshake message) can make this member halt, by claiming one of the following:
 
-A member of a multi-member cluster therefore rejects such peers until a quorum of their own voters has connected. Only
-then can their cluster still commit entries, in which case two clusters would accept writes under one name.
+- This member belongs to an older cluster, and has lost its data directory.
+- This member was removed.
+- This member's directory is a copy from before the peer joined.
+
+The claim may be true. But the peer may also be a forgotten host, or belong to a copied cluster that has continued on
+its own. Such a peer makes the same claim to every member, and would halt the whole cluster.
+
+A member of a multi-member cluster therefore rejects the peer, and believes the claim only once a quorum of the peer's
+cluster has connected. With a quorum, that cluster can still commit entries, so this member must halt to avoid a split
+brain.
 
 Source: protocol §2.3.
 """
@@ -34,22 +39,25 @@ A rejected peer that is still running redials within a second.
 """
 
 REJECT_WITHOUT_QUORUM_MS_MAX: Final = 30_000
-"""How long after losing contact with a quorum this member still rejects a peer that contradicts its configuration.
+"""How long this member trusts its own configuration after it has lost contact with a quorum.
 
-After a longer outage, this member's configuration may be the outdated one, and the peer may be the leader that it
-needs.
+During this time, it rejects peers that contradict the configuration. After a longer outage, the configuration may be
+outdated, and such a peer may be the new leader.
 """
 
 ELECTION_TIMEOUTS_TO_DISPROVE_CLAIM: Final = 2
-"""The number of election timeouts after which a peer's claim of a membership change counts as disproved.
+"""How long to wait, in election timeouts, for a membership change that a peer reports to reach the local log.
 
-The time counts from the peer's first handshake. If this member is then still up to date with a working quorum, and its
-log lacks the change, the change was never committed.
+The wait starts at the peer's first handshake. If this member is up to date after the wait and still lacks the change,
+the change was never committed in this cluster, and the peer is rejected.
 """
 
 
 class _SuspectedStray(Struct):
-    """The times of a suspected stray's first and latest hello, and whether its rejection was logged."""
+    """A peer that may be left over from a former or copied cluster.
+
+    This records the times of its first and latest handshake, and whether its rejection was logged.
+    """
 
     first_hello_ms: int
     last_hello_ms: int
@@ -69,12 +77,14 @@ class StrayMemberFilter:
         self._last_quorum_contact_ms: int | None = None
 
     def reject_if_stray(self, identity: Identity, hello: Hello) -> None:
-        """Check whether a peer's hello comes from a stray server, before any of its claims is acted on.
+        """Reject a peer that is left over from a former cluster, or from a copy of this cluster.
+
+        Call this before acting on the peer's handshake message `hello`, which could otherwise halt this member.
 
         Raises:
-            HandshakeError: When the peer is considered a stray.
-            ForeignDirectoryError: When this member has formed a new cluster in place of a cluster that is still
-                working.
+            HandshakeError: When the peer is considered a leftover.
+            ForeignDirectoryError: When the former cluster is still working, so this member must not continue in the new
+                one.
         """
         if not identity.is_formed:
             return
@@ -138,7 +148,10 @@ class StrayMemberFilter:
             raise HandshakeError(why)
 
     def _update_quorum_contact(self, raft: Raft) -> int | None:
-        """Return the last time at which this member knew that a quorum was alive and that its log was current."""
+        """Update and return the last time at which this member was known to be up to date with a live quorum.
+
+        The result is None if that was never observed.
+        """
         role = raft.role
         if type(role) is Leader and raft.is_ready_leader:
             self._last_quorum_contact_ms = quorum_contact_ms(raft, role)
@@ -151,7 +164,10 @@ class StrayMemberFilter:
         return self._last_quorum_contact_ms
 
     def _record_suspect(self, hello: Hello) -> _SuspectedStray:
-        """Record a hello from a suspected stray, and forget the suspects that have not connected recently."""
+        """Record a handshake from a peer that may be left over from another cluster, and return the peer's record.
+
+        This also drops the records of peers that have not connected recently.
+        """
         now = self._now_ms()
         self._suspects = {
             key: each for key, each in self._suspects.items() if now - each.last_hello_ms <= SUSPECT_RETENTION_MS
@@ -171,7 +187,7 @@ class StrayMemberFilter:
 
 
 def _stray_error(caller: _SuspectedStray, why: str) -> HandshakeError:
-    """Create the error that rejects a stray server, and log a warning on its first rejection."""
+    """Create the error that rejects a peer left over from another cluster, and log its first rejection."""
     if not caller.is_logged:
         caller.is_logged = True
         _log.warning("a stray member is refused: %s", why)

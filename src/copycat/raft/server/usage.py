@@ -1,12 +1,15 @@
 """Measures the entries and bytes under a path, for the leader's quota checks.
 
-Counting a large path takes many event-loop iterations, so the leader cannot count for each batch. It stores the latest
-complete count, and adds every batch that it has admitted since, as if no command overwrote anything. That estimate can
-admit a batch, but never refuses one. Only a complete count refuses a batch, and only if the count includes all batches
-that were admitted before this batch arrived. Every other batch waits for a new count.
+Counting a large path takes many event-loop iterations, so the leader cannot count for each batch of commands. Instead
+it keeps an estimate: the latest complete count, plus every batch admitted since, as if no command overwrote anything. A
+new batch then has one of three outcomes:
 
-*Tickets* order these events. The leader draws a ticket from an increasing sequence when a batch arrives, when it admits
-a batch, and when a count starts.
+- It is admitted if it fits according to the estimate.
+- It is refused if it does not fit according to a count that includes all batches admitted before it arrived.
+- Otherwise it waits for a new count.
+
+To tell which batches a count includes, the leader numbers these events in order: a batch arrives, a batch is admitted,
+a count starts. Such a sequence number is called a *ticket*.
 
 Source: protocol §5.13.
 """
@@ -27,31 +30,40 @@ COUNT_BYTES_PER_PASS: Final = 1 << 20
 
 BYTES_PER_VALIDITY_MS: Final = 5_000
 RESOURCES_PER_VALIDITY_MS: Final = 50
-"""A quota measurement stays valid for 1 ms per this many resources, plus 1 ms per `BYTES_PER_VALIDITY_MS` bytes.
+"""Sets how long a measurement of quota usage is reused: 1 ms for every this many resources that it scanned.
 
-An expensive measurement is thus reused for longer, unless a newly admitted batch invalidates it. Measuring a path that
-is at its quota therefore takes only a few percent of the leader's time, however often commands for that path are
-refused.
+A measurement of bytes is reused for another 1 ms per `BYTES_PER_VALIDITY_MS` bytes. An admitted batch invalidates the
+measurement earlier.
+
+Expensive measurements are thus reused for longer. Even if clients keep writing to a path that is at its quota,
+measuring takes only a few percent of the leader's time.
 """
 
 COUNT_VALIDITY_TO_COOLDOWN_RATIO: Final = 16
-"""The time for which a quota measurement stays valid, divided by this number, is the minimum delay before the next.
+"""Sets the minimum pause between two measurements of quota usage, even if commands are waiting for the second.
 
-The delay applies even if a batch of commands is waiting for the next measurement.
+The pause is the time for which the first measurement stays valid, divided by this number.
 """
 
 RECOUNT_COOLDOWN_MS: Final = 10
-"""The minimum delay before recounting, after a count that included expired entries.
+"""The minimum delay before measuring quota usage again, if the last measurement included expired entries.
 
-Such a provisional count is repeated until timers have removed those entries.
+Such a measurement may be too high, so it is repeated until timers have removed the expired entries.
 """
 
 REPORTED_COUNT_VALIDITY_MS_MIN: Final = 1000
-"""A report of quota usage reuses an outdated measurement if its validity period has more than this time left."""
+"""The threshold for reusing an outdated measurement of quota usage in a report.
+
+Expensive measurements stay valid for longer. If more than this time is left, the report uses the measurement even
+though commands were admitted since.
+"""
 
 
 class Scanner(Protocol):
-    """The interface of the driver that usage counts need in order to scan the state while no entry is applied."""
+    """The part of the driver's interface that quota measurements use to scan the replicated state.
+
+    The driver applies no log entry during a scan.
+    """
 
     @property
     def is_scanning(self) -> bool:
@@ -168,10 +180,10 @@ class UsageMeter:
         return self._last_admitted_ticket < self._first_uncounted_ticket and now_ms < self._valid_until_ms
 
     def defer(self, ticket: int) -> None:
-        """Record that a batch of commands is waiting for a new usage count.
+        """Record that a batch of commands is waiting for a new measurement of the usage.
 
-        If an earlier count was already inconclusive for this batch, later batches must wait too, so that they cannot
-        starve it.
+        If the batch has already waited for one measurement, all later batches are made to wait too. Otherwise a stream
+        of small batches could keep every measurement outdated, and starve this batch.
 
         Args:
             ticket: The batch's position in the order of arrival.
@@ -190,15 +202,14 @@ class UsageMeter:
         )
 
     def is_outdated(self, now_ms: int) -> bool:
-        """Return whether a batch was admitted after the latest count, and that count's validity has expired."""
+        """Return whether the latest measurement has expired and commands have been admitted since it was taken."""
         return self._last_admitted_ticket >= self._first_uncounted_ticket and now_ms >= self._valid_until_ms
 
     def request_count(self, ticket: int, now_ms: int) -> None:
-        """Request a new usage count, unless one is already pending.
+        """Request a new measurement of the usage, unless one is already pending.
 
         Args:
-            ticket: A position in the order of admission. The count will include all batches that were admitted before
-                it.
+            ticket: A sequence number. The measurement will include all admitted batches that have a lower number.
         """
         if self._count_request_ticket is not None or self._running_count is not None:
             return
@@ -253,10 +264,10 @@ class UsageMeter:
 
 
 class _RunningCount:
-    """A measurement of quota usage in progress.
+    """A measurement of quota usage that is in progress.
 
-    It first scans the state, while no log entry is applied. It adds up the scanned amounts later, while entries are
-    applied again.
+    It has two phases. The first captures the state, and blocks the applying of log entries. The second adds up the
+    captured amounts, and blocks nothing.
     """
 
     def __init__(self, first_uncounted_ticket: int, added: int) -> None:
