@@ -387,6 +387,7 @@ async def test_per_call_consistency_and_timeout_override_handle_defaults(value: 
     assert await asked(lax.compare_and_set(1, 2, timeout=1)) == (None, 1)
 
 
+@pytest.mark.long
 def test_value_log_replay_is_deterministic() -> None:
     value = StateMachineHarness(ValueMachine)
     session, other = value.session(), value.session()

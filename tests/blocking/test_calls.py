@@ -155,6 +155,7 @@ def test_counter_wait_for_blocks_until_predicate_is_true(cc: blocking.Copycat) -
         each.join()
 
 
+@pytest.mark.long
 def test_map_iterators_span_multiple_pages_and_can_be_abandoned_early(users: DistributedMap[str, int]) -> None:
     puts = [users.start.put(f"{number:04}", number) for number in range(2500)]
     puts[-1].join()

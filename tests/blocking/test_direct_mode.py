@@ -200,6 +200,7 @@ def test_guarded_ephemeral_and_overridden_calls_do_not_use_direct_mode(place: Pl
     assert threads == ["copycat-blocking"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", WAYS, indirect=True)
 @pytest.mark.parametrize("size", [10_000, 60_000, 900_000])
 def test_large_values_round_trip_in_direct_mode(place: Place, size: int) -> None:
@@ -316,6 +317,7 @@ def test_concurrent_direct_commands_are_each_applied_exactly_once(place: Place) 
 # -- trouble -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", WAYS, indirect=True)
 def test_direct_call_to_stalled_server_times_out_but_still_completes_later(place: Place) -> None:
     cc = place.open()

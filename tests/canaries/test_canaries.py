@@ -27,6 +27,7 @@ FOUND = {
 ANY = CANARIES[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("canary", CANARIES, ids=lambda canary: canary.name)
 def test_each_canary_changes_a_single_function_and_still_compiles(canary: Canary) -> None:
     source = canary.path.read_text(encoding="utf-8")
@@ -41,6 +42,7 @@ def test_canary_names_are_unique() -> None:
     assert len({canary.name for canary in CANARIES}) == len(CANARIES)
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("name", "seed"),

@@ -121,6 +121,7 @@ async def test_grant_and_access_commands_support_json_output(run: Run) -> None:
     ]
 
 
+@pytest.mark.long
 async def test_etcd_stays_closed_after_the_last_revoke_until_open_etcd_is_run(run: Run) -> None:
     line = "clients of etcd need a right at etcd, also while no user has one"
     await run("grant", "patroni", "read,write", "etcd")
@@ -174,6 +175,7 @@ async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run,
     assert "no right" not in (await run("access", "log"))[1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("type_", [DistributedLock, DistributedLeaderElection, DistributedSemaphore, DistributedQueue])
 async def test_release_ends_the_session_of_the_holder_and_names_the_admin_in_the_error(
     run: Run, tmp_path: Path, type_: Any
@@ -256,6 +258,7 @@ async def test_access_log_is_chronological_and_can_be_filtered_by_user_and_time(
     assert (facts["acts"], len(facts["refusals"])) == ([], 1)
 
 
+@pytest.mark.long
 async def test_user_sees_only_their_own_quota_in_the_cli_and_the_console(run: Run, tmp_path: Path) -> None:
     await run("grant", "orders", "read", "shop")
     await run("access", "on")
@@ -272,6 +275,7 @@ async def test_user_sees_only_their_own_quota_in_the_cli_and_the_console(run: Ru
     assert page["quotas"] == [{"team": "path shop", "shares": {"bytes": [0, 2048]}, "refusals": 0}]
 
 
+@pytest.mark.long
 async def test_control_characters_in_names_cannot_forge_output_or_log_lines(
     run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -98,6 +98,7 @@ def test_export_reports_a_full_disk_on_stdout(clusters: list[str]) -> None:
     )
 
 
+@pytest.mark.long
 def test_backup_file_is_exported_without_contacting_a_server(
     clusters: list[str], tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -76,6 +76,7 @@ def run(cc: Copycat, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> Run:
     return call
 
 
+@pytest.mark.long
 async def test_values_put_from_the_cli_are_readable_from_python(cc: Copycat, run: Run) -> None:
     assert await run("put", "users", "ann", "41") == (0, "ann: 41\n", "")
     assert await run("put", "users", "ann", '{"age": 42}') == (0, 'ann: {"age": 42}, before 41\n', "")

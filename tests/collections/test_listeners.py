@@ -133,6 +133,7 @@ def assert_nobody_listens(replicas: Replicas, *programs: Any) -> None:
 # -- hearing -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_listener_receives_each_later_event_once_and_in_order(programs: list[Any], kind: Kind) -> None:
     ear = Ear(kind)
     await kind.cause(programs[1], 0)
@@ -156,6 +157,7 @@ async def test_listeners_on_different_clients_receive_same_events(programs: list
     assert [ear.heard for ear in ears] == [[0, 1, 2, 3, 4]] * 2
 
 
+@pytest.mark.long
 async def test_first_listener_registers_and_closing_last_listener_deregisters(
     programs: list[Any], replicas: Replicas, kind: Kind
 ) -> None:
@@ -180,6 +182,7 @@ async def test_first_listener_registers_and_closing_last_listener_deregisters(
     assert ears[1].heard == [7]
 
 
+@pytest.mark.long
 async def test_re_added_listener_receives_only_new_events(programs: list[Any], replicas: Replicas, kind: Kind) -> None:
     ear = Ear(kind)
     (await kind.listen(programs[0], ear)).close()
@@ -208,6 +211,7 @@ async def test_two_handles_of_one_client_have_independent_listeners(replicas: Re
 # -- what listeners may do ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_listener_exception_does_not_affect_other_listeners(
     programs: list[Any], kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -411,6 +415,7 @@ async def test_listener_added_via_with_timeout_belongs_to_original_handle(
     assert_nobody_listens(replicas, *programs)
 
 
+@pytest.mark.long
 async def test_deleting_resource_closes_listener_and_logs_the_deletion(
     programs: list[Any], replicas: Replicas, kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -77,6 +77,7 @@ def test_holder_stops_before_next_holder_starts_when_admin_ends_its_session(seed
     assert all(one != next_one for one, next_one in pairwise(worked))
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 def test_pending_session_termination_survives_snapshot_and_restart() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -272,6 +272,7 @@ WRITES: dict[str, Callable[[Copycat, Stock, Guard, Guard], Awaitable[object]]] =
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [None, 0, 1])
 @pytest.mark.parametrize("write", WRITES)
 async def test_write_with_several_guards_requires_all_to_be_held(

@@ -468,6 +468,7 @@ async def test_cancelling_get_at_any_point_loses_no_item(mail: list[DistributedQ
     assert moment > 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("what", ["handle", "client"])
 async def test_cancelling_get_while_handle_or_client_closes_loses_no_item(replicas: Replicas, what: str) -> None:
     """As at the end of a program: `asyncio.run` cancels who is still waiting."""

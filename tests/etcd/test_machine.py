@@ -231,6 +231,7 @@ def test_revision_exceeding_the_history_limit_is_readable_until_the_next_write(
     assert store.harness.query(CHANGES, 2)[2:4] == [3, b"a"]
 
 
+@pytest.mark.long
 def test_keep_command_sets_the_number_of_retained_revisions(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 3)
     monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 100)

@@ -331,6 +331,7 @@ def test_compressed_result_is_smaller_and_readable_without_compression_setting(a
     assert app.AsyncResult("compressed").get(timeout=SOON) == orders
 
 
+@pytest.mark.long
 def test_sending_oversized_task_raises_too_large_error(app: Any, place: Location) -> None:
     with pytest.raises(TooLargeError, match="the limit is 16 MiB"):
         app.tasks["add"].delay("x" * (17 << 20), "")

@@ -146,6 +146,7 @@ def waits(app):
     ]
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_get_during_outage_times_out_or_resumes_after_server_restart(server):
     app = application(server.url, {"socket_timeout": 0.05})

@@ -101,6 +101,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
 )
 
 
+@pytest.mark.long
 @fuzz
 @given(message=MESSAGES)
 def test_message_round_trips_and_truncated_or_extended_frames_are_rejected(message: Message) -> None:

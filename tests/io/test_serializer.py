@@ -570,6 +570,7 @@ def test_depth_limit_is_exact_regardless_of_sibling_values(before: Any, after: A
         serializer.decode_value(lax.encode_value(one_too_deep))
 
 
+@pytest.mark.long
 @settings(max_examples=100)
 @given(st.binary(max_size=60) | st.binary(max_size=30).map(lambda data: b"\xc7" + bytes([len(data)]) + b"\x0b" + data))
 def test_decoding_random_bytes_raises_only_decode_error(data: bytes) -> None:
@@ -713,6 +714,7 @@ def test_typed_key_encoder_and_decoder_accept_the_same_keys(kind: Any, key: Any)
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", VALUE_TYPES, ids=str)
 def test_typed_value_encoder_and_decoder_accept_the_same_values(kind: Any) -> None:
     serializer = registered()

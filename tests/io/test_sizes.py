@@ -107,6 +107,7 @@ def test_encode_within_returns_none_only_when_over_the_limit() -> None:
         assert encode_if_fits(value, len(data) - 1) is None, seed
 
 
+@pytest.mark.long
 def test_encode_within_works_with_any_initial_buffer_size(monkeypatch: pytest.MonkeyPatch) -> None:
     values = [draw(Random(seed), 2, is_plain=True) for seed in range(300)]
     for value in values:

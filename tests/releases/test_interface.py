@@ -131,6 +131,7 @@ def here() -> griffe.Module:
     return surface(HERE.source)
 
 
+@pytest.mark.long
 def test_every_documented_name_takes_what_it_took(old: Release, here: griffe.Module) -> None:
     found = breakages(surface(old.source), here)
 

@@ -111,6 +111,7 @@ class Upgraded(MixedCluster):
         ]
 
 
+@pytest.mark.long
 def test_members_of_an_earlier_release_are_upgraded_one_by_one_and_then_rise(old: Release) -> None:
     async def main() -> None:
         async with Upgraded(old) as cluster:

@@ -169,6 +169,7 @@ def test_keeper_that_passed_its_trial_period_is_replaced_immediately() -> None:
     simulate_machine(scenario, keepers=True)
 
 
+@pytest.mark.long
 def test_calls_wait_and_locks_survive_while_the_keeper_is_paused() -> None:
     async def scenario(machine: SharedMachine) -> None:
         await kept(*"ab", machine=machine)

@@ -68,6 +68,7 @@ def test_new_release_uses_its_new_resource_class_while_the_old_release_runs() ->
     simulate_machine(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [CLASS_DIGESTS_MAX, CLASS_DIGESTS_MAX + 1, 2 * CLASS_DIGESTS_MAX])
 def test_worker_takes_over_only_with_more_classes_even_if_lock_file_cannot_list_all(count: int) -> None:
     def succession(class_count: int, priority: ServingPriority = ServingPriority.WORKER) -> TakeoverPolicy:

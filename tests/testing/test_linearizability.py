@@ -264,6 +264,7 @@ def test_checker_identifies_a_read_of_a_value_that_was_never_written(seed: int, 
     assert str(failure.stuck[0]) in verdict.explanation
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_checker_detects_an_off_by_one_counter_result(seed: int) -> None:
     chooser = random.Random(seed)

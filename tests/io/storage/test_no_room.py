@@ -120,6 +120,7 @@ def test_only_disk_full_is_transient_among_write_and_sync_errors(number: int, op
     assert is_transient_error(caught.value) == (operation == "write" and is_disk_full_error(caught.value))
 
 
+@pytest.mark.long
 def test_crash_while_the_disk_is_full_preserves_all_durable_blocks() -> None:
     for seed in range(60):
         chooser = random.Random(seed)

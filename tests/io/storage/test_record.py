@@ -91,6 +91,7 @@ def test_record_accepts_boundary_values_of_first_index_and_synced_index() -> Non
     assert decode_header(encode_record(block_of(first_index=7), 6), 0, LIMIT).synced_index == 6
 
 
+@pytest.mark.long
 def test_encode_record_rejects_a_body_over_64_mib() -> None:
     assert BODY_BYTES_MAX == 64 * 1024 * 1024
     with pytest.raises(InvariantError, match="a block body is bounded"):

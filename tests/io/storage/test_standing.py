@@ -351,6 +351,7 @@ def test_crash_during_reset_leaves_the_old_or_the_new_log() -> None:
     assert stop > 8
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("base", [FAR, LogBase(10, 3, 99, 1)], ids=["beyond the old log", "within the old log"])
 def test_segments_superseded_by_a_reset_stay_ignored_after_a_crash(base: LogBase) -> None:
     """Not even when the segment that voids them has itself been replaced. Method: any of the removals is lost."""
@@ -406,6 +407,7 @@ def test_reset_keeps_the_log_faulty_and_moves_the_faulty_index_past_the_base() -
     assert not reopened(disk, FAR).is_faulty
 
 
+@pytest.mark.long
 def test_discard_concurrent_with_flushes_loses_no_blocks(tmp_path: Path) -> None:
     log = Log.open(OsDisk(), str(tmp_path), max_segment_size=1 << 20, cache_size=1 << 20)
     blocks = []

@@ -59,6 +59,7 @@ def test_hundred_restarts_leave_a_single_small_segment(closes: bool) -> None:
     assert sum(sizes(disk)) < SEGMENT_HEADER_BYTES + PREALLOCATION_BYTES_MIN + 100 * 100
 
 
+@pytest.mark.long
 def test_opening_merges_small_segments_left_by_earlier_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = make_disk()
     held = leave_a_segment_each(monkeypatch, disk, 50)

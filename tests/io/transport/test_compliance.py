@@ -64,6 +64,7 @@ MANY_ADDRESSES = pytest.mark.parametrize("world", ["tcp", "tls", "local"], indir
 NOT_FOR_MEMBERS = pytest.mark.parametrize("world", ["tcp", "local", "unix"], indirect=True)
 
 
+@pytest.mark.long
 async def test_handshake_exchanges_hello_messages(world: World) -> None:
     here, there = Peer(), Peer(b"I am b")
     server = await world.transport().listen(ANY, there.accept, there.handle)
@@ -78,6 +79,7 @@ async def test_handshake_exchanges_hello_messages(world: World) -> None:
     assert connection.writable
 
 
+@pytest.mark.long
 async def test_empty_hellos_and_frames_are_delivered(world: World) -> None:
     here, there = Peer(), Peer(b"")
     server = await world.transport().listen(ANY, there.accept, there.handle)
@@ -121,6 +123,7 @@ async def test_frames_keep_their_order_both_ways(world: World) -> None:
     assert there.batches < 600
 
 
+@pytest.mark.long
 async def test_frames_sent_in_one_loop_iteration_arrive_as_one_batch(world: World) -> None:
     here, there = Peer(), Peer()
     server = await world.transport().listen(ANY, there.accept, there.handle)
@@ -266,6 +269,7 @@ async def test_abort_passes_its_error_to_local_close_callbacks(world: World) -> 
     assert len(there.closed) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("failure", [ZeroDivisionError("a bug"), ProtocolError("sent nonsense")])
 async def test_handler_exception_closes_only_its_own_connection(
     world: World, failure: Exception, caplog: pytest.LogCaptureFixture

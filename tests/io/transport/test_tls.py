@@ -126,6 +126,7 @@ def test_plaintext_client_gets_authentication_error_from_a_tls_server(run: Run, 
     run(test())
 
 
+@pytest.mark.long
 def test_client_sends_no_frames_to_a_server_without_a_member_certificate(
     run: Run, certificates: Certificates, tmp_path: Path
 ) -> None:
@@ -393,6 +394,7 @@ def test_all_clients_connect_when_handshakes_exceed_the_per_iteration_limit(
     run(test())
 
 
+@pytest.mark.long
 def test_renewed_certificate_applies_only_to_new_connections(run: Run, certificates: Certificates) -> None:
     async def test() -> None:
         there, file = Peer(), certificates.member("a")
@@ -465,6 +467,7 @@ def test_user_supplied_ssl_contexts_give_connections_no_principal(run: Run, cert
     run(test())
 
 
+@pytest.mark.long
 def test_tls_secrets_are_never_logged(
     run: Run, certificates: Certificates, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -62,6 +62,7 @@ def test_send_window_saturates_the_link_with_low_queueing_delay(rate: float, del
     assert max(later) < QUEUE_DELAY_TARGET_SECONDS + 3 * PING_INTERVAL_BYTES_MIN / rate + delay
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("delay", [0.001, 0.05, 0.3])
 @pytest.mark.parametrize("rate", [125e3, 1e6, 10e6])
 @pytest.mark.parametrize("seemed_longer", [0, 0.2])

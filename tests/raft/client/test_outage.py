@@ -83,6 +83,7 @@ async def test_fail_fast_calls_fail_immediately_after_one_wait_for_a_silent_serv
         assert await ask(client, timeout=timeout) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("patience", [0.1, 1.5])
 @virtual
 async def test_fail_fast_call_waits_for_a_slow_server_up_to_its_limit(patience: float) -> None:

@@ -274,6 +274,7 @@ async def test_calls_raise_overloaded_error_when_the_offline_queue_is_full(
             await call(client, "b", timeout=5)
 
 
+@pytest.mark.long
 @virtual
 async def test_command_beyond_the_session_window_raises_overloaded_error_at_its_deadline() -> None:
     async with Cluster() as cluster:

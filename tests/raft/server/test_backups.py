@@ -324,6 +324,7 @@ async def test_concurrent_backups_are_limited_and_disconnect_frees_a_slot() -> N
         await late.answer(Tag.BACKUP_READY)
 
 
+@pytest.mark.long
 async def test_follower_refuses_backup_and_names_the_leader() -> None:
     async with make_cluster() as cluster:
         leader = await cluster.elected()

@@ -46,6 +46,7 @@ async def opening(*servers: RaftServer) -> AsyncIterator[None]:
         await server.close(0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shown", ["b", "orders"])
 async def test_member_presenting_another_identitys_certificate_is_refused(
     certificates: Certificates, shown: str

@@ -97,6 +97,7 @@ QUESTIONS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("question", QUESTIONS)
 def test_deposed_partitioned_leader_sends_no_stale_responses(question: str) -> None:
     frame, answer = QUESTIONS[question]

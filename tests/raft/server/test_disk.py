@@ -547,6 +547,7 @@ def test_bytes_written_between_polls_reduce_free_space_immediately() -> None:
     assert told == [DiskSpaceChanged(False), DiskSpaceChanged(True)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("looks", [True, False], ids=["looked after", "not looked after"])
 def test_follower_reports_externally_filled_disk_to_leader(looks: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

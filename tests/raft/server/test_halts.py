@@ -136,6 +136,7 @@ def test_state_check_skips_unserializable_resource(error: str) -> None:
     simulate(scenario, resources=[Fragile], options={"observer": None, "check_interval": 1})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_quota_skips_resource_whose_size_cannot_be_measured(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

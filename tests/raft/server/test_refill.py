@@ -92,6 +92,7 @@ async def test_member_stays_non_voting_after_power_loss_during_catch_up() -> Non
         assert cluster.machines[hurt].values == {"k": 29}
 
 
+@pytest.mark.long
 async def test_repaired_member_restarts_as_voter() -> None:
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)

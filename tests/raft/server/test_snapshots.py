@@ -480,6 +480,7 @@ async def test_leader_sends_new_snapshot_instead_of_corrupt_snapshot() -> None:
         assert cluster.machines[behind].values == cluster.machines[leader].values
 
 
+@pytest.mark.long
 async def test_follower_with_full_disk_installs_snapshot_once_space_is_freed() -> None:
     async with make_cluster(config=SMALL_PIECES) as cluster:
         behind, _ = await left_behind(cluster)

@@ -194,6 +194,7 @@ def test_learner_detects_leader_rolled_back_to_single_member_state(starts: int) 
     simulate(scenario, members=1, options={"observer": None})
 
 
+@pytest.mark.long
 def test_rollback_is_detected_by_member_that_joined_after_the_copy_was_made(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()

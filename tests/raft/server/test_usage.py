@@ -89,6 +89,7 @@ def test_overwrites_within_quota_are_never_refused(members: int, limits: ServerL
     run(scenario, members=members, options={"limits": limits})
 
 
+@pytest.mark.long
 def test_overwrites_in_flight_do_not_count_as_new_entries() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await client.access.set_quota(path="shop", entries=MAPS + 1)
@@ -103,6 +104,7 @@ def test_overwrites_in_flight_do_not_count_as_new_entries() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_new_leader_counts_usage_before_admitting_writes_or_reporting_quotas() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         before = await used_bytes(client)
@@ -304,6 +306,7 @@ def test_a_session_with_many_deferred_writes_does_not_starve_another() -> None:
     run(scenario, members=1)
 
 
+@pytest.mark.long
 def test_deferred_writes_within_rate_quota_are_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await client.access.set_quota(path="shop", size_bytes=QUOTA, commands=10)

@@ -59,6 +59,7 @@ def test_fault_plans_are_generated_deterministically() -> None:
 # -- what it would find ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mistake", [*CORE_MISTAKES, *DIRECTORIES], ids=lambda mistake: mistake.name)
 def test_each_injected_bug_matches_existing_source_lines(mistake: Canary) -> None:
     assert mistake.function

@@ -151,6 +151,7 @@ def test_lock_holder_sees_its_lock_as_lost_after_host_suspend() -> None:
     simulate(scenario, seed=9)
 
 
+@pytest.mark.long
 def test_wiped_member_cannot_rejoin_and_the_cluster_stays_available() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])

@@ -79,6 +79,7 @@ def test_new_cluster_sets_its_feature_level_before_the_first_session(seed: int) 
     upgraded(scenario, releases=dict.fromkeys(ALL, SECOND), seed=seed)
 
 
+@pytest.mark.long
 def test_new_member_learns_the_feature_level_from_a_snapshot_and_persists_the_level() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[int, bytes])
@@ -134,6 +135,7 @@ def test_state_machine_upgrade_keeps_data_and_serves_old_and_new_clients(seed: i
     upgraded(scenario, releases=dict.fromkeys(ALL, OLD_BANK), seed=seed, storage={"snapshot_log_size": 4096})
 
 
+@pytest.mark.long
 def test_member_with_level_max_holds_back_the_feature_level_until_restarted() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await asyncio.sleep(3 * QUIET_S)
@@ -146,6 +148,7 @@ def test_member_with_level_max_holds_back_the_feature_level_until_restarted() ->
     upgraded(scenario, releases={"a": SECOND, "b": Release.of(level=2, level_max=1), "c": SECOND})
 
 
+@pytest.mark.long
 def test_quota_refusal_does_not_block_a_session_opened_before_the_upgrade() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()
@@ -184,6 +187,7 @@ upgrade 0.5
 """
 
 
+@pytest.mark.long
 def test_feature_level_rises_after_a_rolling_upgrade_under_faults() -> None:
     held = run_script(UPGRADE)
     freed = run_script(f"{UPGRADE}8 upgrade member=b kind=free\n9 kill members=a until 10\n")

@@ -95,6 +95,7 @@ def test_partitioned_member_learns_of_its_removal_on_reconnect(is_restarted: boo
     simulate(scenario, seed=4)
 
 
+@pytest.mark.long
 def test_uncommitted_removal_does_not_stop_the_member() -> None:
     """A leader alone with the member that it removes cannot commit that: the member goes on."""
 
@@ -117,6 +118,7 @@ def test_uncommitted_removal_does_not_stop_the_member() -> None:
     simulate(scenario, 5, seed=5)
 
 
+@pytest.mark.long
 def test_member_with_only_corrupt_snapshots_recovers_from_the_leader_snapshot() -> None:
     async def scenario(cluster: SimulatedCluster) -> set[str]:
         leader = await cluster.elected()
@@ -160,6 +162,7 @@ def test_simulator_disallows_membership_changes_and_losses_that_break_quorum() -
     simulate(scenario, seed=6)
 
 
+@pytest.mark.long
 def test_returning_member_catches_up_from_a_leader_that_joined_in_its_absence() -> None:
     """Those it knows, it cannot reach; the leader, which joined meanwhile, it does not dial, but is called by."""
 

@@ -25,6 +25,7 @@ def found() -> str:
     return ""
 
 
+@pytest.mark.long
 def test_simulator_detects_nondeterministic_command_results(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = count()
     monkeypatch.setattr(workload.LedgerMachine, "_append", lambda *_: next(numbers))

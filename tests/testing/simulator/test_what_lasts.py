@@ -48,6 +48,7 @@ def test_renew_fault_is_skipped_once_the_cluster_has_formed() -> None:
     assert report.faults["directory renewed"] == 0
 
 
+@pytest.mark.long
 def test_membership_change_without_a_live_quorum_is_refused_harmlessly() -> None:
     report = run_script(
         f"{START}seconds 10\n\n2 dead-for-good members=c\n3 unwise-change members=c member=b kind=remove until 9"
